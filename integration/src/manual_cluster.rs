@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx::lab::member::{BackendLine, CACHE, ClusterFile, SITE};
+use phalanx::lab::member::{ANSWER_ARP, BackendLine, CACHE, ClusterFile, SITE};
 use phalanx::lab::network::{Host, INNER_MTU, INTERFACE, Topology, World, WorldOptions};
 use phalanx::lab::services::NAME;
 use phalanx_forwarder::ForwarderKind;
@@ -26,14 +26,16 @@ pub const fn hosts(members: u32, backends: u32) -> WorldOptions {
         filter_icmp: false,
         server_mss: None,
         backend_rps: true,
+        nat: false,
     }
 }
 
 /// Returns the settings for a raw-socket cluster of all members and backends in `world`.
 pub fn cluster_file(world: &World) -> ClusterFile {
+    let WorldOptions { nat, ipv6, .. } = world.options;
     let backend = |host: &Host| BackendLine {
         number: host.number,
-        address: host.v4,
+        address: host.address(nat && ipv6),
         weight: 100,
         drain: false,
         site: None,
@@ -43,14 +45,14 @@ pub fn cluster_file(world: &World) -> ClusterFile {
         replication: true,
         scoring: "rendezvous".to_owned(),
         cache: CACHE.to_owned(),
-        method: "l2".to_owned(),
+        method: if nat { "nat" } else { "l2" }.to_owned(),
         service: world.service(),
         name: NAME.to_owned(),
         added_services: Vec::new(),
         backends: world.backends.iter().map(backend).collect(),
         site: SITE.to_owned(),
         profile: "lan",
-        member_lines: String::new(),
+        member_lines: if nat { ANSWER_ARP } else { "" }.to_owned(),
         service_lines: String::new(),
         cluster_lines: String::new(),
         forwarder: ForwarderKind::Rawsock,

@@ -43,9 +43,14 @@ pub struct LabArgs {
     /// The members' forwarder; xdp needs root.
     #[arg(long, default_value = "rawsock", value_parser = parse_forwarder, value_name = "rawsock|xdp")]
     forwarder: ForwarderKind,
-    /// Forwarding method to backends; default: l2 for lan, ipip for routed.
-    #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue")]
+    /// Forwarding method to backends; default: l2 for lan, ipip for routed. With nat, backends listen on another port
+    /// and route their replies through the members.
+    #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue|nat")]
     method: Option<Method>,
+    /// Give the service client affinity, connect from 250 addresses, and fail if a client reaches two backends while the
+    /// backends are unchanged.
+    #[arg(long)]
+    affinity: bool,
     /// Initial number of members; default: 3 per site, and at least 4 with --chaos.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     members: Option<u32>,
@@ -165,7 +170,8 @@ fn parse_method(text: &str) -> Result<Method, String> {
         "l2" => Ok(Method::L2),
         "ipip" => Ok(Method::IpIp),
         "gue" => Ok(Method::Gue),
-        _ => Err("expected l2, ipip or gue".to_owned()),
+        "nat" => Ok(Method::Nat),
+        _ => Err("expected l2, ipip, gue or nat".to_owned()),
     }
 }
 
@@ -206,6 +212,7 @@ impl LabArgs {
             reserve_site: self.reserve_site,
             forwarder: self.forwarder,
             method: self.method,
+            affinity: self.affinity,
             members,
             backends: self.backends,
             connections: self.connections,
@@ -394,11 +401,31 @@ mod tests {
             &["--kill", "5s"][..],
             &["--members", "0"],
             &["--mtu", "1400"],
-            &["--method", "nat"],
+            &["--method", "gre"],
             &["--scenario", "x", "--kill", "1@1s"],
             &["--downgrade", "1@1s"],
         ] {
             assert!(options(words).is_err(), "{words:?}");
+        }
+    }
+
+    #[test]
+    fn impossible_combinations_are_refused_before_the_network_is_built() {
+        for (words, reason) in [
+            (
+                &["--method", "nat", "--sites", "2"][..],
+                "method nat needs members and backends on one segment",
+            ),
+            (
+                &["--method", "nat", "--topology", "routed"],
+                "method nat needs members and backends on one segment",
+            ),
+            (&["--method", "nat", "--direct"], "method nat needs members to translate"),
+            (&["--method", "l2", "--topology", "routed"], "method l2 needs"),
+            (&["--affinity", "--sites", "2"], "affinity with one site only"),
+        ] {
+            let error = crate::Lab::new(options(words).unwrap()).unwrap_err().to_string();
+            assert!(error.contains(reason), "{words:?}: {error}");
         }
     }
 

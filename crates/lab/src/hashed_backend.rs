@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
-use phalanx_control::planner::service_key;
+use phalanx_control::planner::{affinity_key, service_key};
 use phalanx_flow::backend_slots::{BackendTable, RankedBackend};
-use phalanx_flow::{BackendId, FlowKey, FlowSeed, Method, flow_hash, key};
+use phalanx_flow::{Affinity, BackendId, FlowKey, FlowSeed, Method, flow_hash, key};
 
 use super::member::{BackendLine, HASH_SEED};
-use super::network::site_of_client;
+use super::network::{host_prefix, site_of_client};
 use super::traffic::Live;
 
 /// The backend table that every member computes from the current configuration.
@@ -15,18 +15,30 @@ use super::traffic::Live;
 pub struct HashedBackendTable {
     seed: FlowSeed,
     target: SocketAddr,
+    has_affinity: bool,
     /// One table per site, or a single table if the entry site does not affect the choice.
     tables: Vec<BackendTable>,
     numbers: Vec<(BackendId, u32)>,
 }
 
 impl HashedBackendTable {
-    /// Builds the table for the lab's only service.
-    pub fn new(target: SocketAddr, method: Method, gue_port: u16, backends: &[BackendLine]) -> Self {
+    /// Builds the table for the lab's only service. `port` is the backends' port with methods `gue` and `nat`.
+    pub fn new(
+        target: SocketAddr,
+        (method, port): (Method, u16),
+        has_affinity: bool,
+        backends: &[BackendLine],
+    ) -> Self {
         let seed = u128::from_str_radix(HASH_SEED, 16).unwrap_or_default();
         let seed = FlowSeed([(seed >> 64) as u64, seed as u64]);
-        let id = |backend: &BackendLine| BackendId::new(backend.address, method, gue_port);
-        let service = service_key(seed, target.ip(), target.port(), key::TCP);
+        // With affinity, backends are ranked by their address alone.
+        let (method, port) = if has_affinity { (Method::L2, 0) } else { (method, port) };
+        let id = |backend: &BackendLine| BackendId::new(backend.address, method, port);
+        let service = if has_affinity {
+            affinity_key(seed)
+        } else {
+            service_key(seed, target.ip(), target.port(), key::TCP)
+        };
         let sites = backends.iter().filter_map(|backend| backend.site).max().map_or(1, |last| last + 1);
         let table = |site: usize| {
             let (near, usable) = (of_site(backends, site, false), of_site(backends, site, true));
@@ -45,6 +57,7 @@ impl HashedBackendTable {
         Self {
             seed,
             target,
+            has_affinity,
             tables: (0..sites).map(table).collect(),
             numbers: backends.iter().map(|backend| (id(backend), backend.number)).collect(),
         }
@@ -54,8 +67,8 @@ impl HashedBackendTable {
     pub fn backend_of(&self, source: SocketAddr) -> Option<u32> {
         let key =
             FlowKey::new(key::TCP, (source.ip(), source.port()), (self.target.ip(), self.target.port()))?;
-        // The slot is the low 16 bits of the flow hash.
-        let slot = flow_hash(self.seed, &key) as u16;
+        let affinity = Affinity::new(self.has_affinity.then(|| host_prefix(source.ip())), key.family);
+        let slot = affinity.slot(self.seed, &key, flow_hash(self.seed, &key));
         let table = if self.tables.len() > 1 { site_of_client(source.ip()) } else { 0 };
         let best = self.tables.get(table)?.best(slot)?;
         self.numbers.iter().find(|(id, _)| *id == best).map(|(_, number)| *number)
@@ -103,7 +116,7 @@ mod tests {
     fn draining_a_backend_makes_only_its_connections_deviate() {
         let target = "192.0.2.1:80".parse().unwrap();
         let mut lines = backends(3);
-        let before = HashedBackendTable::new(target, Method::L2, 6080, &lines);
+        let before = HashedBackendTable::new(target, (Method::L2, 6080), false, &lines);
         let live: Vec<Live> = (2000..5000)
             .map(|port| {
                 let source = SocketAddr::from(([198, 18, 0, 2], port));
@@ -112,7 +125,7 @@ mod tests {
             .collect();
         assert_eq!(before.deviating_share(&live), Some(0.0));
         lines[1].drain = true;
-        let after = HashedBackendTable::new(target, Method::L2, 6080, &lines);
+        let after = HashedBackendTable::new(target, (Method::L2, 6080), false, &lines);
         let drained = live.iter().filter(|live| live.backend == Some(2)).count() as f64 / live.len() as f64;
         assert!((0.28..0.39).contains(&drained), "{drained}");
         assert_eq!(after.deviating_share(&live), Some(drained));

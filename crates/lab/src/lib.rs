@@ -14,6 +14,7 @@
 
 pub mod action;
 pub mod admin_socket;
+pub mod affinity;
 pub mod bird;
 pub mod bpffs;
 pub mod chaos;

@@ -17,7 +17,8 @@ use phalanx_forwarder::ForwarderKind;
 
 use super::metrics::ADMIN;
 use super::netns::Netns;
-use super::topology::SERVICE_PORT;
+use super::services::nat_port;
+use super::topology::{SERVICE_PORT, nat_gateway};
 
 /// The settings from which the members' configuration files are generated.
 #[derive(Clone, Debug)]
@@ -30,7 +31,7 @@ pub struct ClusterFile {
     pub scoring: String,
     /// The value of `member.cache`.
     pub cache: String,
-    /// The forwarding method to backends: "l2", "ipip" or "gue".
+    /// The forwarding method to backends: "l2", "ipip", "gue" or "nat".
     pub method: String,
     /// The service's VIP.
     pub service: IpAddr,
@@ -80,11 +81,12 @@ pub struct BackendLine {
 }
 
 impl BackendLine {
-    /// Renders the fields of the backend's section.
-    pub fn to_toml(self) -> String {
+    /// Renders the fields of the backend's section. Only a NAT backend has a port.
+    pub fn to_toml(self, port: Option<u16>) -> String {
         let Self { address, weight, drain, site, .. } = self;
         let site = site.map(|site| format!("site = \"{}\"\n", site_name(site))).unwrap_or_default();
-        format!("address = \"{address}\"\nweight = {weight}\ndrain = {drain}\n{site}")
+        let port = port.map(|port| format!("port = {port}\n")).unwrap_or_default();
+        format!("address = \"{address}\"\n{port}weight = {weight}\ndrain = {drain}\n{site}")
     }
 }
 
@@ -95,6 +97,9 @@ pub const SITE: &str = "lab";
 pub fn site_name(site: usize) -> String {
     format!("site{}", site + 1)
 }
+
+/// The `[member]` line that makes members answer ARP and NDP for VIPs and NAT gateways.
+pub const ANSWER_ARP: &str = "answer_arp = true\n";
 
 /// The lab's default for `member.cache`.
 pub const CACHE: &str = "learned";
@@ -157,17 +162,20 @@ impl ClusterFile {
     }
 
     fn write_service(&self, text: &mut String, name: &str, address: SocketAddr) {
+        let port = (self.method == "nat").then(|| nat_port(address));
+        let gateway = port.map(|_| format!("gateway = \"{}\"\n", nat_gateway(address.is_ipv6())));
         let _ = write!(
             text,
-            "\n[[service]]\nname = \"{name}\"\naddress = \"{}\"\nport = {}\nprotocol = \"{}\"\nmethod = \"{}\"\n{}\n",
+            "\n[[service]]\nname = \"{name}\"\naddress = \"{}\"\nport = {}\nprotocol = \"{}\"\nmethod = \"{}\"\n{}{}\n",
             address.ip(),
             address.port(),
             self.protocol,
             self.method,
+            gateway.unwrap_or_default(),
             self.service_lines,
         );
         for backend in &self.backends {
-            let _ = write!(text, "\n[[service.backend]]\n{}", backend.to_toml());
+            let _ = write!(text, "\n[[service.backend]]\n{}", backend.to_toml(port));
         }
     }
 }
@@ -443,5 +451,16 @@ mod tests {
         assert_eq!(file["forwarder"]["interfaces"][1].as_str(), Some("eth1"));
         assert_eq!(file["service"][1]["port"].as_integer(), Some(81));
         assert_eq!(file["service"][1]["backend"], file["service"][0]["backend"]);
+    }
+
+    #[test]
+    fn nat_services_share_the_gateway_but_not_the_backend_port() {
+        let added_services = vec![("other", "192.0.2.2:80".parse().unwrap())];
+        let text = ClusterFile { method: "nat".to_owned(), added_services, ..example() }.services_toml();
+        let file: toml::Table = text.parse().unwrap();
+        for (service, port) in [(0, 8080), (1, 8081)] {
+            assert_eq!(file["service"][service]["gateway"].as_str(), Some("10.0.1.254"));
+            assert_eq!(file["service"][service]["backend"][0]["port"].as_integer(), Some(port));
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Queries the members' admin API from inside their namespaces.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -127,6 +127,8 @@ struct Target {
     interest: Interest,
     counters: Counters,
     scraped: Option<Instant>,
+    /// The backends that were unhealthy in some service at the last scrape.
+    unhealthy: BTreeSet<String>,
 }
 
 /// Polls all members on a separate thread, so that a paused member does not block the lab.
@@ -149,6 +151,7 @@ impl Scraper {
                 interest: Interest::Nothing,
                 counters: Counters::default(),
                 scraped: None,
+                unhealthy: BTreeSet::new(),
             })
             .collect();
         let targets = Arc::new(Mutex::new(targets));
@@ -214,6 +217,10 @@ impl Scraper {
             for (name, value) in samples(&text) {
                 targets[index].counters.handle_sample(name, value);
             }
+            targets[index].unhealthy = samples(&text)
+                .filter(|(name, healthy)| name.starts_with("phalanx_backend_healthy{") && *healthy < 1.0)
+                .filter_map(|(name, _)| label(name, "backend").map(str::to_owned))
+                .collect();
         }
     }
 
@@ -230,6 +237,12 @@ impl Scraper {
     /// Returns the latest value of a sample from the member at `index`.
     pub fn value(&self, index: usize, name: &str) -> Option<f64> {
         self.targets()[index].counters.now.get(name).copied()
+    }
+
+    /// Returns the backends that the member at `index` reports as unhealthy, or `None` if it is not ready.
+    pub fn unhealthy_backends(&self, index: usize) -> Option<BTreeSet<String>> {
+        let target = &self.targets()[index];
+        (target.interest == Interest::Counters).then(|| target.unhealthy.clone())
     }
 
     /// Scrapes the metrics of every ready member immediately.

@@ -29,14 +29,20 @@ use super::services::addable;
 use super::topology::{added_vip, service_address};
 use super::wan::Wan;
 
+mod client_addresses;
 mod client_lan;
 mod inter_site;
+mod nat_gateway;
 
-pub use super::topology::{CLIENT_MTU, INNER_MTU, INTERFACE, MAX_HOSTS, MAX_SITES, SERVICE_PORT, Topology};
+pub use super::topology::{
+    CLIENT_MTU, INNER_MTU, INTERFACE, MAX_HOSTS, MAX_SITES, SERVICE_PORT, Topology, client_address,
+};
 pub use client_lan::CLIENT_INTERFACE;
 
 /// The servers' listen backlog.
 const BACKLOG: i32 = 4096;
+/// The router's interface towards the client.
+const CLIENT_LINK: &str = "client";
 
 /// The parameters of the lab's network.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +77,8 @@ pub struct WorldOptions {
     pub server_mss: Option<u32>,
     /// Processes all packets of a backend on one CPU (RPS), which real TCP servers need.
     pub backend_rps: bool,
+    /// Sets backends up for method `nat`: they lack the VIP, and route through the members.
+    pub nat: bool,
 }
 
 impl WorldOptions {
@@ -196,6 +204,12 @@ impl World {
         if options.sites > 1 && matches!(options.topology, Topology::Lan | Topology::Arp) {
             bail!("several sites need routed links between them: use the routed or bgp topology");
         }
+        if options.nat && !options.has_segment() {
+            bail!(
+                "method nat needs members and backends on one segment, where a member answers for the backends' \
+                 gateway: use one site, and the lan, arp or bgp topology"
+            );
+        }
         if let Some(number) = options.reserve_site
             && (options.topology != Topology::Bgp || !(1..=options.sites).contains(&number))
         {
@@ -233,13 +247,10 @@ impl World {
     ) -> Result<SiteNamespaces> {
         let router = Netns::new(&format!("router{}", site + 1))?;
         router.sysctl(COMMON)?;
+        router.sysctl(FORWARDING)?;
         router.sysctl(&[
-            ("net/ipv4/ip_forward", "1"),
-            ("net/ipv6/conf/all/forwarding", "1"),
             ("net/ipv4/fib_multipath_hash_policy", "1"),
             ("net/ipv6/fib_multipath_hash_policy", "1"),
-            ("net/ipv4/conf/all/send_redirects", "0"),
-            ("net/ipv4/conf/default/send_redirects", "0"),
         ])?;
         let mut builder = Builder {
             options,
@@ -297,7 +308,7 @@ impl World {
     pub fn listeners(&self) -> Result<Vec<(u32, TcpListener)>> {
         self.backends
             .iter()
-            .map(|host| Ok((host.number, host.netns.listen(self.target(), BACKLOG)?)))
+            .map(|host| Ok((host.number, host.netns.listen(self.server_address(host), BACKLOG)?)))
             .collect()
     }
 
@@ -305,20 +316,53 @@ impl World {
     pub(crate) fn listeners_for_added_services(&self) -> Result<Vec<(u32, TcpListener)>> {
         let mut listeners = Vec::new();
         for host in &self.backends {
-            add_to_loopback(&host.netns, added_vip(self.options.ipv6))?;
-            for address in addable(self.target()) {
+            if !self.options.nat {
+                add_to_loopback(&host.netns, &[added_vip(self.options.ipv6)])?;
+            }
+            for service in addable(self.target()) {
+                let address = self.server_address_for(host, service);
                 listeners.push((host.number, host.netns.listen(address, BACKLOG)?));
             }
         }
         Ok(listeners)
     }
+
+    /// Returns the member to whose `member_interface` a neighbour's table maps `address`. If the table has no usable
+    /// entry, makes the neighbour resolve the address and returns `None`.
+    fn resolve_member(
+        &self,
+        (neighbour, interface): (&Netns, &str),
+        address: IpAddr,
+        member_interface: &str,
+    ) -> Result<Option<u32>> {
+        let mut netlink = neighbour.netlink()?;
+        let index = netlink.link(interface)?.index;
+        let Some(mac) = netlink.neighbour(index, address)?.and_then(|entry| entry.usable_mac()) else {
+            netlink.resolve_neighbour(index, address)?;
+            return Ok(None);
+        };
+        for host in &self.members {
+            if host.netns.netlink()?.link(member_interface)?.mac == Some(mac) {
+                return Ok(Some(host.number));
+            }
+        }
+        Ok(None)
+    }
 }
 
-/// Adds a VIP to a backend's loopback interface.
-fn add_to_loopback(netns: &Netns, vip: IpAddr) -> Result<()> {
+/// Adds addresses to a host's loopback interface.
+fn add_to_loopback(netns: &Netns, addresses: &[IpAddr]) -> Result<()> {
     let mut netlink = netns.netlink()?;
     let index = netlink.link("lo")?.index;
-    Ok(netlink.add_address(&Address { index, address: vip, prefix: if vip.is_ipv4() { 32 } else { 128 } })?)
+    for &address in addresses {
+        netlink.add_address(&Address { index, address, prefix: host_prefix(address) })?;
+    }
+    Ok(())
+}
+
+/// Returns the length of the prefix that contains only `address`.
+pub(crate) const fn host_prefix(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
 }
 
 /// Returns a router's next hops for an advertised address.
@@ -352,6 +396,14 @@ const COMMON: &[(&str, &str)] = &[
     ("net/ipv6/conf/default/accept_ra", "0"),
 ];
 
+/// Sysctls for routers, and for members with NAT.
+const FORWARDING: &[(&str, &str)] = &[
+    ("net/ipv4/ip_forward", "1"),
+    ("net/ipv6/conf/all/forwarding", "1"),
+    ("net/ipv4/conf/all/send_redirects", "0"),
+    ("net/ipv4/conf/default/send_redirects", "0"),
+];
+
 struct Builder<'a> {
     options: WorldOptions,
     site: usize,
@@ -374,7 +426,7 @@ impl Builder<'_> {
             // a timeout would move the connection to another next hop, which a real router would not do.
             ("net/core/txrehash", "0"),
         ])?;
-        let link = self.link(&client, "client", INTERFACE, CLIENT_MTU)?;
+        let link = self.link(&client, CLIENT_LINK, INTERFACE, CLIENT_MTU)?;
         let (v4, v6) = clients_of(self.site);
         self.add_addresses(link, v4(1), 24, v6(1))?;
         let host = Host {
@@ -420,6 +472,9 @@ impl Builder<'_> {
     fn member(&mut self, number: u32) -> Result<Host> {
         let netns = Netns::new(&format!("member{number}"))?;
         netns.sysctl(COMMON)?;
+        if self.options.nat {
+            netns.sysctl(FORWARDING)?;
+        }
         self.host(netns, number, 1, 10, self.options.mtu)
     }
 
@@ -436,10 +491,15 @@ impl Builder<'_> {
         if self.options.backend_rps {
             steer_to_one_cpu(&netns, number)?;
         }
-        add_to_loopback(&netns, service_address(self.options.ipv6))?;
-        // On a LAN only DSR replies and unencapsulated packets use this link, so it has the client's MTU.
+        // On a LAN only replies and unencapsulated packets use this link, so it has the client's MTU.
         let mtu = if self.options.has_segment() { CLIENT_MTU } else { self.options.mtu };
-        self.host(netns, number, 2, 100, mtu)
+        let mut host = self.host(netns, number, 2, 100, mtu)?;
+        if self.options.nat {
+            self.put_behind_nat(&mut host)?;
+        } else {
+            add_to_loopback(&host.netns, &[service_address(self.options.ipv6)])?;
+        }
+        Ok(host)
     }
 
     fn host(&mut self, netns: Netns, number: u32, subnet: u8, first: u32, mtu: u32) -> Result<Host> {

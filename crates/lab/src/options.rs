@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 
 use super::action::{Action, Event};
-use super::member;
 use super::services::Services;
 use super::topology::{INNER_MTU, Topology};
+use super::{affinity, member};
 
 /// Longer than a busy machine may delay the other members' replies. A member that gave up and formed its own cluster
 /// could not ask them for records, and would break the connections that deviate from their hashed backend.
@@ -19,6 +20,9 @@ const LONG_BOOTSTRAP_WAIT: &str = "bootstrap_wait = \"5s\"";
 
 /// A configuration line that makes members advertise the VIP only while it has a healthy backend.
 const WITHDRAWN: &str = "\nall_down = \"withdraw\"";
+
+/// A configuration line that sends all connections of a client address to one backend.
+const AFFINITY: &str = "\naffinity = \"client\"";
 
 /// The options of a lab run. `LabOptions::default()` is the README's run without events.
 #[derive(Clone, Debug)]
@@ -39,6 +43,8 @@ pub struct LabOptions {
     pub forwarder: ForwarderKind,
     /// The forwarding method to backends. `None` means `l2` on a single segment and `ipip` otherwise.
     pub method: Option<Method>,
+    /// Gives the service client affinity and the clients many addresses, and verifies that each keeps its backend.
+    pub affinity: bool,
     /// Members at the start, 1 to 99.
     pub members: u32,
     /// Backends at the start, 1 to 99.
@@ -122,6 +128,7 @@ impl Default for LabOptions {
             reserve_site: None,
             forwarder: ForwarderKind::Rawsock,
             method: None,
+            affinity: false,
             members: 3,
             backends: 3,
             connections: 2000,
@@ -168,6 +175,30 @@ impl LabOptions {
         self.method.unwrap_or(if is_routed { Method::IpIp } else { Method::L2 })
     }
 
+    /// Returns true if the members translate addresses, and the backends' replies pass them.
+    pub fn uses_nat(&self) -> bool {
+        self.method == Some(Method::Nat)
+    }
+
+    /// Rejects combinations of options that cannot work.
+    pub(crate) fn validate(&self) -> Result<()> {
+        ensure!(
+            self.method() != Method::L2 || (self.topology != Topology::Routed && self.sites == 1),
+            "method l2 needs members and backends on one segment: use ipip or gue, or the lan topology"
+        );
+        ensure!(
+            !self.uses_catalog() || !(self.direct || self.upgrade_from.is_some()),
+            "the catalog needs members of the current version"
+        );
+        ensure!(!(self.uses_nat() && self.direct), "method nat needs members to translate the addresses");
+        ensure!(
+            !self.affinity || self.sites == 1,
+            "the lab verifies affinity with one site only: with several, members prefer the backends of the site \
+             where a client enters"
+        );
+        Ok(())
+    }
+
     /// Returns true if flows are owned at their entry site. That is the case with several sites, unless `cluster_lines`
     /// sets `backup_site`.
     pub fn has_owners_at_entry(&self) -> bool {
@@ -189,6 +220,11 @@ impl LabOptions {
         /// The largest one-way delay whose round trip the gossip timers for a LAN tolerate.
         const LAN: Duration = Duration::from_micros(7_500);
         if self.sites > 1 && self.site_delay > LAN { "wan" } else { "lan" }
+    }
+
+    /// Returns the number of addresses that the clients connect from, or 0 if they use their host's.
+    pub const fn client_addresses(&self) -> u16 {
+        if self.affinity { affinity::CLIENTS } else { 0 }
     }
 
     /// Returns the number of connections that stay open for the whole run.
@@ -232,7 +268,8 @@ impl LabOptions {
     pub fn service_lines(&self, services: &Services) -> String {
         let withdraws = (self.uses_bgp() || self.uses_arp()) && services.check().is_some();
         let withdrawn = if withdraws { WITHDRAWN } else { "" };
-        format!("{}{withdrawn}{}", self.service_lines, services.check_lines())
+        let affinity = if self.affinity { AFFINITY } else { "" };
+        format!("{}{affinity}{withdrawn}{}", self.service_lines, services.check_lines())
     }
 
     /// Turns the run into a chaos run, with idle and half-closed connections and with health checks.

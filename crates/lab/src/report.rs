@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+use super::affinity::AffinityReport;
 use super::chaos_report::ChaosReport;
 pub use super::event_report::EventReport;
 use super::event_report::{millis, share};
@@ -70,6 +71,9 @@ pub struct Report {
     pub problems: Vec<String>,
     /// True if a signal ended the run early.
     pub interrupted: bool,
+    /// The result of the affinity check, for a run with affinity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<AffinityReport>,
     /// Results by kind of change, for a chaos run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chaos: Option<ChaosReport>,
@@ -149,6 +153,13 @@ impl fmt::Display for Report {
         writeln!(f, "packets recovered:    {}", self.recovered)?;
         writeln!(f, "bytes checked:        {}", self.bytes)?;
         writeln!(f, "deviating share:      {}", share(self.deviating_share))?;
+        if let Some(AffinityReport { clients, compared, split_clients }) = &self.affinity {
+            let split = split_clients.len();
+            writeln!(
+                f,
+                "affinity:             {split} of {clients} clients reached two backends; {compared} connections compared"
+            )?;
+        }
         for problem in &self.problems {
             writeln!(f, "problem:              {problem}")?;
         }

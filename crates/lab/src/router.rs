@@ -8,7 +8,7 @@ use anyhow::Result;
 use phalanx_netlink::{Netlink, NextHop, Route};
 
 use super::netns::Netns;
-use super::network::{Host, World};
+use super::network::{Host, World, host_prefix};
 
 /// The route to the VIP and the state of its next hops.
 #[derive(Debug)]
@@ -120,8 +120,7 @@ impl Router {
         if wanted == self.installed {
             return Ok(());
         }
-        let prefix = if self.service.is_ipv4() { 32 } else { 128 };
-        let route = Route::new(self.service, prefix, wanted.clone());
+        let route = Route::new(self.service, host_prefix(self.service), wanted.clone());
         if wanted.is_empty() {
             self.netlink.delete_route(&route)?;
         } else {

@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use phalanx_flow::Method;
-use phalanx_forwarder::ForwarderKind;
+use phalanx_forwarder::{BackendKey, ForwarderKind};
 
 use super::action::Action;
+use super::affinity::BackendChanges;
 use super::bird::{self, Birds};
 use super::bpffs::Pins;
 use super::member::{BackendLine, Member, write_key};
 use super::metrics::{Interest, Scraper};
-use super::network::{Topology, World, WorldOptions, next_hops};
+use super::network::{World, WorldOptions, client_address, next_hops};
 use super::report::EventReport;
 use super::router::Routers;
-use super::services::Services;
+use super::services::{Services, nat_port};
 use super::topology::GUE_PORT;
 use super::traffic::{Counts, Traffic};
 use super::{LabOptions, privilege};
@@ -28,6 +29,7 @@ use decapsulator::Decapsulator;
 use run_directory::Directory;
 
 mod actions;
+mod backend_changes;
 mod broken_connections;
 mod catalog;
 mod chaos;
@@ -90,6 +92,9 @@ pub struct Lab {
     returning: Vec<(Instant, u32)>,
     drained: BTreeSet<u32>,
     failing: BTreeSet<u32>,
+    /// The backends that a member last reported as unhealthy.
+    unhealthy: BTreeSet<String>,
+    backend_changes: BackendChanges,
     chaos: chaos::State,
     problems: Vec<String>,
     windows: Vec<EventReport>,
@@ -106,15 +111,7 @@ pub struct Lab {
 impl Lab {
     /// Builds the namespaces, links, servers and decapsulators. Starts no members.
     pub fn new(options: LabOptions) -> Result<Self> {
-        let method = options.method();
-        if method == Method::L2 && (options.topology == Topology::Routed || options.sites > 1) {
-            bail!(
-                "method l2 needs members and backends on one segment: use ipip or gue, or the lan topology"
-            );
-        }
-        if options.uses_catalog() && (options.direct || options.upgrade_from.is_some()) {
-            bail!("the catalog needs members of the current version");
-        }
+        options.validate()?;
         privilege::raise_file_limit(2 * options.long_lived() + SPARE_FILES)?;
         let mut highest = (options.members, options.backends);
         for event in &options.events {
@@ -150,7 +147,11 @@ impl Lab {
             filter_icmp: options.filter_icmp,
             server_mss: options.server_mss,
             backend_rps: true,
+            nat: options.uses_nat(),
         })?;
+        world.add_client_addresses(
+            (1..=options.client_addresses()).map(|number| client_address(options.ipv6, number)),
+        )?;
         let program = match &options.program {
             Some(program) => program.clone(),
             None => std::env::current_exe().context("cannot find the path of this executable")?,
@@ -203,6 +204,8 @@ impl Lab {
             returning: Vec::new(),
             drained: BTreeSet::new(),
             failing: BTreeSet::new(),
+            unhealthy: BTreeSet::new(),
+            backend_changes: BackendChanges::default(),
             chaos: chaos::State::default(),
             problems: Vec::new(),
             windows: Vec::new(),
@@ -236,11 +239,17 @@ impl Lab {
     }
 
     fn backend_address(&self, number: u32) -> IpAddr {
-        // With `l2` the backend needs the VIP's address family. Tunnels carry either family, and always run over IPv4
+        // With `l2` and `nat` the backend needs the VIP's address family. Tunnels carry either family, and always run over IPv4
         // here.
-        let v6 = self.options.ipv6 && self.options.method() == Method::L2;
+        let v6 = self.options.ipv6 && matches!(self.options.method(), Method::L2 | Method::Nat);
         let host = self.world.backends.get(number as usize - 1);
         host.map_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), |host| host.address(v6))
+    }
+
+    /// Returns the name of a backend of the service that carries the traffic.
+    fn backend_key(&self, number: u32) -> BackendKey {
+        let port = self.options.uses_nat().then(|| nat_port(self.world.target()));
+        BackendKey { address: self.backend_address(number), port }
     }
 
     fn backend_line(&self, number: u32) -> BackendLine {
@@ -304,6 +313,27 @@ impl Lab {
                     .collect();
                 bail!("the cluster did not form in {} s: {}", START_TIMEOUT.as_secs(), late.join("; "));
             }
+            sleep(TICK);
+        }
+    }
+
+    /// Waits until the router has resolved the VIP and a backend its gateway, if members answer ARP for them.
+    fn wait_until_answered(&mut self) -> Result<()> {
+        let start = Instant::now();
+        loop {
+            let unanswered =
+                if self.options.uses_arp() && self.world.answering_member(self.world.service())?.is_none() {
+                    "the VIP"
+                } else if self.options.uses_nat() && self.world.gateway_member()?.is_none() {
+                    "the backends' gateway"
+                } else {
+                    return Ok(());
+                };
+            self.check_interrupt()?;
+            if start.elapsed() > START_TIMEOUT {
+                bail!("no member answered ARP for {unanswered} in {} s", START_TIMEOUT.as_secs());
+            }
+            self.poll()?;
             sleep(TICK);
         }
     }
@@ -374,6 +404,7 @@ impl Lab {
             }
         }
         self.check_failovers(now)?;
+        self.note_backend_health(now);
         self.end_link_faults(now)?;
         self.end_site_faults(now);
         self.returning.retain(|(at, _)| *at > now);
@@ -444,5 +475,6 @@ const fn method_name(method: Method) -> &'static str {
         Method::L2 => "l2",
         Method::IpIp => "ipip",
         Method::Gue => "gue",
+        Method::Nat => "nat",
     }
 }

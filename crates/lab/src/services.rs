@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 
-use super::topology::{SERVICE_PORT, added_vip};
+use super::topology::{SERVICE_PORT, added_vip, service_address};
 
 /// The initial name of the service that carries the traffic.
 pub const NAME: &str = "web";
 /// The port of the service that is added on the VIP in use.
 const ADDED_PORT: u16 = 8080;
+/// The backends' port for the service that carries the traffic, with method `nat`.
+const NAT_PORT: u16 = 8080;
 
 /// A change of the services. The lab rolls it out by reloading one member after another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +148,13 @@ impl Services {
 /// Returns the addresses of the services that can be added next to `target`: on a new VIP, and on a new port.
 pub(crate) const fn addable(target: SocketAddr) -> [SocketAddr; 2] {
     [SocketAddr::new(added_vip(target.is_ipv6()), SERVICE_PORT), SocketAddr::new(target.ip(), ADDED_PORT)]
+}
+
+/// Returns the backends' port for a service with method `nat`. No two NAT services may share a backend's port.
+pub(crate) fn nat_port(service: SocketAddr) -> u16 {
+    let target = SocketAddr::new(service_address(service.is_ipv6()), SERVICE_PORT);
+    let added = addable(target).iter().position(|address| *address == service);
+    NAT_PORT + added.map_or(0, |index| index as u16 + 1)
 }
 
 #[cfg(test)]

@@ -54,6 +54,27 @@ pub(crate) const fn added_vip(v6: bool) -> IpAddr {
     vip_subnet(v6, 2)
 }
 
+/// Returns the backends' floating gateway with method `nat`. It is on the segment of members and backends.
+pub(crate) const fn nat_gateway(v6: bool) -> IpAddr {
+    if v6 {
+        IpAddr::V6(Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 254))
+    } else {
+        IpAddr::V4(Ipv4Addr::new(10, 0, 1, 254))
+    }
+}
+
+/// Returns one of the source addresses of clients that have many. They are in a benchmarking range (RFC 2544, RFC 5180).
+///
+/// The high byte of `number` selects a /24 or /64, and the low byte a host in it.
+pub const fn client_address(v6: bool, number: u16) -> IpAddr {
+    let [high, low] = number.to_be_bytes();
+    if v6 {
+        IpAddr::V6(Ipv6Addr::new(0x2001, 2, 0, high as u16, 0, 0, 0, low as u16))
+    } else {
+        IpAddr::V4(Ipv4Addr::new(198, 19, high, low))
+    }
+}
+
 /// Returns an address in the VIPs' subnet, which is a documentation range (RFC 5737, RFC 3849).
 pub(crate) const fn vip_subnet(v6: bool, host: u8) -> IpAddr {
     if v6 {

@@ -1,8 +1,10 @@
-//! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links. XDP needs real root.
+//! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links, with NAT and with affinity.
+//! XDP needs real root.
 
 use std::time::Duration;
 
 use phalanx::lab::{LabOptions, Topology};
+use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{lossless, lossy, site, without_replication};
 
@@ -19,8 +21,11 @@ fn chaos(forwarder: ForwarderKind, topology: Topology) -> LabOptions {
         .with_chaos(SEED)
 }
 
-fn breaks_nothing(forwarder: ForwarderKind, topology: Topology) {
-    let report = lossless(chaos(forwarder, topology));
+fn breaks_nothing(options: LabOptions) {
+    let report = lossless(options);
+    if let Some(affinity) = report.affinity {
+        assert!(affinity.compared >= affinity.clients, "too few connections were compared: {affinity:?}");
+    }
     let chaos = report.chaos.expect("a report of chaos");
     assert!(chaos.steps >= STEPS, "{} steps in {RUN:?} show little", chaos.steps);
     let share = chaos.least_deviating_share.expect("a share");
@@ -29,22 +34,42 @@ fn breaks_nothing(forwarder: ForwarderKind, topology: Topology) {
 
 #[test]
 fn chaos_with_raw_sockets_on_a_lan_breaks_nothing() {
-    breaks_nothing(ForwarderKind::Rawsock, Topology::Lan);
+    breaks_nothing(chaos(ForwarderKind::Rawsock, Topology::Lan));
 }
 
 #[test]
 fn chaos_with_raw_sockets_over_routed_links_breaks_nothing() {
-    breaks_nothing(ForwarderKind::Rawsock, Topology::Routed);
+    breaks_nothing(chaos(ForwarderKind::Rawsock, Topology::Routed));
 }
 
 #[test]
 fn chaos_with_xdp_on_a_lan_breaks_nothing() {
-    breaks_nothing(ForwarderKind::Xdp, Topology::Lan);
+    breaks_nothing(chaos(ForwarderKind::Xdp, Topology::Lan));
 }
 
 #[test]
 fn chaos_with_xdp_over_routed_links_breaks_nothing() {
-    breaks_nothing(ForwarderKind::Xdp, Topology::Routed);
+    breaks_nothing(chaos(ForwarderKind::Xdp, Topology::Routed));
+}
+
+#[test]
+fn chaos_with_raw_sockets_and_nat_breaks_nothing() {
+    breaks_nothing(LabOptions { method: Some(Method::Nat), ..chaos(ForwarderKind::Rawsock, Topology::Lan) });
+}
+
+#[test]
+fn chaos_with_xdp_and_nat_breaks_nothing() {
+    breaks_nothing(LabOptions { method: Some(Method::Nat), ..chaos(ForwarderKind::Xdp, Topology::Lan) });
+}
+
+#[test]
+fn chaos_with_raw_sockets_and_affinity_breaks_nothing() {
+    breaks_nothing(LabOptions { affinity: true, ..chaos(ForwarderKind::Rawsock, Topology::Lan) });
+}
+
+#[test]
+fn chaos_with_xdp_and_affinity_breaks_nothing() {
+    breaks_nothing(LabOptions { affinity: true, ..chaos(ForwarderKind::Xdp, Topology::Lan) });
 }
 
 #[test]

@@ -32,6 +32,17 @@ fn undisturbed_lab_breaks_nothing_in_any_topology() {
 }
 
 #[test]
+fn affinity_check_fails_when_a_router_spreads_each_client() {
+    for ipv6 in [false, true] {
+        let report = lab::run(LabOptions { affinity: true, ipv6, ..options() }).expect("run");
+        let affinity = report.affinity.as_ref().expect("an affinity report");
+        assert_eq!((report.broken, affinity.clients), (0, 250), "{report}");
+        assert!(affinity.split_clients.len() >= 20, "{report}");
+        assert!(matches!(&report.problems[..], [only] if only.contains("reached two backends")), "{report}");
+    }
+}
+
+#[test]
 fn backend_crash_breaks_only_its_connections() {
     let crash = Event { at: Duration::from_millis(500), action: Action::CrashBackend(2) };
     let report = lab::run(LabOptions { events: vec![crash], short_rate: 0, ..options() }).expect("run");

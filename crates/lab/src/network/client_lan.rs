@@ -63,17 +63,6 @@ impl World {
     /// Returns the member to which the router's neighbour table maps a VIP. If the table has no usable entry, makes the
     /// router resolve the VIP and returns `None`.
     pub fn answering_member(&self, vip: IpAddr) -> Result<Option<u32>> {
-        let mut netlink = self.router.netlink()?;
-        let bridge = netlink.link(BRIDGE)?.index;
-        let Some(mac) = netlink.neighbour(bridge, vip)?.and_then(|entry| entry.usable_mac()) else {
-            netlink.resolve_neighbour(bridge, vip)?;
-            return Ok(None);
-        };
-        for host in &self.members {
-            if host.netns.netlink()?.link(CLIENT_INTERFACE)?.mac == Some(mac) {
-                return Ok(Some(host.number));
-            }
-        }
-        Ok(None)
+        self.resolve_member((&self.router, BRIDGE), vip, CLIENT_INTERFACE)
     }
 }

@@ -14,6 +14,7 @@ use super::site_faults::SiteFault;
 impl Lab {
     /// Applies a change or fault to the running cluster.
     pub fn carry_out(&mut self, action: Action) -> Result<()> {
+        let begun = Instant::now();
         match action {
             Action::Kill(id) => {
                 let (index, member) = self.member(id)?;
@@ -132,6 +133,7 @@ impl Lab {
             Action::ChangeServices(change) => self.roll_out(change)?,
             Action::ChangeCatalog(count) => self.change_catalog(count)?,
         }
+        self.note_backend_edit(action, begun);
         // Update the routers now rather than at the next tick.
         self.poll()
     }

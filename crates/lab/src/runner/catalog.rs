@@ -58,19 +58,20 @@ impl Lab {
 
     fn change_backend(&mut self, rng: &mut SplitMix64) -> Result<(String, Edit)> {
         let number = rng.between(1, self.world.backends.len() as u64) as u32;
-        let (service, address) = (self.services.name(), self.backend_address(number).to_string());
+        let key = self.backend_key(number);
+        let (service, name) = (self.services.name(), key.to_string());
         let others = self.backends.iter().filter(|line| line.number != number && !line.drain).count();
         let known = self.backends.iter().position(|line| line.number == number);
         let old = known.map(|index| self.backends.remove(index));
         if old.is_some() && others >= MIN_BACKENDS && rng.between(0, 1) == 0 {
-            return Ok((format!("remove backend {number}"), Edit::remove_backend(&service, &address)));
+            return Ok((format!("remove backend {number}"), Edit::remove_backend(&service, &name)));
         }
         let mut line = old.unwrap_or_else(|| self.backend_line(number));
         let weights: Vec<u32> = WEIGHTS.into_iter().filter(|weight| *weight != line.weight).collect();
         line.weight = rng.pick(&weights).context("there is no other weight")?;
         self.backends.push(line);
         let verb = if old.is_some() { "reweight" } else { "add" };
-        Ok((format!("{verb} backend {number}"), Edit::put_backend(&service, &address, line.to_toml())))
+        Ok((format!("{verb} backend {number}"), Edit::put_backend(&service, &name, line.to_toml(key.port))))
     }
 
     fn apply_request(&self) -> Edit {

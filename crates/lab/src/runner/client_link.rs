@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 
 use super::super::fault_injection::LinkFault;
-use super::{Lab, START_TIMEOUT};
+use super::Lab;
 
 /// The time limit for a failover of the VIP. The kernel may take a second to report the loss of carrier. Without this
 /// limit, a cut that is too short to break a connection would pass even if no member took over.
@@ -49,20 +49,6 @@ impl Lab {
                 self.print_progress(&problem);
                 self.problems.push(problem);
             }
-        }
-        Ok(())
-    }
-
-    /// Waits until the router has resolved the VIP, if members answer ARP for it.
-    pub(super) fn wait_until_answered(&mut self) -> Result<()> {
-        let start = Instant::now();
-        while self.options.uses_arp() && self.world.answering_member(self.world.service())?.is_none() {
-            self.check_interrupt()?;
-            if start.elapsed() > START_TIMEOUT {
-                bail!("no member answered ARP for the VIP in {} s", START_TIMEOUT.as_secs());
-            }
-            self.poll()?;
-            std::thread::sleep(super::TICK);
         }
         Ok(())
     }

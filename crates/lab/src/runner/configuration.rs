@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use super::super::bird;
 use super::super::member::{self, ClusterFile};
-use super::super::network::{CLIENT_INTERFACE, INTERFACE, Topology};
+use super::super::network::{CLIENT_INTERFACE, INTERFACE};
 use super::{Lab, WEIGHT, method_name};
 
 impl Lab {
@@ -31,11 +31,8 @@ impl Lab {
     /// Returns the current settings and services of the member at `index`.
     pub(super) fn cluster_file(&self, index: usize) -> ClusterFile {
         let (member, host) = (&self.members[index], &self.world.members[index]);
-        let member_lines = match self.options.topology {
-            Topology::Bgp => bird::MEMBER_LINES,
-            Topology::Arp => "answer_arp = true\n",
-            Topology::Lan | Topology::Routed => "",
-        };
+        let routes = if self.options.uses_bgp() { bird::MEMBER_LINES } else { "" };
+        let arp = if self.options.uses_arp() || self.options.uses_nat() { member::ANSWER_ARP } else { "" };
         ClusterFile {
             seeds: self
                 .world
@@ -54,7 +51,7 @@ impl Lab {
             backends: self.backends.clone(),
             site: if self.options.sites > 1 { member::site_name(host.site) } else { member::SITE.to_owned() },
             profile: self.options.profile(),
-            member_lines: member_lines.to_owned(),
+            member_lines: [routes, arp].concat(),
             service_lines: self.options.service_lines(&self.services),
             cluster_lines: self.options.cluster_lines(),
             forwarder: self.options.forwarder,

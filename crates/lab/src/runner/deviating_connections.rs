@@ -1,7 +1,7 @@
 //! Measures the share of *deviating* connections. These are not on their hashed backend, so they depend on flow
 //! records.
 
-use std::net::IpAddr;
+use phalanx_forwarder::BackendKey;
 
 use super::super::hashed_backend::HashedBackendTable;
 use super::super::member::BackendLine;
@@ -38,8 +38,8 @@ impl Lab {
             let path = format!("/v1/explain?src={source}&dst={target}&protocol=tcp");
             let answer = metrics::ask::<serde_json::Value>(&self.world.members[index].netns, &path);
             let theirs =
-                answer.and_then(|answer| answer["consistent_backend"].as_str()?.parse::<IpAddr>().ok());
-            let ours = table.backend_of(source).map(|number| self.backend_address(number));
+                answer.and_then(|answer| answer["consistent_backend"].as_str()?.parse::<BackendKey>().ok());
+            let ours = table.backend_of(source).map(|number| self.backend_key(number));
             if theirs.is_some() && theirs != ours {
                 self.problems.push(format!(
                     "the lab and member {} disagree on the hashed backend of {source}: {ours:?}, {theirs:?}",
@@ -58,7 +58,14 @@ impl Lab {
             .iter()
             .map(|line| BackendLine { drain: line.drain || self.failing.contains(&line.number), ..*line })
             .collect();
-        (!self.options.direct && usable.iter().any(|line| !line.drain))
-            .then(|| HashedBackendTable::new(self.world.target(), self.options.method(), GUE_PORT, &usable))
+        let port = self.backend_key(1).port.unwrap_or(GUE_PORT);
+        (!self.options.direct && usable.iter().any(|line| !line.drain)).then(|| {
+            HashedBackendTable::new(
+                self.world.target(),
+                (self.options.method(), port),
+                self.options.affinity,
+                &usable,
+            )
+        })
     }
 }

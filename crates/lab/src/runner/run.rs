@@ -28,6 +28,7 @@ impl Lab {
             short_rate: self.options.short_rate,
             interval: self.options.interval,
             ramp: self.options.ramp,
+            addresses: self.options.client_addresses(),
         };
         if let Some(traffic) = &mut self.traffic {
             let sites = self.options.sites;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use super::super::affinity::AffinityReport;
 use super::super::metrics;
 use super::super::report::Report;
 use super::super::wan::Wan;
@@ -65,6 +66,8 @@ impl Lab {
         for broken in ledger.broken() {
             *report.broken_causes.entry(broken.cause).or_default() += 1;
         }
+        report.affinity = self.options.affinity.then(|| self.backend_changes.check(&ledger.assignments()));
+        report.problems.extend(report.affinity.as_ref().and_then(AffinityReport::problem));
         let chaos = self.options.chaos.map(|seed| self.chaos_report(seed, &ledger));
         report.events = std::mem::take(&mut self.windows);
         for (event, window) in report.events.iter_mut().zip(ledger.windows()) {

@@ -7,14 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::byte_pattern::{self, mix};
 use super::protocol::{BANNER_BYTES, Banner, Hello, MAX_LENGTH, REPLY_BYTES, Request, TRICKLE_BYTES, reply};
 use super::server::describe;
-use super::{Broken, Kind, Ledger, TrafficOptions};
+use super::{Assignment, Broken, Kind, Ledger, TrafficOptions};
+use crate::topology::client_address;
 
 /// A connection that makes no progress for this long counts as broken.
 const NO_PROGRESS: Duration = Duration::from_secs(30);
@@ -149,13 +150,14 @@ async fn converse(
     let ledger = progress.ledger;
     ledger.note_attempt();
     let start = Instant::now();
-    let mut stream = match timeout(NO_PROGRESS, TcpStream::connect(options.target)).await {
+    let mut stream = match timeout(NO_PROGRESS, connect(id, options)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(describe("connect", &error)),
         Err(_) => return Err(format!("connect: no response for {} s", NO_PROGRESS.as_secs())),
     };
     let source: SocketAddr = stream.local_addr().map_err(|error| describe("connect", &error))?;
     ledger.note_opened(id, kind, source, start.into_std(), start.elapsed());
+    let connecting = start.into_std()..Instant::now().into_std();
     let _ = stream.set_nodelay(true);
 
     let largest =
@@ -171,6 +173,9 @@ async fn converse(
     let banner = Banner::from_bytes(&banner).ok_or("client: wrong byte in the banner")?;
     progress.backend = Some(banner.backend);
     ledger.note_backend(id, banner.backend);
+    if options.addresses > 0 {
+        ledger.note_assignment(Assignment { client: source.ip(), backend: banner.backend, connecting });
+    }
 
     let (own, server) = (byte_pattern::client_seed(id), byte_pattern::server_seed(id));
     if kind == Kind::HalfClosed {
@@ -228,6 +233,16 @@ async fn converse(
     // Close our side and wait for the server's FIN, which confirms that no data is outstanding.
     stream.shutdown().await.map_err(|error| describe("client", &error))?;
     expect_end(stream, Duration::ZERO, progress).await
+}
+
+/// Connects to the service from the address of connection `id`.
+async fn connect(id: u64, options: &TrafficOptions) -> io::Result<TcpStream> {
+    let v6 = options.target.is_ipv6();
+    let socket = if v6 { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+    if let Some(index) = id.checked_rem(options.addresses.into()) {
+        socket.bind(SocketAddr::new(client_address(v6, index as u16 + 1), 0))?;
+    }
+    socket.connect(options.target).await
 }
 
 /// Waits for the server to close. A delay of `expected` does not count as a gap.

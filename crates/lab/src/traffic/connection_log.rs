@@ -1,7 +1,8 @@
 //! Records the outcome and timing of every connection.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -77,6 +78,17 @@ pub struct Live {
     pub backend: Option<u32>,
 }
 
+/// The backend that a new connection reached.
+#[derive(Clone, Debug)]
+pub struct Assignment {
+    /// The client's address.
+    pub client: IpAddr,
+    /// The backend's number.
+    pub backend: u32,
+    /// The time of the handshake, during which a member chose the backend.
+    pub connecting: Range<Instant>,
+}
+
 /// The connection totals of the lab run so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
@@ -138,6 +150,7 @@ struct State {
     /// The start time of each measurement window.
     windows: Vec<Instant>,
     live: HashMap<u64, Live>,
+    assignments: Vec<Assignment>,
     long_live: u64,
     opened: u64,
     completed: u64,
@@ -159,6 +172,7 @@ impl Ledger {
             state: Mutex::new(State {
                 windows: vec![Instant::now()],
                 live: HashMap::new(),
+                assignments: Vec::new(),
                 long_live: 0,
                 opened: 0,
                 completed: 0,
@@ -220,6 +234,10 @@ impl Ledger {
                 state.long_live += 1;
             }
         }
+    }
+
+    pub(super) fn note_assignment(&self, assignment: Assignment) {
+        self.state().assignments.push(assignment);
     }
 
     pub(super) fn note_gap(&self, id: u64, start: Instant, gap: Duration) {
@@ -290,6 +308,11 @@ impl Ledger {
     /// Returns the open connections.
     pub fn live(&self) -> Vec<Live> {
         self.state().live.values().copied().collect()
+    }
+
+    /// Returns the backend of every connection so far, if the clients have many addresses.
+    pub fn assignments(&self) -> Vec<Assignment> {
+        self.state().assignments.clone()
     }
 
     /// The connections that broke.

@@ -27,7 +27,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use tokio::sync::watch;
 
-pub use connection_log::{Broken, Counts, Kind, Ledger, Live, Second, Window, percentile};
+pub use connection_log::{Assignment, Broken, Counts, Kind, Ledger, Live, Second, Window, percentile};
 
 use super::netns::Netns;
 
@@ -50,6 +50,9 @@ pub struct TrafficOptions {
     pub interval: Duration,
     /// Connections opened per second at the start.
     pub ramp: u32,
+    /// Connections take turns to use this many [client addresses](super::network::client_address), numbered from 1.
+    /// With 0, they use the host's address.
+    pub addresses: u16,
 }
 
 impl TrafficOptions {

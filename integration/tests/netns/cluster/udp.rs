@@ -7,7 +7,9 @@ use std::thread::{self, sleep};
 use std::time::Duration;
 
 use phalanx::lab::{Action, Lab, LabOptions};
-use phalanx_integration::{at, site};
+use phalanx_flow::Method;
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{at, site, without_replication};
 
 const CLIENTS: usize = 300;
 /// The time between a client's datagrams. [`ROUNDS`] of them are sent before and after each event.
@@ -17,12 +19,12 @@ const ROUNDS_AFTER_DEATH: usize = 80;
 
 /// Echoes every datagram, prefixed with the backend's number, until `stop` is set.
 fn serve(lab: &Lab, stop: &Arc<AtomicBool>) -> Vec<thread::JoinHandle<()>> {
-    let target = lab.world().target();
     lab.world()
         .backends
         .iter()
         .map(|host| {
-            let socket = host.netns.enter(|| UdpSocket::bind(target)).expect("enter").expect("bind");
+            let address = lab.world().server_address(host);
+            let socket = host.netns.enter(|| UdpSocket::bind(address)).expect("enter").expect("bind");
             socket.set_read_timeout(Some(PERIOD)).expect("a timeout");
             let (number, stop) = (host.number, stop.clone());
             thread::spawn(move || {
@@ -48,7 +50,7 @@ struct Client {
 
 impl Client {
     fn new(target: SocketAddr) -> Self {
-        let socket = UdpSocket::bind("0.0.0.0:0").expect("bind");
+        let socket = UdpSocket::bind(if target.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" }).expect("bind");
         socket.connect(target).expect("connect");
         socket.set_nonblocking(true).expect("nonblocking");
         Self { socket, first: None, moved: false, answered: 0 }
@@ -76,14 +78,13 @@ struct Outcome {
     on_drained: usize,
 }
 
-fn run(replication: bool) -> Outcome {
-    let mut lab = Lab::new(LabOptions {
+fn run(vary: impl FnOnce(LabOptions) -> LabOptions) -> Outcome {
+    let mut lab = Lab::new(vary(LabOptions {
         udp: true,
         traffic: false,
-        replication,
         // These events never fire. They make the lab create two spare backend hosts.
         ..site(0, &[at(3600.0, Action::AddBackend(None)), at(3600.0, Action::AddBackend(None))])
-    })
+    }))
     .expect("a site");
     let stop = Arc::new(AtomicBool::new(false));
     let servers = serve(&lab, &stop);
@@ -107,7 +108,8 @@ fn run(replication: bool) -> Outcome {
         lab.carry_out(action).expect("done");
         rounds(&mut lab, &mut clients, ROUNDS);
     }
-    lab.carry_out(Action::Kill(2)).expect("killed");
+    let gateway = lab.options().uses_nat().then(|| lab.world().gateway_member().expect("a neighbour table"));
+    lab.carry_out(Action::Kill(gateway.map_or(2, |member| member.expect("a gateway")))).expect("killed");
     let last = rounds(&mut lab, &mut clients, ROUNDS_AFTER_DEATH);
     stop.store(true, Ordering::Relaxed);
     servers.into_iter().for_each(|server| server.join().expect("a server"));
@@ -119,17 +121,28 @@ fn run(replication: bool) -> Outcome {
     }
 }
 
-#[test]
-fn udp_flows_keep_their_backend_across_backend_changes_and_a_kill() {
-    let outcome = run(true);
+fn assert_flows_keep_their_backend(outcome: &Outcome) {
     assert!(outcome.on_drained * 5 > CLIENTS, "{} clients on the drained backend", outcome.on_drained);
     assert_eq!(outcome.moved, 0, "clients whose server changed");
     assert_eq!(outcome.silent, 0, "clients without an answer in the last second");
 }
 
 #[test]
+fn udp_flows_keep_their_backend_across_backend_changes_and_a_kill() {
+    assert_flows_keep_their_backend(&run(|options| options));
+}
+
+#[test]
+fn udp_flows_through_nat_outlive_the_member_with_the_gateway() {
+    for (forwarder, ipv6) in [(ForwarderKind::Rawsock, true), (ForwarderKind::Xdp, false)] {
+        let outcome = run(|options| LabOptions { method: Some(Method::Nat), forwarder, ipv6, ..options });
+        assert_flows_keep_their_backend(&outcome);
+    }
+}
+
+#[test]
 fn udp_flows_change_backend_without_replication() {
-    let outcome = run(false);
+    let outcome = run(without_replication);
     assert!(outcome.moved > 0, "no server changed: the other test proves nothing");
     assert_eq!(outcome.silent, 0, "clients without an answer in the last second");
 }

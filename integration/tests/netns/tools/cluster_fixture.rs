@@ -82,6 +82,7 @@ impl Site {
             short_rate: 20,
             interval: Duration::from_millis(200),
             ramp: 1000,
+            addresses: 0,
         };
         traffic.start_clients(&world.client, options).expect("clients");
         until("all connections are open", || traffic.ledger().counts().long_live >= u64::from(CONNECTIONS));

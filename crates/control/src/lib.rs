@@ -6,6 +6,7 @@
 //!   frames for peers.
 //! - [`planned_change`] tracks this member's part in a planned change.
 //! - [`planner`] builds the forwarder's plan from views, services and usable backends.
+//! - [`nat_reply_exchange`] collects the NAT backends that only other members know.
 //! - [`overrides`] merges the drains and weights that operators set at runtime.
 //! - [`self_demotion`] decides when a member that cannot reach the backends gives up its flows.
 //!
@@ -20,6 +21,7 @@
 
 mod compat_v0_1;
 pub mod control;
+pub mod nat_reply_exchange;
 pub mod overrides;
 mod partition_guard;
 pub mod planned_change;

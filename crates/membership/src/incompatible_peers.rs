@@ -89,6 +89,11 @@ impl fmt::Display for IncompatiblePeer {
                 f,
                 "{who} {address} and another live member both have member.id {id}; give every member a unique id"
             ),
+            Incompatibility::Differs(field @ SharedField::Services) => write!(
+                f,
+                "{} of {who} {address} differs from this member's, so they cannot form a cluster while a member runs version 0.1 or 0.2; make it the same on every member, without settings that those versions lack, or upgrade that member",
+                field.name()
+            ),
             Incompatibility::Differs(field) => write!(
                 f,
                 "{} of {who} {address} differs from this member's, so they cannot form a cluster; make it the same on every member",

@@ -70,6 +70,10 @@ pub struct Metadata {
     // Encoded after `offer`.
     #[serde(skip)]
     pub catalog: Option<CatalogSummary>,
+    /// The digest of its list of NAT backends, which peers fetch over QUIC. `None` if the list is empty.
+    // Encoded after `catalog`.
+    #[serde(skip)]
+    pub nat_replies: Option<u32>,
 }
 
 /// The gossiped state of a member's service catalog, whose records peers fetch over QUIC.
@@ -114,6 +118,7 @@ impl Metadata {
             answers,
             offer,
             catalog,
+            nat_replies,
         } = self;
         *weight != other.weight
             || *site != other.site
@@ -126,6 +131,7 @@ impl Metadata {
             || *answers != other.answers
             || *offer != other.offer
             || *catalog != other.catalog
+            || *nat_replies != other.nat_replies
     }
 }
 
@@ -173,10 +179,15 @@ impl Item {
     /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
-        let Metadata { answers, offer, catalog, .. } = &self.metadata;
-        let fields = [postcard::to_stdvec(answers), postcard::to_stdvec(offer), postcard::to_stdvec(catalog)];
+        let Metadata { answers, offer, catalog, nat_replies, .. } = &self.metadata;
+        let fields = [
+            postcard::to_stdvec(answers),
+            postcard::to_stdvec(offer),
+            postcard::to_stdvec(catalog),
+            postcard::to_stdvec(nat_replies),
+        ];
         // Absent fields at the end are left out.
-        let last = [answers.is_some(), offer.is_some(), catalog.is_some()]
+        let last = [answers.is_some(), offer.is_some(), catalog.is_some(), nat_replies.is_some()]
             .iter()
             .rposition(|is_present| *is_present);
         bytes.extend(fields.into_iter().take(last.map_or(0, |last| last + 1)).flatten().flatten());
@@ -189,7 +200,9 @@ impl Item {
         let (answers, more) = postcard::take_from_bytes::<Option<Vec<u32>>>(more).unwrap_or_default();
         let (offer, more) = postcard::take_from_bytes(more).unwrap_or_default();
         item.metadata.offer = offer;
-        item.metadata.catalog = postcard::from_bytes(more).unwrap_or_default();
+        let (catalog, more) = postcard::take_from_bytes(more).unwrap_or_default();
+        item.metadata.catalog = catalog;
+        item.metadata.nat_replies = postcard::from_bytes(more).unwrap_or_default();
         item.metadata.answers = answers.filter(|exceptions| exceptions.len() <= MAX_EXCEPTIONS);
         Ok(item)
     }
@@ -372,6 +385,7 @@ mod tests {
                 answers,
                 offer: None,
                 catalog: None,
+                nat_replies: None,
             },
         }
     }
@@ -385,6 +399,7 @@ mod tests {
             is_store_failing: true,
             has_caught_up: true,
         });
+        item.metadata.nat_replies = Some(u32::MAX);
         item
     }
 

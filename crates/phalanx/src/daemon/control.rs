@@ -42,6 +42,7 @@ mod backends;
 mod events;
 mod explain;
 mod name_lookup;
+mod nat_replies;
 mod overrides;
 mod reachability;
 mod rebuild;
@@ -133,6 +134,7 @@ pub struct State {
     /// The names of the services that have a warning because they use their spares.
     spares_reported: BTreeSet<String>,
     resets: resets::Resets,
+    nat_replies: nat_replies::NatReplies,
     rebuilds: rebuild::Rebuilds,
     /// A copy of the services for other tasks. A reload or an override clears it.
     shared_services: Option<Arc<Vec<ServiceSpec>>>,
@@ -201,6 +203,7 @@ impl ControlDriver {
                 Some(replies) = self.state.resets.inbox.recv() => self.handle_votes(&replies),
                 Some(answers) = self.state.exchange.inbox.recv() => self.handle_sync_results(answers),
                 Some(Ok(rebuild)) = self.state.rebuilds.running.join_next() => self.finish_rebuild(rebuild),
+                Some(Ok(list)) = self.state.nat_replies.requests.join_next() => self.handle_nat_replies(list),
                 () = self.catalog.changed() => self.publish_metadata(),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
                 () = sleep => {}
@@ -219,6 +222,7 @@ impl ControlDriver {
                 status_at = now + STATUS_EVERY;
                 self.poll_health(now);
                 self.update_reachability(now);
+                self.exchange_nat_replies(now);
                 self.publish_status(now);
             }
             self.publish_offer();
@@ -299,6 +303,7 @@ impl ControlDriver {
             l2_announcer.set_view(Arc::clone(&view));
         }
         self.core.handle_view(Instant::now(), view);
+        self.exchange_nat_replies(Instant::now());
     }
 
     // Handling of events from other members.
@@ -349,6 +354,7 @@ impl ControlDriver {
                 Ok(PeerRequest::Connections(absent, selection)) => {
                     self.source.answer_connections(absent, selection, reply)
                 }
+                Ok(PeerRequest::NatReplies) => answer(reply, &self.state.nat_replies.exchange.own_list()),
                 Err(error) => tracing::debug!(%error, "cannot decode peer request"),
             },
         }

@@ -170,7 +170,12 @@ async fn run_member(
     )?;
     forwarder.set_syn_flood_rate(config.forwarder.syn_flood_rate);
     let path_mtus = Arc::default();
-    let next_hops = NextHopDriver::start(Arc::clone(&forwarder), Arc::clone(&path_mtus), notices.clone())?;
+    let next_hops = NextHopDriver::start(
+        Arc::clone(&forwarder),
+        &config.forwarder.interfaces,
+        Arc::clone(&path_mtus),
+        notices.clone(),
+    )?;
     let _path_mtus = PathMtuDriver::start(&config, &next_hops, &path_mtus, &notices);
 
     let (peer_events, peers_inbox) = mpsc::unbounded_channel();
@@ -214,7 +219,8 @@ async fn run_member(
         Arc::clone(&status.view),
         state_snapshot::loss_risks(&status, config.member.id),
     );
-    let advertiser = Arc::new(Advertiser::new(&config, Arc::clone(&readiness)));
+    let advertiser =
+        Arc::new(Advertiser::new(&config, Digest(configured.backends_digest), Arc::clone(&readiness)));
     phalanx_advertise::watch_connections(Arc::clone(&advertiser), &forwarder);
     let shared = Arc::new(DaemonState {
         status: arc_swap::ArcSwap::from_pointee(status),
@@ -244,7 +250,7 @@ async fn run_member(
         routes.clone().spawn(Arc::clone(&advertiser));
     }
     let l2_announcer =
-        L2Announcer::start(&config, advertiser, notices.clone()).context("member.answer_arp")?;
+        L2Announcer::start(&config, &advertiser, &notices).context("cannot answer ARP and NDP")?;
     if let Some(l2_announcer) = &l2_announcer {
         l2_announcer.set_keys(&keys);
     }
@@ -375,6 +381,7 @@ fn metadata(config: &Config, configured: &Configured, identity: &Identity) -> Me
         answers: None,
         offer: Some(phalanx_advertise::Offer::default().summary()),
         catalog: None,
+        nat_replies: None,
     }
 }
 

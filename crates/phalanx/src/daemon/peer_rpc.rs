@@ -37,6 +37,8 @@ pub(super) enum PeerRequest {
     /// Asks for the receiver's [`phalanx_status::Share`] of a selection, given the IDs of the members that send none. The
     /// reply is `None` if the receiver is busy. Versions before 0.3 end the stream without a reply.
     Connections(Vec<u32>, phalanx_status::Selection),
+    /// Asks for the receiver's list of NAT backends, with its digest. It is sent only to members that gossip one.
+    NatReplies,
 }
 
 /// Encodes and sends the reply to a peer's request.

@@ -12,6 +12,7 @@ pub mod veth_fixture;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -166,6 +167,18 @@ impl Drop for PrintLogsOnPanic {
                 println!("{line}");
             }
         }
+    }
+}
+
+/// A child process that is killed on drop.
+#[derive(Debug)]
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // Killing fails only if the process has already exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 

@@ -23,6 +23,8 @@ mod operator_site;
 mod operator_status;
 mod rawsock;
 mod release_compatibility;
+mod service_options;
+mod service_site;
 mod sites;
 mod supervisor;
 mod tools;

@@ -4,14 +4,14 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use phalanx::lab::member::{ClusterFile, write_key};
 use phalanx::lab::network::World;
 use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::manual_cluster::{cluster_file, hosts};
-use phalanx_integration::program;
+use phalanx_integration::{KillOnDrop, program};
 
 /// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
@@ -119,15 +119,6 @@ fn startup_completes_although_the_member_is_not_ready() {
     let output = host.netns.spawn(&mut wait).expect("start").wait_with_output().expect("wait");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("joining"), "{output:?}");
-}
-
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[test]

@@ -2,14 +2,14 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, until};
+use phalanx_integration::{KillOnDrop, SOON, until};
 use phalanx_netlink::Address;
 
-use super::{Site, run};
+use crate::service_site::{Site, run};
 
 #[test]
 fn backend_without_the_vip_is_told_from_a_dead_one() {
@@ -84,16 +84,6 @@ fn firewall_that_rejects_with_rst_fails_no_check() {
     }
 }
 
-/// A process that is killed when the value is dropped.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 fn https_check_accepts_every_type_of_certificate() {
     const BOTH: &[&str] = &["-tls1_2", "-tls1_3"];
@@ -127,7 +117,7 @@ fn https_check_accepts_every_type_of_certificate() {
             let mut server = openssl(&format!(
                 "s_server -4 -accept {port} -www {version} -cipher DEFAULT@SECLEVEL=0 -key {name}.key -cert {name}.crt"
             ));
-            servers.push(Server(
+            servers.push(KillOnDrop(
                 netns.spawn(server.stdout(Stdio::null()).stderr(Stdio::null())).expect("openssl"),
             ));
             services += &site.service(

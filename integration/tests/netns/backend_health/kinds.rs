@@ -7,7 +7,7 @@ use std::process::Command;
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
 
-use super::{Site, run};
+use crate::service_site::{Site, run};
 
 /// The MD5 digest of a million times `a`, which is a published test vector.
 const MILLION_A: &str = "7707d6ae4e027c70eea2a935c2296f21";

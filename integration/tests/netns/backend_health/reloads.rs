@@ -7,7 +7,7 @@ use std::time::Duration;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{program, until};
 
-use super::{FLOWS, Site, answers, run, udp_answers};
+use crate::service_site::{FLOWS, Site, answers, run, udp_answers};
 
 /// Both backends serve this port.
 const PORT: u16 = 80;

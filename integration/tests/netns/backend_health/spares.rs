@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::until;
 
-use super::{FLOWS, Site, answers, udp_answers};
+use crate::service_site::{FLOWS, Site, answers, udp_answers};
 
 const PORT: u16 = 80;
 const REGULAR: u8 = 0;

@@ -4,13 +4,13 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
 use phalanx::lab::{Action, Lab, LabOptions};
-use phalanx_integration::{at, site};
+use phalanx_integration::{KillOnDrop, at, site};
 use serde_json::Value;
 
 /// The size of the file that wrk fetches: more than one TCP window.
@@ -48,17 +48,6 @@ function done(summary, latency, requests)
 end
 "#;
 
-/// A child process that is killed on drop.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // Killing fails only if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Generates content in which no two ranges are equal, so that misplaced bytes are detected.
 fn body(length: usize) -> Vec<u8> {
     (0..length.div_ceil(8) as u64)
@@ -67,7 +56,7 @@ fn body(length: usize) -> Vec<u8> {
         .collect()
 }
 
-fn start_nginx(netns: &Netns, number: u32, directory: &Path, target: SocketAddr) -> Process {
+fn start_nginx(netns: &Netns, number: u32, directory: &Path, target: SocketAddr) -> KillOnDrop {
     let d = directory.display();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path {d}/nginx{number}-{kind};"))
@@ -83,7 +72,7 @@ fn start_nginx(netns: &Netns, number: u32, directory: &Path, target: SocketAddr)
     let mut command = Command::new("nginx");
     command.arg("-c").arg(&file).arg("-e").arg(directory.join(format!("nginx{number}.log")));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut process = Process(netns.spawn(&mut command).expect("nginx: apt-get install nginx-light"));
+    let mut process = KillOnDrop(netns.spawn(&mut command).expect("nginx: apt-get install nginx-light"));
     let start = Instant::now();
     while netns.connect(target, Duration::from_millis(200)).is_err() {
         if let Some(status) = process.0.try_wait().expect("wait") {
@@ -156,7 +145,7 @@ fn run(options: LabOptions) -> Outcome {
 
     let mut lab = Lab::new(LabOptions { traffic: false, ..options }).expect("a site");
     let target = lab.world().target();
-    let servers: Vec<Process> = lab
+    let servers: Vec<KillOnDrop> = lab
         .world()
         .backends
         .iter()
@@ -174,7 +163,7 @@ fn run(options: LabOptions) -> Outcome {
         .arg(&small);
     command.stdin(Stdio::null()).stdout(Stdio::piped());
     let wrk = lab.world().client.spawn(&mut command).expect("wrk: apt-get install wrk");
-    let mut wrk = Process(wrk);
+    let mut wrk = KillOnDrop(wrk);
 
     let mut events = lab.options().events.clone();
     events.sort_by_key(|event| event.at);

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 mod actions;
 mod catalog;
 mod client;
+mod cluster_support;
 mod connection;
 mod drain_wait;
 mod list_connections;
@@ -19,6 +20,7 @@ mod query;
 mod wait;
 mod wait_for_exit;
 
+pub use cluster_support::refusal_for_old_members;
 pub use connection::{Connection, Daemon};
 
 /// The subcommands of `phalanx` that talk to a daemon.

@@ -1,11 +1,12 @@
 //! A cluster with a member of release 0.2, which has no catalog. `PHALANX_OLD_PROGRAM` names that release's program.
 
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{program, until};
 
-use super::stored;
+use super::{assert_reports, stored};
 use crate::operator_site::{Connection, MEMBERS, Site};
 
 fn old_program() -> PathBuf {
@@ -51,4 +52,33 @@ fn apply_is_refused_until_the_old_member_is_upgraded_and_everything_else_works()
     assert!(site.phalanx(1, &add).status.success());
     assert_eq!(site.exported(3)[0]["name"], "other");
     old.iter_mut().for_each(Connection::assert_works);
+}
+
+#[test]
+fn new_setting_is_refused_while_an_old_member_is_present_and_then_keeps_it_out() {
+    let mut site = Site::stopped(MEMBERS, ForwarderKind::Rawsock);
+    let plain = site.file.services_toml();
+    let sticky = plain.replacen("[[service]]\n", "[[service]]\naffinity = \"client\"\n", 1);
+    (1..=MEMBERS).for_each(|id| site.configure(id, |_, settings| settings + &plain));
+    site.member(3).set_program(&old_program());
+    site.restart_all();
+
+    site.configure(1, |_, settings| settings + &sticky);
+    assert_reports(&site.phalanx(1, &["reload"]), 2, "runs version 0.2");
+    let mut check = Command::new(program());
+    check.arg("check").arg(site.directory.path().join("member1.toml")).stdout(Stdio::piped());
+    let check =
+        site.world.members[0].netns.spawn(&mut check).expect("start").wait_with_output().expect("run");
+    assert_reports(&check, 0, "member 3 (");
+
+    site.member(3).kill().expect("SIGKILL");
+    site.until_ready(&[1, 2]);
+    until("the old member is gone", || site.phalanx(1, &["reload"]).status.success());
+    site.configure(2, |_, settings| settings + &sticky);
+    assert!(site.phalanx(2, &["reload"]).status.success());
+    site.member(3).start().expect("start");
+    until("the old member reports that it cannot join", || {
+        site.ask(3, "/healthz").to_string().contains("[[service]]")
+    });
+    assert_eq!(site.ask(1, "/v1/members")["members"].as_array().map(Vec::len), Some(2));
 }

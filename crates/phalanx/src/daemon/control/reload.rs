@@ -11,14 +11,20 @@ use phalanx_membership::{KeyRing, MemberState};
 use super::backends::{Selection, services};
 use super::{Configured, ControlDriver};
 use crate::daemon::membership::Command;
-use phalanx_config::{ClusterConfig, Config, ForwarderConfig, MemberConfig, ServiceSpec};
+use phalanx_config::{
+    ClusterConfig, Config, ForwarderConfig, MemberConfig, ServiceSpec, unsupported_setting,
+};
 use phalanx_services::with_overrides;
 
 /// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
     Config {
         services: new.services,
-        member: MemberConfig { weight: new.member.weight, ..old.member.clone() },
+        member: MemberConfig {
+            weight: new.member.weight,
+            advertise: new.member.advertise,
+            ..old.member.clone()
+        },
         cluster: ClusterConfig { keys: new.cluster.keys, ..old.cluster.clone() },
         forwarder: ForwarderConfig { syn_flood_rate: new.forwarder.syn_flood_rate, ..old.forwarder.clone() },
         ..old.clone()
@@ -59,6 +65,12 @@ impl ControlDriver {
                 )
             }
         };
+        // The catalog refuses all changes while an old member is present.
+        let members = self.core.view().members.iter();
+        let members = members.map(|member| (member.id.0, member.address.ip(), &*member.metadata.version));
+        if is_of_file && let Some(refusal) = unsupported_setting(&file.services, members) {
+            anyhow::bail!(refusal);
+        }
         let waiting = self.config.needs_restart(&file);
         let mut config = reloaded(&self.config, file);
         let configured = Configured::new(&config, applied);
@@ -111,6 +123,7 @@ impl ControlDriver {
         self.configured = Arc::new(configured);
         self.apply_to_config(now);
         self.apply_backends(selection);
+        self.exchange_nat_replies(now);
         self.membership.command(Command::SharedSettings(self.config.shared_settings()));
         if !is_of_file {
             self.publish_metadata();
@@ -145,6 +158,7 @@ mod tests {
         let mut new = old.clone();
         new.member.address = "10.9.1.99".parse().expect("an address");
         new.member.weight += 1;
+        new.member.advertise = false;
         new.cluster.gossip_port += 1;
         new.cluster.keys = vec![ClusterKey([9; 32])];
         new.forwarder.max_flows += 1;
@@ -158,6 +172,7 @@ mod tests {
         assert_eq!(old.needs_restart(&reloaded), [""; 0]);
         assert_eq!(reloaded.member.address, old.member.address);
         assert_eq!(reloaded.member.weight, new.member.weight);
+        assert!(!reloaded.member.advertise);
         assert_eq!(reloaded.cluster.keys, new.cluster.keys);
         assert_eq!(reloaded.forwarder.syn_flood_rate, new.forwarder.syn_flood_rate);
         assert_eq!(reloaded.services, new.services);

@@ -13,6 +13,8 @@ use crate::vip_state::Reason;
 /// The state of all VIPs at one time. ARP and NDP, routes, the admin API and `leave` all read this value.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Advertisements {
+    /// `member.advertise` is false.
+    pub(crate) disabled: bool,
     pub(crate) offer: Arc<Offer>,
     /// The members of the membership view, sorted by ID.
     pub(crate) members: Vec<Member>,
@@ -40,6 +42,11 @@ impl Advertisements {
     /// This member's offer: the list of VIPs that it can advertise.
     pub const fn offer(&self) -> &Arc<Offer> {
         &self.offer
+    }
+
+    /// Returns false while `member.advertise` is false.
+    pub const fn is_enabled(&self) -> bool {
+        !self.disabled
     }
 
     /// The VIPs and gateways of all services, in order.

@@ -100,7 +100,7 @@ impl Evaluator {
         let members: Vec<Member> = inputs.members.iter().map(|member| self.with_own_offer(member)).collect();
         let combine = |(address, verdicts)| (address, self.combine(inputs, &members, address, verdicts));
         let vips = verdicts.into_iter().map(combine).collect();
-        Advertisements { offer: Arc::clone(&self.offer), members, vips }
+        Advertisements { disabled: inputs.disabled, offer: Arc::clone(&self.offer), members, vips }
     }
 
     /// Returns true if a VIP is [`VipState::New`]. Only then does the result depend on the members' backend digests.

@@ -12,5 +12,5 @@ pub mod tc_ingress_monitor;
 
 pub use interfaces::InterfaceDriver;
 pub use local_delivery::{DeliveryDevice, PLACEHOLDER_ADDRESS, own_backend};
-pub use next_hops::{NextHopDriver, Obstacle, Role, Unreachable};
+pub use next_hops::{NextHopDriver, Obstacle, Role, Unreachable, nat_obstacles};
 pub use path_mtu_icmp_listener::PathMtuDriver;

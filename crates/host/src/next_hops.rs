@@ -5,6 +5,7 @@
 //! tables change.
 
 mod local_backend;
+mod nat_host_check;
 mod obstacle;
 mod resolver;
 
@@ -21,6 +22,8 @@ use phalanx_forwarder::Forwarder;
 use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
 
 use self::local_backend::LocalBackend;
+use self::nat_host_check::NatHostCheck;
+pub use self::nat_host_check::nat_obstacles;
 use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
@@ -72,9 +75,10 @@ fn with_sources(destinations: &Destinations, sources: &[Option<IpAddr>]) -> Dest
 }
 
 impl NextHopDriver {
-    /// Starts resolving next hops for `forwarder`. Their MTUs are capped by `path_mtus`.
+    /// Starts resolving next hops for `forwarder`, which receives on `interfaces`. Their MTUs are capped by `path_mtus`.
     pub fn start(
         forwarder: Arc<dyn Forwarder>,
+        interfaces: &[String],
         path_mtus: Arc<PathMtus>,
         notices: Notices,
     ) -> anyhow::Result<Self> {
@@ -88,6 +92,7 @@ impl NextHopDriver {
         let task = Task {
             monitor,
             local_backend: LocalBackend::start(waker.clone(), notices.clone())?,
+            nat_host_check: NatHostCheck::new(interfaces.to_vec()),
             resolver: Resolver::new(netlink, Arc::clone(&path_mtus)),
             path_mtus,
             forwarder,
@@ -149,6 +154,7 @@ struct Task {
     monitor: Monitor,
     resolver: Resolver,
     local_backend: LocalBackend,
+    nat_host_check: NatHostCheck,
     path_mtus: Arc<PathMtus>,
     forwarder: Arc<dyn Forwarder>,
     notices: Notices,
@@ -206,6 +212,7 @@ impl Task {
                 *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
                 self.forwarder.set_next_hops(hops.next_hops);
                 report_unreachable(&self.notices, &mut topics, &hops.unreachable, hops.reachable);
+                self.nat_host_check.update(&self.notices, &hops.nat_interfaces);
                 self.local_backend.update(&*self.forwarder, &destinations, &hops.local);
                 *lock(&self.published) = Published {
                     unresolved: hops.unresolved,

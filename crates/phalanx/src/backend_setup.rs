@@ -87,6 +87,11 @@ fn run(args: &BackendSetupArgs) -> Result<ExitCode> {
 impl BackendSetupArgs {
     fn setups(&self) -> Result<Vec<Setup>> {
         let Self { method, outer, gue_port, member, .. } = *self;
+        anyhow::ensure!(
+            method != Method::Nat,
+            "a backend of method nat needs neither the VIP nor a tunnel, so nothing was changed; route its replies through \
+             the service's gateway instead, for example with `ip route replace default via GATEWAY`"
+        );
         anyhow::ensure!(gue_port.is_none() || method == Method::Gue, "--gue-port needs --method gue");
         anyhow::ensure!(outer.is_none() || method != Method::L2, "--outer needs --method ipip or gue");
         let (outer, gue_port) = (outer.unwrap_or(Outer::Both), gue_port.unwrap_or(GUE_PORT));
@@ -185,6 +190,7 @@ mod tests {
             "--vip ::ffff:127.0.0.1 --method l2",
             "--vip fe80::1 --method l2",
             "--vip 224.0.0.1 --method l2",
+            "--vip 192.0.2.1 --method nat",
             "--vip 192.0.2.1 --method l2 --outer ipv4",
             "--vip 192.0.2.1 --method ipip --gue-port 6080",
             "--vip 192.0.2.1 --method gue --gue-port 0",

@@ -33,6 +33,8 @@ pub enum Obstacle {
     GatewayNoReply(IpAddr, String),
     /// The destination is this host, and the veth pair that returns packets to the kernel could not be set up.
     Own(String),
+    /// The method is `nat`, but the backend is this host, whose own packets no forwarder sees.
+    OwnNat,
     /// The destination itself does not answer ARP or NDP on this interface.
     NoReply(String),
 }
@@ -71,6 +73,10 @@ impl fmt::Display for Obstacle {
             Self::Own(why) => {
                 write!(f, "the address belongs to this host, and local delivery cannot be set up: {why}")
             }
+            Self::OwnNat => f.write_str(
+                "method nat cannot translate the replies of a server on a member's own host; remove this backend, or use \
+                 method l2, ipip or gue",
+            ),
             Self::NoReply(interface) => {
                 write!(f, "no ARP or NDP reply on {interface}")
             }
@@ -85,6 +91,8 @@ pub enum Role {
     Member,
     /// The destination is a backend of a service.
     Backend,
+    /// The destination is the previous load balancer of a service. It does not affect the member's readiness.
+    Previous,
 }
 
 /// A needed destination that is currently unreachable.
@@ -117,9 +125,17 @@ pub(super) fn report_unreachable(
         let (subject, summary) = match role {
             Role::Member => ("next hop to members", "no working next hop to member"),
             Role::Backend => ("next hop to backends", "no working next hop to backend"),
+            Role::Previous => {
+                ("next hop to previous load balancers", "no working next hop to previous load balancer")
+            }
         };
         let topic = format!("{subject}: {why}");
-        let detail = format!("{} cannot be reached: {why}", names(*role, addresses));
+        let advice = if *role == Role::Previous {
+            "; if it is retired, remove `previous` from its services"
+        } else {
+            ""
+        };
+        let detail = format!("{} cannot be reached: {why}{advice}", names(*role, addresses));
         notice!(notices, &topic, Severity::Warning, summary, &detail, count = addresses.len(), reason = %why);
         current.insert(topic);
     }
@@ -143,6 +159,8 @@ fn names(role: Role, addresses: &[IpAddr]) -> String {
         (Role::Member, _) => "members",
         (Role::Backend, 1) => "backend",
         (Role::Backend, _) => "backends",
+        (Role::Previous, 1) => "previous load balancer",
+        (Role::Previous, _) => "previous load balancers",
     };
     let named: Vec<String> = addresses.iter().take(MAX_LISTED).map(IpAddr::to_string).collect();
     let more = match addresses.len() - named.len() {
@@ -179,6 +197,14 @@ mod tests {
         assert_eq!(reported(&both, 1).0, [""; 0]);
         assert_eq!(reported(&both[1..], 0).0, [""; 0]);
         assert_eq!(reported(&[], 0), (vec![], vec![]));
+    }
+
+    #[test]
+    fn unreachable_previous_load_balancer_is_only_a_warning() {
+        let (not_ready, warnings) =
+            reported(&[Unreachable { role: Role::Previous, ..backend(1, Obstacle::NoRoute) }], 0);
+        assert_eq!(not_ready, [""; 0]);
+        assert!(warnings[0].starts_with("previous load balancer 10.0.0.1 cannot be reached"), "{warnings:?}");
     }
 
     #[test]

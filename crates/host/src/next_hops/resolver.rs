@@ -9,10 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_control::{Destination, Destinations};
+use phalanx_flow::Method;
 use phalanx_forwarder::{NextHop, NextHops};
 use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, RouteKind};
 
 use super::local_backend::LocalState;
+use super::nat_host_check::NatInterface;
 use super::obstacle::{Obstacle, Role, Unreachable};
 use crate::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
 use crate::path_mtu::cache::PathMtus;
@@ -100,6 +102,8 @@ pub(super) struct ResolvedHops {
     pub(super) reachable: usize,
     /// The backends on this host.
     pub(super) local: LocalState,
+    /// The interfaces that lead to the NAT backends of the services.
+    pub(super) nat_interfaces: BTreeSet<NatInterface>,
 }
 
 pub(super) struct Resolver {
@@ -113,6 +117,8 @@ pub(super) struct Resolver {
     /// The links as of the last time that the routes were read.
     links: HashMap<u32, Link>,
     own_backend: OwnBackend,
+    /// This host's addresses. They are read only while replies are translated.
+    local_addresses: Option<Vec<IpAddr>>,
 }
 
 impl Resolver {
@@ -125,12 +131,14 @@ impl Resolver {
             neighbours: HashMap::new(),
             links: HashMap::new(),
             own_backend: OwnBackend::default(),
+            local_addresses: None,
         }
     }
 
     /// Looks up the routes to all destinations again.
     pub(super) fn read(&mut self, destinations: &Destinations, now: Instant) {
         self.links.clear();
+        self.read_local_addresses(destinations);
         let before = std::mem::take(&mut self.found);
         for destination in destinations.members.iter().chain(&destinations.backends) {
             if !self.found.contains_key(destination) {
@@ -149,6 +157,9 @@ impl Resolver {
 
     /// Looks up the routes to new destinations only.
     pub(super) fn read_new(&mut self, destinations: &Destinations, now: Instant) {
+        if self.local_addresses.is_some() != destinations.has_nat_replies {
+            self.read_local_addresses(destinations);
+        }
         for destination in destinations.members.iter().chain(&destinations.backends) {
             if !self.found.contains_key(destination) {
                 let found = self.find(destination, &destinations.vips, None, now);
@@ -193,9 +204,12 @@ impl Resolver {
     /// Builds the next hops from the current routes and neighbours.
     pub(super) fn resolve(&self, destinations: &Destinations, now: Instant) -> ResolvedHops {
         let mut hops = ResolvedHops::default();
-        let mut of = |destinations: &[Destination], role: Role| -> Vec<Option<NextHop>> {
+        let mut of = |list: &[Destination], role: Role| -> Vec<Option<NextHop>> {
             let one = |destination: &Destination| {
                 let (next_hop, obstacle) = self.choose(destination);
+                let is_previous =
+                    role == Role::Backend && destinations.previous.contains(&destination.address);
+                let role = if is_previous { Role::Previous } else { role };
                 // The list of members includes this member.
                 let is_us = role == Role::Member && destination.source == Some(destination.address);
                 if destination.is_needed && !is_us {
@@ -211,7 +225,7 @@ impl Resolver {
                 let path_mtu = self.path_mtus.to(destination.address, now).unwrap_or(u16::MAX);
                 next_hop.map(|next_hop| NextHop { mtu: next_hop.mtu.min(path_mtu), ..next_hop })
             };
-            destinations.iter().map(one).collect()
+            list.iter().map(one).collect()
         };
         let members = of(&destinations.members, Role::Member);
         let backends = of(&destinations.backends, Role::Backend);
@@ -224,8 +238,31 @@ impl Resolver {
         // The list stays empty where all tunnels use `member.address`, which saves the packet path a cache line.
         let with_source = destinations.backends.iter().filter(|_| !self.sources.is_empty());
         let sources = with_source.map(|backend| self.sources.get(backend).copied()).collect();
-        hops.next_hops = NextHops { members, backends, sources };
+        let local_addresses = self.local_addresses.clone().unwrap_or_default();
+        hops.next_hops = NextHops { members, backends, sources, local_addresses };
+        for backend in destinations.backends.iter().filter(|backend| backend.is_needed && is_nat(backend)) {
+            if let Some(RouteResult::Paths(paths)) = self.found.get(backend) {
+                let is_ipv4 = backend.address.is_ipv4();
+                hops.nat_interfaces
+                    .extend(paths.iter().map(|path| NatInterface { name: path.name.clone(), is_ipv4 }));
+            }
+        }
         hops
+    }
+
+    /// Reads the addresses to which NAT backends send packets that are not replies, such as those of health checks.
+    fn read_local_addresses(&mut self, destinations: &Destinations) {
+        if !destinations.has_nat_replies {
+            self.local_addresses = None;
+            return;
+        }
+        match self.netlink.addresses() {
+            Ok(all) => {
+                let addresses: BTreeSet<IpAddr> = all.iter().map(|own| own.address).collect();
+                self.local_addresses = Some(addresses.into_iter().filter(|own| !own.is_loopback()).collect());
+            }
+            Err(error) => tracing::debug!(%error, "cannot read this host's addresses"),
+        }
     }
 
     /// Returns the MAC addresses of the on-link members. Members behind a router are omitted, because their frames carry
@@ -303,10 +340,10 @@ impl Resolver {
         };
         // An unencapsulated packet keeps the client's source address, so routing rules for the member's address do not
         // apply.
-        let applies =
-            |source: &IpAddr| !destination.is_on_link() && source.is_ipv4() == destination.address.is_ipv4();
+        let is_encapsulated = !destination.is_on_link() && !is_nat(destination);
+        let applies = |source: &IpAddr| is_encapsulated && source.is_ipv4() == destination.address.is_ipv4();
         let mut source = destination.source.filter(applies);
-        let is_tunnel = destination.backend.is_some_and(|_| !destination.is_on_link());
+        let is_tunnel = destination.backend.is_some() && is_encapsulated;
         if is_tunnel && source.is_none() {
             match self.select_source(destination.address, vips) {
                 Ok(Ok(selected)) => source = Some(selected),
@@ -334,6 +371,9 @@ impl Resolver {
         let hop = match result {
             Ok(Hop { kind: RouteKind::Local, .. }) if destination.backend.is_none() => {
                 return RouteResult::Local;
+            }
+            Ok(Hop { kind: RouteKind::Local, .. }) if is_nat(destination) => {
+                return RouteResult::Unusable(Obstacle::OwnNat);
             }
             Ok(Hop { kind: RouteKind::Local, .. }) => {
                 return match self.own_backend.next_hop(&mut self.netlink) {
@@ -435,6 +475,10 @@ impl Resolver {
         }
         entry
     }
+}
+
+fn is_nat(destination: &Destination) -> bool {
+    destination.backend.is_some_and(|backend| backend.method == Method::Nat as u8)
 }
 
 impl RoutePath {

@@ -24,6 +24,8 @@ pub(super) enum Method {
     Ipip,
     /// IP in UDP.
     Gue,
+    /// Translated packets. Such a backend needs only a route, which the command explains.
+    Nat,
 }
 
 /// The address families of a tunnel's outer header.
@@ -165,7 +167,7 @@ impl Setup {
     fn tunnels(&self) -> Vec<Tunnel> {
         let over_ipv4 = if self.vip.is_ipv4() { Tunnel::Tunl0 } else { Tunnel::Sit0 };
         match (self.method, self.outer) {
-            (Method::L2, _) => vec![],
+            (Method::L2 | Method::Nat, _) => vec![],
             (_, Outer::Ipv4) => vec![over_ipv4],
             (_, Outer::Ipv6) => vec![Tunnel::Ip6tnl0],
             (_, Outer::Both) => vec![over_ipv4, Tunnel::Ip6tnl0],

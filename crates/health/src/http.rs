@@ -1,34 +1,12 @@
 //! A minimal HTTP client that sends one request per connection, for health checks.
 
 use std::io;
-use std::net::SocketAddr;
-use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::Empty;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-
-/// The maximum size of a response body, in bytes. The metrics of a thousand backends need less than 1 MB.
-const MAX_BODY: usize = 16 << 20;
-
-/// GETs `path` over `stream`, and returns the status and the whole body. The caller must apply a timeout.
-pub async fn get(stream: TcpStream, host: &str, path: &str) -> io::Result<(u16, Vec<u8>)> {
-    let read = |response: Response<Incoming>| async {
-        let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), MAX_BODY).collect().await;
-        Ok((status, body.map_err(io::Error::other)?.to_bytes().to_vec()))
-    };
-    exchange(stream, host, path, read).await?
-}
-
-/// GETs `path` from `server` within `timeout`.
-pub async fn get_from(server: SocketAddr, path: &str, timeout: Duration) -> io::Result<(u16, Vec<u8>)> {
-    let send = async { get(TcpStream::connect(server).await?, &server.to_string(), path).await };
-    tokio::time::timeout(timeout, send).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-}
 
 /// GETs `path` over `stream`, and passes the response to `read`. The caller must apply a timeout.
 pub(crate) async fn exchange<F: Future>(
@@ -64,8 +42,11 @@ pub(crate) async fn exchange<F: Future>(
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
+    use http_body_util::BodyExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -87,7 +68,12 @@ mod tests {
         (address, task)
     }
 
-    const SECOND: Duration = Duration::from_secs(1);
+    async fn body(server: SocketAddr, path: &str) -> io::Result<Bytes> {
+        let stream = TcpStream::connect(server).await?;
+        let body =
+            exchange(stream, &server.to_string(), path, |response| response.into_body().collect()).await?;
+        Ok(body.map_err(io::Error::other)?.to_bytes())
+    }
 
     #[tokio::test]
     async fn body_is_read_with_and_without_content_length() {
@@ -97,7 +83,7 @@ mod tests {
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
         ] {
             let (address, request) = server(response).await;
-            assert_eq!(get_from(address, "/x?y=1", SECOND).await.unwrap(), (200, b"hello".to_vec()));
+            assert_eq!(body(address, "/x?y=1").await.unwrap(), "hello");
             let request = request.await.unwrap();
             assert!(request.starts_with("GET /x?y=1 HTTP/1.1\r\n"), "{request}");
             assert!(request.contains(&format!("host: {address}\r\n")), "{request}");
@@ -108,7 +94,7 @@ mod tests {
     async fn truncated_or_non_http_response_is_an_error() {
         for response in [&b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhello"[..], b"SSH-2.0-x\r\n", b""] {
             let (address, _request) = server(response).await;
-            assert!(get_from(address, "/", SECOND).await.is_err());
+            assert!(body(address, "/").await.is_err());
         }
     }
 
@@ -118,13 +104,5 @@ mod tests {
         let stream = TcpStream::connect(address).await.unwrap();
         let status = exchange(stream, "h", "/", |response| async move { response.status() });
         assert_eq!(status.await.unwrap(), 503);
-    }
-
-    #[tokio::test]
-    async fn silent_server_times_out() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let error = get_from(address, "/", Duration::from_millis(50)).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -31,7 +31,7 @@ mod dns;
 mod driver;
 mod failure_diagnosis;
 mod firewall;
-pub mod http;
+mod http;
 mod local_error;
 mod network;
 mod ports;

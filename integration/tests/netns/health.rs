@@ -296,7 +296,7 @@ fn services_share_a_check_only_on_the_same_vip() {
             let mut config = config(&["10.0.0.2"], "kind = \"tcp\"");
             let web = config.services.remove(0);
             for (vip, port) in vips.into_iter().zip(1000..) {
-                config.services.push(ServiceSpec { address: ip(vip), port, ..web.clone() });
+                config.services.push(ServiceSpec { address: ip(vip), ..web.clone().with_port(port) });
             }
             let (link, (sender, _changes)) = (link("10.0.0.2"), mpsc::unbounded_channel());
             let driver =

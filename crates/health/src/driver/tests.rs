@@ -45,7 +45,7 @@ async fn only_backends_that_were_in_use_stay_in_use_while_unknown() {
     let (mut driver, mut config) = (start(), checked());
     let web = &mut config.services[0];
     web.backends.push(BackendSpec { address: [10, 0, 2, 22].into(), ..web.backends[0].clone() });
-    let other_port = ServiceSpec { name: "other".to_owned(), port: 81, ..web.clone() };
+    let other_port = ServiceSpec { name: "other".to_owned(), ..web.clone().with_port(81) };
     config.services.push(other_port);
     assert_eq!(reload(&mut driver, &config), [IN_USE, NEW, NEW, NEW]);
     // Without the check all four are in use, and stay so when it returns.
@@ -69,7 +69,7 @@ async fn health_and_counters_follow_the_service_identity() {
     config.services[0].health.as_mut().unwrap().port += 1;
     assert_eq!((reload(&mut driver, &config), driver.statuses()[0].good), (vec![IN_USE], 1));
     // Negative control: the same name on another port is another service.
-    config.services[0].port += 1;
+    config.services[0] = config.services[0].clone().with_port(config.services[0].port + 1);
     assert_eq!((reload(&mut driver, &config), driver.statuses()[0].good), (vec![NEW], 0));
 }
 
@@ -80,7 +80,9 @@ async fn shared_check_keeps_running_while_any_service_uses_it() {
         |driver: &HealthDriver| driver.running.values().map(|check| check.task.id()).collect::<Vec<_>>();
     reload(&mut driver, &config);
     let first = tasks(&driver);
-    config.services.push(ServiceSpec { name: "other".to_owned(), port: 81, ..config.services[0].clone() });
+    config
+        .services
+        .push(ServiceSpec { name: "other".to_owned(), ..config.services[0].clone().with_port(81) });
     assert_eq!((reload(&mut driver, &config), tasks(&driver)), (vec![IN_USE, NEW], first.clone()));
     config.services.remove(0);
     assert_eq!((reload(&mut driver, &config), tasks(&driver)), (vec![NEW], first.clone()));

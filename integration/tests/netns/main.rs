@@ -18,6 +18,7 @@ mod lab_reloads;
 mod lab_self_test;
 mod lan;
 mod lan_protocol;
+mod nat;
 mod netlink;
 mod operator_site;
 mod operator_status;

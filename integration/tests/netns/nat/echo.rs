@@ -1,0 +1,83 @@
+//! A TCP echo server that first reports the addresses that it sees, and its client.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use phalanx::lab::netns::Netns;
+use phalanx_integration::{SOON, until};
+
+/// Serves until it is dropped.
+pub(super) struct Server {
+    _alive: Arc<()>,
+}
+
+impl Server {
+    pub(super) fn start(netns: &Netns, address: SocketAddr) -> Self {
+        let (listener, alive) = (netns.listen(address, 128).unwrap(), Arc::new(()));
+        let owner = Arc::downgrade(&alive);
+        thread::spawn(move || {
+            while owner.strong_count() > 0 {
+                match listener.accept() {
+                    Ok((stream, client)) => drop(thread::spawn(move || echo(&stream, address, client))),
+                    Err(_) => thread::sleep(Duration::from_millis(10)),
+                }
+            }
+        });
+        Self { _alive: alive }
+    }
+}
+
+fn echo(mut stream: &TcpStream, own: SocketAddr, client: SocketAddr) -> io::Result<u64> {
+    stream.set_read_timeout(Some(4 * SOON))?;
+    stream.write_all(format!("{own} {client}\n").as_bytes())?;
+    io::copy(&mut { stream }, &mut stream)
+}
+
+/// A client's connection to a [`Server`].
+pub(super) struct Connection {
+    stream: TcpStream,
+    /// The address on which the server accepted the connection.
+    pub(super) backend: SocketAddr,
+}
+
+impl Connection {
+    /// Connects, and asserts that the server sees the client's own address and port.
+    pub(super) fn open(netns: &Netns, service: SocketAddr) -> Self {
+        let stream = netns.connect(service, SOON).unwrap_or_else(|error| panic!("{service}: {error:#}"));
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_write_timeout(Some(SOON)).unwrap();
+        let mut line = String::new();
+        BufReader::new(&stream).read_line(&mut line).unwrap_or_else(|error| panic!("{service}: {error}"));
+        let (backend, client) = line.trim().split_once(' ').expect("two addresses");
+        assert_eq!(client.parse(), Ok(stream.local_addr().unwrap()));
+        Self { backend: backend.parse().unwrap(), stream }
+    }
+
+    /// Opens connections until one reaches `backend`.
+    pub(super) fn open_to(netns: &Netns, service: SocketAddr, backend: SocketAddr) -> Self {
+        let mut found = None;
+        until(&format!("a connection to {service} reaches {backend}"), || {
+            found = Some(Self::open(netns, service)).filter(|connection| connection.backend == backend);
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// Uploads `length` bytes, and asserts that the same bytes come back.
+    pub(super) fn assert_echoes(&self, length: usize, what: &str) {
+        let (sent, mut received) = (pattern(length), vec![0; length]);
+        let result = thread::scope(|scope| {
+            scope.spawn(|| (&self.stream).write_all(&sent));
+            (&self.stream).read_exact(&mut received)
+        });
+        assert!(result.is_ok() && received == sent, "{what}, with backend {}: {result:?}", self.backend);
+    }
+}
+
+/// Returns bytes whose period divides no segment size.
+pub(super) fn pattern(length: usize) -> Vec<u8> {
+    (0..251).cycle().take(length).collect()
+}

@@ -1,0 +1,86 @@
+//! Connections survive the loss of the member that holds the gateway, and the removal of their backend.
+//!
+//! The client can reach the backends' own addresses, so it resets any connection whose reply leaks untranslated.
+
+use std::process::Command;
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{program, until};
+
+use super::echo::Connection;
+use super::network::{FAMILIES, Family};
+use super::{MEMBERS, Site, other, web, web_backends, web_services};
+
+/// The connections to each backend of each family. Both members own some.
+const CONNECTIONS: usize = 6;
+
+#[test]
+fn rawsock_connections_survive_the_gateway_and_their_backend() {
+    connections_survive(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn xdp_connections_survive_the_gateway_and_their_backend() {
+    connections_survive(ForwarderKind::Xdp);
+}
+
+fn connections_survive(forwarder: ForwarderKind) {
+    let mut site = Site::new(forwarder);
+    site.start("", &web_services(0..3));
+    let mut connections = Vec::new();
+    for family in FAMILIES {
+        site.split_directions(family);
+        for backend in web_backends(family) {
+            connections.extend(
+                (0..CONNECTIONS).map(|_| Connection::open_to(&site.network.client, web(family), backend)),
+            );
+        }
+    }
+    let assert_alive =
+        |what: &str| connections.iter().for_each(|connection| connection.assert_echoes(100, what));
+
+    for id in MEMBERS {
+        site.reload(id, "", &web_services(1..3));
+    }
+    assert_alive("a backend is removed");
+    for family in FAMILIES {
+        for _ in 0..20 {
+            assert_ne!(Connection::open(&site.network.client, web(family)).backend, web_backends(family)[0]);
+        }
+    }
+
+    for family in FAMILIES {
+        site.until_safe();
+        let holder = site.split_directions(family);
+        // The previous holder may have announced last, before it learned of the election. The holder repeats its own.
+        until("the backend uses the elected member", || site.network.gateway_member(family) == Some(holder));
+        FAMILIES.into_iter().for_each(|family| site.network.route_vip(family, other(holder)));
+        site.member(holder).kill().unwrap();
+        until("the gateways move", || {
+            assert_alive("the gateway's member is killed");
+            FAMILIES.iter().all(|family| site.network.gateway_member(*family) == Some(other(holder)))
+        });
+        assert_alive("the gateway has moved");
+
+        // The new process can learn of the removed backend only from its peer.
+        let file = site.directory.path().join(format!("member{holder}.toml"));
+        let mut detach = Command::new(program());
+        detach.args(["detach", "--config"]).arg(file);
+        let detached = site.network.members[holder as usize - 1].enter(|| detach.output()).unwrap().unwrap();
+        assert!(detached.status.success(), "{detached:?}");
+        site.member(holder).start().unwrap();
+        until("the gateway returns", || site.network.gateway_member(family) == Some(holder));
+        assert_alive("the gateway's member has joined again");
+    }
+
+    site.until_safe();
+    let holder = site.split_directions(Family::V4);
+    site.network.route_vip(Family::V6, other(holder));
+    site.member(holder).leave().unwrap();
+    until("the member has left", || {
+        assert_alive("the gateway's member leaves");
+        assert_eq!(site.member(holder).poll_exit().unwrap(), None);
+        !site.member(holder).has_process()
+    });
+    assert_alive("the gateway's member has left");
+}

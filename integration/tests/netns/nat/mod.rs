@@ -1,0 +1,176 @@
+//! Method `nat` from end to end, with the kernel's sockets as clients and servers. Each cluster serves both address
+//! families.
+
+mod echo;
+mod failover;
+mod host_setup;
+mod network;
+mod translation;
+
+use std::net::SocketAddr;
+use std::process::{Command, Output};
+
+use phalanx::lab::bpffs::Pins;
+use phalanx::lab::member::{HASH_SEED, Member, write_key};
+use phalanx::lab::metrics;
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::manual_cluster::directory;
+use phalanx_integration::{PrintLogsOnPanic, program, until};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use self::echo::Server;
+use self::network::{FAMILIES, Family, Network};
+
+/// Two members and the servers of [`web_backends`].
+struct Site {
+    members: Vec<Member>,
+    forwarder: ForwarderKind,
+    _servers: Vec<Server>,
+    network: Network,
+    pins: Pins,
+    _logs: PrintLogsOnPanic,
+    directory: TempDir,
+}
+
+/// The IDs of the members.
+const MEMBERS: [u32; 2] = [1, 2];
+
+impl Site {
+    /// Builds the site, without starting the members.
+    fn new(forwarder: ForwarderKind) -> Self {
+        let (network, directory) = (Network::build(MEMBERS.len() as u32, forwarder), directory());
+        write_key(&directory.path().join("cluster.key")).unwrap();
+        let hosts = [&network.near, &network.near, &network.far];
+        let backends = FAMILIES.into_iter().flat_map(|family| hosts.into_iter().zip(web_backends(family)));
+        let member =
+            |(id, netns)| Member::new(id, std::sync::Arc::clone(netns), &program(), directory.path());
+        Self {
+            members: MEMBERS.into_iter().zip(&network.members).map(member).collect(),
+            forwarder,
+            _servers: backends.map(|(netns, address)| Server::start(netns, address)).collect(),
+            pins: Pins::mount(directory.path()).unwrap(),
+            _logs: PrintLogsOnPanic(directory.path().to_owned()),
+            network,
+            directory,
+        }
+    }
+
+    /// Writes the file of member `id`, with more lines for `[member]`.
+    fn configure(&self, id: u32, member_lines: &str, services: &str) {
+        let [address, one, two] = [id, 1, 2].map(|id| Family::V4.member(id));
+        let text = format!(
+            "[member]\nid = {id}\naddress = \"{address}\"\nseeds = [\"{one}\", \"{two}\"]\n{member_lines}\n\
+             [cluster]\nname = \"nat\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
+             [forwarder]\nkind = \"{}\"\ninterfaces = [\"eth0\", \"eth1\"]\nmax_flows = 4096\npin_dir = \"{}\"\n\
+             [admin]\nlisten = \"{}\"\n{services}",
+            self.forwarder.as_str(),
+            self.pins.of(id).display(),
+            metrics::ADMIN,
+        );
+        let member = &self.members[id as usize - 1];
+        member.configure(&member.with_state_dir(&member.with_socket(&text))).unwrap();
+    }
+
+    fn start(&mut self, member_lines: &str, services: &str) {
+        for id in MEMBERS {
+            self.configure(id, member_lines, services);
+            self.member(id).start().unwrap();
+        }
+        self.until_safe();
+    }
+
+    fn reload(&self, id: u32, member_lines: &str, services: &str) {
+        self.configure(id, member_lines, services);
+        self.succeed(id, &["reload"]);
+    }
+
+    fn member(&mut self, id: u32) -> &mut Member {
+        &mut self.members[id as usize - 1]
+    }
+
+    /// Runs a command against member `id`.
+    fn command(&self, id: u32, arguments: &[&str]) -> Output {
+        let socket = self.members[id as usize - 1].socket();
+        Command::new(program()).args(arguments).arg("--socket").arg(socket).output().unwrap()
+    }
+
+    fn succeed(&self, id: u32, arguments: &[&str]) {
+        let output = self.command(id, arguments);
+        assert!(output.status.success(), "{arguments:?}: {output:?}");
+    }
+
+    /// Returns a member's response, or null.
+    fn ask(&self, id: u32, path: &str) -> Value {
+        metrics::ask(&self.network.members[id as usize - 1], path).unwrap_or_default()
+    }
+
+    fn until_safe(&self) {
+        until("both members are safe to lose", || {
+            MEMBERS.iter().all(|id| self.ask(*id, "/healthz")["safe_to_lose"] == true)
+        });
+    }
+
+    /// Returns the member that answers for the gateway, according to member `id`.
+    fn elected(&self, id: u32, family: Family) -> Option<u32> {
+        let services = self.ask(id, "/v1/services");
+        let mut addresses = services["vips"].as_array()?.iter().filter(|vip| vip["gateway"] == true);
+        let gateway = addresses.find(|vip| vip["address"] == family.gateway().to_string())?;
+        gateway["answered_by"].as_u64().map(|id| id as u32)
+    }
+
+    /// Waits until the members agree on who holds the gateway, routes the VIP to the other one, and returns the holder.
+    fn split_directions(&self, family: Family) -> u32 {
+        let mut holder = None;
+        until("the members agree on who answers for the gateway", || {
+            holder = self.elected(1, family);
+            holder.is_some() && holder == self.elected(2, family)
+        });
+        self.network.route_vip(family, other(holder.unwrap()));
+        holder.unwrap()
+    }
+
+    /// Waits until both members have passed a check of each of `count` backends.
+    fn until_healthy(&self, count: usize) {
+        until("the backends pass their checks", || {
+            MEMBERS.iter().all(|id| {
+                let (_, text) =
+                    metrics::get(&self.network.members[*id as usize - 1], "/metrics").unwrap_or_default();
+                let passed = metrics::samples(&text)
+                    .filter(|(name, _)| name.starts_with("phalanx_health_checks") && name.contains("good"));
+                passed.filter(|(_, value)| *value > 0.0).count() == count
+            })
+        });
+    }
+}
+
+const fn other(member: u32) -> u32 {
+    3 - member
+}
+
+fn web(family: Family) -> SocketAddr {
+    SocketAddr::new(family.vip(), 80)
+}
+
+/// Two backends on one address, and one behind a router.
+fn web_backends(family: Family) -> [SocketAddr; 3] {
+    [(family.near(), 8080), (family.near(), 8081), (family.far(), 8080)].map(SocketAddr::from)
+}
+
+/// Renders the checked TCP service of each family, with these of its [`web_backends`].
+fn web_services(backends: std::ops::Range<usize>) -> String {
+    let lines = "[service.health]\nkind = \"tcp\"";
+    FAMILIES.map(|family| service(family, 80, lines, &web_backends(family)[backends.clone()])).concat()
+}
+
+/// Renders a NAT service with more `lines`.
+fn service(family: Family, port: u16, lines: &str, backends: &[SocketAddr]) -> String {
+    let name = format!("port{port}-{family:?}").to_lowercase();
+    let (vip, gateway) = (family.vip(), family.gateway());
+    let head = format!(
+        "[[service]]\nname = \"{name}\"\naddress = \"{vip}\"\nport = {port}\nmethod = \"nat\"\ngateway = \"{gateway}\"\n{lines}\n"
+    );
+    backends.iter().fold(head, |text, backend| {
+        text + &format!("[[service.backend]]\naddress = \"{}\"\nport = {}\n", backend.ip(), backend.port())
+    })
+}

@@ -1,0 +1,204 @@
+//! The network of the NAT tests. Every interface has an IPv4 and an IPv6 address.
+//!
+//! ```text
+//!            subnet 0          subnet 1     eth0         eth1    subnet 2
+//!   client ─────────── router ───────────────── members ────────────┬──── near backend
+//!                                                                   │                    subnet 3
+//!                                                                   └──── inner router ─────────── far backend
+//! ```
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::process::Command;
+use std::sync::Arc;
+
+use phalanx::lab::netns::Netns;
+use phalanx_forwarder::ForwarderKind;
+use phalanx_netlink::{Address, Veth, prepare_xdp_peer, switch_offloads_off};
+
+/// The MTU between the members leaves room for hand-offs.
+const FRONT_MTU: u32 = 1600;
+const MTU: u32 = 1500;
+
+/// The addresses of one family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Family {
+    V4,
+    V6,
+}
+
+pub(super) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+
+impl Family {
+    pub(super) fn address(self, subnet: u8, host: u8) -> IpAddr {
+        match self {
+            Self::V4 => [10, 0, subnet, host].into(),
+            Self::V6 => Ipv6Addr::new(0xfd00, subnet.into(), 0, 0, 0, 0, 0, host.into()).into(),
+        }
+    }
+
+    const fn prefix(self) -> u8 {
+        if matches!(self, Self::V4) { 24 } else { 64 }
+    }
+
+    pub(super) fn subnet(self, subnet: u8) -> String {
+        format!("{}/{}", self.address(subnet, 0), self.prefix())
+    }
+
+    pub(super) fn client(self) -> IpAddr {
+        self.address(0, 2)
+    }
+
+    pub(super) fn router(self) -> IpAddr {
+        self.address(1, 1)
+    }
+
+    pub(super) fn member(self, id: u32) -> IpAddr {
+        self.address(1, 10 + id as u8)
+    }
+
+    /// The VIP is in the members' subnet, so that they can advertise it by ARP and NDP too.
+    pub(super) fn vip(self) -> IpAddr {
+        self.address(1, 100)
+    }
+
+    pub(super) fn gateway(self) -> IpAddr {
+        self.address(2, 1)
+    }
+
+    pub(super) fn near(self) -> IpAddr {
+        self.address(2, 21)
+    }
+
+    pub(super) fn far(self) -> IpAddr {
+        self.address(3, 21)
+    }
+}
+
+pub(super) struct Network {
+    pub(super) client: Netns,
+    pub(super) router: Netns,
+    pub(super) members: Vec<Arc<Netns>>,
+    pub(super) near: Netns,
+    pub(super) inner_router: Netns,
+    pub(super) far: Netns,
+    _switch: Netns,
+    /// A veth receives from XDP only while it has a program itself.
+    _pass_programs: Vec<OwnedFd>,
+}
+
+impl Network {
+    pub(super) fn build(members: u32, forwarder: ForwarderKind) -> Self {
+        let [client, near, far, switch] = ["client", "near", "far", "switch"].map(|name| host(name, false));
+        let [router, inner_router] = ["router", "inner"].map(|name| host(name, true));
+        let members: Vec<_> = (1..=members).map(|id| Arc::new(host(&format!("member{id}"), true))).collect();
+        ip(&switch, "link add subnet1 up type bridge mcast_snooping 0");
+        ip(&switch, "link add subnet2 up type bridge mcast_snooping 0");
+        let mut pass_programs = Vec::new();
+        let mut plug = |netns: &Netns, interface: &str, subnet: u8, number: u8| {
+            let port = format!("port{subnet}-{number}");
+            cable((&switch, &port), (netns, interface), if subnet == 1 { FRONT_MTU } else { MTU });
+            ip(&switch, &format!("link set {port} master subnet{subnet}"));
+            add_addresses(netns, interface, subnet, number);
+            if forwarder == ForwarderKind::Xdp {
+                let index = switch.netlink().unwrap().link(&port).unwrap().index;
+                switch.enter(|| prepare_xdp_peer(&port)).unwrap().unwrap();
+                pass_programs
+                    .push(switch.enter(|| phalanx_forwarder_xdp::attach_pass(index)).unwrap().unwrap());
+            }
+        };
+        plug(&router, "eth0", 1, 1);
+        plug(&inner_router, "eth0", 2, 2);
+        plug(&near, "eth0", 2, 21);
+        for (member, number) in members.iter().zip(11..) {
+            // Strict reverse path filtering is the default of several distributions.
+            member.sysctl(&[("net/ipv4/conf/all/rp_filter", "1")]).unwrap();
+            plug(member, "eth0", 1, number);
+            plug(member, "eth1", 2, number);
+        }
+        for (router, host, subnet, number) in [(&router, &client, 0, 2), (&inner_router, &far, 3, 21)] {
+            cable((router, "eth1"), (host, "eth0"), MTU);
+            for (netns, interface, number) in [(router, "eth1", 1), (host, "eth0", number)] {
+                add_addresses(netns, interface, subnet, number);
+                // Otherwise no receiver would verify the translated checksums.
+                netns.enter(|| switch_offloads_off(interface)).unwrap().unwrap();
+            }
+        }
+        for family in FAMILIES {
+            let default = |netns: &Netns, via: IpAddr| ip(netns, &format!("route add default via {via}"));
+            default(&client, family.address(0, 1));
+            default(&near, family.gateway());
+            default(&inner_router, family.gateway());
+            default(&far, family.address(3, 1));
+            for member in &members {
+                default(member, family.router());
+                ip(member, &format!("route add {} via {}", family.subnet(3), family.address(2, 2)));
+            }
+        }
+        Self {
+            client,
+            router,
+            members,
+            near,
+            inner_router,
+            far,
+            _switch: switch,
+            _pass_programs: pass_programs,
+        }
+    }
+
+    /// Makes the router send the packets for the VIP, and for the backends' own addresses, to one member.
+    pub(super) fn route_vip(&self, family: Family, member: u32) {
+        for to in [family.vip().to_string(), family.subnet(2), family.subnet(3)] {
+            ip(&self.router, &format!("route replace {to} via {}", family.member(member)));
+        }
+    }
+
+    /// Returns the member to which the near backend sends its replies.
+    pub(super) fn gateway_member(&self, family: Family) -> Option<u32> {
+        let entry = ip(&self.near, &format!("neighbour show {}", family.gateway()));
+        let mac = |member: &Netns| member.netlink().unwrap().link("eth1").unwrap().mac.unwrap().to_string();
+        self.members.iter().zip(1..).find(|(member, _)| entry.contains(&mac(member))).map(|(_, id)| id)
+    }
+}
+
+/// Runs `ip` in a namespace, and returns its output.
+pub(super) fn ip(netns: &Netns, arguments: &str) -> String {
+    let output = netns.enter(|| Command::new("ip").args(arguments.split(' ')).output()).unwrap().expect("ip");
+    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn host(name: &str, forwards: bool) -> Netns {
+    let netns = Netns::new(name).expect("a namespace: these tests need root");
+    let forwards = if forwards { "1" } else { "0" };
+    let settings = [
+        ("net/ipv4/ip_forward", forwards),
+        ("net/ipv6/conf/all/forwarding", forwards),
+        ("net/ipv6/conf/default/accept_dad", "0"),
+        // The tests provoke many errors in a short time.
+        ("net/ipv4/icmp_ratelimit", "0"),
+        ("net/ipv6/icmp/ratelimit", "0"),
+    ];
+    netns.sysctl(&settings).unwrap();
+    netns
+}
+
+fn cable(one: (&Netns, &str), other: (&Netns, &str), mtu: u32) {
+    let peer_netns = Some(other.0.as_fd());
+    let veth = Veth { name: one.1, peer: other.1, peer_netns, mtu: Some(mtu), mac: None, peer_mac: None };
+    one.0.netlink().unwrap().create_veth(&veth).unwrap();
+    for (netns, interface) in [one, other] {
+        ip(netns, &format!("link set {interface} up"));
+    }
+}
+
+fn add_addresses(netns: &Netns, interface: &str, subnet: u8, host: u8) {
+    let mut netlink = netns.netlink().unwrap();
+    let index = netlink.link(interface).unwrap().index;
+    for family in FAMILIES {
+        netlink
+            .add_address(&Address { index, address: family.address(subnet, host), prefix: family.prefix() })
+            .unwrap();
+    }
+}

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::from_toml::{self, Purpose};
 use crate::keys::{self, ClusterKey, KEY_BYTES, KeyFileError};
-use crate::{ConfigError, ConfigWarning, Environment, Network, file};
+use crate::{Config, ConfigError, ConfigWarning, Environment, Network, file};
 
 /// The file that the packages install. It has no settings, and is the only file that [`NewCluster::create`] replaces.
 pub const PLACEHOLDER: &str = include_str!("../../../packaging/phalanx.toml");
@@ -72,7 +72,7 @@ impl NewCluster {
             _ => InitError::Io(path.to_owned(), error),
         };
         let text = self.to_toml(&keys::hash_seed().map_err(|error| failed(path, error))?);
-        let config = from_toml::build(path, &text, &WithKey(host), Purpose::Check).map_err(|errors| {
+        let config = check_draft(path, &text, host).map_err(|errors| {
             let without_place = |error| ConfigError { file: PathBuf::new(), line: 0, ..error };
             InitError::Invalid(errors.into_iter().map(without_place).collect())
         })?;
@@ -134,6 +134,11 @@ hash_seed = "{hash_seed}"
 "#
         )
     }
+}
+
+/// Validates a configuration as `phalanx check` will once its key file exists.
+pub fn check_draft(path: &Path, text: &str, host: &dyn Environment) -> Result<Config, Vec<ConfigError>> {
+    from_toml::build(path, text, &WithKey(host), Purpose::Check)
 }
 
 /// Formats a field, or an example of it as a comment.

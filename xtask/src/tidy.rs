@@ -27,7 +27,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-replication", &["phalanx-flow"]),
     ("phalanx-catalog", &[]),
     ("phalanx-netlink", &[]),
-    ("phalanx-admin", &["phalanx-config"]),
+    ("phalanx-admin", &["phalanx-config", "phalanx-forwarder"]),
     ("phalanx-admin-server", &["phalanx-admin", "phalanx-config"]),
     ("phalanx-forwarder", &["phalanx-flow"]),
     ("phalanx-forwarder-rawsock", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),

@@ -1,5 +1,6 @@
 // Builds the confirmation text and the request for each action. Does not use the DOM.
 
+import { backendName } from "./model.js";
 import { counted } from "./units.js";
 
 /**
@@ -104,7 +105,7 @@ function confirmBackend({ services }, { verb, service, backend }) {
       effects: ["All members give it a share of the new connections. Existing connections are not affected."],
     };
   }
-  const status = found?.backends.find(({ address }) => address === backend);
+  const status = found?.backends.find((one) => backendName(one) === backend);
   if (!found || !status) return null;
   const { weight } = status;
   const name = `${backend} of ${service}`;

@@ -1,4 +1,4 @@
-// The API's JSON types. Generated from crates/admin/src/{types,orders,overview,catalog_types}.rs by a test in src/page/tests.rs.
+// The API's JSON types. Generated from crates/admin/src/{types,orders,overview,catalog_types,takeover_types}.rs by a test in src/page/tests.rs.
 
 /** The response of `/v1/members`. */
 export interface Members {
@@ -126,6 +126,8 @@ export interface Services {
 export interface VipStatus {
   /** The VIP. */
   address: string;
+  /** True if the address is the floating gateway of NAT backends. */
+  gateway: boolean;
   /** The member that answers ARP or NDP requests for the VIP, or null if none does. */
   answered_by: number | null;
   /** The members that advertise the VIP by a route. Members before version 0.3 are not listed. */
@@ -144,12 +146,22 @@ export interface ServiceStatus {
   source: ServiceSource;
   /** The VIP. */
   address: string;
-  /** The service's port. */
+  /** The service's port, the first port of its range, or 0 for all ports. */
   port: number;
+  /** The last port of the service's range, or 65535 for all ports. Absent for a single port. */
+  last_port?: number;
   /** `tcp` or `udp`. */
   protocol: string;
-  /** `l2`, `ipip` or `gue`. */
+  /** `l2`, `ipip`, `gue` or `nat`. */
   method: string;
+  /** The floating gateway of the NAT backends, if there is one. */
+  gateway?: string;
+  /** The length of the client's prefix that selects the backend. Present only with client affinity. */
+  affinity_prefix?: number;
+  /** The prefixes from which packets are accepted. Absent if they are accepted from all. */
+  allowed_sources?: string[];
+  /** The progress of the takeover from the previous load balancer. Present only with `previous`. */
+  takeover?: Takeover;
   /** True if no backend is healthy, so that all of them are used. */
   fail_open: boolean;
   /** True if new flows go to the spare backends, because no regular one is usable. */
@@ -186,6 +198,8 @@ export interface Traffic {
 export interface BackendStatus {
   /** The backend's address. */
   address: string;
+  /** The backend's port. Present only with NAT, where it is part of the backend's name. */
+  port?: number;
   /** The effective weight, from the configuration or an override. */
   weight: number;
   /** True if the backend gets no new flows, because it is drained by the configuration or an override, or was removed. */
@@ -244,6 +258,12 @@ export interface Explain {
   protocol: string;
   /** The service's name, or null if the flow matches no service. */
   service: string | null;
+  /** The service's ports: a range such as `20000-20100`, or `all`. Absent for a single port. */
+  ports?: string;
+  /** Whether the service accepts packets from the client. Present only with `allowed_sources`. */
+  source_allowed?: boolean;
+  /** The client's prefix, which selects the slot. Present only with client affinity. */
+  affinity?: string;
   /** The flow hash, as 16 hexadecimal digits. */
   hash: string;
   /** The flow's row: the hash bucket that determines its owner and backup. */
@@ -262,7 +282,7 @@ export interface Explain {
   acting_owner: number | null;
   /** The flow's slot in the backend table. */
   slot: number | null;
-  /** The hashed backend, which consistent hashing selects for the flow. */
+  /** The hashed backend, which consistent hashing selects for the flow. NAT backends are named by address and port. */
   consistent_backend: string | null;
   /** The backend in the holders' record, which receives the flow's packets. */
   recorded_backend: string | null;
@@ -270,6 +290,10 @@ export interface Explain {
   deviates: boolean;
   /** The service's spare backends. Present only if it has any. */
   spares?: string[];
+  /** With NAT, the destination to which the flow's packets are translated. Replies get `destination` as their source. */
+  translated_to?: string;
+  /** The previous load balancer, which receives the TCP segments of connections without a record. Present only with `previous`. */
+  previous?: string;
   /** The members that have a record of the flow. */
   holders: Holder[];
   /** Members that did not answer the query in time, and may also have a record. */
@@ -376,7 +400,7 @@ export interface Actions {
 
 /** The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the whole cluster. */
 export interface Order {
-  /** The backend's address. */
+  /** The backend's address, or `ADDRESS:PORT` for one NAT backend. An address stands for all of the service's backends on it. */
   backend?: string;
   /** The name of the backend's service. Required if several services have a backend with this address. */
   service?: string;
@@ -444,6 +468,12 @@ export interface Overview {
   unhealthy: UnhealthyBackend[];
   /** The overrides in force. */
   overrides: OverrideStatus[];
+  /** The services that are being taken over from another load balancer. Absent if there are none. */
+  takeovers?: Takeover[];
+  /** The packets that the responding member has dropped since its daemon started. Absent if there are none. */
+  drops?: DropCount[];
+  /** The replies of NAT backends that the responding member has translated since its daemon started. Present only with a NAT service. */
+  nat_replies?: number;
   /** The result of the latest reload, or null if there has been none since the daemon started. */
   last_reload: Reload | null;
   /** The whole cluster's connections and rates, or null if they have not been counted yet. */
@@ -452,6 +482,14 @@ export interface Overview {
   coverage: Coverage | null;
   /** The whole cluster's rates in intervals of 5 s, over the last five minutes at most, oldest first. */
   history: Rates[];
+}
+
+/** The packets that were dropped for one reason. */
+export interface DropCount {
+  /** The reason, as in the label of `phalanx_drops_total`. */
+  reason: string;
+  /** The number of packets. */
+  packets: number;
 }
 
 /** A member in the overview. */
@@ -480,6 +518,8 @@ export interface UnhealthyBackend {
   service: string;
   /** The backend's address. */
   address: string;
+  /** The backend's port. Present only with NAT. */
+  port?: number;
   /** Why the check fails. */
   reason: string | null;
   /** When the backend became unhealthy, in milliseconds since the Unix epoch. */
@@ -490,7 +530,7 @@ export interface UnhealthyBackend {
 export interface OverrideStatus {
   /** The name of the backend's service, or null for a member. */
   service: string | null;
-  /** The backend's address, or null for a member. */
+  /** The backend's address, with its port if it is a NAT backend. Null for a member. */
   backend: string | null;
   /** The member's id, or null for a backend. */
   member: number | null;
@@ -548,7 +588,7 @@ export interface ServiceChange {
 
 /** The difference in one backend. */
 export interface BackendChange {
-  /** The backend's address. */
+  /** The backend's address, with its port if it is a NAT backend. */
   backend: string;
   /** What happens to the backend. */
   kind: ChangeKind;
@@ -596,3 +636,26 @@ export interface FieldError {
   /** What is wrong and what to do. */
   message: string;
 }
+
+/** The progress of one service's takeover, in the whole cluster. */
+export interface Takeover {
+  /** The service's name. */
+  service: string;
+  /** The address of the previous load balancer. */
+  previous: string;
+  /** Whether the service still needs the previous load balancer. */
+  state: TakeoverState;
+  /** The connections that go to the previous load balancer. An idle one is counted only once it has sent a packet. */
+  connections: number;
+  /** The time for which the cluster has received the VIP's traffic and sent none to the previous load balancer, or null if it is not receiving that traffic. */
+  quiet_ms: number | null;
+  /** The service's `idle_timeout`, which `quiet_ms` must reach. */
+  idle_timeout_ms: number;
+  /** The members that did not report on the takeover. */
+  missing: number[];
+  /** The state and its figures, as `phalanx status` prints them. */
+  summary: string;
+}
+
+/** Whether a service still needs its previous load balancer. */
+export type TakeoverState = "waiting" | "active" | "quiet" | "safe" | "unknown";

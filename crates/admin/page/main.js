@@ -129,12 +129,19 @@ function show() {
   render(byId("change-list"), view.changeList(now));
   render(byId("rates"), view.rateTable(before, now));
   render(byId("service"), view.serviceChoice(now));
+  showServicePort();
   const alarm = document.querySelector("#summary .bad") ? "(!) " : "";
   document.title = `${alarm}${members.cluster}, member ${members.local} - Phalanx`;
 }
 
+/** Shows the explain form's field for the service's port only if the service has several. */
+function showServicePort() {
+  byId("service-port-field").hidden = !input("service").value.endsWith(":");
+}
+
 async function explain() {
-  const [protocol = "", destination = ""] = input("service").value.split(" ");
+  const [protocol = "", vip = ""] = input("service").value.split(" ");
+  const destination = vip.endsWith(":") ? vip + input("service-port").value.trim() : vip;
   const query = new URLSearchParams({ src: model.client(input("client").value, input("port").value), dst: destination, protocol });
   let error = "";
   /** @type {ReturnType<typeof view.explanation>} */
@@ -169,6 +176,7 @@ byId("member-table").addEventListener("click", (event) => {
   filter.order = /** @type {import('./members.js').Order} */ (order);
   show();
 });
+byId("service").addEventListener("change", showServicePort);
 byId("explain-form").addEventListener("submit", (event) => {
   event.preventDefault();
   void explain();

@@ -16,6 +16,7 @@ import { counted, exactDuration, roughDuration, timeOfDay } from "./units.js";
  * @typedef {import('./api').Health} Health
  * @typedef {import('./api').Change} Change
  * @typedef {import('./api').Changes} Changes
+ * @typedef {import('./api').Takeover} Takeover
  * @typedef {import('./api').Explain} Explain
  * @typedef {import('./api').ErrorBody} ErrorBody
  */
@@ -44,6 +45,45 @@ import { counted, exactDuration, roughDuration, timeOfDay } from "./units.js";
  */
 export function socket(address, port) {
   return address.includes(":") ? `[${address}]:${port}` : `${address}:${port}`;
+}
+
+/**
+ * Formats a service's protocol, VIP and ports.
+ * @param {ServiceStatus} service
+ */
+export function endpoint({ protocol, address, port, last_port }) {
+  const ports = last_port === undefined ? port : port === 0 ? "all" : `${port}-${last_port}`;
+  return `${protocol} ${socket(address, ports)}`;
+}
+
+/**
+ * Returns a backend's name: its address, with the port of a NAT backend.
+ * @param {BackendStatus} backend
+ */
+export function backendName({ address, port }) {
+  return port === undefined ? address : socket(address, port);
+}
+
+/**
+ * Describes a service's endpoint, method and optional settings.
+ * @param {ServiceStatus} service
+ */
+export function settings(service) {
+  return [
+    `${endpoint(service)} via ${service.method}`,
+    service.gateway !== undefined && `gateway ${service.gateway}`,
+    service.affinity_prefix !== undefined && `client affinity by /${service.affinity_prefix}`,
+    service.allowed_sources !== undefined && `allowed sources ${service.allowed_sources.join(", ")}`,
+  ].filter(Boolean).join("; ");
+}
+
+/**
+ * Summarises a service's takeover.
+ * @param {Takeover} takeover
+ * @returns {{ tone: Tone, text: string }}
+ */
+export function takeoverState({ previous, state, summary }) {
+  return { tone: state === "safe" ? "good" : state === "unknown" ? "warn" : "idle", text: `takeover from ${previous}: ${summary}` };
 }
 
 /**
@@ -242,21 +282,30 @@ export function matches(words, texts) {
 export function explanation(answer) {
   /** @param {string | number | null | undefined} value */
   const orNone = (value) => (value === null || value === undefined ? "none" : String(value));
-  /** @param {string | null} address */
-  const label = (address) => orNone(address) + (answer.spares?.some((spare) => spare === address) ? " (spare)" : "");
+  /** @param {string | null} backend */
+  const label = (backend) => orNone(backend) +
+    (backend === answer.previous ? " (previous load balancer)" : answer.spares?.some((spare) => spare === backend) ? " (spare)" : "");
+  const { source, destination, translated_to: backend } = answer;
   /** @type {[string, string][]} */
   const facts = [
-    ["flow", `${answer.protocol} ${answer.source} -> ${answer.destination}`],
-    ["service", orNone(answer.service)],
-    ["row", `${answer.row} (flow hash ${answer.hash})`],
+    ["flow", `${answer.protocol} ${source} -> ${destination}`],
+    ["service", orNone(answer.service) + (answer.ports === undefined ? "" : ` (ports ${answer.ports})`)],
   ];
+  if (answer.source_allowed !== undefined) facts.push(["source", answer.source_allowed ? "allowed" : "refused: not in allowed_sources"]);
+  facts.push(["row", `${answer.row} (flow hash ${answer.hash})`]);
   if (answer.site !== undefined) facts.push(["entered at", answer.site]);
   facts.push(["owner", orNone(answer.owner)], ["backup", orNone(answer.backup)]);
   if (answer.second_backup !== undefined) facts.push(["second backup", String(answer.second_backup)]);
   if (answer.acting_owner !== answer.owner) facts.push(["acting owner", orNone(answer.acting_owner)]);
+  if (answer.affinity !== undefined) facts.push(["affinity", `${answer.affinity} selects the slot`]);
   if (answer.slot !== null) facts.push(["hashed", `${label(answer.consistent_backend)} (slot ${answer.slot})`]);
   const note = answer.deviates ? " (deviates: this flow breaks if its record is lost)" : "";
-  facts.push(["recorded", `${label(answer.recorded_backend)}${note}`], ["verdict", answer.verdict]);
+  facts.push(["recorded", `${label(answer.recorded_backend)}${note}`]);
+  if (backend !== undefined) {
+    facts.push(["request", `${source} -> ${destination} becomes ${source} -> ${backend}`], ["reply", `${backend} -> ${source} becomes ${destination} -> ${source}`]);
+  }
+  if (answer.previous !== undefined) facts.push(["previous", `${answer.previous} receives the segments of connections that have no record`]);
+  facts.push(["verdict", answer.verdict]);
   const sites = answer.ranking.some((ranked) => ranked.site !== undefined);
   const ranking = answer.ranking.map((ranked, index) =>
     [index + 1, ranked.member, ranked.score, ranked.weight, ranked.liveness, ...(sites ? [ranked.site ?? "-"] : [])].map(String));

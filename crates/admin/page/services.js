@@ -28,7 +28,7 @@ export function serviceList({ services, actions }, filter) {
   const shown = services.services
     .filter((service) => !filter.problemsOnly || hasProblem(model.serviceState(service).tone))
     .filter((service) => model.matches(filter.words,
-      [service.name, service.address, service.port, service.protocol, ...service.backends.map((backend) => backend.address)]));
+      [service.name, model.endpoint(service), ...service.backends.map(model.backendName)]));
   if (shown.length === 0) return [element("p", { class: "none" }, "No services match the filter.")];
   return shown.map((service) => {
     const state = model.serviceState(service);
@@ -43,8 +43,9 @@ export function serviceList({ services, actions }, filter) {
         element("h3", {}, service.name),
         element("span", { class: "source", title: SOURCES[service.source] }, `source: ${service.source}`),
         actions.taken && service.source === "api" && element("span", { class: "controls" }, actionButton(`to ${service.name}`, { "data-service": service.name }, "add"))),
-      element("p", {}, `${service.protocol} ${model.socket(service.address, service.port)} via ${service.method}`),
+      element("p", {}, model.settings(service)),
       element("p", {}, badge(state)),
+      service.takeover !== undefined && element("p", {}, badge(model.takeoverState(service.takeover))),
       ...model.advertisements(service).map((way) => element("p", {}, badge(way))),
       (open.length > 0 || service.usage !== undefined) && backendTable(service, open, true, actions.taken),
       folded.length > 0 && element("details", {},
@@ -82,18 +83,21 @@ function backendTable(service, backends, showTotals, hasActions) {
     { "aria-label": `Backends of ${service.name}`, class: "full" },
     element("thead", {}, element("tr", {}, ...titles.map(([title = "", kind = ""]) => element("th", { scope: "col", class: kind }, title)),
       hasActions && element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
-    element("tbody", {}, ...backends.flatMap((backend) => [
-      element(
-        "tr",
-        { key: backend.address },
-        element("th", { scope: "row", class: nowrapClass(backend.address) }, backend.address),
-        element("td", { class: "state-cell" }, badge(model.backendState(backend))),
-        cell("Weight", backend.weight),
-        ...usageCells(backend.usage),
-        hasActions && controls(`${backend.address} of ${service.name}`, { "data-service": service.name, "data-backend": backend.address }, backendVerbs(service, backend)),
-      ),
-      ...notes(backend.address, columns, backend.overridden, model.downReason(backend), service.source),
-    ])),
+    element("tbody", {}, ...backends.flatMap((backend) => {
+      const name = model.backendName(backend);
+      return [
+        element(
+          "tr",
+          { key: name },
+          element("th", { scope: "row", class: backend.port === undefined ? nowrapClass(name) : `${nowrapClass(backend.address)} with-port` }, name),
+          element("td", { class: "state-cell" }, badge(model.backendState(backend))),
+          cell("Weight", backend.weight),
+          ...usageCells(backend.usage),
+          hasActions && controls(`${name} of ${service.name}`, { "data-service": service.name, "data-backend": name }, backendVerbs(service, backend)),
+        ),
+        ...notes(name, columns, backend.overridden, model.downReason(backend), service.source),
+      ];
+    })),
     showTotals && service.usage !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { class: "state-cell" }), element("td", {}),
       ...usageCells(service.usage), hasActions && element("td", {}))),
   );

@@ -16,7 +16,7 @@ import { timeOfDay, counted, number } from "./units.js";
  * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function summary({ members, services, status: { health } }) {
+export function summary({ members, services, status: { health, takeovers = [] } }) {
   const suspects = members.members.filter((member) => member.liveness !== "alive");
   const lost = model.lost(members);
   const trouble = [
@@ -38,7 +38,22 @@ export function summary({ members, services, status: { health } }) {
       total === 0 ? "No single member failure breaks a connection." : areOnlyNew ? "New connections, being replicated." : `At risk if their member fails: ${abbreviate(breaks)}.`, areOnlyNew ? "good" : "warn"),
     tile(`This member (${members.local})`, ready, health.reasons[0] ?? "no problems",
       !health.ready ? "bad" : health.safe_to_lose ? "good" : "warn"),
+    ...[...new Set(takeovers.map(({ previous }) => previous))].map((previous) => takeoverTile(previous, takeovers.filter((one) => one.previous === previous))),
   ];
+}
+
+/**
+ * Renders whether a previous load balancer can be retired.
+ * @param {string} previous
+ * @param {model.Takeover[]} takeovers those of its services
+ */
+function takeoverTile(previous, takeovers) {
+  const open = takeovers.filter(({ state }) => state !== "safe");
+  const connections = open.reduce((sum, one) => sum + one.connections, 0);
+  const [first] = open;
+  const detail = first === undefined ? "No service has used it for its idle timeout."
+    : connections > 0 ? `${counted(connections, "connection still goes", "connections still go")} to it.` : `${first.service}: ${first.summary}`;
+  return tile(`Takeover from ${previous}`, first === undefined ? "safe to retire" : "keep it running", detail, first === undefined ? "good" : "idle");
 }
 
 /**
@@ -141,6 +156,7 @@ const VERDICTS = {
   held: "fragment, held until the first one arrives",
   icmp_steered: "ICMP error, to its connection's backend",
   reset: "reset: the backend has failed",
+  nat_reply: "NAT backend's reply, translated",
 };
 
 /**
@@ -166,14 +182,14 @@ export function rateTable(before, now) {
 }
 
 /**
- * Renders the service options of the explain form.
+ * Renders the service options of the explain form. If a service has several ports, its value ends with the colon.
  * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
 export function serviceChoice({ services }) {
   return services.services.map((service) => {
-    const address = `${service.protocol} ${model.socket(service.address, service.port)}`;
-    return element("option", { value: address }, `${service.name} (${address})`);
+    return element("option", { value: `${service.protocol} ${model.socket(service.address, service.last_port === undefined ? service.port : "")}` },
+      `${service.name} (${model.endpoint(service)})`);
   });
 }
 

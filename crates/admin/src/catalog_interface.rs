@@ -16,7 +16,7 @@ pub struct Document {
     pub format: DocumentFormat,
 }
 
-/// A change to the catalog. Services are given by name, and backends by address.
+/// A change to the catalog. Services are given by name, and backends by address, with a port for NAT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
     /// Create or replace the services of a document with `[[service]]` sections.
@@ -42,7 +42,7 @@ pub enum Edit {
     PutBackend {
         /// The service's name.
         service: String,
-        /// The backend's address. The document may omit it.
+        /// The backend's name. The document may omit it.
         backend: String,
         /// The fields of one `[[service.backend]]` section. It may be empty.
         document: Document,
@@ -51,7 +51,7 @@ pub enum Edit {
     RemoveBackend {
         /// The service's name.
         service: String,
-        /// The backend's address.
+        /// The backend's name.
         backend: String,
     },
 }

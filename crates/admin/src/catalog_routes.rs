@@ -192,7 +192,7 @@ pub(crate) async fn remove_service<S: CatalogSource>(
     path = "/v1/services/{name}/backends/{address}",
     params(
         ("name" = String, Path, description = "The service's name"),
-        ("address" = String, Path, description = "The backend's address"),
+        ("address" = String, Path, description = "The backend's address, or `ADDRESS:PORT` for a NAT backend"),
         EditParameters,
         ConditionalHeaders,
     ),
@@ -217,7 +217,7 @@ pub(crate) async fn put_backend<S: CatalogSource>(
     path = "/v1/services/{name}/backends/{address}",
     params(
         ("name" = String, Path, description = "The service's name"),
-        ("address" = String, Path, description = "The backend's address"),
+        ("address" = String, Path, description = "The backend's address, or `ADDRESS:PORT` for a NAT backend"),
         EditParameters,
         ConditionalHeaders,
     ),

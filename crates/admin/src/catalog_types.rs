@@ -43,7 +43,7 @@ pub struct ServiceChange {
 /// The difference in one backend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BackendChange {
-    /// The backend's address.
+    /// The backend's address, with its port if it is a NAT backend.
     pub backend: String,
     /// What happens to the backend.
     pub kind: ChangeKind,

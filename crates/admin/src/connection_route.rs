@@ -20,7 +20,7 @@ use crate::error_response::{ApiError, Problem};
     path = "/v1/connections",
     params(
         ("service" = Option<String>, Query, description = "The service's name", example = "web"),
-        ("backend" = Option<String>, Query, description = "The backend's address", example = "10.0.1.21"),
+        ("backend" = Option<String>, Query, description = "The backend's address, optionally with the port of a NAT backend", example = "10.0.1.21"),
         ("client" = Option<String>, Query, description = "The client's address, or a prefix", example = "198.51.100.0/24"),
         ("state" = Option<String>, Query, description = "`half-open`, `established`, `closing` or `reset`, or several of them separated by commas", example = "established"),
         ("member" = Option<u32>, Query, description = "The owner's id"),
@@ -46,7 +46,7 @@ fn query(uri: &Uri) -> Result<ConnectionQuery, ApiError> {
     let id = |text: &str| text.parse().map_err(|_| "expected a member's id".to_owned());
     Ok(ConnectionQuery {
         service: given.get("service").map(str::to_owned),
-        backend: parsed(&given, "backend", ConnectionQuery::parse_address)?,
+        backend: parsed(&given, "backend", ConnectionQuery::parse_backend)?,
         client: parsed(&given, "client", ConnectionQuery::parse_prefix)?,
         states: parsed(&given, "state", states)?.unwrap_or_default(),
         member: parsed(&given, "member", id)?,
@@ -79,14 +79,13 @@ mod tests {
         assert_eq!(parse(""), Some(ConnectionQuery { limit: 100, ..ConnectionQuery::default() }));
         let expected = ConnectionQuery {
             service: Some("web".into()),
-            backend: Some([10, 0, 1, 21].into()),
+            backend: Some(crate::BackendKey { address: [10, 0, 1, 21].into(), port: Some(8080) }),
             client: "2001:db8::/32".parse().ok(),
             states: vec![ConnectionState::HalfOpen, ConnectionState::Reset],
             member: Some(2),
             limit: 0,
         };
-        let text =
-            "service=web&backend=10.0.1.21&client=2001:db8::%2F32&state=half-open,RESET&member=2&limit=0";
+        let text = "service=web&backend=10.0.1.21:8080&client=2001:db8::%2F32&state=half-open,RESET&member=2&limit=0";
         assert_eq!(parse(text), Some(expected));
         assert_eq!(parse("client=::ffff:198.51.100.7").unwrap().client, "198.51.100.7/32".parse().ok());
     }

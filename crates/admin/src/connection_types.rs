@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use phalanx_forwarder::BackendKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -14,8 +15,8 @@ use crate::types::Coverage;
 pub struct ConnectionQuery {
     /// The service's name.
     pub service: Option<String>,
-    /// The backend's address.
-    pub backend: Option<IpAddr>,
+    /// The backend. Without a port, it stands for every backend on its address.
+    pub backend: Option<BackendKey>,
     /// A prefix that contains the client's address.
     pub client: Option<IpNet>,
     /// The accepted states. An empty list accepts all.
@@ -89,6 +90,9 @@ pub struct ConnectionBackend {
     /// The backend's address.
     #[schema(value_type = String)]
     pub address: IpAddr,
+    /// The backend's port. Present only with NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
 }
 
 /// The state of a connection, as the client's packets show it.
@@ -118,15 +122,19 @@ impl ConnectionQuery {
         limit.ok_or_else(|| format!("expected a number from 0 to {}", Self::MAX_LIMIT))
     }
 
-    /// Parses an address. Servers that listen on IPv6 log IPv4 hosts as IPv4-mapped addresses (RFC 4291 §2.5.5.2).
-    pub fn parse_address(text: &str) -> Result<IpAddr, String> {
-        let address = text.parse().map(|address: IpAddr| address.to_canonical());
-        address.map_err(|_| "expected an address without a port, like 10.0.1.21 or 2001:db8::21".to_owned())
+    /// Parses a backend's name.
+    pub fn parse_backend(text: &str) -> Result<BackendKey, String> {
+        text.parse().map_err(|_| {
+            "expected an address like 10.0.1.21 or 2001:db8::21, or a NAT backend like 10.0.1.21:8080"
+                .to_owned()
+        })
     }
 
-    /// Parses a prefix, or an address as the prefix that contains only it.
+    /// Parses a prefix, or an address as the prefix that contains only it. Servers that listen on IPv6 log IPv4 hosts
+    /// as IPv4-mapped addresses (RFC 4291 §2.5.5.2).
     pub fn parse_prefix(text: &str) -> Result<IpNet, String> {
-        let prefix = Self::parse_address(text).map(IpNet::from).or_else(|_| text.parse());
+        let prefix =
+            text.parse().map(|address: IpAddr| address.to_canonical().into()).or_else(|_| text.parse());
         prefix.map_err(|_| {
             "expected an address without a port, or a prefix like 198.51.100.0/24 or 2001:db8::/32".to_owned()
         })

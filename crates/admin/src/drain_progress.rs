@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::{Members, Services};
+use phalanx_forwarder::BackendKey;
+
+use crate::{BackendStatus, Members, Services};
 
 /// The state of a drain. Each variant has a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,37 +19,37 @@ pub enum DrainProgress {
     Failed(String),
 }
 
-/// A backend, with the identity of its service, which survives a rename.
+/// A backend, or all backends on one address, with the identity of their service, which survives a rename.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrainedBackend {
     service: (IpAddr, u16, String),
-    address: IpAddr,
+    name: BackendKey,
 }
 
 impl DrainedBackend {
     /// Finds the backend that a drain request named.
     pub fn find(services: &Services, service: Option<&str>, backend: &str) -> Option<Self> {
-        let address = backend.parse::<IpAddr>().ok()?.to_canonical();
+        let name: BackendKey = backend.parse().ok()?;
         let found = services.services.iter().find(|one| {
-            service.is_none_or(|name| one.name == name)
+            service.is_none_or(|service| one.name == service)
                 && one
                     .backends
                     .iter()
-                    .any(|backend| backend.address == address && backend.overridden.is_some())
+                    .any(|backend| name.selects(backend.key()) && backend.overridden.is_some())
         })?;
-        Some(Self { service: (found.address, found.port, found.protocol.clone()), address })
+        Some(Self { service: (found.address, found.port, found.protocol.clone()), name })
     }
 
     /// Identifies a backend that was removed from `service`, and is therefore listed only while it has connections.
     pub fn removed(services: &Services, service: &str, backend: &str) -> Option<Self> {
-        let address = backend.parse::<IpAddr>().ok()?.to_canonical();
+        let name: BackendKey = backend.parse().ok()?;
         let found = services.services.iter().find(|one| one.name == service)?;
-        Some(Self { service: (found.address, found.port, found.protocol.clone()), address })
+        Some(Self { service: (found.address, found.port, found.protocol.clone()), name })
     }
 
     /// Evaluates a response that was requested `elapsed_ms` after all members had applied the drain.
     pub fn progress(&self, services: &Services, elapsed_ms: u64) -> DrainProgress {
-        let Self { service: (vip, port, protocol), address } = self;
+        let Self { service: (vip, port, protocol), name } = self;
         let Some(coverage) = &services.coverage else {
             return DrainProgress::Uncertain(
                 "the daemon does not count the cluster's connections: is it older than this command?"
@@ -56,27 +58,32 @@ impl DrainedBackend {
         };
         let mut services = services.services.iter();
         let service = services.find(|one| (&one.address, &one.port, &one.protocol) == (vip, port, protocol));
-        let backend = service.and_then(|service| service.backends.iter().find(|one| one.address == *address));
-        if backend.is_some_and(|backend| !backend.drain && backend.weight > 0) {
+        let backends = service.into_iter().flat_map(|service| &service.backends);
+        let backends: Vec<&BackendStatus> = backends.filter(|one| name.selects(one.key())).collect();
+        if let Some(backend) = backends.iter().find(|backend| !backend.drain && backend.weight > 0) {
             return DrainProgress::Failed(format!(
-                "{address} takes new connections again: its drain was cleared or has expired"
+                "{} takes new connections again: its drain was cleared or has expired",
+                backend.key()
             ));
         }
-        let usage = backend.and_then(|backend| backend.usage).unwrap_or_default();
-        let counts = format!("{address}: {} active, {} closing", usage.active, usage.closing);
-        let deadline = backend.and_then(|backend| backend.overridden.as_ref()?.resets_in_ms);
-        if usage.active > 0 && deadline == Some(0) {
-            let left = usage.active;
+        let (mut active, mut closing, mut before_deadline) = (0, 0, 0);
+        for backend in backends {
+            let usage = backend.usage.unwrap_or_default();
+            active += usage.active;
+            closing += usage.closing;
+            if backend.overridden.as_ref().is_none_or(|set| set.resets_in_ms != Some(0)) {
+                before_deadline += usage.active + usage.finishing;
+            }
+        }
+        let counts = format!("{name}: {active} active, {closing} closing");
+        if active > 0 && before_deadline == 0 {
             DrainProgress::Done(format!(
-                "{address} has reached its drain deadline; its remaining connections ({left}) end with their next packet"
+                "{name} has reached its drain deadline; its remaining connections ({active}) end with their next packet"
             ))
-        } else if usage.active > 0
-            || usage.finishing > 0 && deadline != Some(0)
-            || coverage.age_ms > elapsed_ms
-        {
+        } else if before_deadline > 0 || coverage.age_ms > elapsed_ms {
             DrainProgress::Waiting(counts)
         } else if coverage.complete {
-            DrainProgress::Done(format!("{address} has no active connections ({} closing)", usage.closing))
+            DrainProgress::Done(format!("{name} has no active connections ({closing} closing)"))
         } else {
             DrainProgress::Uncertain(format!("{counts}, but {}", coverage.warnings.join("; ")))
         }
@@ -142,5 +149,23 @@ mod tests {
             all.services[0].backends[0].overridden.as_mut().unwrap().resets_in_ms = Some(0);
         });
         assert!(overdue.starts_with("Done") && overdue.contains("deadline"), "{overdue}");
+    }
+
+    #[tokio::test]
+    async fn address_waits_for_all_of_its_nat_backends() {
+        let mut services = Arc::new(Fake { ready: true }).services(Freshness::Current).await;
+        services.coverage = Some(Coverage { complete: true, ..Coverage::default() });
+        let backends = &mut services.services[0].backends;
+        let backend = |(port, active)| BackendStatus {
+            port: Some(port),
+            drain: true,
+            usage: Some(Usage { active, ..Usage::default() }),
+            ..backends[0].clone()
+        };
+        *backends = [(8080, 0), (8081, 2), (8082, 3)].map(backend).into();
+        let progress = |name| DrainedBackend::find(&services, None, name).unwrap().progress(&services, 0);
+        assert_eq!(progress("10.0.2.21"), DrainProgress::Waiting("10.0.2.21: 5 active, 0 closing".into()));
+        assert!(matches!(progress("10.0.2.21:8080"), DrainProgress::Done(_)));
+        assert!(matches!(progress("10.0.2.21:8081"), DrainProgress::Waiting(_)));
     }
 }

@@ -37,6 +37,7 @@ mod daemon_interface;
 mod dns_rebinding;
 mod drain_progress;
 mod edit_request;
+mod endpoint_names;
 mod error_response;
 pub mod metrics;
 mod openapi;
@@ -45,6 +46,7 @@ mod overview;
 mod page;
 mod preconditions;
 mod routes;
+mod takeover_types;
 #[cfg(test)]
 mod tests;
 pub mod text;
@@ -69,8 +71,12 @@ pub use drain_progress::{DrainProgress, DrainedBackend};
 pub use error_response::Problem;
 pub use metrics::{Metric, MetricKind, Sample};
 pub use orders::{Actions, Done, LeaveOrder, Order};
-pub use overview::{MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger, UnhealthyBackend};
+pub use overview::{
+    DropCount, MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger, UnhealthyBackend,
+};
+pub use phalanx_forwarder::BackendKey;
 pub use routes::{health_only_router, router};
+pub use takeover_types::{Takeover, TakeoverState};
 pub use tokens::{TokenError, Tokens};
 pub use types::{Announcement, VipStatus};
 pub use types::{

@@ -75,6 +75,9 @@ metrics! {
     BACKEND_BYTES = Counter "phalanx_backend_bytes" ["service", "backend"] "Bytes that this member forwarded to the backend, in IP packets as the clients sent them";
     BACKEND_CONNECTIONS = Counter "phalanx_backend_connections" ["service", "backend"] "New connections that this member forwarded to the backend";
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
+    TAKEOVER_CONNECTIONS = Gauge "phalanx_takeover_connections" ["service"] "Connections of the whole cluster that go to the service's previous load balancer";
+    TAKEOVER_QUIET = Gauge "phalanx_takeover_quiet_seconds" ["service"] "Time for which the cluster has received the VIP's traffic and sent none to the previous load balancer";
+    TAKEOVER_SAFE = Gauge "phalanx_takeover_safe" ["service"] "1 if the service no longer needs its previous load balancer, else 0";
     HEALTH_CHECKS = Counter "phalanx_health_checks" ["service", "backend", "result"] "Health checks run, by result (good or bad)";
     REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records replicated to (out) and from (in) other members as flows change";
     REPLICATION_BEHIND = Gauge "phalanx_replication_behind" [] "1 while connections open faster than they are replicated, and until the member has caught up";

@@ -172,6 +172,7 @@ fn name_formats(schema: &mut RefOr<Schema>) {
     match schema {
         Schema::Object(object) => {
             let name = match object.format {
+                Some(SchemaFormat::KnownFormat(KnownFormat::UInt8)) => Some("uint8"),
                 Some(SchemaFormat::KnownFormat(KnownFormat::UInt16)) => Some("uint16"),
                 Some(SchemaFormat::KnownFormat(KnownFormat::UInt32)) => Some("uint32"),
                 Some(SchemaFormat::KnownFormat(KnownFormat::UInt64)) => Some("uint64"),

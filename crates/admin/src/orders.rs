@@ -20,7 +20,8 @@ pub struct Actions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Order {
-    /// The backend's address.
+    /// The backend's address, or `ADDRESS:PORT` for one NAT backend. An address stands for all of the service's backends
+    /// on it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
     /// The name of the backend's service. Required if several services have a backend with this address.

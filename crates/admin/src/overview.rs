@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
+use phalanx_forwarder::BackendKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::catalog_types::CatalogStatus;
+use crate::takeover_types::Takeover;
 use crate::types::{Coverage, Health, LostMember, Override, Rates, Usage, VipStatus};
 
 /// The response of `/v1/status`: an overview of the member and its cluster.
@@ -42,6 +44,16 @@ pub struct Overview {
     pub unhealthy: Vec<UnhealthyBackend>,
     /// The overrides in force.
     pub overrides: Vec<OverrideStatus>,
+    /// The services that are being taken over from another load balancer. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub takeovers: Vec<Takeover>,
+    /// The packets that the responding member has dropped since its daemon started. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drops: Vec<DropCount>,
+    /// The replies of NAT backends that the responding member has translated since its daemon started. Present only
+    /// with a NAT service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nat_replies: Option<u64>,
     /// The result of the latest reload, or null if there has been none since the daemon started.
     pub last_reload: Option<Reload>,
     /// The whole cluster's connections and rates, or null if they have not been counted yet.
@@ -50,6 +62,15 @@ pub struct Overview {
     pub coverage: Option<Coverage>,
     /// The whole cluster's rates in intervals of 5 s, over the last five minutes at most, oldest first.
     pub history: Vec<Rates>,
+}
+
+/// The packets that were dropped for one reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DropCount {
+    /// The reason, as in the label of `phalanx_drops_total`.
+    pub reason: String,
+    /// The number of packets.
+    pub packets: u64,
 }
 
 /// A member in the overview.
@@ -82,6 +103,9 @@ pub struct UnhealthyBackend {
     /// The backend's address.
     #[schema(value_type = String)]
     pub address: IpAddr,
+    /// The backend's port. Present only with NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// Why the check fails.
     pub reason: Option<String>,
     /// When the backend became unhealthy, in milliseconds since the Unix epoch.
@@ -93,9 +117,9 @@ pub struct UnhealthyBackend {
 pub struct OverrideStatus {
     /// The name of the backend's service, or null for a member.
     pub service: Option<String>,
-    /// The backend's address, or null for a member.
+    /// The backend's address, with its port if it is a NAT backend. Null for a member.
     #[schema(value_type = Option<String>)]
-    pub backend: Option<IpAddr>,
+    pub backend: Option<BackendKey>,
     /// The member's id, or null for a backend.
     pub member: Option<u32>,
     /// The override.

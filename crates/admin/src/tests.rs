@@ -32,7 +32,7 @@ pub(crate) fn connections() -> Connections {
         protocol: "tcp".into(),
         client: ConnectionClient { address: [198, 51, 100, 7].into(), port: 1234 },
         service: ConnectionService { name: Some("web".into()), address: [192, 0, 2, 1].into(), port: 80 },
-        backend: ConnectionBackend { address: [10, 0, 2, 21].into() },
+        backend: ConnectionBackend { address: [10, 0, 2, 21].into(), port: None },
         state: ConnectionState::Established,
         idle_ms: 65_000,
         owner: 1,
@@ -40,6 +40,20 @@ pub(crate) fn connections() -> Connections {
         second_backup: Some(3),
     };
     Connections { connections: vec![connection], matched: 86, coverage: Coverage::default() }
+}
+
+/// A takeover from 10.0.1.5, whose summary is the name of its state.
+pub(crate) fn takeover(service: &str, state: TakeoverState) -> Takeover {
+    Takeover {
+        service: service.into(),
+        previous: [10, 0, 1, 5].into(),
+        state,
+        connections: 0,
+        quiet_ms: Some(1000),
+        idle_timeout_ms: 900_000,
+        missing: Vec::new(),
+        summary: format!("{state:?}"),
+    }
 }
 
 impl AdminSource for Fake {
@@ -70,6 +84,7 @@ impl AdminSource for Fake {
             lost: vec![LostMember { id: 2, address: None, lost_ms: 5000 }],
             vips: vec![VipStatus {
                 address: "192.0.2.1".parse().unwrap(),
+                gateway: false,
                 answered_by: Some(1),
                 routed_by: vec![1, 3],
                 advertised: true,
@@ -81,10 +96,14 @@ impl AdminSource for Fake {
             unhealthy: vec![UnhealthyBackend {
                 service: "web".into(),
                 address: "10.0.2.21".parse().unwrap(),
+                port: None,
                 reason: Some("status 503 instead of 200".into()),
                 down_since_ms: Some(1000),
             }],
             overrides: Vec::new(),
+            takeovers: Vec::new(),
+            drops: Vec::new(),
+            nat_replies: None,
             last_reload: Some(refused_reload()),
             usage: Some(usage()),
             coverage: Some(Coverage::default()),
@@ -136,6 +155,7 @@ impl AdminSource for Fake {
             catalog: Some(CatalogStatus { etag: "c1".into(), ..CatalogStatus::default() }),
             vips: vec![VipStatus {
                 address: "192.0.2.1".parse().unwrap(),
+                gateway: false,
                 answered_by: Some(1),
                 routed_by: vec![2],
                 advertised: false,
@@ -149,6 +169,11 @@ impl AdminSource for Fake {
                 port: 80,
                 protocol: "tcp".into(),
                 method: "ipip".into(),
+                last_port: None,
+                gateway: None,
+                affinity_prefix: None,
+                allowed_sources: Vec::new(),
+                takeover: None,
                 fail_open: true,
                 uses_spares: false,
                 announcement: Some(Announcement { announced: false, reason: Some("not ready".into()) }),
@@ -157,6 +182,7 @@ impl AdminSource for Fake {
                 usage: Some(usage()),
                 backends: vec![BackendStatus {
                     address: "10.0.2.21".parse().unwrap(),
+                    port: None,
                     weight: 100,
                     drain: false,
                     removed: false,
@@ -199,6 +225,11 @@ impl AdminSource for Fake {
             destination: flow.destination,
             protocol: flow.protocol_name().into(),
             service: None,
+            ports: None,
+            source_allowed: None,
+            affinity: None,
+            translated_to: None,
+            previous: None,
             hash: "0123456789abcdef".into(),
             row: 0xcdef,
             site: None,

@@ -2,19 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 pub use self::catalog::{Detail, changes};
 pub use self::connections::connections;
+pub use self::explain::explain;
 pub use self::overview::{reload, status};
 pub use self::traffic::{rates, stats};
 use crate::{
-    Announcement, BackendHealth, Explain, Members, Override, ServiceSource, ServiceStatus, Services,
+    Announcement, BackendHealth, BackendKey, Members, Override, ServiceSource, ServiceStatus, Services,
 };
 
 mod catalog;
 mod connections;
+mod explain;
 mod overview;
 mod traffic;
 
@@ -120,7 +122,7 @@ pub fn services(answer: &Services) -> String {
         // Only a service's first row has these cells.
         let mut cells = [
             format!("{}{open}", service.name),
-            format!("{} {}", service.protocol, SocketAddr::new(service.address, service.port)),
+            service.endpoint(),
             service.method.clone(),
             match service.source {
                 ServiceSource::File => "file",
@@ -134,7 +136,7 @@ pub fn services(answer: &Services) -> String {
         for backend in &service.backends {
             let mut row = std::mem::take(&mut cells).to_vec();
             row.extend([
-                backend_label(backend.address, backend.spare),
+                backend_label(backend.key(), backend.spare),
                 backend.weight.to_string(),
                 match (backend.removed, backend.drain) {
                     (true, _) => "removed",
@@ -160,13 +162,16 @@ pub fn services(answer: &Services) -> String {
     let mut out = if answer.services.is_empty() { NO_SERVICES.to_owned() } else { columns(&rows) };
     out += &announcements(&answer.services);
     for service in &answer.services {
+        for setting in settings(service) {
+            let _ = writeln!(out, "{}: {setting}", service.name);
+        }
         for backend in &service.backends {
             if backend.health == BackendHealth::Unhealthy {
                 let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms());
-                let _ = writeln!(out, "{} {}: {down}", service.name, backend.address);
+                let _ = writeln!(out, "{} {}: {down}", service.name, backend.key());
             }
             if let Some(set) = &backend.overridden {
-                let _ = writeln!(out, "{} {}: {}", service.name, backend.address, overridden(set, now_ms()));
+                let _ = writeln!(out, "{} {}: {}", service.name, backend.key(), overridden(set, now_ms()));
             }
         }
     }
@@ -184,8 +189,23 @@ pub fn services(answer: &Services) -> String {
     out
 }
 
-fn backend_label(address: IpAddr, is_spare: bool) -> String {
-    if is_spare { format!("{address} (spare)") } else { address.to_string() }
+/// Describes the settings of a service that the table has no column for.
+fn settings(service: &ServiceStatus) -> Vec<String> {
+    let sources: Vec<String> = service.allowed_sources.iter().map(ToString::to_string).collect();
+    let settings = [
+        service.gateway.map(|gateway| format!("gateway {gateway}")),
+        service.affinity_prefix.map(|length| format!("client affinity by /{length}")),
+        (!sources.is_empty()).then(|| format!("allowed sources {}", sources.join(", "))),
+        service
+            .takeover
+            .as_ref()
+            .map(|takeover| format!("takeover from {}: {}", takeover.previous, takeover.summary)),
+    ];
+    settings.into_iter().flatten().collect()
+}
+
+fn backend_label(backend: BackendKey, is_spare: bool) -> String {
+    if is_spare { format!("{backend} (spare)") } else { backend.to_string() }
 }
 
 /// Describes for how long and why a backend is unhealthy. The times are Unix times in milliseconds.
@@ -195,7 +215,7 @@ fn down(since_ms: Option<u64>, reason: Option<&str>, now_ms: u64) -> String {
 }
 
 /// Formats a duration in its two largest units, such as `3d 4h` or `5m 2s`.
-fn rough_duration(ms: u64) -> String {
+pub fn rough_duration(ms: u64) -> String {
     let seconds = ms / 1000;
     let parts =
         [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
@@ -215,78 +235,6 @@ fn announcements(services: &[ServiceStatus]) -> String {
         let state = if *announced { "is advertised to routers" } else { "is not advertised to routers" };
         let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         let _ = writeln!(out, "{address} {state}{reason}");
-    }
-    out
-}
-
-/// Formats the output of `phalanx explain`.
-pub fn explain(answer: &Explain) -> String {
-    let some = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
-    let label = |address| backend_label(address, answer.spares.contains(&address));
-    let mut out = String::new();
-    let mut line = |name: &str, value: String| {
-        let _ = writeln!(out, "{name:<13}{value}");
-    };
-    line("flow", format!("{} {} -> {}", answer.protocol, answer.source, answer.destination));
-    line("service", some(answer.service.clone()));
-    line("row", format!("{} (flow hash {})", answer.row, answer.hash));
-    if let Some(site) = &answer.site {
-        line("entered at", site.clone());
-    }
-    line("owner", some(answer.owner.map(|id| id.to_string())));
-    line("backup", some(answer.backup.map(|id| id.to_string())));
-    if let Some(second) = answer.second_backup {
-        line("second backup", second.to_string());
-    }
-    if answer.acting_owner != answer.owner {
-        line("acting owner", some(answer.acting_owner.map(|id| id.to_string())));
-    }
-    if let Some(slot) = answer.slot {
-        let backend = some(answer.consistent_backend.map(label));
-        line("hashed", format!("{backend} (slot {slot})"));
-    }
-    let note = if answer.deviates { " (deviates: this flow breaks if its record is lost)" } else { "" };
-    line("recorded", format!("{}{note}", some(answer.recorded_backend.map(label))));
-    line("verdict", answer.verdict.clone());
-
-    let has_sites = answer.ranking.iter().any(|ranked| ranked.site.is_some());
-    let mut rows = vec![["rank", "member", "score", "weight", "liveness"].map(str::to_owned).to_vec()];
-    rows[0].extend(has_sites.then(|| "site".to_owned()));
-    for (rank, ranked) in (1..).zip(&answer.ranking) {
-        let mut row = vec![
-            format!("{rank}"),
-            ranked.member.to_string(),
-            ranked.score.clone(),
-            ranked.weight.to_string(),
-            ranked.liveness.clone(),
-        ];
-        row.extend(has_sites.then(|| dash(ranked.site.as_deref().unwrap_or_default())));
-        rows.push(row);
-    }
-    let _ = write!(out, "\n{}", columns(&rows));
-
-    if answer.holders.is_empty() {
-        out.push_str("\nno member holds the flow\n");
-    } else {
-        let head = ["holder", "role", "backend", "state", "idle", "protected", "recovered"];
-        let mut rows = vec![head.map(str::to_owned).to_vec()];
-        let yes = |value: bool| if value { "yes" } else { "no" }.to_owned();
-        for holder in &answer.holders {
-            rows.push(vec![
-                holder.member.to_string(),
-                holder.role.clone(),
-                holder.backend.to_string(),
-                holder.state.clone(),
-                humantime::format_duration(Duration::from_millis(holder.idle_ms)).to_string(),
-                yes(holder.protected),
-                yes(holder.recovered),
-            ]);
-        }
-        let _ = write!(out, "\n{}", columns(&rows));
-    }
-    if !answer.silent.is_empty() {
-        let silent: Vec<String> = answer.silent.iter().map(u32::to_string).collect();
-        let _ = writeln!(out, "no response from members: {}", silent.join(", "));
     }
     out
 }
@@ -315,7 +263,7 @@ fn columns(rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AdminSource as _, Holder, MemberStatus, Ranked, SiteStatus};
+    use crate::{AdminSource as _, MemberStatus, SiteStatus};
 
     #[test]
     fn columns_line_up() {
@@ -384,6 +332,11 @@ mod tests {
             port: 80,
             protocol: "tcp".into(),
             method: "l2".into(),
+            last_port: None,
+            gateway: None,
+            affinity_prefix: None,
+            allowed_sources: Vec::new(),
+            takeover: None,
             fail_open: false,
             uses_spares: false,
             answered_by: None,
@@ -427,101 +380,6 @@ mod tests {
         );
         set = Override { file: Some("drain".into()), ends_in_ms: None, resets_in_ms: None, ..set };
         assert_eq!(overridden(&set, 0), "drain, set by alice on member 2 0s ago");
-    }
-
-    fn explained() -> Explain {
-        Explain {
-            source: "198.51.100.7:1234".parse().unwrap(),
-            destination: "192.0.2.1:80".parse().unwrap(),
-            protocol: "tcp".into(),
-            service: Some("web".into()),
-            hash: "00000000000000cd".into(),
-            row: 0xcd,
-            site: None,
-            ranking: vec![Ranked {
-                member: 3,
-                score: "ff".into(),
-                weight: 100,
-                liveness: "suspect".into(),
-                site: None,
-            }],
-            owner: Some(3),
-            backup: Some(1),
-            second_backup: None,
-            acting_owner: Some(1),
-            slot: Some(0xcd),
-            consistent_backend: Some("10.0.2.21".parse().unwrap()),
-            recorded_backend: Some("10.0.2.22".parse().unwrap()),
-            deviates: true,
-            spares: Vec::new(),
-            holders: vec![Holder {
-                member: 1,
-                role: "backup".into(),
-                backend: "10.0.2.22".parse().unwrap(),
-                state: "established".into(),
-                recovered: false,
-                protected: true,
-                idle_ms: 1500,
-            }],
-            silent: vec![3],
-            verdict: "forwarded to 10.0.2.22".into(),
-        }
-    }
-
-    /// The web page's tests compare its output with this fixture. `UPDATE_EXPECT=1` regenerates the file.
-    #[test]
-    fn page_fixture_matches_explain_output() {
-        let unknown = Explain {
-            service: None,
-            owner: None,
-            second_backup: Some(2),
-            slot: None,
-            recorded_backend: None,
-            deviates: false,
-            spares: Vec::new(),
-            holders: vec![],
-            silent: vec![],
-            ..explained()
-        };
-        let mut old = explained();
-        old.holders[0].idle_ms = 2 * 86_400_000 + 3_723_004;
-        let mut multi_site = Explain { site: Some("oslo".into()), ..explained() };
-        multi_site.ranking[0].site = Some("paris".into());
-        multi_site.ranking.extend(explained().ranking);
-        let cases = [explained(), unknown, old, multi_site].map(|answer| {
-            let text = explain(&answer);
-            serde_json::json!({ "answer": answer, "text": text })
-        });
-        let made = format!("{}\n", serde_json::to_string_pretty(&cases).unwrap());
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/page/test/explain.json");
-        if std::env::var_os("UPDATE_EXPECT").is_some() {
-            std::fs::write(file, &made).unwrap();
-        }
-        let kept = std::fs::read_to_string(file).unwrap();
-        assert_eq!(kept, made, "{file} is out of date: run this with UPDATE_EXPECT=1, then cargo xtask page");
-    }
-
-    #[test]
-    fn explain_shows_ranking_holders_and_deviation() {
-        let mut answer = explained();
-        let text = explain(&answer);
-        for words in [
-            "tcp 198.51.100.7:1234 -> 192.0.2.1:80",
-            "acting owner 1",
-            "10.0.2.21 (slot 205)",
-            "10.0.2.22 (deviates",
-            "suspect",
-            "1s 500ms",
-            "no response from members: 3",
-        ] {
-            assert!(text.contains(words), "{words} is missing in\n{text}");
-        }
-        answer.holders.clear();
-        answer.deviates = false;
-        answer.acting_owner = answer.owner;
-        let text = explain(&answer);
-        assert!(text.contains("no member holds the flow"));
-        assert!(!text.contains("deviates") && !text.contains("acting"));
     }
 
     /// A catalog with one lagging member and one conflict.
@@ -569,5 +427,30 @@ mod tests {
         (answer.coverage, answer.services[0].backends[0].usage) = (None, None);
         let text = services(&answer);
         assert!(text.contains(" flows\n") && text.contains("UNHEALTHY  7\n"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn services_show_port_ranges_backend_ports_and_optional_settings() {
+        let source = std::sync::Arc::new(crate::tests::Fake { ready: true });
+        let mut answer = source.services(crate::Freshness::Current).await;
+        let plain = services(&answer);
+        let web = &mut answer.services[0];
+        let all = ServiceStatus { port: 0, last_port: Some(u16::MAX), ..web.clone() };
+        (web.last_port, web.affinity_prefix, web.backends[0].port) = (Some(90), Some(24), Some(8080));
+        web.gateway = "10.0.2.1".parse().ok();
+        web.allowed_sources = vec!["10.0.0.0/8".parse().unwrap()];
+        web.takeover = Some(crate::tests::takeover("web", crate::TakeoverState::Quiet));
+        answer.services.push(all);
+        let text = services(&answer);
+        for words in [
+            "tcp 192.0.2.1:80-90  ",
+            "tcp 192.0.2.1:all  ",
+            "  10.0.2.21:8080  ",
+            "web 10.0.2.21:8080: down for ",
+            "web: gateway 10.0.2.1\nweb: client affinity by /24\nweb: allowed sources 10.0.0.0/8\n",
+            "web: takeover from 10.0.1.5: Quiet\n",
+        ] {
+            assert!(text.contains(words) && !plain.contains(words), "{words}\n{text}");
+        }
     }
 }

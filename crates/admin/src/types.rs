@@ -3,10 +3,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
+use phalanx_forwarder::BackendKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::catalog_types::{CatalogStatus, ServiceSource};
+use crate::takeover_types::Takeover;
 
 /// The response of `/v1/members`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -157,6 +160,9 @@ pub struct VipStatus {
     /// The VIP.
     #[schema(value_type = String)]
     pub address: IpAddr,
+    /// True if the address is the floating gateway of NAT backends.
+    #[serde(default)]
+    pub gateway: bool,
     /// The member that answers ARP or NDP requests for the VIP, or null if none does.
     pub answered_by: Option<u32>,
     /// The members that advertise the VIP by a route. Members before version 0.3 are not listed.
@@ -178,12 +184,29 @@ pub struct ServiceStatus {
     /// The VIP.
     #[schema(value_type = String)]
     pub address: IpAddr,
-    /// The service's port.
+    /// The service's port, the first port of its range, or 0 for all ports.
     pub port: u16,
+    /// The last port of the service's range, or 65535 for all ports. Absent for a single port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_port: Option<u16>,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// `l2`, `ipip` or `gue`.
+    /// `l2`, `ipip`, `gue` or `nat`.
     pub method: String,
+    /// The floating gateway of the NAT backends, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub gateway: Option<IpAddr>,
+    /// The length of the client's prefix that selects the backend. Present only with client affinity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity_prefix: Option<u8>,
+    /// The prefixes from which packets are accepted. Absent if they are accepted from all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub allowed_sources: Vec<IpNet>,
+    /// The progress of the takeover from the previous load balancer. Present only with `previous`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<Takeover>,
     /// True if no backend is healthy, so that all of them are used.
     pub fail_open: bool,
     /// True if new flows go to the spare backends, because no regular one is usable.
@@ -229,6 +252,9 @@ pub struct BackendStatus {
     /// The backend's address.
     #[schema(value_type = String)]
     pub address: IpAddr,
+    /// The backend's port. Present only with NAT, where it is part of the backend's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// The effective weight, from the configuration or an override.
     pub weight: u32,
     /// True if the backend gets no new flows, because it is drained by the configuration or an override, or was
@@ -320,6 +346,16 @@ pub struct Explain {
     pub protocol: String,
     /// The service's name, or null if the flow matches no service.
     pub service: Option<String>,
+    /// The service's ports: a range such as `20000-20100`, or `all`. Absent for a single port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<String>,
+    /// Whether the service accepts packets from the client. Present only with `allowed_sources`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_allowed: Option<bool>,
+    /// The client's prefix, which selects the slot. Present only with client affinity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub affinity: Option<IpNet>,
     /// The flow hash, as 16 hexadecimal digits.
     pub hash: String,
     /// The flow's row: the hash bucket that determines its owner and backup.
@@ -340,18 +376,27 @@ pub struct Explain {
     pub acting_owner: Option<u32>,
     /// The flow's slot in the backend table.
     pub slot: Option<u32>,
-    /// The hashed backend, which consistent hashing selects for the flow.
+    /// The hashed backend, which consistent hashing selects for the flow. NAT backends are named by address and port.
     #[schema(value_type = Option<String>)]
-    pub consistent_backend: Option<IpAddr>,
+    pub consistent_backend: Option<BackendKey>,
     /// The backend in the holders' record, which receives the flow's packets.
     #[schema(value_type = Option<String>)]
-    pub recorded_backend: Option<IpAddr>,
+    pub recorded_backend: Option<BackendKey>,
     /// True if the recorded backend is not the hashed backend, so that the flow depends on its record.
     pub deviates: bool,
     /// The service's spare backends. Present only if it has any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
-    pub spares: Vec<IpAddr>,
+    pub spares: Vec<BackendKey>,
+    /// With NAT, the destination to which the flow's packets are translated. Replies get `destination` as their source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub translated_to: Option<SocketAddr>,
+    /// The previous load balancer, which receives the TCP segments of connections without a record. Present only with
+    /// `previous`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub previous: Option<IpAddr>,
     /// The members that have a record of the flow.
     pub holders: Vec<Holder>,
     /// Members that did not answer the query in time, and may also have a record.
@@ -385,7 +430,7 @@ pub struct Holder {
     pub role: String,
     /// The backend in the member's record.
     #[schema(value_type = String)]
-    pub backend: IpAddr,
+    pub backend: BackendKey,
     /// `half-open`, `established`, `closing` or `reset`.
     pub state: String,
     /// True if no member knew the flow, so that the record was recreated with the hashed backend.

@@ -26,7 +26,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The backend or member that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
 struct Subject {
-    /// The backend's address. If it belongs to several services, give the service name first.
+    /// The backend's address, or ADDRESS:PORT for one NAT backend. If it belongs to several services, give the service name first.
     #[arg(value_name = "BACKEND", num_args = 1..=2, required_unless_present = "member", conflicts_with = "member")]
     backend: Vec<String>,
     /// Apply the command to a member instead, given by its ID or IPv4 address.

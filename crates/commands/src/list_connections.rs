@@ -1,11 +1,10 @@
 //! `phalanx connections`: lists the connections of the whole cluster.
 
-use std::net::IpAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use phalanx_admin::{ConnectionQuery, ConnectionState, text};
+use phalanx_admin::{BackendKey, ConnectionQuery, ConnectionState, text};
 
 use crate::Daemon;
 use crate::client::Request;
@@ -20,9 +19,9 @@ pub struct Connections {
     /// List only the connections of this service.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// List only the connections to this backend.
-    #[arg(long, value_name = "ADDRESS", value_parser = ConnectionQuery::parse_address)]
-    backend: Option<IpAddr>,
+    /// List only the connections to this address, or to the NAT backend with this address and port.
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = ConnectionQuery::parse_backend)]
+    backend: Option<BackendKey>,
     /// List only the connections from this address or prefix.
     #[arg(long, value_name = "ADDRESS[/LENGTH]", value_parser = ConnectionQuery::parse_prefix)]
     client: Option<IpNet>,
@@ -43,7 +42,7 @@ pub(crate) async fn connections(args: &Connections) -> anyhow::Result<ExitCode> 
     let states: Vec<&str> = args.state.iter().map(|state| state.as_str()).collect();
     let parameters = [
         ("service", args.service.clone()),
-        ("backend", args.backend.map(|address| address.to_string())),
+        ("backend", args.backend.map(|backend| backend.to_string())),
         ("client", args.client.map(|prefix| prefix.to_string())),
         ("state", (!states.is_empty()).then(|| states.join(","))),
         ("member", args.member.map(|id| id.to_string())),

@@ -16,12 +16,12 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
-use phalanx_forwarder::ServiceKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 
 use names::ServiceNames;
 use wire::WireSubject;
-pub use wire::{WireIdentity, WireOverride, WireOverrides};
+pub use wire::{WireIdentity, WireNatOverride, WireOverride, WireOverrides};
 
 /// The most records kept, including inactive ones. Operators set only a few; this bounds the memory that a faulty peer
 /// can consume.
@@ -36,8 +36,8 @@ pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The backend or member that an override applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// A backend, by its service's identity and its address.
-    Backend(ServiceKey, IpAddr),
+    /// A backend, by its service's identity and its own.
+    Backend(ServiceKey, BackendKey),
     /// A member.
     Member(u32),
 }
@@ -140,8 +140,8 @@ impl Overrides {
     /// Formats a subject for messages.
     pub fn describe(&self, subject: &Subject) -> String {
         match subject {
-            Subject::Backend(service, address) => {
-                format!("backend {address} of service {}", self.names.name(*service))
+            Subject::Backend(service, backend) => {
+                format!("backend {backend} of service {}", self.names.name(*service))
             }
             Subject::Member(id) => format!("member {id}"),
         }
@@ -168,8 +168,7 @@ impl Overrides {
     /// Merges another member's records.
     pub fn merge(&mut self, now: Instant, received: WireOverrides) -> Merged {
         let mut merged = Merged::default();
-        let identities = received.identities.into_iter().chain(std::iter::repeat(None));
-        for (record, identity) in received.records.into_iter().zip(identities) {
+        for (record, identity, port) in received.into_entries() {
             let WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } = record;
             let name = if let WireSubject::Backend(service, _) = &subject { service.len() } else { 0 };
             if name > MAX_NAME || author.len() > MAX_NAME {
@@ -179,17 +178,17 @@ impl Overrides {
                 (WireSubject::Member(id), _) => (Subject::Member(id), false),
                 (WireSubject::Backend(name, address), Some(WireIdentity { service, is_inferred })) => {
                     self.names.learn(service, &name);
-                    (Subject::Backend(service, address), is_inferred)
+                    (Subject::Backend(service, BackendKey { address, port }), is_inferred)
                 }
                 (WireSubject::Backend(name, address), None) => {
                     let Some(service) = self.names.resolve(&name) else {
                         let is_active = value != OverrideValue::File && ends_in_ms != Some(0);
-                        if is_active && self.subject_of(version, address).is_none() {
+                        if is_active && self.subject_of(version, address.into()).is_none() {
                             merged.unresolved.push((name, address));
                         }
                         continue;
                     };
-                    (Subject::Backend(service, address), true)
+                    (Subject::Backend(service, address.into()), true)
                 }
             };
             if let Some(known) = self.records.get_mut(&subject).filter(|known| known.version >= version) {
@@ -197,8 +196,8 @@ impl Overrides {
                 continue;
             }
             // One command yields one version. If another service has this one, a name was resolved in two ways.
-            if let Subject::Backend(_, address) = subject
-                && let Some(other) = self.subject_of(version, address)
+            if let Subject::Backend(_, backend) = subject
+                && let Some(other) = self.subject_of(version, backend)
             {
                 if is_inferred || self.records.get(&other).is_some_and(|other| !other.is_inferred) {
                     continue;
@@ -230,25 +229,31 @@ impl Overrides {
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
         let mut wire = WireOverrides::default();
         for (subject, record) in &self.records {
-            let mut push = |subject, identity| {
-                wire.identities.push(identity);
-                wire.records.push(WireOverride {
-                    subject,
-                    version: record.version,
-                    word: record.value,
-                    author: record.author.clone(),
-                    ends_in_ms: record.ends.map(left),
-                    resets_in_ms: record.resets.map(left),
-                });
+            let encode = |subject| WireOverride {
+                subject,
+                version: record.version,
+                word: record.value,
+                author: record.author.clone(),
+                ends_in_ms: record.ends.map(left),
+                resets_in_ms: record.resets.map(left),
             };
-            match *subject {
-                Subject::Member(id) => push(WireSubject::Member(id), None),
-                Subject::Backend(service, address) => {
-                    for name in std::iter::once(self.names.name(service)).chain(self.names.alias(service)) {
-                        let identity = WireIdentity { service, is_inferred: record.is_inferred };
-                        push(WireSubject::Backend(name.to_owned(), address), Some(identity));
-                    }
+            let (service, BackendKey { address, port }) = match *subject {
+                Subject::Backend(service, backend) => (service, backend),
+                Subject::Member(id) => {
+                    wire.records.push(encode(WireSubject::Member(id)));
+                    wire.identities.push(None);
+                    continue;
                 }
+            };
+            let identity = WireIdentity { service, is_inferred: record.is_inferred };
+            let named = |name: &str| encode(WireSubject::Backend(name.to_owned(), address));
+            if let Some(port) = port {
+                wire.nat.push(WireNatOverride { record: named(self.names.name(service)), identity, port });
+                continue;
+            }
+            for name in std::iter::once(self.names.name(service)).chain(self.names.alias(service)) {
+                wire.records.push(named(name));
+                wire.identities.push(Some(identity));
             }
         }
         wire
@@ -296,22 +301,22 @@ impl Overrides {
     }
 
     /// Returns the service's backends whose drain deadline has passed, including those that the file no longer lists.
-    pub fn overdue(&self, now: Instant, service: ServiceKey) -> Vec<IpAddr> {
+    pub fn overdue(&self, now: Instant, service: ServiceKey) -> Vec<BackendKey> {
         let is_due = |record: &Override| record.resets.is_some_and(|at| at <= now);
         let due = self.active(now).filter(|(_, record)| is_due(record));
         due.filter_map(|(subject, _)| match subject {
-            Subject::Backend(key, address) if *key == service => Some(*address),
+            Subject::Backend(key, backend) if *key == service => Some(*backend),
             _ => None,
         })
         .collect()
     }
 
-    /// Finds the record of a backend address that has this version.
-    fn subject_of(&self, version: Version, address: IpAddr) -> Option<Subject> {
+    /// Finds the record of a backend, in any service, that has this version.
+    fn subject_of(&self, version: Version, backend: BackendKey) -> Option<Subject> {
         let same_version = self.records.iter().filter(|(_, record)| record.version == version);
         same_version
             .map(|(subject, _)| subject)
-            .find(|one| matches!(one, Subject::Backend(_, at) if *at == address))
+            .find(|one| matches!(one, Subject::Backend(_, at) if *at == backend))
             .cloned()
     }
 

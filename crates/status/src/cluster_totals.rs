@@ -9,10 +9,11 @@ use std::time::Instant;
 
 use phalanx_admin::{Coverage, Rates, Usage};
 use phalanx_flow::{FlowState, MemberId, Record};
-use phalanx_forwarder::ServiceKey;
-use serde::{Deserialize, Serialize};
+use phalanx_forwarder::{BackendKey, ServiceKey};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::member_reports::{Holders, Predecessors, Reports, Wording};
+use crate::takeover::{Observation, Observations};
 
 /// A closing connection that was idle for less than this may still carry a reply. It exceeds TCP's longest delayed ACK
 /// and its initial retransmission timeout.
@@ -25,8 +26,8 @@ const WORDING: Wording = Wording {
     moving: "their counts are approximate",
 };
 
-/// A service and the address of one of its backends.
-pub type ServiceBackend = (ServiceKey, IpAddr);
+/// A service and one of its backends.
+pub type ServiceBackend = (ServiceKey, BackendKey);
 
 /// New connections, packets and bytes per second, in the wire format.
 pub type WireRates = [f64; 3];
@@ -38,7 +39,7 @@ pub struct FlowCounts(HashMap<(ServiceBackend, Predecessors), Counts>);
 /// The wire format of [`Usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Counts {
-    active: u64,
+    pub(crate) active: u64,
     closing: u64,
     finishing: u64,
     /// The traffic rates over the last few seconds.
@@ -58,6 +59,9 @@ pub struct Report {
     pub backends: BTreeMap<ServiceBackend, Counts>,
     /// The member's recent rates, as [`Trend::history`](crate::Trend::history) returns them.
     pub history: Vec<WireRates>,
+    /// What the member has observed of each takeover.
+    #[serde(deserialize_with = "appended")]
+    pub takeovers: Observations,
 }
 
 /// The cluster's connection counts and traffic rates: the sum of the members' reports.
@@ -67,24 +71,17 @@ pub struct Census {
     backends: BTreeMap<ServiceBackend, Counts>,
     /// Each reporting member's uptime and totals.
     members: BTreeMap<MemberId, (u64, Counts)>,
+    /// Each reporting member's observations of takeovers.
+    takeovers: BTreeMap<MemberId, Observations>,
     coverage: Coverage,
 }
 
-/// Returns the service of a record's flow.
-pub const fn service_of(record: &Record) -> ServiceKey {
-    ServiceKey {
-        address: record.key.destination_address(),
-        port: u16::from_be_bytes(record.key.destination_port),
-        protocol: record.key.protocol,
-    }
-}
-
 impl FlowCounts {
-    /// Counts a record of member `local`, given the holders of its row in rank order. A record that the member no longer
-    /// holds is ignored.
-    pub fn add(&mut self, local: MemberId, record: &Record, holders: Holders) {
+    /// Counts a record of member `local`, given its service and the holders of its row in rank order. A record that the
+    /// member no longer holds is ignored.
+    pub fn add(&mut self, local: MemberId, service: ServiceKey, record: &Record, holders: Holders) {
         let Some(predecessors) = Predecessors::of(local, holders) else { return };
-        let counts = self.0.entry(((service_of(record), record.backend.ip()), predecessors)).or_default();
+        let counts = self.0.entry(((service, BackendKey::of(&record.backend)), predecessors)).or_default();
         if record.state.is_live() {
             counts.active += 1;
         } else {
@@ -138,6 +135,7 @@ impl Census {
             began,
             backends,
             members: reports.received.iter().map(|(id, report)| (*id, totals(report))).collect(),
+            takeovers: reports.received.iter().map(|(id, report)| (*id, report.takeovers.clone())).collect(),
             coverage: reports.coverage(&WORDING, |report| (report.age_ms, report.settled_view)),
         }
     }
@@ -159,17 +157,34 @@ impl Census {
     }
 
     /// The figures of a service, and of each of its backends that has any.
-    pub fn service(&self, service: ServiceKey) -> (Usage, BTreeMap<IpAddr, Usage>) {
-        let from = self.backends.range((service, IpAddr::from([0; 4]))..);
+    pub fn service(&self, service: ServiceKey) -> (Usage, BTreeMap<BackendKey, Usage>) {
+        let from = self.backends.range((service, IpAddr::from([0; 4]).into())..);
         let backends = from.take_while(|((of, _), _)| *of == service);
         let total = Counts::sum(backends.clone().map(|(_, counts)| counts)).usage();
-        (total, backends.map(|((_, address), counts)| (*address, counts.usage())).collect())
+        (total, backends.map(|((_, backend), counts)| (*backend, counts.usage())).collect())
     }
 
     /// A member's uptime in milliseconds, and its connection counts and traffic rates, if it reported them.
     pub fn member(&self, id: MemberId) -> Option<(u64, Usage)> {
         self.members.get(&id).map(|(uptime_ms, counts)| (*uptime_ms, counts.usage()))
     }
+
+    /// Returns each reporting member, with its observation of the takeover of `service` from `previous` if it has one.
+    pub(crate) fn observations(
+        &self,
+        service: ServiceKey,
+        previous: IpAddr,
+    ) -> impl Iterator<Item = (MemberId, Option<Observation>)> {
+        self.takeovers.iter().map(move |(id, all)| (*id, all.get(&(service, previous)).copied()))
+    }
+}
+
+/// Decodes a field that the reports of earlier versions lack.
+#[expect(clippy::unnecessary_wraps, reason = "serde prescribes the signature")]
+fn appended<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 pub(crate) fn add_rates(one: WireRates, other: WireRates) -> WireRates {
@@ -214,7 +229,7 @@ mod tests {
             let mut counts = FlowCounts::default();
             for (owner, backup) in [(1, 2), (2, 3), (3, 1)] {
                 let holders = [Some(MemberId(owner)), Some(MemberId(backup)), None];
-                counts.add(id, &record(FlowState::Established, 0), holders);
+                counts.add(id, WEB, &record(FlowState::Established, 0), holders);
             }
             (id, report(&counts, &absent))
         });
@@ -244,6 +259,19 @@ mod tests {
     }
 
     #[test]
+    fn report_of_an_earlier_version_is_decoded() {
+        let (address, counts) = (IpAddr::from([10, 0, 2, 21]), Counts { active: 3, ..Counts::default() });
+        let earlier =
+            (1_u64, 2_u64, Some(7_u64), BTreeMap::from([((WEB, address), counts)]), vec![[0.5_f64; 3]]);
+        let report: Report = postcard::from_bytes(&postcard::to_stdvec(&earlier).unwrap()).unwrap();
+        assert_eq!(report.backends, BTreeMap::from([((WEB, address.into()), counts)]));
+        let takeovers = Observations::from([((WEB, address), Observation::default())]);
+        let current = postcard::to_stdvec(&Report { takeovers: takeovers.clone(), ..report }).unwrap();
+        assert_eq!(postcard::from_bytes(&current), Ok(earlier));
+        assert_eq!(postcard::from_bytes::<Report>(&current).unwrap().takeovers, takeovers);
+    }
+
+    #[test]
     fn closed_connections_are_not_active() {
         let (mut counts, local) = (FlowCounts::default(), MemberId(1));
         for (state, idle_ms) in [
@@ -253,7 +281,7 @@ mod tests {
             (FlowState::Closing, FINISHING_MS),
             (FlowState::Reset, 10),
         ] {
-            counts.add(local, &record(state, idle_ms), [Some(local), None, None]);
+            counts.add(local, WEB, &record(state, idle_ms), [Some(local), None, None]);
         }
         let Usage { active, closing, finishing, .. } = Counts::sum(counts.share(&[]).values()).usage();
         assert_eq!((active, closing, finishing), (2, 3, 1));

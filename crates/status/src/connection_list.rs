@@ -6,9 +6,9 @@
 //! Every member keeps the first connections in the same order, so the first of the merged shares are the first of the
 //! cluster.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use ipnet::IpNet;
@@ -18,13 +18,13 @@ use phalanx_admin::{
 };
 use phalanx_flow::key::UDP;
 use phalanx_flow::{FlowState, MemberId, Record};
-use phalanx_forwarder::ServiceKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, Semaphore};
 
 pub use self::scanner::{RowTable, Scanner};
-use crate::cluster_totals::service_of;
 use crate::member_reports::{Reports, Wording};
+use crate::service_directory::{ServiceDirectory, destination_of};
 
 mod scanner;
 #[cfg(test)]
@@ -44,7 +44,7 @@ const WORDING: Wording = Wording {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
     service: Option<ServiceKey>,
-    backend: Option<IpAddr>,
+    backend: Option<BackendKey>,
     client: Option<IpNet>,
     states: Vec<ConnectionState>,
     owner: Option<u32>,
@@ -68,12 +68,13 @@ pub struct Share {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Identity {
     client: SocketAddr,
-    service: ServiceKey,
+    /// The VIP, protocol and port to which the client connected. The port may be any of its service's.
+    destination: ServiceKey,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Details {
-    backend: IpAddr,
+    backend: BackendKey,
     state: ConnectionState,
     idle_ms: u32,
     holders: [Option<u32>; 3],
@@ -109,14 +110,13 @@ impl Selection {
     /// Resolves a query. It is refused if it names a service or a member that does not exist.
     pub fn new(
         query: ConnectionQuery,
-        names: &HashMap<ServiceKey, String>,
+        services: &ServiceDirectory,
         is_member: impl FnOnce(MemberId) -> bool,
     ) -> Result<Self, Refusal> {
         let ConnectionQuery { service, backend, client, mut states, member, limit } = query;
         let key_of = |name: String| {
-            let key = names.iter().find(|(_, known)| **known == name).map(|(key, _)| *key);
             let error = || format!("there is no service {name:?}: `phalanx services` lists them");
-            key.ok_or_else(|| Refusal::Unknown("service", error()))
+            services.named(&name).ok_or_else(|| Refusal::Unknown("service", error()))
         };
         if let Some(id) = member.filter(|id| !is_member(MemberId(*id))) {
             let error = format!("there is no member {id}: `phalanx members` lists them");
@@ -129,9 +129,14 @@ impl Selection {
     }
 
     /// Applies the filters that do not depend on the connection's row.
-    fn accepts(&self, Identity { client, service }: &Identity, record: &Record) -> bool {
-        self.service.is_none_or(|wanted| wanted == *service)
-            && self.backend.is_none_or(|wanted| wanted == record.backend.ip())
+    fn accepts(
+        &self,
+        Identity { client, destination }: &Identity,
+        record: &Record,
+        services: &ServiceDirectory,
+    ) -> bool {
+        self.service.is_none_or(|wanted| wanted == services.key_at(*destination))
+            && self.backend.is_none_or(|wanted| wanted.selects(BackendKey::of(&record.backend)))
             && self.client.is_none_or(|prefix| prefix.contains(&client.ip()))
             && (self.states.is_empty() || self.states.contains(&connection_state(record.state)))
     }
@@ -140,7 +145,7 @@ impl Selection {
 impl Identity {
     fn of(record: &Record) -> Self {
         let client = SocketAddr::new(record.key.source_address(), u16::from_be_bytes(record.key.source_port));
-        Self { client, service: service_of(record) }
+        Self { client, destination: destination_of(record) }
     }
 }
 
@@ -172,7 +177,7 @@ impl Lister {
     pub async fn list(
         &self,
         selection: &Selection,
-        names: HashMap<ServiceKey, String>,
+        services: ServiceDirectory,
         collect: impl Future<Output = Reports<Share>>,
     ) -> Connections {
         let (listing, limit) = (self.listing_of(selection), selection.limit);
@@ -181,7 +186,7 @@ impl Lister {
             let _permit = self.permits.acquire().await;
             let reports = collect.await;
             // Merging can take milliseconds, which would delay `/healthz`.
-            match tokio::task::spawn_blocking(move || merge(reports, limit, &names)).await {
+            match tokio::task::spawn_blocking(move || merge(reports, limit, &services)).await {
                 Ok(connections) => connections,
                 // The runtime is shutting down, and will drop the caller.
                 Err(_) => std::future::pending().await,
@@ -203,7 +208,7 @@ impl Lister {
     }
 }
 
-fn merge(reports: Reports<Share>, limit: u32, names: &HashMap<ServiceKey, String>) -> Connections {
+fn merge(reports: Reports<Share>, limit: u32, services: &ServiceDirectory) -> Connections {
     let coverage = reports.coverage(&WORDING, |share| (share.age_ms, share.settled_view));
     let (mut first, mut matched) = (FirstConnections::new(limit), 0_u64);
     for share in reports.received.into_values() {
@@ -214,14 +219,14 @@ fn merge(reports: Reports<Share>, limit: u32, names: &HashMap<ServiceKey, String
     if first.entries.len() < first.limit {
         matched = first.entries.len() as u64;
     }
-    let status = |(Identity { client, service }, details): (Identity, Details)| {
+    let status = |(Identity { client, destination }, details): (Identity, Details)| {
         let Details { backend, state, idle_ms, holders: [owner, backup, second_backup] } = details;
-        let name = names.get(&service).cloned();
+        let name = services.name_at(destination).map(str::to_owned);
         ConnectionStatus {
-            protocol: if service.protocol == UDP { "udp" } else { "tcp" }.to_owned(),
+            protocol: if destination.protocol == UDP { "udp" } else { "tcp" }.to_owned(),
             client: ConnectionClient { address: client.ip(), port: client.port() },
-            service: ConnectionService { name, address: service.address, port: service.port },
-            backend: ConnectionBackend { address: backend },
+            service: ConnectionService { name, address: destination.address, port: destination.port },
+            backend: ConnectionBackend { address: backend.address, port: backend.port },
             state,
             idle_ms: idle_ms.into(),
             owner: owner.unwrap_or_default(),

@@ -3,11 +3,12 @@
 use std::time::Instant;
 
 use phalanx_admin::{
-    BackendHealth, BackendStatus, MemberOverview, Members, OverrideStatus, Services, UnhealthyBackend,
+    BackendHealth, BackendStatus, DropCount, MemberOverview, Members, OverrideStatus, Services,
+    UnhealthyBackend,
 };
 use phalanx_flow::MemberId;
 use phalanx_flow::key::{TCP, UDP};
-use phalanx_forwarder::ServiceKey;
+use phalanx_forwarder::{Counters, Drop, ServiceKey};
 
 use crate::cluster_totals::Census;
 
@@ -21,23 +22,18 @@ pub fn add_usage(services: &mut Services, census: &Census, now: Instant) {
             census.service(ServiceKey { address: service.address, port: service.port, protocol });
         service.usage = Some(total);
         for backend in &mut service.backends {
-            backend.usage = Some(backends.remove(&backend.address).unwrap_or_default());
+            backend.usage = Some(backends.remove(&backend.key()).unwrap_or_default());
+        }
+        if let Some(takeover) = &service.takeover {
+            backends.remove(&takeover.previous.into());
         }
         let removed = backends.into_iter().filter(|(_, usage)| usage.active > 0);
-        service.backends.extend(removed.map(|(address, usage)| BackendStatus {
-            address,
-            weight: 0,
-            drain: true,
-            removed: true,
-            spare: false,
-            health: BackendHealth::Unchecked,
-            reason: None,
-            down_since_ms: None,
-            flows: 0,
-            traffic: None,
-            overridden: None,
-            usage: Some(usage),
-        }));
+        service.backends.extend(
+            removed.map(|(backend, usage)| BackendStatus {
+                usage: Some(usage),
+                ..BackendStatus::removed(backend)
+            }),
+        );
     }
 }
 
@@ -65,6 +61,7 @@ pub fn unhealthy_backends(services: &Services) -> Vec<UnhealthyBackend> {
     let unhealthy = backends.map(|(service, backend)| UnhealthyBackend {
         service: service.to_owned(),
         address: backend.address,
+        port: backend.port,
         reason: backend.reason.clone(),
         down_since_ms: backend.down_since_ms,
     });
@@ -79,10 +76,20 @@ pub fn overrides(members: &Members, services: &Services) -> Vec<OverrideStatus> 
     });
     let of_backends = backends(services).filter_map(|(service, backend)| {
         let overridden = backend.overridden.clone()?;
-        let (service, backend) = (Some(service.to_owned()), Some(backend.address));
+        let (service, backend) = (Some(service.to_owned()), Some(backend.key()));
         Some(OverrideStatus { service, backend, member: None, overridden })
     });
     of_members.chain(of_backends).collect()
+}
+
+/// Lists the reasons for which packets were dropped, the most frequent first.
+pub fn drops(counters: &Counters) -> Vec<DropCount> {
+    let count =
+        |reason: Drop| DropCount { reason: reason.name().to_owned(), packets: counters.dropped(reason) };
+    let mut drops: Vec<DropCount> =
+        Drop::ALL.into_iter().map(count).filter(|drop| drop.packets > 0).collect();
+    drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
+    drops
 }
 
 /// Returns every backend with the name of its service.

@@ -25,6 +25,7 @@ mod operator_status;
 mod rawsock;
 mod release_compatibility;
 mod service_options;
+mod service_reports;
 mod service_site;
 mod sites;
 mod supervisor;

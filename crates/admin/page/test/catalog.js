@@ -84,6 +84,36 @@ export async function run({ browser, screenshot, phalanx }) {
   await browser.value("document.getElementById('do').click()");
   await browser.until("#outcome", /Backend 10\.0\.1\.101 of shop was removed/);
   assert.deepEqual(phalanx("export").match(/10\.0\.1\.\d+/g), ["10.0.1.102"]);
+  await browser.value("document.getElementById('close').click()");
+  await natAndTakeover({ browser, screenshot, phalanx });
+}
+
+/**
+ * Adds and drains a NAT backend by address and port, and explains a connection to a port range.
+ * @param {Site} site
+ */
+async function natAndTakeover({ browser, screenshot, phalanx }) {
+  phalanx("service", "remove", "shop", "--force");
+  phalanx("service", "add", "app", "192.0.2.3:80", "--method", "nat", "--backend", "10.0.1.103:8080", "--previous", "10.0.1.5");
+  await browser.until("#summary", /Takeover from 10\.0\.1\.5 keep it running app: waiting/);
+  await add(browser, "10.0.1.103:8081", /Backend 10\.0\.1\.103:8081 of app was added/);
+  await browser.until("[data-source=api]", /10\.0\.1\.103:8081/);
+  await browser.value("document.querySelector('[data-verb=drain][data-backend=\"10.0.1.103:8081\"]').click()");
+  await browser.value("document.getElementById('do').click()");
+  await browser.until("#outcome", /^backend 10\.0\.1\.103:8081 of service app is draining/);
+  await browser.value("document.getElementById('close').click()");
+
+  phalanx("service", "add", "ftp", "192.0.2.3:20000-20100", "--method", "l2", "--backend", "10.0.1.103", "--affinity", "client");
+  await browser.until("#service", /ftp \(tcp 192\.0\.2\.3:20000-20100\)/);
+  assert.equal(await browser.value("document.getElementById('service-port-field').hidden"), true);
+  for (const [id, value] of [["service", "tcp 192.0.2.3:"], ["client", "198.51.100.7:40000"], ["service-port", "20007"]]) {
+    await browser.value(`Object.assign(document.getElementById("${id}"), { value: "${value}" }).dispatchEvent(new Event("change"))`);
+  }
+  assert.equal(await browser.value("document.getElementById('service-port-field').hidden"), false);
+  await browser.value("document.getElementById('explain-form').requestSubmit()");
+  await browser.until("#facts", /192\.0\.2\.3:20007 service ftp \(ports 20000-20100\).*affinity 198\.51\.100\.7\/32/);
+  await screenshot("nat-light", DESKTOP, "light");
+  await screenshot("nat-phone", PHONE, "dark");
 }
 
 /**

@@ -398,3 +398,31 @@ test("explain output matches the CLI's", () => {
     assert.equal(`${lines}\n${columns(ranking)}\n${held}${silent ? `no response from members: ${silent}\n` : ""}`, expected);
   }
 });
+
+test("NAT backends on one address have their own rows and actions", () => {
+  const backends = [8080, 8081].map((port) => backend("2001:db8::21", { port, weight: port }));
+  const now = snapshot({ services: [service("web", backends, { method: "nat", gateway: "2001:db8::1" })], actions: { taken: true } });
+  const cards = serviceList(now, ALL);
+  assert.match(text(cards), /via nat; gateway 2001:db8::1/);
+  assert.deepEqual(all(cards, "tr").slice(1).map((row) => row.attributes["key"]), ["[2001:db8::21]:8080", "[2001:db8::21]:8081"]);
+  assert.equal(actions.confirmation(now, { verb: "weight", service: "web", backend: "[2001:db8::21]:8081" })?.weight, 8081);
+});
+
+test("a service shows its ports, affinity and allowed sources", () => {
+  const range = service("ftp", [], { port: 20, last_port: 30, affinity_prefix: 24, allowed_sources: ["10.0.0.0/8", "192.0.2.7/32"] });
+  assert.equal(model.settings(range), "tcp 192.0.2.1:20-30 via l2; client affinity by /24; allowed sources 10.0.0.0/8, 192.0.2.7/32");
+  const choices = view.serviceChoice(snapshot({ services: [service("web", []), service("rest", [], { port: 0, last_port: 65_535 })] }));
+  assert.equal(text(choices), "web (tcp 192.0.2.1:80) rest (tcp 192.0.2.1:all)");
+  assert.deepEqual(all(choices, "option").map((option) => option.attributes["value"]), ["tcp 192.0.2.1:80", "tcp 192.0.2.1:"]);
+});
+
+test("a previous load balancer is safe to retire only when all its services are", () => {
+  /** @type {model.Takeover} */
+  const safe = { service: "web", previous: "10.0.1.5", state: "safe", connections: 0, quiet_ms: 9, idle_timeout_ms: 9, missing: [], summary: "safe" };
+  /** @param {Partial<model.Takeover>} other */
+  const tile = (other) => text(view.summary(snapshot({ status: { takeovers: [safe, { ...safe, service: "mail", ...other }] } })).slice(4));
+  assert.match(tile({}), /^Takeover from 10\.0\.1\.5 safe to retire/);
+  assert.match(tile({ state: "active", connections: 3 }), /keep it running 3 connections still go to it\.$/);
+  assert.match(tile({ state: "quiet", summary: "none seen for 1s" }), /keep it running mail: none seen for 1s$/);
+  assert.match(text(serviceList(snapshot({ services: [service("web", [], { takeover: safe })] }), ALL)), /takeover from 10\.0\.1\.5: safe/);
+});

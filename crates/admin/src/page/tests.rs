@@ -106,7 +106,8 @@ fn typescript_types_match_rust_types() {
         include_str!("../types.rs"),
         include_str!("../orders.rs"),
         include_str!("../overview.rs"),
-        include_str!("../catalog_types.rs")
+        include_str!("../catalog_types.rs"),
+        include_str!("../takeover_types.rs")
     ));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/page/api.d.ts");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -121,7 +122,7 @@ fn typescript_types_match_rust_types() {
 
 /// Translates the structs and enums of a file like `types.rs` to TypeScript.
 fn typescript(rust: &str) -> String {
-    let mut out = "// The API's JSON types. Generated from crates/admin/src/{types,orders,overview,catalog_types}.rs by a test in src/page/tests.rs.\n".to_owned();
+    let mut out = "// The API's JSON types. Generated from crates/admin/src/{types,orders,overview,catalog_types,takeover_types}.rs by a test in src/page/tests.rs.\n".to_owned();
     let (mut doc, mut absent, mut names) = (Vec::new(), false, None::<Vec<String>>);
     for line in rust.lines().map(str::trim) {
         let comment =
@@ -154,9 +155,9 @@ fn typescript_of(rust: &str) -> String {
     let inside =
         |name: &str| rust.strip_prefix(name)?.strip_prefix('<')?.strip_suffix('>').map(typescript_of);
     match rust {
-        "u16" | "u32" | "u64" | "usize" | "f64" => "number".to_owned(),
+        "u8" | "u16" | "u32" | "u64" | "usize" | "f64" => "number".to_owned(),
         "bool" => "boolean".to_owned(),
-        "String" | "IpAddr" | "SocketAddr" => "string".to_owned(),
+        "String" | "IpAddr" | "IpNet" | "SocketAddr" | "BackendKey" => "string".to_owned(),
         _ => inside("Vec")
             .map(|kind| if kind.contains(' ') { format!("({kind})[]") } else { format!("{kind}[]") })
             .or_else(|| inside("Option").map(|kind| format!("{kind} | null")))

@@ -35,7 +35,7 @@ fn row(connection: &ConnectionStatus) -> Vec<String> {
         SocketAddr::new(client.address, client.port).to_string(),
         dash(service.name.as_deref().unwrap_or_default()),
         SocketAddr::new(service.address, service.port).to_string(),
-        connection.backend.address.to_string(),
+        connection.backend.key().to_string(),
         connection.state.as_str().to_owned(),
         // Without spaces in a cell, `awk` and `sort` can split the line.
         rough_duration(connection.idle_ms).replace(' ', ""),

@@ -1,9 +1,11 @@
 //! The output of `phalanx status` and `phalanx reload`.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
 use super::{columns, dash, down, now_ms, overridden, rough_duration};
-use crate::{Overview, Reload, ReloadTrigger, VipStatus};
+use crate::{Overview, Reload, ReloadTrigger, Takeover, TakeoverState, VipStatus};
 
 /// The most lines of one list, so that the status of a large site still fits on a screen or two.
 const MAX_LINES: usize = 12;
@@ -49,11 +51,19 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
             usage.active, usage.closing, usage.rates.connections_per_second
         );
     }
-    let _ = write!(out, "\n{}\n{}\n", members(overview), vips(overview));
+    if let Some(replies) = overview.nat_replies {
+        let _ = writeln!(out, "NAT replies translated by this member: {replies}");
+    }
+    if !overview.drops.is_empty() {
+        let drops: Vec<String> =
+            overview.drops.iter().map(|drop| format!("{} {}", drop.packets, drop.reason)).collect();
+        let _ = writeln!(out, "packets dropped by this member: {}", drops.join(", "));
+    }
+    let _ = write!(out, "\n{}\n{}\n{}", members(overview), vips(overview), takeovers(&overview.takeovers));
 
     let unhealthy = overview.unhealthy.iter().map(|backend| {
         let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms);
-        format!("{} {}: {down}", backend.service, backend.address)
+        format!("{} {}: {down}", backend.service, backend.key())
     });
     out += &list("unhealthy backends", unhealthy.collect());
     let overrides = overview.overrides.iter().map(|set| {
@@ -123,7 +133,8 @@ fn vips(overview: &Overview) -> String {
         vips.sort_by_key(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty());
     }
     let mut rows = vec![vec!["VIP".to_owned(), "advertised by".to_owned()]];
-    rows.extend(vips.iter().take(MAX_LINES).map(|vip| vec![vip.address.to_string(), advertisers(vip)]));
+    let name = |vip: &VipStatus| format!("{}{}", vip.address, if vip.gateway { " (gateway)" } else { "" });
+    rows.extend(vips.iter().take(MAX_LINES).map(|vip| vec![name(vip), advertisers(vip)]));
     columns(&rows) + &omitted(vips.len())
 }
 
@@ -140,6 +151,24 @@ fn advertisers(vip: &VipStatus) -> String {
         (true, Some(reason)) => format!("no member ({reason})"),
         (true, None) => "no member".to_owned(),
     }
+}
+
+/// Lists the takeovers by previous load balancer. The services that still need it come first.
+fn takeovers(takeovers: &[Takeover]) -> String {
+    let mut by_previous: BTreeMap<IpAddr, Vec<&Takeover>> = BTreeMap::new();
+    for takeover in takeovers {
+        by_previous.entry(takeover.previous).or_default().push(takeover);
+    }
+    let is_safe = |takeover: &&Takeover| takeover.state == TakeoverState::Safe;
+    let mut out = String::new();
+    for (previous, mut services) in by_previous {
+        services.sort_by_key(is_safe);
+        let advice = if services.iter().all(is_safe) { "safe to retire" } else { "keep it running" };
+        let lines: Vec<String> =
+            services.iter().map(|one| format!("{}: {}", one.service, one.summary)).collect();
+        let _ = write!(out, "takeover from {previous}: {advice}\n{}", indented(&lines));
+    }
+    out
 }
 
 fn list(title: &str, lines: Vec<String>) -> String {
@@ -164,7 +193,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::tests::Fake;
+    use crate::tests::{Fake, takeover};
     use crate::{AdminSource as _, Freshness};
 
     #[tokio::test]
@@ -207,5 +236,26 @@ last reload: REFUSED 1m ago (SIGHUP)
             text.contains("no member") && text.contains("and 988 more") && text.lines().count() < 40,
             "{text}"
         );
+    }
+
+    #[test]
+    fn previous_load_balancer_can_be_retired_only_when_all_its_services_are_safe() {
+        let (web, mail) = (takeover("web", TakeoverState::Safe), takeover("mail", TakeoverState::Quiet));
+        let other = Takeover { previous: [10, 0, 1, 6].into(), ..takeover("ftp", TakeoverState::Safe) };
+        assert_eq!(
+            takeovers(&[web, other, mail]),
+            "takeover from 10.0.1.5: keep it running\n  mail: Quiet\n  web: Safe\n\
+             takeover from 10.0.1.6: safe to retire\n  ftp: Safe\n"
+        );
+    }
+
+    #[tokio::test]
+    async fn status_shows_drops_nat_replies_and_gateways() {
+        let mut overview = Arc::new(Fake { ready: true }).overview(Freshness::Current).await;
+        overview.drops = vec![crate::DropCount { reason: "source_not_allowed".into(), packets: 12 }];
+        (overview.nat_replies, overview.vips[0].gateway) = (Some(7), true);
+        let text = status(&overview);
+        let counters = "NAT replies translated by this member: 7\npackets dropped by this member: 12 source_not_allowed\n";
+        assert!(text.contains(counters) && text.contains("192.0.2.1 (gateway)  member 1"), "{text}");
     }
 }

@@ -1,7 +1,5 @@
 //! `phalanx services --stats` and `--rate`: a member's traffic counters, laid out like those of `ipvsadm`.
 
-use std::net::SocketAddr;
-
 use super::columns;
 use crate::{Services, Traffic};
 
@@ -29,11 +27,10 @@ fn table(answer: &Services, heads: [&str; 3], numbers: impl Fn(&Traffic) -> [u64
     let mut rows =
         vec![["service", "address"].into_iter().chain(heads).map(str::to_owned).collect::<Vec<_>>()];
     for service in &answer.services {
-        let address = SocketAddr::new(service.address, service.port);
-        let head = [service.name.clone(), format!("{} {address}", service.protocol)];
+        let head = [service.name.clone(), service.endpoint()];
         rows.push(head.into_iter().chain(cells(&service.traffic)).collect());
         for backend in &service.backends {
-            let head = [String::new(), format!("-> {}", backend.address)];
+            let head = [String::new(), format!("-> {}", backend.key())];
             rows.push(head.into_iter().chain(cells(&backend.traffic)).collect());
         }
     }

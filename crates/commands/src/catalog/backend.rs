@@ -50,7 +50,7 @@ struct Backend {
     /// The service's name.
     #[arg(value_name = "SERVICE", value_parser = NonEmptyStringValueParser::new())]
     service: String,
-    /// The backend's address.
+    /// The backend's address, or ADDRESS:PORT for a NAT backend.
     #[arg(value_name = "ADDR", value_parser = NonEmptyStringValueParser::new())]
     address: String,
 }

@@ -1,10 +1,11 @@
 //! `phalanx service add` and `phalanx service remove`.
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::process::ExitCode;
 
 use clap::builder::NonEmptyStringValueParser;
 use hyper::{Method, header};
+use phalanx_admin::BackendKey;
 use serde_json::{Value, json};
 
 use super::edit::{EXIT_STATUS, EditOptions, service_path};
@@ -16,7 +17,7 @@ use crate::query::endpoint;
 pub enum ServiceCommand {
     /// Add a service. To change an existing one, or for settings that have no flag, use `phalanx apply`.
     #[command(after_long_help = EXIT_STATUS)]
-    Add(AddService),
+    Add(Box<AddService>),
     /// Remove an applied service. While it has connections, this needs --force.
     #[command(after_long_help = EXIT_STATUS)]
     Remove(RemoveService),
@@ -28,18 +29,36 @@ pub struct AddService {
     /// The service's name.
     #[arg(value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     name: String,
-    /// The service's VIP and port.
-    #[arg(value_name = "VIP:PORT", value_parser = endpoint)]
-    vip: SocketAddr,
+    /// The service's VIP and port. The port may be a range like 20000-20100, or "all".
+    #[arg(value_name = "VIP:PORT", value_parser = vip)]
+    vip: Vip,
     /// How packets reach the backends.
-    #[arg(long, value_parser = ["l2", "ipip", "gue"])]
+    #[arg(long, value_parser = ["l2", "ipip", "gue", "nat"])]
     method: String,
     /// The transport protocol.
     #[arg(long, default_value = "tcp", value_parser = ["tcp", "udp"])]
     protocol: String,
-    /// A backend's address. Repeat the flag, or separate addresses with commas.
+    /// A backend's address, or ADDRESS:PORT with NAT. Repeat the flag, or separate addresses with commas.
     #[arg(long, value_name = "ADDR", value_delimiter = ',')]
     backend: Vec<String>,
+    /// The floating address that NAT backends use as their gateway.
+    #[arg(long, value_name = "ADDR")]
+    gateway: Option<IpAddr>,
+    /// Send all connections of a client to the same backend.
+    #[arg(long, value_name = "KIND", value_parser = ["none", "client"])]
+    affinity: Option<String>,
+    /// Treat the clients in a prefix of this length as one.
+    #[arg(long, value_name = "LENGTH", requires = "affinity")]
+    affinity_prefix: Option<u8>,
+    /// Accept packets only from this address or prefix. Repeat the flag, or separate prefixes with commas.
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    allowed_source: Vec<String>,
+    /// The load balancer that is being replaced, which keeps the connections that began on it.
+    #[arg(long, value_name = "ADDR")]
+    previous: Option<IpAddr>,
+    /// How packets reach the previous load balancer. The default is l2.
+    #[arg(long, value_name = "METHOD", value_parser = ["l2", "ipip", "gue"], requires = "previous")]
+    previous_method: Option<String>,
     /// Check the backends' health in this way. By default, they are not checked.
     #[arg(long, value_name = "KIND", value_parser = ["tcp", "http", "https", "dns"])]
     health: Option<String>,
@@ -51,6 +70,13 @@ pub struct AddService {
     health_port: Option<u16>,
     #[command(flatten)]
     options: EditOptions,
+}
+
+/// A VIP with the value of the service's `port` field.
+#[derive(Clone, Debug)]
+struct Vip {
+    address: IpAddr,
+    port: Value,
 }
 
 /// The arguments of `phalanx service remove`.
@@ -85,24 +111,97 @@ async fn add(args: &AddService) -> anyhow::Result<ExitCode> {
 impl AddService {
     /// Returns the fields of the `[[service]]` section. The daemon validates them.
     fn definition(&self) -> Value {
-        let backends: Vec<Value> =
-            self.backend.iter().map(|address| json!({ "address": address.trim() })).collect();
-        let mut service = json!({
-            "address": self.vip.ip(),
-            "port": self.vip.port(),
+        let backends: Vec<Value> = self.backend.iter().map(|name| backend(name.trim())).collect();
+        let sources: Vec<&str> = self.allowed_source.iter().map(|prefix| prefix.trim()).collect();
+        let health = self.health.as_ref().map(|kind| {
+            without_nulls(json!({ "kind": kind, "path": self.health_path, "port": self.health_port }))
+        });
+        without_nulls(json!({
+            "address": self.vip.address,
+            "port": self.vip.port,
             "protocol": self.protocol,
             "method": self.method,
+            "gateway": self.gateway,
+            "affinity": self.affinity,
+            "affinity_prefix": self.affinity_prefix,
+            "allowed_sources": (!sources.is_empty()).then_some(sources),
+            "previous": self.previous,
+            "previous_method": self.previous_method,
+            "health": health,
             "backend": backends,
+        }))
+    }
+}
+
+/// Returns the fields of a `[[service.backend]]` section. An invalid name is left to the daemon's validation.
+fn backend(name: &str) -> Value {
+    match name.parse() {
+        Ok(BackendKey { address, port: Some(port) }) => json!({ "address": address, "port": port }),
+        _ => json!({ "address": name }),
+    }
+}
+
+/// Removes the fields of the flags that were not given.
+fn without_nulls(mut section: Value) -> Value {
+    if let Some(fields) = section.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    section
+}
+
+/// Parses `VIP:PORT`, `VIP:FIRST-LAST` or `VIP:all`. The daemon validates a range.
+fn vip(text: &str) -> Result<Vip, String> {
+    match text.trim().rsplit_once(':') {
+        Some((address, ports)) if ports == "all" || ports.contains('-') => {
+            Ok(Vip { address: endpoint(&format!("{address}:1"))?.ip(), port: json!(ports) })
+        }
+        _ => endpoint(text).map(|socket| Vip { address: socket.ip(), port: json!(socket.port()) }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        add: AddService,
+    }
+
+    fn definition(arguments: &str) -> Option<Value> {
+        Command::try_parse_from(format!("add web {arguments}").split(' '))
+            .ok()
+            .map(|command| command.add.definition())
+    }
+
+    #[test]
+    fn flags_become_the_fields_of_the_service() {
+        let arguments = "192.0.2.1:80 --method nat --backend 10.0.2.21:8080,10.0.2.22 --gateway 10.0.2.1 --affinity client \
+                         --affinity-prefix 24 --allowed-source 10.0.0.0/8,192.0.2.7 --previous 10.0.1.5 --previous-method ipip \
+                         --health tcp";
+        let expected = json!({
+            "address": "192.0.2.1", "port": 80, "protocol": "tcp", "method": "nat", "gateway": "10.0.2.1",
+            "affinity": "client", "affinity_prefix": 24, "allowed_sources": ["10.0.0.0/8", "192.0.2.7"],
+            "previous": "10.0.1.5", "previous_method": "ipip", "health": { "kind": "tcp" },
+            "backend": [{ "address": "10.0.2.21", "port": 8080 }, { "address": "10.0.2.22" }],
         });
-        if let Some(kind) = &self.health {
-            service["health"] = json!({ "kind": kind });
+        assert_eq!(definition(arguments), Some(expected));
+    }
+
+    #[test]
+    fn port_may_be_a_range_or_all() {
+        for (vip, address, port) in
+            [("192.0.2.1:20-30", "192.0.2.1", "20-30"), ("[2001:db8::1]:all", "2001:db8::1", "all")]
+        {
+            let expected =
+                json!({ "address": address, "port": port, "protocol": "tcp", "method": "l2", "backend": [] });
+            assert_eq!(definition(&format!("{vip} --method l2")), Some(expected));
         }
-        if let Some(path) = &self.health_path {
-            service["health"]["path"] = json!(path);
+        for vip in ["192.0.2.1", "2001:db8::1:all", "192.0.2.1:any"] {
+            assert_eq!(definition(&format!("{vip} --method l2")), None, "{vip}");
         }
-        if let Some(port) = self.health_port {
-            service["health"]["port"] = json!(port);
-        }
-        service
     }
 }

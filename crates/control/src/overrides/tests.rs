@@ -74,7 +74,7 @@ fn deadlines_fire_once_and_on_time_for_late_receivers() {
     let mut second = Overrides::default();
     assert_eq!(second.poll_due(received_at), []);
     second.merge(received_at, first.to_wire(received_at));
-    let address: IpAddr = "10.0.2.21".parse().expect("an address");
+    let address: BackendKey = "10.0.2.21".parse().expect("an address");
     for one in [&mut first, &mut second] {
         let at = |seconds: u32| now + seconds * SECOND;
         assert_eq!(one.poll_due(at(4)), []);
@@ -82,11 +82,11 @@ fn deadlines_fire_once_and_on_time_for_late_receivers() {
             (one.overdue(at(4), service(80)), one.overdue(at(5), service(80))),
             (vec![], vec![address])
         );
-        assert_eq!(one.overdue(at(5), service(53)), Vec::<IpAddr>::new());
+        assert_eq!(one.overdue(at(5), service(53)), []);
         assert_eq!(one.poll_due(at(5)), [(backend(), Due::Resets)]);
         assert_eq!(one.poll_due(at(6)), []);
         assert_eq!((value(one, at(9)), value(one, at(10))), (Some(OverrideValue::Drain), None));
-        assert_eq!(one.overdue(at(10), service(80)), Vec::<IpAddr>::new());
+        assert_eq!(one.overdue(at(10), service(80)), []);
         assert_eq!(one.poll_due(at(11)), [(backend(), Due::Ends)]);
         assert_eq!(one.poll_due(at(12)), []);
     }
@@ -120,11 +120,11 @@ fn faulty_peer_cannot_exhaust_memory_or_evict_active_overrides() {
         resets_in_ms: None,
     };
     let ended = (0..2 * MAX_RECORDS as u32).map(|number| received(number, OverrideValue::File, "")).collect();
-    overrides.merge(now, WireOverrides { records: ended, identities: Vec::new() });
+    overrides.merge(now, WireOverrides { records: ended, ..WireOverrides::default() });
     assert_eq!(overrides.records.len(), MAX_RECORDS);
     assert_eq!(value(&overrides, now), Some(OverrideValue::Drain));
     let records = vec![received(9999, OverrideValue::Drain, &"a".repeat(65))];
-    assert_eq!(overrides.merge(now, WireOverrides { records, identities: Vec::new() }).changed, []);
+    assert_eq!(overrides.merge(now, WireOverrides { records, ..WireOverrides::default() }).changed, []);
     // The version timestamp is saturated, which must not panic.
     set(&mut overrides, now, 2, 1, OverrideValue::File);
 }
@@ -210,4 +210,26 @@ fn wrongly_inferred_service_is_corrected_and_does_not_spread() {
     assert_eq!(origin.merge(now, swapped.to_wire(now)), Merged::default());
     swapped.merge(now, origin.to_wire(now));
     assert_eq!(subjects(&swapped, now), [backend()]);
+}
+
+#[test]
+fn nat_backends_on_one_address_have_separate_records_that_older_versions_ignore() {
+    let now = crate::test_epoch();
+    let nat =
+        |port| Subject::Backend(service(81), BackendKey { address: [10, 0, 2, 21].into(), port: Some(port) });
+    let (mut sender, mut receiver) = (drained(now), member(["web", "api"]));
+    let without_nat = sender.to_wire(now);
+    for (port, lasts) in [(8080, None), (8081, Some(SECOND))] {
+        sender.set(
+            now,
+            1,
+            MemberId(1),
+            OverrideRequest { subject: nat(port), lasts, ..request(OverrideValue::Drain) },
+        );
+    }
+    let wire = sender.to_wire(now);
+    assert_eq!(WireOverrides { nat: Vec::new(), ..wire.clone() }, without_nat);
+    assert_eq!(receiver.merge(now, wire.aged(1000)).changed, [backend(), nat(8080), nat(8081)]);
+    assert_eq!(subjects(&receiver, now), [backend(), nat(8080)]);
+    assert_eq!(receiver.describe(&nat(8080)), "backend 10.0.2.21:8080 of service api");
 }

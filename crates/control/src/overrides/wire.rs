@@ -1,7 +1,8 @@
 //! The form in which members exchange and store overrides. The names of the fields are part of the stored format.
 //!
 //! Version 0.2 sends a list of records that identify a service by name. Later versions append a second list with each
-//! record's service identity, which 0.2 ignores as trailing bytes.
+//! record's service identity, which 0.2 ignores as trailing bytes. The records of NAT backends are in a third list,
+//! so that a version without NAT ignores them instead of applying them to every port of the address.
 
 use std::net::IpAddr;
 
@@ -17,13 +18,31 @@ pub struct WireOverrides {
     pub records: Vec<WireOverride>,
     /// One entry per record, which is `None` for a member's record. Empty if the sender runs version 0.2.
     pub identities: Vec<Option<WireIdentity>>,
+    /// The records of NAT backends.
+    #[serde(default)]
+    pub nat: Vec<WireNatOverride>,
 }
 
 impl WireOverrides {
+    /// Returns true if there are no records.
+    pub const fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.nat.is_empty()
+    }
+
+    /// Returns each record with its service's identity and its backend's port, as far as it has them.
+    pub(super) fn into_entries(
+        self,
+    ) -> impl Iterator<Item = (WireOverride, Option<WireIdentity>, Option<u16>)> {
+        let identities = self.identities.into_iter().chain(std::iter::repeat(None));
+        let plain =
+            self.records.into_iter().zip(identities).map(|(record, identity)| (record, identity, None));
+        plain.chain(self.nat.into_iter().map(|nat| (nat.record, Some(nat.identity), Some(nat.port))))
+    }
+
     /// Shortens the remaining durations by the time that has passed since they were encoded.
     #[must_use]
     pub fn aged(mut self, elapsed_ms: u64) -> Self {
-        for record in &mut self.records {
+        for record in self.records.iter_mut().chain(self.nat.iter_mut().map(|nat| &mut nat.record)) {
             for left in [&mut record.ends_in_ms, &mut record.resets_in_ms].into_iter().flatten() {
                 *left = left.saturating_sub(elapsed_ms);
             }
@@ -59,4 +78,13 @@ pub struct WireIdentity {
     pub(super) service: ServiceKey,
     /// The record came from a member of version 0.2, and its service was inferred from the name.
     pub(super) is_inferred: bool,
+}
+
+/// The override of a NAT backend.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireNatOverride {
+    pub(super) record: WireOverride,
+    pub(super) identity: WireIdentity,
+    /// The backend's port. Its address is in the record's subject.
+    pub(super) port: u16,
 }

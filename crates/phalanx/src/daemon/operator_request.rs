@@ -1,12 +1,12 @@
 //! The requests that signals, the admin API and the catalog send to the control task.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use phalanx_admin::{Action, Done, Ranked, Refusal};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowKey, MemberId};
+use phalanx_forwarder::BackendKey;
 use tokio::sync::oneshot;
 
 /// The channel for the result of an operator's action, such as a drain.
@@ -41,7 +41,7 @@ pub struct FlowFacts {
     pub(super) backup: Option<MemberId>,
     pub(super) second_backup: Option<MemberId>,
     pub(super) slot: Option<u32>,
-    pub(super) consistent: Option<IpAddr>,
+    pub(super) consistent: Option<BackendKey>,
     pub(super) previous_owner: Option<MemberId>,
 }
 

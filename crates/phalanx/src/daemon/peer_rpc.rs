@@ -2,7 +2,7 @@
 
 use phalanx_flow::Record;
 
-use phalanx_control::overrides::{WireOverride, WireOverrides};
+use phalanx_control::overrides::WireOverride;
 use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_forwarder::ServiceKey;
 
@@ -23,7 +23,8 @@ pub(super) enum PeerRequest {
     /// Asks whether the receiver reaches backends of these services. Legacy members (0.1) end the stream without a reply.
     Serves(Vec<ServiceKey>),
     /// Carries all of the sender's overrides, and the reply carries the receiver's. Older versions end the stream
-    /// without a reply. In both directions the records are followed by their service identities: see [`WireOverrides`].
+    /// without a reply. In both directions the records are followed by their service identities: see
+    /// [`WireOverrides`](phalanx_control::overrides::WireOverrides).
     Overrides(Vec<WireOverride>),
     /// Asks for the receiver's vote on each of these backends. Versions 0.1 and 0.2 end the stream without a reply.
     Health(Vec<ServiceBackend>),
@@ -48,16 +49,11 @@ pub(super) fn answer(reply: tokio::sync::oneshot::Sender<Vec<u8>>, value: &impl 
     }
 }
 
-/// Completes override records with the identities in the bytes that follow them. Version 0.2 sends none.
-pub(super) fn with_identities(records: Vec<WireOverride>, rest: &[u8]) -> WireOverrides {
-    WireOverrides { records, identities: postcard::from_bytes(rest).unwrap_or_default() }
-}
-
 /// The reply of a flow's owner or backup to [`PeerRequest::Flow`].
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct HeldFlow {
     /// The flow's backend.
-    pub backend: std::net::IpAddr,
+    pub backend: phalanx_forwarder::BackendKey,
     /// The flow's [`phalanx_flow::FlowState`], as a number.
     pub state: u8,
     /// No member had a record, so the backend was picked by hash in mid-flow.
@@ -72,7 +68,7 @@ impl HeldFlow {
     /// Builds the reply from a record.
     pub(super) fn of(record: &Record) -> Self {
         Self {
-            backend: record.backend.ip(),
+            backend: phalanx_forwarder::BackendKey::of(&record.backend),
             state: record.state as u8,
             recovered: record.flags.has(phalanx_flow::FlowFlags::RECOVERED),
             protected: record.flags.has(phalanx_flow::FlowFlags::PROTECTED),

@@ -1,6 +1,6 @@
 //! The data behind the admin API: queries that read the control task's snapshots.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Instant, SystemTime};
 
 use phalanx_admin::metrics::Sample;
@@ -12,7 +12,7 @@ use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_services::CatalogHandle;
-use phalanx_status::{Lister, Scanner};
+use phalanx_status::{Lister, Scanner, TakeoverMonitor};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,6 +33,7 @@ mod overrides;
 mod overview;
 mod services;
 mod sites;
+mod takeover;
 mod traffic;
 
 /// The daemon's implementation of [`AdminSource`].
@@ -54,6 +55,7 @@ pub struct Source {
     scanner: Scanner,
     lister: Lister,
     traffic: traffic::Meter,
+    takeovers: Mutex<TakeoverMonitor>,
     started: SystemTime,
     /// The start on the monotonic clock, which steps of the wall clock do not affect.
     running_since: Instant,
@@ -86,6 +88,7 @@ impl Source {
             replication: config.cluster.replication,
             counter: cluster_totals::Counter::default(),
             traffic: traffic::Meter::default(),
+            takeovers: Mutex::default(),
             started: SystemTime::now(),
             running_since: Instant::now(),
         }
@@ -117,11 +120,14 @@ impl AdminSource for Source {
 
     async fn services(self: Arc<Self>, freshness: Freshness) -> Services {
         let census = self.census(freshness).await;
-        let mut services = self.run_blocking(Self::show_services).await;
-        if let Some(census) = census {
-            phalanx_status::overview::add_usage(&mut services, &census, Instant::now());
-        }
-        services
+        self.run_blocking(move |source| {
+            let mut services = source.show_services(census.as_deref());
+            if let Some(census) = census {
+                phalanx_status::overview::add_usage(&mut services, &census, Instant::now());
+            }
+            services
+        })
+        .await
     }
 
     async fn overview(self: Arc<Self>, freshness: Freshness) -> Overview {
@@ -166,7 +172,11 @@ impl AdminSource for Source {
     }
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {
-        self.run_blocking(Self::samples).await
+        // Only the metrics of a takeover need the other members' counts.
+        let has_takeover =
+            self.shared.status.load().services.iter().any(|service| service.previous.is_some());
+        let census = if has_takeover { self.census(Freshness::Recent).await } else { None };
+        self.run_blocking(move |source| source.samples(census.as_deref())).await
     }
 }
 

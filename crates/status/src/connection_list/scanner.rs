@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{MemberId, Record};
-use phalanx_forwarder::ScanCursor;
+use phalanx_forwarder::{BackendKey, ScanCursor};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Details, FirstConnections, Identity, Selection, Share, connection_state};
 use crate::member_reports::{Holders, Predecessors};
+use crate::service_directory::ServiceDirectory;
 
 /// The most requests that wait for a scan, and that one scan answers. At the highest limit each takes about 3 MB.
 pub(super) const MAX_WAITING: usize = 32;
@@ -22,12 +23,14 @@ const PAUSE_FACTOR: u32 = 4;
 /// The longest pause. It leaves a waiting request time for its scan within [`Scanner::TIMEOUT`].
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// A member's row table at the beginning of a scan.
+/// A member's row table and services at the beginning of a scan.
 pub struct RowTable {
     /// The digest of the member's view, or `None` if the member is sending or awaiting transfer tables.
     pub settled_view: Option<u64>,
     /// Returns the holders of a record's row.
     pub holders: Box<dyn Fn(&Record) -> Holders>,
+    /// The member's services.
+    pub services: ServiceDirectory,
 }
 
 /// The handle of the task that scans the flow table. The task ends when the handle is dropped.
@@ -116,7 +119,10 @@ fn scan(
             let identity = Identity::of(&record);
             // Finding the row takes a hash, which most records of a narrow selection do not need.
             let mut holders = None;
-            for search in searches.iter_mut().filter(|search| search.selection.accepts(&identity, &record)) {
+            for search in searches
+                .iter_mut()
+                .filter(|search| search.selection.accepts(&identity, &record, &rows.services))
+            {
                 search.add(local, identity, &record, *holders.get_or_insert_with(|| (rows.holders)(&record)));
             }
         }
@@ -135,7 +141,7 @@ impl Search {
         let is_ours = Predecessors::of(local, holders).is_some_and(|others| others.are_among(&self.absent));
         let holders = holders.map(|holder| holder.map(|id| id.0));
         if is_ours && self.selection.owner.is_none_or(|owner| holders[0] == Some(owner)) {
-            let (backend, state) = (record.backend.ip(), connection_state(record.state));
+            let (backend, state) = (BackendKey::of(&record.backend), connection_state(record.state));
             self.matched += 1;
             self.first.add(identity, Details { backend, state, idle_ms: record.idle_ms, holders });
         }

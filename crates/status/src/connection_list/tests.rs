@@ -12,10 +12,10 @@ use crate::Absence;
 const COUNT: u8 = 60;
 
 fn record(n: u8) -> Record {
-    let service = ([192, 0, 2, 1].into(), if n < 50 { 80 } else { 443 });
+    let service = ([192, 0, 2, 1].into(), if n < 50 { 80 + u16::from(n % 2) } else { 443 });
     Record {
         key: FlowKey::new(6, ([198, 51, 100, n].into(), 1234), service).unwrap(),
-        backend: BackendId::new([10, 0, 2, n % 2].into(), Method::L2, 0),
+        backend: BackendId::new([10, 0, 2, n % 2].into(), Method::Nat, 8080 + u16::from(n % 3)),
         created_at: 1,
         update: 0,
         state: if n.is_multiple_of(10) { FlowState::Closing } else { FlowState::Established },
@@ -24,8 +24,9 @@ fn record(n: u8) -> Record {
     }
 }
 
-fn names() -> HashMap<ServiceKey, String> {
-    [(service_of(&record(0)), "web".to_owned())].into()
+/// The one known service, on ports 80 and 81.
+fn names() -> ServiceDirectory {
+    ServiceDirectory::new([(destination_of(&record(0)), 81, "web".to_owned())])
 }
 
 /// Starts the scanner of a member that has all records in two slices, last first. A third of them are stale.
@@ -42,7 +43,7 @@ fn scanner(id: u32, scans: &Arc<AtomicUsize>) -> Scanner {
             (0..COUNT).rev().filter(|n| usize::from(n % 2) == cursor.part).for_each(|n| visitor(&record(n)));
             (cursor.part == 0).then_some(ScanCursor { part: 1, position: None })
         },
-        move || RowTable { settled_view: Some(7), holders: Box::new(holders) },
+        move || RowTable { settled_view: Some(7), holders: Box::new(holders), services: names() },
     )
 }
 
@@ -83,6 +84,7 @@ async fn each_connection_is_listed_and_counted_once() {
         assert_eq!((numbers(&whole), whole.coverage.complete), ((0..60).collect(), true));
         let ConnectionStatus { owner, backup, service, .. } = &whole.connections[1];
         assert_eq!((*owner, *backup, service.name.as_deref()), (2, Some(3), Some("web")));
+        assert_eq!((service.port, whole.connections[1].backend.port), (81, Some(8081)));
         assert_eq!(whole.connections[50].service.name, None);
         for limit in [0, 7, 60] {
             let first = list(ConnectionQuery { limit, ..all() }, absent).await;
@@ -110,10 +112,11 @@ async fn connection_that_two_members_report_is_listed_once() {
 
 #[tokio::test]
 async fn filters_apply_alone_and_together() {
-    let (backend, client) = (Some([10, 0, 2, 0].into()), "198.51.100.8/29".parse().ok());
+    let (backend, client) = ("10.0.2.0".parse().ok(), "198.51.100.8/29".parse().ok());
     for (query, expected) in [
         (ConnectionQuery { service: Some("web".into()), ..all() }, (0..50).collect::<Vec<u64>>()),
         (ConnectionQuery { backend, ..all() }, (0..60).step_by(2).collect()),
+        (ConnectionQuery { backend: "10.0.2.0:8080".parse().ok(), ..all() }, (0..60).step_by(6).collect()),
         (ConnectionQuery { client, ..all() }, (8..16).collect()),
         (ConnectionQuery { client: "::/0".parse().ok(), ..all() }, Vec::new()),
         (ConnectionQuery { states: vec![ConnectionState::Closing], ..all() }, (0..60).step_by(10).collect()),

@@ -232,7 +232,10 @@ fn exported_metrics_match_the_manual() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, _servers) = start(2, keep.path(), CHECKED);
     let connection = lab.world().client.connect(lab.world().target(), CONNECT).expect("a connection");
-    let documented = documented();
+    // These exist only with a setting that this site lacks. The tests of that setting read them.
+    let optional = ["phalanx_takeover_"];
+    let mut documented = documented();
+    documented.retain(|name| !optional.iter().any(|prefix| name.starts_with(prefix)));
     assert!(documented.len() > 60, "cannot parse the manual's tables: {documented:?}");
     let sent = |lab: &Lab| -> BTreeSet<String> {
         let (_, text) = metrics::get(&lab.world().members[0].netns, "/metrics").expect("metrics");

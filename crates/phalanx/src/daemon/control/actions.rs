@@ -5,7 +5,7 @@ use std::time::Duration;
 use phalanx_admin::{Action, Done, LeaveOrder, Order, Refusal};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowState, MemberId};
-use phalanx_forwarder::RowSet;
+use phalanx_forwarder::{BackendKey, RowSet};
 
 use super::overrides::deadline_effect;
 use super::{ControlDriver, Reply, name_lookup};
@@ -15,6 +15,24 @@ use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, Overri
 
 /// Ends every refusal that `force` overrides. The web UI matches this text to offer its own button instead.
 const FORCE_HINT: &str = "use --force to proceed anyway";
+
+/// What a request names.
+enum Target<'a> {
+    /// One backend of a service, or all of its backends on one address.
+    Backends(&'a ServiceSpec, Vec<BackendKey>),
+    Member(MemberId),
+}
+
+impl Target<'_> {
+    fn subjects(&self) -> Vec<Subject> {
+        match self {
+            Self::Backends(service, keys) => {
+                keys.iter().map(|key| Subject::Backend(service.key(), *key)).collect()
+            }
+            Self::Member(id) => vec![Subject::Member(id.0)],
+        }
+    }
+}
 
 impl ControlDriver {
     /// Performs or refuses an action. The reply may be delayed until the action completes.
@@ -31,17 +49,17 @@ impl ControlDriver {
             Action::Weight(order) => self.prepare_weight(&order),
         };
         match set {
-            Ok((request, done)) => self.set_override(request, done, reply),
+            Ok((requests, done)) => self.set_overrides(requests, done, reply),
             Err(refusal) => drop(reply.send(Err(refusal))),
         }
     }
 
-    fn prepare_drain(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
+    fn prepare_drain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.weight.is_some(), "weight", "a drain takes no weight; omit it")?;
         self.prepare_override(order, OverrideValue::Drain)
     }
 
-    fn prepare_weight(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
+    fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
             Refusal::Invalid(
@@ -56,7 +74,7 @@ impl ControlDriver {
         &self,
         order: &Order,
         value: OverrideValue,
-    ) -> Result<(OverrideRequest, Done), Refusal> {
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let (lasts, deadline) = (time(order.for_ms, "for_ms")?, time(order.deadline_ms, "deadline_ms")?);
         let is_late = lasts.zip(deadline).is_some_and(|(lasts, deadline)| deadline >= lasts);
         refuse_if(
@@ -64,19 +82,19 @@ impl ControlDriver {
             "deadline_ms",
             "the drain would expire before its deadline; use a longer duration or an earlier deadline",
         )?;
-        let subject = self.subject(order)?;
+        let target = self.target(order)?;
         let takes_none = matches!(value, OverrideValue::Drain | OverrideValue::Weight(0));
-        let mut done = match &subject {
-            Subject::Member(id) => {
+        let mut done = match &target {
+            Target::Member(id) => {
                 refuse_if(
                     deadline.is_some(),
                     "deadline_ms",
                     "a member drain takes no deadline, because its connections move to other members and are not reset; omit it",
                 )?;
                 if takes_none && !order.force {
-                    self.refuse_last_member(MemberId(*id))?;
+                    self.refuse_last_member(*id)?;
                 }
-                let name = self.name_of(MemberId(*id));
+                let name = self.name_of(*id);
                 match value {
                     OverrideValue::Weight(weight) if weight > 0 => {
                         format!(
@@ -86,19 +104,20 @@ impl ControlDriver {
                     _ => format!("{name} is draining: its connections are moving to other members"),
                 }
             }
-            Subject::Backend(service, address) => {
-                let service = self.config.services.iter().find(|one| one.key() == *service);
-                if let Some(service) = service.filter(|_| takes_none && !order.force) {
-                    self.refuse_last_backend(service, *address)?;
+            Target::Backends(service, backends) => {
+                if takes_none && !order.force {
+                    self.refuse_last_backend(service, backends)?;
                 }
-                let name = self.describe(&subject);
+                let name = match backends[..] {
+                    [backend] => self.describe(&Subject::Backend(service.key(), backend)),
+                    _ => format!("each of the backends {} of service {}", names(backends), service.name),
+                };
                 match value {
                     OverrideValue::Weight(weight) if weight > 0 => {
                         format!("{name} now has weight {weight} on all members")
                     }
                     _ => {
-                        let deadline_effect =
-                            service.map_or("are closed", |service| deadline_effect(service.protocol));
+                        let deadline_effect = deadline_effect(service.protocol);
                         let then = deadline.map(|time| {
                             format!(" for {}, and then {deadline_effect}", humantime::format_duration(time))
                         });
@@ -113,21 +132,17 @@ impl ControlDriver {
         if let Some(time) = lasts {
             done += &format!("; the override expires in {}", humantime::format_duration(time));
         }
-        let warnings = match subject {
-            Subject::Member(id) if takes_none => {
-                self.warn_of_single_owner(MemberId(id)).into_iter().collect()
-            }
-            Subject::Backend(key, address) if takes_none => {
-                let service = self.config.services.iter().find(|one| one.key() == key);
-                service.and_then(|service| self.warn_of_spares(service, address)).into_iter().collect()
-            }
-            _ => Vec::new(),
+        let warning = match &target {
+            _ if !takes_none => None,
+            Target::Member(id) => self.warn_of_single_owner(*id),
+            Target::Backends(service, backends) => self.warn_of_spares(service, backends),
         };
-        let request = OverrideRequest { subject, value, author: author(order), lasts, deadline };
-        Ok((request, Done { done, warnings, ..Done::default() }))
+        let request = |subject| OverrideRequest { subject, value, author: author(order), lasts, deadline };
+        let requests = target.subjects().into_iter().map(request).collect();
+        Ok((requests, Done { done, warnings: warning.into_iter().collect(), ..Done::default() }))
     }
 
-    fn prepare_undrain(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
+    fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         for (is_present, field) in [
             (order.weight.is_some(), "weight"),
             (order.deadline_ms.is_some(), "deadline_ms"),
@@ -141,32 +156,42 @@ impl ControlDriver {
         }
         let now = std::time::Instant::now();
         let overrides = &self.state.exchange.overrides;
-        let subject = self
-            .subject(order)
-            .or_else(|refusal| name_lookup::overridden_subject(overrides, now, order).ok_or(refusal))?;
-        let name = self.describe(&subject);
-        let file = self.configured.value_of(self.config.member.id, &subject);
-        let is_set = overrides.get(now, &subject).is_some();
-        if !is_set && file.as_deref() == Some("drain") {
-            return Err(Refusal::Conflict(format!(
-                "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it"
-            )));
+        let overridden = name_lookup::overridden_subjects(overrides, now, order);
+        let subjects = match self.target(order).map(|target| target.subjects()) {
+            // Of several backends on one address, those without an override need no change.
+            Ok(named) if named.len() == 1 || overridden.is_empty() => named,
+            Err(refusal) if overridden.is_empty() => return Err(refusal),
+            _ => overridden,
+        };
+        let mut results = Vec::new();
+        for subject in &subjects {
+            let name = self.describe(subject);
+            let file = self.configured.value_of(self.config.member.id, subject);
+            let is_set = overrides.get(now, subject).is_some();
+            if !is_set && file.as_deref() == Some("drain") {
+                return Err(Refusal::Conflict(format!(
+                    "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it"
+                )));
+            }
+            let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
+            let result = if is_set { "override cleared" } else { "no override was set" };
+            results.push(format!("{name}: {result}; the configuration file applies{file}"));
         }
-        let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
-        let result = if is_set { "override cleared" } else { "no override was set" };
-        let done = format!("{name}: {result}; the configuration file applies{file}");
-        let request = OverrideRequest {
+        let request = |subject| OverrideRequest {
             subject,
             value: OverrideValue::File,
             author: author(order),
             lasts: None,
             deadline: None,
         };
-        Ok((request, Done { done, ..Done::default() }))
+        Ok((
+            subjects.into_iter().map(request).collect(),
+            Done { done: results.join("; "), ..Done::default() },
+        ))
     }
 
-    /// Resolves the backend or member that a request names.
-    fn subject(&self, order: &Order) -> Result<Subject, Refusal> {
+    /// Resolves the backends or the member that a request names.
+    fn target(&self, order: &Order) -> Result<Target<'_>, Refusal> {
         match (order.member, &order.backend) {
             (Some(id), None) if order.service.is_none() => {
                 let member = name_lookup::member(self.core.view(), id)?;
@@ -177,23 +202,23 @@ impl ControlDriver {
                         member.metadata.version
                     )));
                 }
-                Ok(Subject::Member(member.id.0))
+                Ok(Target::Member(member.id))
             }
             (None, Some(backend)) => {
-                let (service, backend) =
-                    name_lookup::backend(&self.config.services, order.service.as_deref(), backend)?;
-                Ok(Subject::Backend(service.key(), backend.address))
+                let (service, backends) =
+                    name_lookup::backends(&self.config.services, order.service.as_deref(), backend)?;
+                Ok(Target::Backends(service, backends))
             }
             _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),
         }
     }
 
-    /// Refuses to drain the last usable backend of a service.
-    fn refuse_last_backend(&self, service: &ServiceSpec, address: std::net::IpAddr) -> Result<(), Refusal> {
+    /// Refuses to drain the last usable backends of a service.
+    fn refuse_last_backend(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Result<(), Refusal> {
         let has_other = |healthy: bool| {
             service.backends.iter().any(|one| {
                 let is_healthy = self.health.is_usable(service.key(), service.backend_id(one));
-                one.address != address && one.effective_weight() > 0 && (is_healthy || !healthy)
+                !backends.contains(&one.key()) && one.effective_weight() > 0 && (is_healthy || !healthy)
             })
         };
         let why = match (has_other(true), has_other(false)) {
@@ -201,16 +226,19 @@ impl ControlDriver {
             (false, true) => "the others are unhealthy or not checked yet",
             (false, false) => "no other backend accepts new connections",
         };
+        let are_last =
+            if backends.len() == 1 { "is the last usable backend" } else { "are the last usable backends" };
         Err(Refusal::Conflict(format!(
-            "{address} is the last usable backend of service {} ({why}), so nothing was changed; {FORCE_HINT}",
+            "{} {are_last} of service {} ({why}), so nothing was changed; {FORCE_HINT}",
+            names(backends),
             service.name
         )))
     }
 
-    /// Returns a warning if draining the backend `address` sends the service's new connections to its spares.
-    fn warn_of_spares(&self, service: &ServiceSpec, address: std::net::IpAddr) -> Option<String> {
+    /// Returns a warning if draining `backends` sends the service's new connections to its spares.
+    fn warn_of_spares(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
         let mut drained = service.clone();
-        drained.backends.retain(|backend| backend.address != address);
+        drained.backends.retain(|backend| !backends.contains(&backend.key()));
         (self.health.usable(&drained).fallback.spares && !self.health.uses_spares(service.key())).then(|| {
             format!(
                 "service {} has no other usable regular backend, so its new connections go to its spares",
@@ -325,6 +353,10 @@ impl ControlDriver {
             let _ = waiter.send(Ok(Done { done: done.clone(), broken: Some(broken), ..Done::default() }));
         }
     }
+}
+
+fn names(backends: &[BackendKey]) -> String {
+    name_lookup::list(&backends.iter().map(BackendKey::to_string).collect::<Vec<_>>())
 }
 
 fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {

@@ -5,6 +5,7 @@ use phalanx_config::OwnerSite;
 use phalanx_flow::entry::SITES;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowKey, MemberId, flow_hash};
+use phalanx_forwarder::BackendKey;
 use phalanx_replication::Ranking as _;
 
 use super::ControlDriver;
@@ -47,7 +48,7 @@ impl FlowFacts {
             second_backup,
             slot: consistent.as_ref().map(|_| u32::from(planner.slot(key))),
             service: consistent.map(|(service, _)| control.config.services[service].name.clone()),
-            consistent: consistent.and_then(|(_, backend)| backend).map(|backend| backend.ip()),
+            consistent: consistent.and_then(|(_, backend)| backend).map(|backend| BackendKey::of(&backend)),
             previous_owner: planner.rows.asked().and_then(|table| table.holders(row)[0]),
         }
     }

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use phalanx_admin::{Order, Refusal};
+use phalanx_forwarder::BackendKey;
 use phalanx_membership::{MemberView, View};
 
 use phalanx_config::{BackendSpec, ServiceSpec, shown};
@@ -24,12 +25,13 @@ pub(super) fn list(names: &[String]) -> String {
     }
 }
 
-/// Finds a backend by its address. `service` is required only if several services have that backend.
-pub(super) fn backend<'a>(
+/// Finds the backends of one service that a name selects: a NAT backend by its address and port, or all backends on an
+/// address. `service` is required only if several services have such a backend.
+pub(super) fn backends<'a>(
     services: &'a [ServiceSpec],
     service: Option<&str>,
     backend: &str,
-) -> Result<(&'a ServiceSpec, &'a BackendSpec), Refusal> {
+) -> Result<(&'a ServiceSpec, Vec<BackendKey>), Refusal> {
     let of: Vec<&ServiceSpec> =
         services.iter().filter(|one| service.is_none_or(|name| one.name == name)).collect();
     if let (Some(service), true) = (service, of.is_empty()) {
@@ -37,21 +39,22 @@ pub(super) fn backend<'a>(
         let message = format!("unknown service {}; configured services: {}", shown(service), list(&all));
         return Err(Refusal::Unknown("service", message));
     }
-    let address = backend.parse::<IpAddr>().map(|address| address.to_canonical()).ok();
+    let name = backend.parse::<BackendKey>().ok();
     let mut found = Vec::new();
     for service in &of {
-        let backends = service.backends.iter();
-        found.extend(backends.filter(|one| Some(one.address) == address).map(|one| (*service, one)));
+        let keys = service.backends.iter().map(BackendSpec::key);
+        let keys: Vec<BackendKey> = keys.filter(|key| name.is_some_and(|name| name.selects(*key))).collect();
+        found.extend((!keys.is_empty()).then_some((*service, keys)));
     }
-    match found[..] {
-        [one] => Ok(one),
+    match &found[..] {
+        [one] => Ok(one.clone()),
         [] => {
             // If the operator gave a service's name instead of an address, list only that service's backends.
             let matching: Vec<&ServiceSpec> = of.iter().copied().filter(|one| one.name == backend).collect();
             let matching = if matching.is_empty() { of } else { matching };
             let pairs =
                 matching.iter().flat_map(|service| service.backends.iter().map(|one| (&service.name, one)));
-            let all: Vec<String> = pairs.map(|(service, one)| format!("{service} {}", one.address)).collect();
+            let all: Vec<String> = pairs.map(|(service, one)| format!("{service} {}", one.key())).collect();
             let message =
                 format!("{} is not a backend address; configured backends: {}", shown(backend), list(&all));
             Err(Refusal::Unknown("backend", message))
@@ -78,25 +81,29 @@ pub(super) fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
     })
 }
 
-/// Finds the one active override that matches the request. Its subject may have left the configuration or the view.
-pub(super) fn overridden_subject(overrides: &Overrides, now: Instant, order: &Order) -> Option<Subject> {
-    let address =
-        order.backend.as_ref().and_then(|name| name.parse::<IpAddr>().ok()).map(|name| name.to_canonical());
+/// Finds the active overrides that match the request, unless they belong to several services. Their subjects may have
+/// left the configuration or the view.
+pub(super) fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -> Vec<Subject> {
+    let name = order.backend.as_ref().and_then(|name| name.parse::<BackendKey>().ok());
     let is_match = |subject: &&Subject| match subject {
         Subject::Member(id) => order.member == Some(*id),
-        Subject::Backend(service, at) => {
-            Some(*at) == address
+        Subject::Backend(service, backend) => {
+            name.is_some_and(|name| name.selects(*backend))
                 && order.service.as_ref().is_none_or(|name| name == overrides.service_name(*service))
         }
     };
-    let mut matching = overrides.active(now).map(|(subject, _)| subject).filter(is_match);
-    matching.next().filter(|_| matching.next().is_none()).cloned()
+    let matching: Vec<Subject> =
+        overrides.active(now).map(|(subject, _)| subject).filter(is_match).cloned().collect();
+    let is_one_service = matching
+        .windows(2)
+        .all(|pair| matches!(pair, [Subject::Backend(one, _), Subject::Backend(other, _)] if one == other));
+    if is_one_service { matching } else { Vec::new() }
 }
 
 /// Formats a subject as command-line arguments.
 pub(super) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
     match subject {
-        Subject::Backend(service, address) => format!("{} {address}", overrides.service_name(*service)),
+        Subject::Backend(service, backend) => format!("{} {backend}", overrides.service_name(*service)),
         Subject::Member(id) => format!("--member {id}"),
     }
 }
@@ -122,10 +129,9 @@ mod tests {
     fn unambiguous_address_needs_no_service() {
         let services = services();
         let found = |service, address: &str| {
-            backend(&services, service, address)
-                .map(|(service, backend)| (service.name.clone(), backend.address))
+            backends(&services, service, address).map(|(service, keys)| (service.name.clone(), keys))
         };
-        let web = |last: u8| Ok(("web".to_owned(), IpAddr::from([10, 0, 2, last])));
+        let web = |last: u8| Ok(("web".to_owned(), vec![IpAddr::from([10, 0, 2, last]).into()]));
         assert_eq!(found(None, "10.0.2.21"), web(21));
         assert_eq!(found(None, "::ffff:10.0.2.21"), web(21));
         assert_eq!(found(Some("web"), "10.0.2.22"), web(22));
@@ -133,6 +139,26 @@ mod tests {
             panic!("the address is ambiguous")
         };
         assert!(error.contains("a backend of web and dns"), "{error}");
+    }
+
+    #[test]
+    fn address_selects_every_nat_backend_on_it_within_one_service() {
+        let web = small("").services.remove(0);
+        let nat = |name: &str, ports: &[u16]| {
+            let backends =
+                ports.iter().map(|port| BackendSpec { port: Some(*port), ..web.backends[0].clone() });
+            ServiceSpec { name: name.to_owned(), backends: backends.collect(), ..web.clone() }
+        };
+        let services = [nat("web", &[8080, 8081]), nat("api", &[9000])];
+        let found = |service, name| {
+            let found = backends(&services, service, name).map_err(|refusal| format!("{refusal:?}"));
+            found.map(|(_, keys)| keys.iter().filter_map(|key| key.port).collect::<Vec<_>>())
+        };
+        assert_eq!(found(Some("web"), "10.0.2.21"), Ok(vec![8080, 8081]));
+        assert_eq!(found(None, "10.0.2.21:8081"), Ok(vec![8081]));
+        assert!(found(None, "10.0.2.21").is_err_and(|error| error.contains("a backend of web and api")));
+        let choices = "web 10.0.2.21:8080, web 10.0.2.21:8081 and api 10.0.2.21:9000";
+        assert!(found(None, "10.0.2.21:80").is_err_and(|error| error.contains(choices)));
     }
 
     #[test]
@@ -144,7 +170,7 @@ mod tests {
             (None, "10.0.2.99", "backend", "web 10.0.2.21, web 10.0.2.22 and dns 10.0.2.22"),
             (None, "dns", "backend", "dns is not a backend address; configured backends: dns 10.0.2.22"),
         ] {
-            match backend(&services, service, address) {
+            match backends(&services, service, address) {
                 Err(Refusal::Unknown(parameter, error)) => {
                     assert!(parameter == field && error.contains(expected), "{error}");
                 }
@@ -160,7 +186,7 @@ mod tests {
         let web = services()[0].key();
         let dns = phalanx_forwarder::ServiceKey { port: 53, ..web };
         overrides.set_services([(web, "web".to_owned()), (dns, "dns".to_owned())]);
-        let subject = Subject::Backend(web, [10, 0, 2, 21].into());
+        let subject = Subject::Backend(web, IpAddr::from([10, 0, 2, 21]).into());
         let request = |value| OverrideRequest {
             subject: subject.clone(),
             value,
@@ -174,7 +200,7 @@ mod tests {
             member,
             ..Order::default()
         };
-        let found = |overrides: &Overrides, order| overridden_subject(overrides, now, &order);
+        let found = |overrides: &Overrides, order| overridden_subjects(overrides, now, &order).pop();
         assert_eq!(found(&overrides, order("10.0.2.21", None, None)), None);
         overrides.set(now, 1000, MemberId(1), request(OverrideValue::Drain));
         assert_eq!(found(&overrides, order("::ffff:10.0.2.21", None, None)), Some(subject.clone()));

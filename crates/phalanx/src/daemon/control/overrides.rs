@@ -10,19 +10,20 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::ChangeLevel::{Info, Warning as Warn};
 use phalanx_admin::Done;
-use phalanx_flow::{BackendId, MemberId};
+use phalanx_flow::{BackendId, MemberId, Method};
+use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::wall_ms;
+use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 use tracing::field::{DisplayValue, display};
 
 use super::name_lookup;
 use super::{ControlDriver, PeerRequest, Reply};
-use crate::daemon::peer_rpc::{answer, with_identities};
+use crate::daemon::peer_rpc::answer;
 use crate::daemon::peers::{Peers, is_unsupported};
 use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::overrides::{
-    Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireIdentity, WireOverride,
-    WireOverrides,
+    Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, WireOverrides,
 };
 use phalanx_services::{format_value, with_overrides};
 
@@ -98,15 +99,17 @@ impl ControlDriver {
         self.state.exchange.overrides.describe(subject)
     }
 
-    /// Sets an override, sends it to all members, and replies when it is in force here and each has answered or
+    /// Sets overrides, sends them to all members, and replies when they are in force here and each has answered or
     /// timed out.
-    pub(super) fn set_override(&mut self, request: OverrideRequest, mut done: Done, reply: Reply) {
+    pub(super) fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
         let now = Instant::now();
-        let subject = request.subject.clone();
+        let subjects: Vec<Subject> = requests.iter().map(|request| request.subject.clone()).collect();
         let overrides = Arc::make_mut(&mut self.state.exchange.overrides);
-        overrides.set(now, wall_ms(), self.config.member.id, request);
+        for request in requests {
+            overrides.set(now, wall_ms(), self.config.member.id, request);
+        }
         self.apply_overrides(now);
-        self.report_override(now, &subject);
+        subjects.iter().for_each(|subject| self.report_override(now, subject));
         let others = self.core.view().members.iter().filter(|member| member.id != self.config.member.id);
         let others: Vec<(MemberId, String)> = others
             .map(|member| {
@@ -204,8 +207,8 @@ impl ControlDriver {
         now: Instant,
         members: Vec<MemberId>,
     ) -> impl Future<Output = Vec<(MemberId, SyncResult)>> + use<> {
-        let WireOverrides { records, identities } = self.state.exchange.overrides.to_wire(now);
-        let body = postcard::to_stdvec(&(PeerRequest::Overrides(records), identities));
+        let WireOverrides { records, identities, nat } = self.state.exchange.overrides.to_wire(now);
+        let body = postcard::to_stdvec(&(PeerRequest::Overrides(records), identities, nat));
         request_all(self.peers.clone(), members, body.unwrap_or_default())
     }
 
@@ -217,14 +220,17 @@ impl ControlDriver {
         reply: oneshot::Sender<Vec<u8>>,
     ) {
         let now = Instant::now();
-        let rest =
+        let mut rest =
             postcard::take_from_bytes::<PeerRequest>(request).map(|(_, rest)| rest).unwrap_or_default();
-        self.merge_overrides(now, with_identities(records, rest));
-        let overrides = self.state.exchange.overrides.to_wire(now);
+        self.merge_overrides(
+            now,
+            WireOverrides { records, identities: take(&mut rest), nat: take(&mut rest) },
+        );
+        let WireOverrides { records, identities, nat } = self.state.exchange.overrides.to_wire(now);
         let (in_force, saved) = (self.state.rebuilds.in_force(), self.override_store.saved());
         tokio::spawn(async move {
             in_force.await;
-            answer(reply, &(overrides, saved.await.err()));
+            answer(reply, &(records, identities, saved.await.err(), nat));
         });
     }
 
@@ -239,7 +245,7 @@ impl ControlDriver {
     }
 
     fn merge_overrides(&mut self, now: Instant, received: WireOverrides) {
-        if received.records.is_empty() {
+        if received.is_empty() {
             return;
         }
         let overrides = Arc::make_mut(&mut self.state.exchange.overrides);
@@ -290,8 +296,18 @@ impl ControlDriver {
 
     /// Returns the service's backends whose drain deadline has passed.
     pub(super) fn overdue(&self, service: &ServiceSpec) -> Vec<BackendId> {
-        let addresses = self.state.exchange.overrides.overdue(Instant::now(), service.key()).into_iter();
-        addresses.map(|address| BackendId::new(address, service.method, service.gue_port)).collect()
+        let id = |BackendKey { address, port }| match port {
+            Some(port) => Some(BackendId::new(address, Method::Nat, port)),
+            None => (service.method != Method::Nat)
+                .then(|| BackendId::new(address, service.method, service.gue_port)),
+        };
+        self.state
+            .exchange
+            .overrides
+            .overdue(Instant::now(), service.key())
+            .into_iter()
+            .filter_map(id)
+            .collect()
     }
 
     /// Logs the runtime override that now applies to a backend or member, and who set it.
@@ -309,19 +325,23 @@ impl ControlDriver {
         self.add_to_history(Info, &format!("{name}: {value}, set by {author} on member {origin}"));
     }
 
-    /// Warns about each override that a reload leaves behind, because its service keeps its name but gets another VIP,
-    /// protocol or port. `old` is the previous configuration.
+    /// Warns about each override that a reload leaves behind: its service keeps its name but gets another VIP, protocol
+    /// or port, or its backend keeps its address but gets another port. `old` is the previous configuration.
     pub(super) fn warn_left_behind(&self, old: &[ServiceSpec]) {
         let services = &self.config.services;
         for (subject, _) in self.state.exchange.overrides.active(Instant::now()) {
             let Subject::Backend(key, backend) = subject else { continue };
-            let Some(ServiceSpec { name: service, .. }) = old.iter().find(|one| one.key() == *key) else {
-                continue;
+            let Some(before) = old.iter().find(|one| one.key() == *key) else { continue };
+            let service = &before.name;
+            let change = match services.iter().find(|one| one.key() == *key) {
+                None => {
+                    services.iter().any(|one| one.name == *service).then_some("a new VIP, protocol or port")
+                }
+                Some(after) => has_new_port(*backend, before, after).then_some("a new backend port"),
             };
-            if services.iter().all(|one| one.key() != *key) && services.iter().any(|one| one.name == *service)
-            {
+            if let Some(change) = change {
                 let detail = format!(
-                    "service {service} has a new VIP, protocol or port, so the drain or weight override of backend \
+                    "service {service} has {change}, so the drain or weight override of backend \
                      {backend} no longer applies; repeat the command if it is still needed"
                 );
                 tracing::warn!(service, %backend, detail, "override no longer applies");
@@ -361,13 +381,28 @@ impl ControlDriver {
 fn log_fields<'a>(
     overrides: &'a Overrides,
     subject: &Subject,
-) -> (Option<&'a str>, Option<DisplayValue<IpAddr>>, Option<DisplayValue<u32>>) {
+) -> (Option<&'a str>, Option<DisplayValue<BackendKey>>, Option<DisplayValue<u32>>) {
     match subject {
-        Subject::Backend(service, address) => {
-            (Some(overrides.service_name(*service)), Some(display(*address)), None)
+        Subject::Backend(service, backend) => {
+            (Some(overrides.service_name(*service)), Some(display(*backend)), None)
         }
         Subject::Member(id) => (None, None, Some(display(*id))),
     }
+}
+
+/// Returns true if a service has lost `backend`, and gained another backend on its address.
+fn has_new_port(backend: BackendKey, before: &ServiceSpec, after: &ServiceSpec) -> bool {
+    let has = |service: &ServiceSpec, key| service.backends.iter().any(|one| one.key() == key);
+    has(before, backend)
+        && !has(after, backend)
+        && after.backends.iter().any(|one| one.address == backend.address && !has(before, one.key()))
+}
+
+/// Decodes the next of the values that later versions have appended to a message. Older versions send none.
+fn take<T: Default + DeserializeOwned>(bytes: &mut &[u8]) -> T {
+    let value;
+    (value, *bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
+    value
 }
 
 fn not_stored(member: &str, error: &str) -> String {
@@ -391,13 +426,9 @@ async fn request_all(peers: Peers, members: Vec<MemberId>, body: Vec<u8>) -> Vec
                 // Some older versions finish the stream normally, without a reply.
                 Ok(bytes) if bytes.is_empty() => SyncResult::Unsupported,
                 Ok(bytes) => {
-                    postcard::take_from_bytes(&bytes).map_or(SyncResult::NoReply, |(records, rest)| {
-                        let stored =
-                            postcard::from_bytes::<(Vec<Option<WireIdentity>>, Option<String>)>(rest);
-                        SyncResult::Synced(
-                            with_identities(records, rest),
-                            stored.ok().and_then(|(_, error)| error),
-                        )
+                    postcard::take_from_bytes(&bytes).map_or(SyncResult::NoReply, |(records, mut rest)| {
+                        let (identities, error, nat) = (take(&mut rest), take(&mut rest), take(&mut rest));
+                        SyncResult::Synced(WireOverrides { records, identities, nat }, error)
                     })
                 }
                 Err(error) if is_unsupported(&error) => SyncResult::Unsupported,

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{Freshness, Rates};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::RowSet;
-use phalanx_status::{Census, ClusterTrend, FlowCounts, Report, service_of};
+use phalanx_status::{Census, ClusterTrend, FlowCounts, Report};
 use tokio::sync::{oneshot, watch};
 
 use super::Source;
-use super::services::BackendFlows;
+use super::services::{BackendFlows, service_directory};
 use crate::daemon::peer_rpc::{PeerRequest, answer};
 use crate::daemon::peers::REQUEST_TIMEOUT;
 
@@ -53,7 +53,7 @@ struct Latest {
     is_counting: bool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -67,9 +67,11 @@ impl Source {
         }
         let status = self.shared.status.load_full();
         let (mut flows, mut counts) = (BackendFlows::new(), FlowCounts::default());
+        let services = service_directory(&status);
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            *flows.entry((service_of(record), record.backend)).or_default() += 1;
-            counts.add(self.local, record, status.holders(record));
+            let service = services.key_of(record);
+            *flows.entry((service, record.backend)).or_default() += 1;
+            counts.add(self.local, service, record, status.holders(record));
         });
         let scan = Scan {
             began,
@@ -94,6 +96,7 @@ impl Source {
             settled_view: scan.settled_view,
             backends,
             history: self.traffic.history(),
+            takeovers: lock(&self.takeovers).observations(),
         }
     }
 

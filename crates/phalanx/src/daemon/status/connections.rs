@@ -1,6 +1,5 @@
 //! Connects the list of the cluster's connections to the forwarder and the peers.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use phalanx_admin::{ConnectionQuery, Connections, Refusal};
@@ -9,6 +8,7 @@ use phalanx_forwarder::Forwarder;
 use phalanx_status::{Absence, RowTable, Scanner, Selection};
 use tokio::sync::oneshot;
 
+use super::services::service_directory;
 use super::{DaemonState, Source};
 use crate::daemon::peer_rpc::{PeerRequest, answer};
 
@@ -18,6 +18,7 @@ pub(super) fn scanner(local: MemberId, forwarder: Arc<dyn Forwarder>, shared: Ar
         let status = shared.status.load_full();
         RowTable {
             settled_view: status.settled_view(),
+            services: service_directory(&status),
             holders: Box::new(move |record| status.holders(record)),
         }
     };
@@ -30,9 +31,8 @@ impl Source {
         query: ConnectionQuery,
     ) -> Result<Connections, Refusal> {
         let status = self.shared.status.load_full();
-        let names: HashMap<_, _> =
-            status.services.iter().map(|service| (service.key(), service.name.clone())).collect();
-        let selection = Selection::new(query, &names, |id| status.view.get(id).is_some())?;
+        let services = service_directory(&status);
+        let selection = Selection::new(query, &services, |id| status.view.get(id).is_some())?;
         let ask = |id: MemberId, absent: Vec<MemberId>| {
             let (source, selection) = (Arc::clone(&self), selection.clone());
             async move {
@@ -45,7 +45,7 @@ impl Source {
                 share.ok_or(Absence::NoReply)
             }
         };
-        Ok(self.lister.list(&selection, names, self.collect_reports(ask)).await)
+        Ok(self.lister.list(&selection, services, self.collect_reports(ask)).await)
     }
 
     /// Answers a peer's [`PeerRequest::Connections`] in the background.

@@ -1,10 +1,15 @@
 //! Implements `phalanx explain`: where a flow's packets go, and why.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use phalanx_admin::{Explain, FlowQuery, Holder};
+use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_flow::{FlowKey, FlowState, MemberId};
+use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::engine::FlowSnapshot;
 use tokio::sync::oneshot;
 
 use super::Source;
@@ -23,6 +28,9 @@ impl Source {
             destination: flow.destination,
             protocol: flow.protocol_name().to_owned(),
             service: None,
+            ports: None,
+            source_allowed: None,
+            affinity: None,
             hash: String::new(),
             row: 0,
             site: None,
@@ -36,6 +44,8 @@ impl Source {
             recorded_backend: None,
             deviates: false,
             spares: Vec::new(),
+            translated_to: None,
+            previous: None,
             holders: Vec::new(),
             silent: Vec::new(),
             verdict: "no such flow: the source and destination have different address families".to_owned(),
@@ -94,11 +104,13 @@ impl Source {
         explain.deviates = recorded.is_some() && recorded != facts.consistent;
         let status = self.shared.status.load_full();
         let service = status.services.iter().find(|service| Some(&service.name) == facts.service.as_ref());
-        let spares =
-            service.into_iter().flat_map(|service| &service.backends).filter(|backend| backend.spare);
-        explain.spares = spares.map(|backend| backend.address).collect();
         let reading = self.forwarder.read(&key);
-        explain.verdict = explain_decision::describe(&reading, &key, !held.is_empty());
+        explain.verdict = explain_decision::describe(
+            &reading,
+            &key,
+            !held.is_empty(),
+            service.and_then(ServiceSpec::previous_id),
+        );
         if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {
             explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
         }
@@ -113,6 +125,9 @@ impl Source {
         explain.acting_owner = explain_decision::acting_owner(&reading, &key).or(facts.owner).map(|id| id.0);
         explain.slot = facts.slot;
         explain.consistent_backend = facts.consistent;
+        if let Some(service) = service {
+            add_settings(&mut explain, service, &reading, &key);
+        }
         explain
     }
 
@@ -145,4 +160,22 @@ impl Source {
         silent.sort_unstable();
         (held, silent)
     }
+}
+
+/// Adds the effects that the optional settings of the flow's service have on it.
+fn add_settings(explain: &mut Explain, service: &ServiceSpec, reading: &FlowSnapshot, key: &FlowKey) {
+    explain.ports = (service.last_port != service.port).then(|| service.ports_text());
+    explain.affinity = service
+        .affinity
+        .and_then(|length| IpNet::new(explain.source.ip(), length).ok())
+        .map(|prefix| prefix.trunc());
+    explain.spares = service.backends.iter().filter(|backend| backend.spare).map(BackendSpec::key).collect();
+    let is_refused = explain_decision::is_refused(reading, key);
+    explain.source_allowed = (!service.allowed_sources.is_empty()).then_some(!is_refused);
+    let backend = explain.recorded_backend.or(explain.consistent_backend).filter(|_| !is_refused);
+    explain.translated_to =
+        backend.and_then(|BackendKey { address, port }| Some(SocketAddr::new(address, port?)));
+    explain.previous = service.previous.map(|previous| previous.address);
+    // Without its record, such a connection would go to the previous load balancer again.
+    explain.deviates &= explain.recorded_backend != explain.previous.map(BackendKey::from);
 }

@@ -1,6 +1,6 @@
 //! Runs the packet decision on a synthetic packet of a flow, and describes the result for `phalanx explain`.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 use phalanx_flow::decide::{DropReason, Outcome, Tables as _};
 use phalanx_flow::entry::site_of;
@@ -8,7 +8,10 @@ use phalanx_flow::key::TCP;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Packet, PacketKind, tcp_flags};
 use phalanx_flow::rules::{HopReason, PacketContext};
-use phalanx_flow::{Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Verdict, decide_into};
+use phalanx_flow::{
+    Arrival, BackendId, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Verdict, decide_into,
+};
+use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::FlowSnapshot;
 
 /// Decides on the flow's next packet, or on its first one, as if it came from a router. The context records the reasons.
@@ -30,30 +33,56 @@ pub(super) fn acting_owner(reading: &FlowSnapshot, key: &FlowKey) -> Option<Memb
     reading.plan.member(context.acting_owner()).map(|member| member.id)
 }
 
-/// Describes what happens to the flow's next packet, and why. If no member has a record (`known` is false), it
-/// describes the first packet.
-pub(super) fn describe(reading: &FlowSnapshot, key: &FlowKey, known: bool) -> String {
-    let next = decision(reading, key, false);
-    if known {
-        return describe_decision(reading, &next);
-    }
-    let first = decision(reading, key, true);
-    let action = describe_decision(reading, &first);
-    if !matches!(first.0.verdict, Verdict::Forward(_) | Verdict::HandOff(_)) {
-        return action;
-    }
-    let older = match next.0.outcome {
-        Outcome::Asked if key.protocol == TCP => {
-            format!("; for a packet of an existing connection, {}", describe_decision(reading, &next))
-        }
-        _ => String::new(),
-    };
-    format!("no member has a record of this flow: {action}{older}")
+/// Returns true if the flow's service does not accept packets from its client.
+pub(super) fn is_refused(reading: &FlowSnapshot, key: &FlowKey) -> bool {
+    decision(reading, key, false).0.verdict == Verdict::Drop(DropReason::SourceNotAllowed)
 }
 
-fn describe_decision(reading: &FlowSnapshot, (decision, context): &(Decision, PacketContext)) -> String {
-    let (action, rule) = (describe_action(reading, decision, context.hop_reason()), context.rule());
-    if rule == 0 { action } else { format!("{action} (rule {rule})") }
+/// Describes what happens to the flow's next packet, and why. If no member has a record (`known` is false), it
+/// describes the first packet. `previous` is the service's previous load balancer.
+pub(super) fn describe(
+    reading: &FlowSnapshot,
+    key: &FlowKey,
+    known: bool,
+    previous: Option<BackendId>,
+) -> String {
+    let describe = |(decision, context): &(Decision, PacketContext)| {
+        let (action, rule) =
+            (describe_action(reading, decision, context.hop_reason(), previous), context.rule());
+        if rule == 0 { action } else { format!("{action} (rule {rule})") }
+    };
+    let next = decision(reading, key, false);
+    if let Some(reply) = describe_nat_reply(reading, key).filter(|_| next.0.verdict == Verdict::Pass) {
+        return reply;
+    }
+    if known {
+        return describe(&next);
+    }
+    let first = decision(reading, key, true);
+    let action = describe(&first);
+    let is_taken_over = previous.is_some() && next.0.outcome == Outcome::Recovered;
+    let older = if is_taken_over || next.0.outcome == Outcome::Asked && key.protocol == TCP {
+        format!("; for a packet of an existing connection, {}", describe(&next))
+    } else {
+        String::new()
+    };
+    match first.0.verdict {
+        Verdict::Forward(_) | Verdict::HandOff(_) => {
+            format!("no member has a record of this flow: {action}{older}")
+        }
+        _ if is_taken_over => action + &older,
+        _ => action,
+    }
+}
+
+/// Describes the translation of a packet from a NAT backend, or returns `None` if the packet is not a reply.
+fn describe_nat_reply(reading: &FlowSnapshot, key: &FlowKey) -> Option<String> {
+    let service = reading.plan.nat_service_of(key)?;
+    Some(format!(
+        "this is a NAT backend's reply: unless it is addressed to a member, any member translates its source to {} and \
+         routes it to the client, without a record",
+        SocketAddr::new(service.address, service.port)
+    ))
 }
 
 /// Describes the next hop's role for the flow.
@@ -73,10 +102,15 @@ const fn role(reason: HopReason) -> &'static str {
     }
 }
 
-fn describe_action(reading: &FlowSnapshot, decision: &Decision, hop_reason: Option<HopReason>) -> String {
-    let backend = |index: BackendIndex| -> IpAddr {
-        let found = reading.plan.backend(index).map(|backend| backend.id.ip());
-        found.unwrap_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED))
+fn describe_action(
+    reading: &FlowSnapshot,
+    decision: &Decision,
+    hop_reason: Option<HopReason>,
+    previous: Option<BackendId>,
+) -> String {
+    let id = |index: BackendIndex| reading.plan.backend(index).map(|backend| backend.id);
+    let backend = |index| {
+        id(index).map_or_else(|| "an unknown backend".to_owned(), |id| BackendKey::of(&id).to_string())
     };
     let member = |slot: MemberSlot| reading.plan.member(slot).map_or(MemberId(0), |member| member.id);
     match (decision.verdict, decision.outcome) {
@@ -88,6 +122,9 @@ fn describe_action(reading: &FlowSnapshot, decision: &Decision, hop_reason: Opti
         }
         (Verdict::Forward(to), Outcome::New) => {
             format!("this member is the owner and would send a new connection to {}", backend(to))
+        }
+        (Verdict::Forward(to), _) if previous.is_some() && id(to) == previous => {
+            format!("this member would send its packets to {}, the previous load balancer", backend(to))
         }
         (Verdict::Forward(to), _) => format!(
             "this member would send its packets to {}, the flow's hashed backend",
@@ -112,6 +149,7 @@ fn describe_action(reading: &FlowSnapshot, decision: &Decision, hop_reason: Opti
             DropReason::NoService => "no service on this VIP uses this port: packets are dropped",
             DropReason::NoBackend => "the service has no usable backend: packets are dropped",
             DropReason::Protocol => "no service on this VIP uses this protocol: packets are dropped",
+            DropReason::SourceNotAllowed => "the client is not in the service's allowed_sources: packets are dropped",
             DropReason::NotJoined => {
                 "this member has no lease or has not joined, and has no other member to hand off to: packets are dropped, \
                  and clients retransmit them"
@@ -132,8 +170,9 @@ mod tests {
     use std::sync::Arc;
 
     use phalanx_flow::{FlowEntry, FlowFlags, Row, RowFunction};
-    use phalanx_forwarder::conformance::world::{World, key};
+    use phalanx_forwarder::conformance::world::{World, backends, key};
     use phalanx_forwarder::engine::CompiledPlan;
+    use phalanx_forwarder::{NatReply, ServiceKey};
 
     use super::*;
 
@@ -227,7 +266,7 @@ mod tests {
         ];
         for (world, line, flags, expected) in cases {
             let reading = FlowSnapshot { flow: flags.map(entry), ..reading(world) };
-            assert_eq!(describe(&reading, &key(line), flags.is_some()), expected, "{line} {flags:?}");
+            assert_eq!(describe(&reading, &key(line), flags.is_some(), None), expected, "{line} {flags:?}");
         }
         let acting = |world: &World, line: &str| acting_owner(&reading(world), &key(line)).map(|id| id.0);
         assert_eq!(
@@ -260,11 +299,39 @@ mod tests {
     #[test]
     fn member_without_lease_hands_off_and_explains_why() {
         let leased = reading(&World::default());
-        assert!(describe(&leased, &key(FLOW), false).contains("this member is the owner and would send"));
+        assert!(
+            describe(&leased, &key(FLOW), false, None).contains("this member is the owner and would send")
+        );
         let without = FlowSnapshot { leased: false, ..leased };
         assert!(
-            describe(&without, &key(FLOW), false)
+            describe(&without, &key(FLOW), false, None)
                 .ends_with("off to member 2, because this member has no lease (rule 2)")
         );
+    }
+
+    #[test]
+    fn segment_without_a_record_goes_to_the_previous_load_balancer() {
+        let alone = reading(&World { row: vec![1], earlier: Some(5), ..World::default() });
+        let expected = "to 10.0.1.1 (rule 5); for a packet of an existing connection, this member would send its packets \
+                        to 10.0.1.6, the previous load balancer (rule 4)";
+        let text = describe(&alone, &key(FLOW), false, Some(backends()[5]));
+        assert!(text.ends_with(expected), "{text}");
+        assert!(!describe(&alone, &key(FLOW), false, None).contains("previous"));
+    }
+
+    #[test]
+    fn refused_source_and_nat_reply_are_named() {
+        let mut plan = World::default().plan();
+        plan.services[0].allowed_sources = ["10.9.0.1/32".parse().expect("a prefix")].into();
+        let service = ServiceKey { address: [192, 0, 2, 1].into(), port: 443, protocol: TCP };
+        plan.nat_replies = [NatReply { backend: ([10, 0, 1, 9], 8443).into(), service }].into();
+        let plan = Arc::new(CompiledPlan::new(plan).expect("a plan"));
+        let reading = FlowSnapshot { plan, ..reading(&World::default()) };
+        let text = |line| describe(&reading, &key(line), false, None);
+        let refused = "tcp 10.9.0.2 40000 192.0.2.1 80";
+        assert!(is_refused(&reading, &key(refused)) && !is_refused(&reading, &key(FLOW)));
+        assert!(text(refused).starts_with("the client is not in the service's allowed_sources"));
+        assert!(text("tcp 10.0.1.9 8443 10.9.0.1 40000").contains("its source to 192.0.2.1:443"));
+        assert!(text("tcp 10.0.1.9 8444 10.9.0.1 40000").ends_with("passed to the kernel"));
     }
 }

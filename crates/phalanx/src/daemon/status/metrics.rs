@@ -1,21 +1,23 @@
 //! Collects the samples for the metrics endpoint.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::SystemTime;
 
+use phalanx_admin::TakeoverState;
 use phalanx_admin::metrics::{self, Sample};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::counters::OUTCOME_NAMES;
-use phalanx_forwarder::{Counters, Drop, Totals, Traffic};
+use phalanx_forwarder::{BackendKey, Counters, Drop, Totals, Traffic};
+use phalanx_status::Census;
 
 use super::services::removed;
-use super::traffic::by_address;
+use super::takeover::takeover;
+use super::traffic::by_backend;
 use super::{Source, Status, liveness_name};
 use crate::logging;
 
 impl Source {
-    pub(super) fn samples(&self) -> Vec<Sample> {
+    pub(super) fn samples(&self, census: Option<&Census>) -> Vec<Sample> {
         let status = self.shared.status.load();
         let (forwarder, traffic) = (self.forwarder.counters(), self.forwarder.traffic());
         let mut samples = forwarder_samples(&forwarder);
@@ -78,35 +80,53 @@ impl Source {
         push(&metrics::BUILD_INFO, &[env!("CARGO_PKG_VERSION"), self.forwarder_kind], 1);
         let started = self.started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         push(&metrics::START_TIME, &[], started.as_secs());
+        for takeover in status.services.iter().filter_map(|service| takeover(&status, service, census)) {
+            let labels = [&*takeover.service];
+            push(&metrics::TAKEOVER_SAFE, &labels, u64::from(takeover.state == TakeoverState::Safe));
+            if census.is_some() {
+                push(&metrics::TAKEOVER_CONNECTIONS, &labels, takeover.connections);
+                push(&metrics::TAKEOVER_QUIET, &labels, takeover.quiet_ms.unwrap_or_default() / 1000);
+            }
+        }
         samples.extend(self.backend_samples(&status, &traffic));
         samples
     }
 
     fn backend_samples(&self, status: &Status, traffic: &Totals) -> Vec<Sample> {
         let flows = std::sync::Arc::clone(&self.scan().flows);
-        let traffic = by_address(traffic);
+        let traffic = by_backend(traffic);
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         for service in status.services.iter() {
-            // Sum by address, which is the label. A backend whose method changed has two IDs while flows still use the
+            // Sum by name, which is the label. A backend whose method changed has two IDs while flows still use the
             // old one.
-            let mut flows_to: BTreeMap<IpAddr, u64> = BTreeMap::new();
+            let mut flows_to: BTreeMap<BackendKey, u64> = BTreeMap::new();
             for backend in &service.backends {
                 let id = service.backend_id(backend);
-                let flows = flows.get(&(service.key(), id)).copied().unwrap_or_default();
-                *flows_to.entry(backend.address).or_default() += flows;
                 let healthy = !status.health.is_unhealthy(service.key(), id);
-                let address = backend.address.to_string();
-                push(&metrics::BACKEND_HEALTHY, &[&service.name, &address], u64::from(healthy));
+                push(
+                    &metrics::BACKEND_HEALTHY,
+                    &[&service.name, &backend.key().to_string()],
+                    u64::from(healthy),
+                );
+            }
+            for id in service
+                .backends
+                .iter()
+                .map(|backend| service.backend_id(backend))
+                .chain(service.previous_id())
+            {
+                *flows_to.entry(BackendKey::of(&id)).or_default() +=
+                    flows.get(&(service.key(), id)).copied().unwrap_or_default();
             }
             for (id, flows) in removed(service, &flows) {
-                *flows_to.entry(id.ip()).or_default() += flows;
+                *flows_to.entry(BackendKey::of(&id)).or_default() += flows;
             }
-            for (address, flows) in flows_to {
-                let labels = [&*service.name, &*address.to_string()];
+            for (backend, flows) in flows_to {
+                let labels = [&*service.name, &*backend.to_string()];
                 push(&metrics::BACKEND_FLOWS, &labels, flows);
                 let Traffic { packets, bytes, connections } =
-                    traffic.get(&(service.key(), address)).copied().unwrap_or_default();
+                    traffic.get(&(service.key(), backend)).copied().unwrap_or_default();
                 push(&metrics::BACKEND_PACKETS, &labels, packets);
                 push(&metrics::BACKEND_BYTES, &labels, bytes);
                 push(&metrics::BACKEND_CONNECTIONS, &labels, connections);
@@ -118,9 +138,9 @@ impl Source {
             status.services.iter().map(|service| (service.key(), &service.name)).collect();
         for check in self.shared.checks.statuses() {
             let Some(service) = names.get(&check.service) else { continue };
-            let address = check.backend.ip().to_string();
-            push(&metrics::HEALTH_CHECKS, &[service, &address, "good"], check.good);
-            push(&metrics::HEALTH_CHECKS, &[service, &address, "bad"], check.bad);
+            let backend = BackendKey::of(&check.backend).to_string();
+            push(&metrics::HEALTH_CHECKS, &[service, &backend, "good"], check.good);
+            push(&metrics::HEALTH_CHECKS, &[service, &backend, "bad"], check.bad);
         }
         samples
     }

@@ -3,14 +3,17 @@
 use std::time::Instant;
 
 use phalanx_admin::{AdminSource as _, Overview};
+use phalanx_flow::Method;
+use phalanx_flow::decide::Outcome;
 use phalanx_status::{Census, overview};
 
 use super::Source;
 
 impl Source {
     pub(super) fn show_overview(&self, census: Option<&Census>) -> Overview {
-        let (members, services) = (self.show_members(), self.show_services());
-        let status = self.shared.status.load();
+        let (members, services) = (self.show_members(), self.show_services(census));
+        let (status, counters) = (self.shared.status.load(), self.forwarder.counters());
+        let has_nat = status.services.iter().any(|service| service.method == Method::Nat);
         Overview {
             local: members.local,
             catalog: services.catalog.clone(),
@@ -23,6 +26,9 @@ impl Source {
             backends: status.services.iter().map(|service| service.backends.len() as u32).sum(),
             unhealthy: overview::unhealthy_backends(&services),
             overrides: overview::overrides(&members, &services),
+            takeovers: services.services.iter().filter_map(|service| service.takeover.clone()).collect(),
+            drops: overview::drops(&counters),
+            nat_replies: has_nat.then(|| counters.outcome(Outcome::NatReply)),
             last_reload: self.reloader.latest(),
             usage: census.map(Census::total),
             coverage: census.map(|census| census.coverage(Instant::now())),

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use phalanx_admin::{BackendHealth, BackendStatus, ServiceStatus, Services};
 use phalanx_flow::BackendId;
 
+use super::takeover::takeover;
 use super::traffic::Readings;
 use super::{Source, Status};
 use phalanx_advertise::Advertisements;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Subject;
-use phalanx_forwarder::ServiceKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{BackendCheck, Health};
+use phalanx_status::{Census, ServiceDirectory};
 
 /// Flows per service and backend.
 pub(super) type BackendFlows = HashMap<(ServiceKey, BackendId), u64>;
@@ -45,6 +47,7 @@ impl Source {
                     failed.and_then(|check| check.down_since?.duration_since(std::time::UNIX_EPOCH).ok());
                 BackendStatus {
                     address: backend.address,
+                    port: backend.port,
                     weight: backend.weight,
                     drain: backend.drain,
                     removed: false,
@@ -55,29 +58,25 @@ impl Source {
                     flows: flows_to(&id),
                     usage: None,
                     traffic: Some(traffic.to(key, id)),
-                    overridden: self.overridden(status, &Subject::Backend(key, backend.address)),
+                    overridden: self.overridden(status, &Subject::Backend(key, backend.key())),
                 }
             })
             .collect();
         backends.extend(removed(service, flows).into_iter().map(|(id, flows)| BackendStatus {
-            address: id.ip(),
-            weight: 0,
-            drain: true,
-            removed: true,
-            spare: false,
-            health: BackendHealth::Unchecked,
-            reason: None,
-            down_since_ms: None,
             flows,
-            usage: None,
             traffic: Some(traffic.to(key, id)),
-            overridden: None,
+            ..BackendStatus::removed(BackendKey::of(&id))
         }));
         ServiceStatus {
             name: service.name.clone(),
             source: status.configured.source(index),
             address: service.address,
             port: service.port,
+            last_port: (service.last_port != service.port).then_some(service.last_port),
+            gateway: service.gateway,
+            affinity_prefix: service.affinity,
+            allowed_sources: service.allowed_sources.clone(),
+            takeover: None,
             protocol: service.protocol.as_str().to_owned(),
             method: phalanx_config::method_name(service.method).to_owned(),
             announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
@@ -90,7 +89,7 @@ impl Source {
         }
     }
 
-    pub(super) fn show_services(&self) -> Services {
+    pub(super) fn show_services(&self, census: Option<&Census>) -> Services {
         let status = self.shared.status.load();
         let flows = Arc::clone(&self.scan().flows);
         let checks = self.shared.checks.statuses().into_iter();
@@ -105,17 +104,29 @@ impl Source {
                 .services
                 .iter()
                 .enumerate()
-                .map(|service| self.service_status(&status, service, &flows, &checks, &vips, &traffic))
+                .map(|(index, service)| ServiceStatus {
+                    takeover: takeover(&status, service, census),
+                    ..self.service_status(&status, (index, service), &flows, &checks, &vips, &traffic)
+                })
                 .collect(),
         }
     }
 }
 
+/// Indexes the services by their VIP, protocol and ports.
+pub(super) fn service_directory(status: &Status) -> ServiceDirectory {
+    ServiceDirectory::new(
+        status.services.iter().map(|service| (service.key(), service.last_port, service.name.clone())),
+    )
+}
+
 /// Returns the backends that were removed from the service but still have flows.
 pub(super) fn removed(service: &ServiceSpec, flows: &BackendFlows) -> Vec<(BackendId, u64)> {
     let key = service.key();
-    let is_configured =
-        |id: &BackendId| service.backends.iter().any(|backend| service.backend_id(backend) == *id);
+    let is_configured = |id: &BackendId| {
+        service.previous_id() == Some(*id)
+            || service.backends.iter().any(|backend| service.backend_id(backend) == *id)
+    };
     let mut removed: Vec<(BackendId, u64)> = flows
         .iter()
         .filter(|((service, id), _)| *service == key && !is_configured(id))

@@ -2,14 +2,13 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::Hash;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::Traffic as TrafficStatus;
 use phalanx_control::are_different_sites;
 use phalanx_flow::BackendId;
-use phalanx_forwarder::{Route, Totals, Traffic};
+use phalanx_forwarder::{BackendKey, Route, Totals, Traffic};
 
 use phalanx_status::{ServiceBackend, Trend, WireRates};
 
@@ -71,7 +70,9 @@ impl Source {
                 Arc::clone(&source)
                     .run_blocking(|source| {
                         let cross_site = source.remote_backends();
-                        source.traffic.add(Instant::now(), source.forwarder.traffic(), &cross_site);
+                        let (now, totals) = (Instant::now(), source.forwarder.traffic());
+                        source.sample_takeovers(now, &totals);
+                        source.traffic.add(now, totals, &cross_site);
                     })
                     .await;
             }
@@ -119,8 +120,8 @@ impl Meter {
         let (Some((first, old)), Some((last, new))) = (readings.front(), readings.back()) else {
             return Vec::new();
         };
-        let (old, seconds) = (by_address(old), last.duration_since(*first).as_secs_f64());
-        let rates = by_address(new).into_iter().filter_map(|(backend, new)| {
+        let (old, seconds) = (by_backend(old), last.duration_since(*first).as_secs_f64());
+        let rates = by_backend(new).into_iter().filter_map(|(backend, new)| {
             let Traffic { packets, bytes, connections } =
                 new - old.get(&backend).copied().unwrap_or_default();
             (packets > 0)
@@ -204,13 +205,15 @@ const fn service_of(route: &Route) -> ServiceKey {
     ServiceKey { address: route.address, port: route.port, protocol: route.protocol }
 }
 
-/// Sums the traffic per service and backend address, over all methods.
-pub(super) fn by_address(totals: &Totals) -> HashMap<(ServiceKey, IpAddr), Traffic> {
-    grouped(totals, |route| (service_of(route), route.backend.ip()))
+/// Sums the traffic per service and backend, over all methods.
+pub(super) fn by_backend(totals: &Totals) -> HashMap<ServiceBackend, Traffic> {
+    grouped(totals, |route| (service_of(route), BackendKey::of(&route.backend)))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use phalanx_flow::Method;
 
     use super::*;

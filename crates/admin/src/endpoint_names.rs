@@ -1,0 +1,62 @@
+//! The names by which operators know services' endpoints and backends.
+
+use phalanx_forwarder::BackendKey;
+
+use crate::{BackendHealth, BackendStatus, ConnectionBackend, ServiceStatus, UnhealthyBackend};
+
+impl ServiceStatus {
+    /// Formats the protocol, VIP and ports, such as `tcp 192.0.2.1:80` or `udp 192.0.2.1:all`.
+    pub fn endpoint(&self) -> String {
+        let Self { protocol, address, port, .. } = self;
+        let ports = match self.last_port {
+            None => port.to_string(),
+            Some(_) if *port == 0 => "all".to_owned(),
+            Some(last) => format!("{port}-{last}"),
+        };
+        if address.is_ipv4() {
+            format!("{protocol} {address}:{ports}")
+        } else {
+            format!("{protocol} [{address}]:{ports}")
+        }
+    }
+}
+
+impl BackendStatus {
+    /// Describes a backend that no longer belongs to its service, without its figures.
+    pub const fn removed(BackendKey { address, port }: BackendKey) -> Self {
+        Self {
+            address,
+            port,
+            weight: 0,
+            drain: true,
+            removed: true,
+            spare: false,
+            health: BackendHealth::Unchecked,
+            reason: None,
+            down_since_ms: None,
+            flows: 0,
+            usage: None,
+            traffic: None,
+            overridden: None,
+        }
+    }
+
+    /// Returns the backend's name.
+    pub const fn key(&self) -> BackendKey {
+        BackendKey { address: self.address, port: self.port }
+    }
+}
+
+impl UnhealthyBackend {
+    /// Returns the backend's name.
+    pub const fn key(&self) -> BackendKey {
+        BackendKey { address: self.address, port: self.port }
+    }
+}
+
+impl ConnectionBackend {
+    /// Returns the backend's name.
+    pub const fn key(&self) -> BackendKey {
+        BackendKey { address: self.address, port: self.port }
+    }
+}

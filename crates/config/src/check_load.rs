@@ -37,8 +37,8 @@ impl ServiceSpec {
     pub fn check_key(&self, backend: &BackendSpec) -> Option<CheckKey> {
         self.health_of(backend).map(|health| CheckKey {
             socket: match health.target {
-                CheckTarget::Vip => SocketAddr::new(self.address, health.port),
-                CheckTarget::Backend => SocketAddr::new(backend.address, health.port),
+                CheckTarget::Vip => SocketAddr::new(self.address, health.port_of(backend)),
+                CheckTarget::Backend => SocketAddr::new(backend.address, health.port_of(backend)),
             },
             target: health.target,
             backend: self.backend_id(backend),

@@ -3,21 +3,13 @@
 //! These types only serialise and describe a definition. Input goes through the [`Validator`](crate::Validator), which
 //! reports every error.
 
-use std::net::{IpAddr, SocketAddr};
-use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::net::IpAddr;
 
-use data_encoding::HEXLOWER;
 use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::expected_response::range_text;
-use crate::service_spec::defaults;
-use crate::{
-    AllDown, BackendSpec, CheckTarget, DEFAULT_WEIGHT, GUE_PORT, HealthKind, HealthSpec, OnFailure, Protocol,
-    RecordType, ServiceSpec, Statuses,
-};
+use crate::{AllDown, CheckTarget, OnFailure, Protocol, RecordType};
 
 /// A document with service definitions, as `phalanx apply` accepts it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -36,16 +28,37 @@ pub struct ServiceDefinition {
     /// The VIP.
     #[schema(value_type = String, example = "192.0.2.1")]
     pub address: IpAddr,
-    /// The port: 1 to 65535.
-    pub port: u16,
+    /// The port or ports.
+    pub port: ServicePorts,
     /// The protocol, default `tcp`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<Protocol>,
     /// The forwarding method.
     pub method: ForwardingMethod,
-    /// The UDP port of the backends' GUE decapsulator, default 6080. For method `gue` only.
+    /// The UDP port of the GUE decapsulator, default 6080. Only if `method` or `previous_method` is `gue`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gue_port: Option<u16>,
+    /// The floating address that the backends use as their gateway, default none. For method `nat` only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub gateway: Option<IpAddr>,
+    /// Whether all connections of a client go to one backend, default `none`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<Affinity>,
+    /// The length of the prefix that identifies a client, default 32 or 128. For affinity `client` only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub affinity_prefix: Option<u8>,
+    /// The addresses and prefixes, such as `10.0.0.0/8`, whose packets are forwarded. Default all. An empty list is
+    /// refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allowed_sources: Option<Vec<String>>,
+    /// The address of the load balancer that is being replaced, default none. For TCP only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub previous: Option<IpAddr>,
+    /// The method by which packets reach `previous`: `l2` (the default), `ipip` or `gue`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous_method: Option<ForwardingMethod>,
     /// The time without packets after which a flow expires, default `15m` for TCP and `1m` for UDP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<String>,
@@ -80,10 +93,11 @@ pub struct ServiceDefinition {
 pub struct HealthDefinition {
     /// The protocol of the check.
     pub kind: CheckProtocol,
-    /// The address that is checked, default `vip`.
+    /// The address that is checked, default `vip`. With method `nat` it is `backend`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<CheckTarget>,
-    /// The port that is checked, default the service's. Required for a check over TCP of a UDP service.
+    /// The port that is checked, default the service's, or the backend's with method `nat`. Required for a check over
+    /// TCP of a UDP service, and for a service with several ports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// The path of the HTTP request, default `/`.
@@ -134,6 +148,9 @@ pub struct BackendDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, example = "10.0.2.21")]
     pub address: Option<IpAddr>,
+    /// The backend's port, default the service's. For method `nat` only. The request's path may give it instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// The backend's share of new flows: 0 to 65535, default 100.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
@@ -149,6 +166,32 @@ pub struct BackendDefinition {
     /// The health check that replaces the service's for this backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthDefinition>,
+}
+
+/// The value of `service.port`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum ServicePorts {
+    /// A port from 1 to 65535.
+    One(u16),
+    /// A range that includes both ends, such as `20000-20100`, or `all` for the ports that no other service has.
+    Several(String),
+}
+
+impl From<u16> for ServicePorts {
+    fn from(port: u16) -> Self {
+        Self::One(port)
+    }
+}
+
+/// The values of `service.affinity`: what chooses the backend of a new connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Affinity {
+    /// The connection's addresses, ports and protocol.
+    None,
+    /// The client's address or prefix alone.
+    Client,
 }
 
 /// The value of `health.expect_status`.
@@ -181,6 +224,19 @@ pub enum ForwardingMethod {
     Ipip,
     /// Generic UDP Encapsulation.
     Gue,
+    /// The destination is translated to the backend's address and port, and replies return through the members.
+    Nat,
+}
+
+impl From<Method> for ForwardingMethod {
+    fn from(method: Method) -> Self {
+        match method {
+            Method::L2 => Self::L2,
+            Method::IpIp => Self::Ipip,
+            Method::Gue => Self::Gue,
+            Method::Nat => Self::Nat,
+        }
+    }
 }
 
 /// The values of `health.kind`: the protocol of a health check.
@@ -204,135 +260,5 @@ impl ServiceDefinitions {
     /// Returns the document as TOML.
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("TOML can represent every field of a definition")
-    }
-}
-
-impl ServiceSpec {
-    /// Returns the canonical definition, which omits defaults. Validating it gives an equal service.
-    pub fn definition(&self) -> ServiceDefinition {
-        Defaults::Omitted.service(self)
-    }
-
-    /// Returns the definition with every default filled in.
-    pub(crate) fn effective_definition(&self) -> ServiceDefinition {
-        Defaults::Written.service(self)
-    }
-}
-
-/// Formats a duration as it is written in the configuration file.
-pub(crate) fn duration_text(time: Duration) -> String {
-    humantime::format_duration(time).to_string().replace(' ', "")
-}
-
-fn status_list(statuses: &Statuses) -> StatusList {
-    let item = |range: &RangeInclusive<u16>| {
-        if range.start() == range.end() {
-            StatusRange::Status(*range.start())
-        } else {
-            StatusRange::Range(range_text(range))
-        }
-    };
-    match statuses.ranges() {
-        [one] => StatusList::One(item(one)),
-        several => StatusList::Several(several.iter().map(item).collect()),
-    }
-}
-
-/// Whether a definition has the fields whose value is the default.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Defaults {
-    Omitted,
-    Written,
-}
-
-impl Defaults {
-    fn field<T: PartialEq>(self, value: T, default: T) -> Option<T> {
-        (self == Self::Written || value != default).then_some(value)
-    }
-
-    fn duration(self, value: Duration, default: Duration) -> Option<String> {
-        self.field(value, default).map(duration_text)
-    }
-
-    fn service(self, service: &ServiceSpec) -> ServiceDefinition {
-        ServiceDefinition {
-            name: Some(service.name.clone()),
-            address: service.address,
-            port: service.port,
-            protocol: self.field(service.protocol, Protocol::default()),
-            method: match service.method {
-                Method::L2 => ForwardingMethod::L2,
-                Method::IpIp => ForwardingMethod::Ipip,
-                Method::Gue => ForwardingMethod::Gue,
-            },
-            gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.method == Method::Gue),
-            idle_timeout: self.duration(service.idle_timeout, defaults::idle_timeout(service.protocol)),
-            linger: self.duration(service.linger, defaults::LINGER),
-            reset_linger: self.duration(service.reset_linger, defaults::RESET_LINGER),
-            half_open_timeout: self.duration(service.half_open_timeout, defaults::HALF_OPEN_TIMEOUT),
-            fragment: self.field(service.fragment, false),
-            local_percent: self.field(service.local_percent, defaults::LOCAL_PERCENT),
-            all_down: self.field(service.all_down, AllDown::default()),
-            health: service.health.as_ref().map(|health| self.health(health, service)),
-            backend: service.backends.iter().map(|backend| self.backend(backend, service)).collect(),
-        }
-    }
-
-    fn health(self, health: &HealthSpec, service: &ServiceSpec) -> HealthDefinition {
-        let target = self.field(health.target, CheckTarget::default());
-        let common = HealthDefinition {
-            kind: CheckProtocol::Tcp,
-            target,
-            port: match (service.protocol, &health.kind) {
-                (Protocol::Udp, HealthKind::Tcp | HealthKind::Http { .. }) => Some(health.port),
-                _ => self.field(health.port, service.port),
-            },
-            interval: self.duration(health.interval, defaults::CHECK_INTERVAL),
-            timeout: self.duration(health.timeout, defaults::check_timeout(health.interval)),
-            rise: self.field(health.rise, defaults::RISE),
-            fall: self.field(health.fall, defaults::FALL),
-            on_failure: self.field(health.on_failure, OnFailure::default()),
-            ..HealthDefinition::default()
-        };
-        match &health.kind {
-            HealthKind::Tcp => common,
-            HealthKind::Http { tls, path, host, expect } => {
-                // With another target, the default differs between the backends.
-                let default_host = (self == Self::Written && health.uses_vip())
-                    .then(|| SocketAddr::new(service.address, health.port).to_string());
-                HealthDefinition {
-                    kind: if *tls { CheckProtocol::Https } else { CheckProtocol::Http },
-                    path: self.field(path.as_str(), defaults::CHECK_PATH).map(str::to_owned),
-                    host: host.clone().or(default_host),
-                    expect_status: self.field(&expect.statuses, &Statuses::default()).map(status_list),
-                    expect_body: expect.text.clone(),
-                    expect_md5: expect.md5.map(|digest| HEXLOWER.encode(&digest)),
-                    ..common
-                }
-            }
-            HealthKind::Dns(query) => HealthDefinition {
-                kind: CheckProtocol::Dns,
-                query_name: self.field(query.name.as_str(), defaults::QUERY_NAME).map(str::to_owned),
-                query_type: self.field(query.record_type, RecordType::default()),
-                ..common
-            },
-            HealthKind::Script { command } => HealthDefinition {
-                kind: CheckProtocol::Script,
-                target: None,
-                command: Some(command.clone()),
-                ..common
-            },
-        }
-    }
-
-    fn backend(self, backend: &BackendSpec, service: &ServiceSpec) -> BackendDefinition {
-        BackendDefinition {
-            address: Some(backend.address),
-            weight: self.field(backend.weight, DEFAULT_WEIGHT),
-            drain: self.field(backend.drain, false),
-            spare: self.field(backend.spare, false),
-            site: self.field(backend.site.as_str(), "").map(str::to_owned),
-            health: backend.health.as_deref().map(|health| self.health(health, service)),
-        }
     }
 }

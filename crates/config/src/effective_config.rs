@@ -7,7 +7,8 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use super::{BackupSite, CacheMode, Config, LogFormat, OwnerSite, PinDir, Replicate, ServiceSpec};
-use crate::definition::{ServiceDefinition, duration_text};
+use crate::definition::ServiceDefinition;
+use crate::to_definition::duration_text;
 
 /// The output of `phalanx check --show`, with sections in the manual's order.
 #[derive(Serialize)]
@@ -31,6 +32,7 @@ struct Member<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     route_table: Option<u32>,
     answer_arp: bool,
+    advertise: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     state_dir: Option<&'a Path>,
 }
@@ -132,15 +134,13 @@ impl Config {
                 seeds: member.seeds.iter().map(seed).collect(),
                 route_table: member.route_table,
                 answer_arp: member.answer_arp,
+                advertise: member.advertise,
                 state_dir: member.state_dir.as_deref(),
             },
             cluster: Cluster {
                 name: &cluster.name,
                 key_file: cluster.key_file.display().to_string(),
-                hash_seed: format!(
-                    "(not shown; digest {:016x})",
-                    self.cluster_digests().shared().hash_seed.0
-                ),
+                hash_seed: format!("(not shown; digest {:016x})", self.shared_settings().hash_seed.0),
                 scoring: cluster.scoring.as_str(),
                 profile: cluster.profile.as_str(),
                 gossip_port: cluster.gossip_port,

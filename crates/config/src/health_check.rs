@@ -1,5 +1,6 @@
 //! Reads `[service.health]` and `[service.backend.health]`.
 
+use phalanx_flow::Method;
 use toml::de::DeValue;
 
 use crate::definition::CheckProtocol::{self, Dns, Http, Https, Script, Tcp};
@@ -26,25 +27,39 @@ pub(super) fn read(
     let mut section = outer.section("health")?;
     let kind = section.require("kind", "\"tcp\"", |value| values::choice(value, KINDS));
     let port = section.take("port", values::port).map(|at| at.value);
+    let lacks_port = section.skip("port").is_none();
     if let Some(At { value: Tcp | Http | Https, line }) = kind
         && service.protocol == Protocol::Udp
-        && port.is_none()
+        && lacks_port
     {
         let message = "this kind of check uses TCP, but the service is UDP: set a TCP port that its backends also \
             listen on, such as port = 53, or use kind = \"dns\" or \"script\"";
         section.fail(line, "kind", Kind::Conflict, message);
+    } else if let Some(At { value: Tcp | Http | Https | Dns, line }) = kind
+        && service.ports.len() > 1
+        && lacks_port
+    {
+        let message = "the service has several ports, so this field has no default: add the port to check";
+        section.fail(line, "port", Kind::Missing, message);
     }
-    let port = port.unwrap_or(service.port);
+    let is_nat = service.method == Some(Method::Nat);
+    let port = port.unwrap_or(defaults::check_port(is_nat, *service.ports.start()));
     let mut fields = KindFields { section: &mut section, kind };
     let target = fields.take("target", &[Tcp, Http, Https, Dns], |value| {
         values::choice(value, &[("vip", CheckTarget::Vip), ("backend", CheckTarget::Backend)])
     });
+    let default_target = defaults::check_target(is_nat && fields.line_if(&[Script]).is_none());
+    if let Some(At { value: CheckTarget::Vip, line }) = target.as_ref().filter(|_| is_nat) {
+        let message =
+            "a backend of method \"nat\" does not have the VIP: remove the field to check its own address";
+        fields.section.fail(*line, "target", Kind::Conflict, message);
+    }
     let kinds = [fields.http(port), fields.dns(service.protocol), fields.script(service.name, host)];
     let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
     let timeout = section.duration("timeout", 10 * MS..=MINUTE, defaults::check_timeout(interval.value));
     let health = HealthSpec {
         kind: kinds.into_iter().flatten().next().unwrap_or(HealthKind::Tcp),
-        target: target.map(|at| at.value).unwrap_or_default(),
+        target: target.map_or(default_target, |at| at.value),
         port,
         interval: interval.value,
         timeout: timeout.value,

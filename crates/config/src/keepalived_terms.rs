@@ -1,15 +1,20 @@
 //! Translates the terms of keepalived, IPVS and other load balancers. They are never accepted: the error names the
 //! counterpart, or says that there is none.
 
-/// The reason why a backend has no port.
-pub(super) const SAME_PORT: &str = "with direct server return (DSR) packets keep the VIP and the service's port, so a \
-    backend must listen on that port";
+/// The reason why only a NAT backend has a port.
+pub(super) const SAME_PORT: &str = "with direct server return (DSR) packets keep the VIP and the service's port, so \
+    only a backend of method = \"nat\" has a port of its own";
 
 /// Phalanx's configuration keywords, each with the names that other load balancers use for it.
 const KEYWORDS: &[(&str, &[&str])] = &[
     ("l2", &["dr", "dsr", "direct", "direct_routing", "droute", "route", "gate", "gatewaying", "g", "mac"]),
     ("ipip", &["tun", "tunnel", "tunneling", "i", "ip_in_ip", "ipinip", "ip6ip6", "ipip6", "ip6tnl", "sit"]),
     ("gue", &["fou"]),
+    ("nat", &["dnat", "masq", "masquerade", "masquerading", "m"]),
+    (
+        "client",
+        &["client_ip", "clientip", "source", "source_ip", "src", "sh", "ip_hash", "persistent", "sticky"],
+    ),
     ("tcp", &["tcp_check", "connect"]),
     ("http", &["http_get", "httpchk"]),
     ("https", &["ssl_get", "ssl", "tls"]),
@@ -55,9 +60,30 @@ const FIELDS: &[(&[&str], &str)] = &[
         "remove it: backends are always chosen by a consistent hash, in proportion to their weight",
     ),
     (
-        &["persistence_timeout", "persistence_granularity", "persistent"],
-        "remove it: there is no client affinity, so each connection is balanced separately",
+        &[
+            "persistence_timeout",
+            "persistence",
+            "persistent",
+            "sticky",
+            "session_affinity",
+            "sessionaffinity",
+        ],
+        "write affinity = \"client\", which needs no timeout, in [[service]]",
     ),
+    (&["persistence_granularity", "netmask"], "write affinity_prefix, as a prefix length, in [[service]]"),
+    (
+        &["fwmark"],
+        "write a [[service]] for each port or range, with affinity = \"client\" to keep them together",
+    ),
+    (
+        &["ports", "port_range"],
+        "write port, which also takes a range like \"20000-20100\" or \"all\", in [[service]]",
+    ),
+    (
+        &["target_port", "targetport", "backend_port", "real_port"],
+        "write port, in a [[service.backend]] of a service with method = \"nat\"",
+    ),
+    (&["allow", "source_ranges", "loadbalancersourceranges"], "write allowed_sources, in [[service]]"),
     (&["sorry_server", "fallback"], "write a [[service.backend]] with spare = true"),
     (
         &["inhibit_on_failure"],
@@ -72,12 +98,11 @@ const FIELDS: &[(&[&str], &str)] = &[
 /// Returns the advice for an invalid keyword, if it is known elsewhere. `choices` are the field's valid keywords.
 pub(super) fn keyword(text: &str, choices: &[&str]) -> Option<String> {
     let text = normalise(text);
-    let is_nat =
-        ["nat", "dnat", "snat", "fullnat", "masq", "masquerade", "masquerading", "m"].contains(&&*text);
-    if is_nat && choices.contains(&"l2") {
-        return Some(format!(
-            "NAT is not supported: {SAME_PORT}, and have the VIP (see `phalanx backend-setup`)"
-        ));
+    if ["snat", "fullnat", "full_nat"].contains(&&*text) && choices.contains(&"nat") {
+        return Some(
+            "source NAT is not supported: write \"nat\", and route the backends' replies through the members"
+                .to_owned(),
+        );
     }
     let found = KEYWORDS.iter().find(|(own, others)| choices.contains(own) && others.contains(&&*text));
     found.map(|(own, _)| format!("write \"{own}\""))
@@ -86,13 +111,6 @@ pub(super) fn keyword(text: &str, choices: &[&str]) -> Option<String> {
 /// Returns the advice for the unknown field `name` in `section`, if it is known elsewhere.
 pub(super) fn field(section: &str, name: &str) -> Option<String> {
     let name = normalise(name);
-    let is_backend_port = ["target_port", "targetport", "backend_port", "real_port"].contains(&&*name)
-        || section == "service.backend" && name == "port";
-    if is_backend_port {
-        return Some(format!(
-            "remove it: {SAME_PORT}; the service's port belongs in [[service]], and a port for checks in [service.health]"
-        ));
-    }
     if section.ends_with(".health") && ["name", "type"].contains(&&*name) {
         return Some(format!("kind selects the type of check; for a DNS query, write query_{name}"));
     }
@@ -110,14 +128,17 @@ pub(super) fn line(code: &str) -> Option<String> {
     }
     if first == "ipvsadm" || first.eq_ignore_ascii_case("-a") {
         return Some(
-            "this is an ipvsadm rule: write a [[service]] for -A, and a [[service.backend]] for -a"
+            "this is an ipvsadm rule: convert the rules with `phalanx import`, or write a [[service]] for -A and a \
+             [[service.backend]] for -a"
                 .to_owned(),
         );
     }
     let advice = field("", first);
     let advice =
         advice.or_else(|| (first == "global_defs").then(|| "see docs/operating/phalanx.toml".to_owned()))?;
-    Some(format!("this is the syntax of keepalived or HAProxy, not TOML; {advice}"))
+    Some(format!(
+        "this is the syntax of keepalived or HAProxy, not TOML (`phalanx import` converts keepalived.conf); {advice}"
+    ))
 }
 
 fn normalise(text: &str) -> String {

@@ -15,6 +15,8 @@ use crate::from_toml::Purpose;
 
 mod admin;
 mod check_load;
+mod claims;
+mod client_settings;
 mod commented_headers;
 mod definition;
 mod dns_check;
@@ -25,7 +27,9 @@ mod error;
 mod expected_response;
 mod file;
 pub mod fixtures;
+mod forwarder_limits;
 mod from_toml;
+mod gateway;
 mod health_check;
 mod host_checks;
 mod http_check;
@@ -37,6 +41,8 @@ pub mod log_levels;
 mod lookalike_characters;
 mod member;
 mod member_identity;
+mod old_members;
+mod port_range;
 mod reserved_addresses;
 mod restart_required;
 mod script_check;
@@ -49,17 +55,20 @@ mod settings_digest;
 pub mod source_address;
 mod suggestions;
 mod syntax_errors;
+mod takeover;
 #[cfg(test)]
 mod tests;
+mod to_definition;
 mod toml_reader;
 mod url;
 mod validator;
 mod values;
 
 pub use check_load::CheckKey;
+pub use claims::Claims;
 pub use definition::{
-    BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ServiceDefinition,
-    ServiceDefinitions, StatusList, StatusRange,
+    Affinity, BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ServiceDefinition,
+    ServiceDefinitions, ServicePorts, StatusList, StatusRange,
 };
 pub use dns_check::{DnsQuery, RecordType};
 pub use document::DocumentFormat;
@@ -67,6 +76,8 @@ pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use expected_response::{ExpectedResponse, Statuses};
 pub use file::{read as read_text, read_from as read_text_from};
+pub use forwarder_limits::check_limits;
+pub use old_members::unsupported_setting;
 pub use phalanx_forwarder::ForwarderKind;
 pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 
@@ -74,7 +85,8 @@ pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
 pub use server_name::server_name;
 pub use service_spec::{
-    AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec, method_name,
+    AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, Previous, Protocol, ServiceSpec,
+    method_name,
 };
 pub use settings::{
     AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,
@@ -176,14 +188,14 @@ impl Config {
 
     /// Returns the digests that gossip compares: see [`ClusterDigests::shared`].
     pub fn shared_settings(&self) -> phalanx_membership::SharedSettings {
-        ClusterDigests::without_backends(self).shared()
+        settings_digest::shared(&settings_digest::must_match(self))
     }
 
     /// Returns the sections in which `new` has changes that a reload (SIGHUP) cannot apply. A reload changes only
-    /// services, their backends, the member's weight and the cluster keys.
+    /// services, their backends, the member's weight, `member.advertise`, the SYN flood rate and the cluster keys.
     pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
-        let (old_member, new_member) =
-            (self.member.clone(), MemberConfig { weight: self.member.weight, ..new.member.clone() });
+        let MemberConfig { weight, advertise, .. } = self.member;
+        let new_member = MemberConfig { weight, advertise, ..new.member.clone() };
         let new_cluster = ClusterConfig {
             keys: self.cluster.keys.clone(),
             key_file: self.cluster.key_file.clone(),
@@ -193,7 +205,7 @@ impl Config {
             ForwarderConfig { syn_flood_rate: self.forwarder.syn_flood_rate, ..new.forwarder.clone() };
         let mut fields = Vec::new();
         for (same, field) in [
-            (old_member == new_member, "[member]"),
+            (self.member == new_member, "[member]"),
             (self.cluster == new_cluster, "[cluster]"),
             (self.forwarder == new_forwarder, "[forwarder]"),
             (self.admin == new.admin, "[admin]"),

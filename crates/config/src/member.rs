@@ -51,6 +51,7 @@ pub(super) fn member<'a>(
         Ok(table)
     });
     let answer_arp = section.boolean("answer_arp", false);
+    let advertise = section.boolean("advertise", true);
     let state_dir = state_dir(section, file, environment);
 
     let seed_list: Vec<Seed> = seeds.iter().map(|at| at.value).collect();
@@ -118,6 +119,7 @@ pub(super) fn member<'a>(
         seeds: seed_list,
         route_table: route_table.map(|at| at.value),
         answer_arp,
+        advertise,
         state_dir,
     };
     (member, context)

@@ -5,7 +5,8 @@ use serde_json::{Map, Value};
 use crate::Config;
 
 /// The settings outside the services that a reload applies.
-const RELOADED: [&str; 2] = ["member.weight", "cluster.key_file"];
+const RELOADED: [&str; 4] =
+    ["member.weight", "member.advertise", "cluster.key_file", "forwarder.syn_flood_rate"];
 
 impl Config {
     /// Returns the settings, such as `admin.listen`, behind [`needs_restart`](Self::needs_restart). A section is named
@@ -47,6 +48,7 @@ mod tests {
         let old = small("");
         let mut new = old.clone();
         new.member.weight += 1;
+        new.member.advertise = false;
         new.services.clear();
         assert_eq!(old.settings_that_need_restart(&new), [""; 0]);
         new.member.route_table = Some(100);

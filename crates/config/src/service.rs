@@ -2,19 +2,28 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use phalanx_flow::Method;
+use phalanx_forwarder::BackendKey;
 use toml::de::DeValue;
 
 use crate::service_rules::{self, Identities, Lines};
 use crate::service_spec::defaults;
-use crate::{health_check, keepalived_terms};
+use crate::{client_settings, gateway, health_check, keepalived_terms, port_range, takeover};
 
 use super::error::ConfigErrorKind as Kind;
 use super::host_checks::HostChecks;
 use super::toml_reader::{At, Section};
 use super::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::{AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, MAX_WEIGHT, Protocol, ServiceSpec, method_name};
+
+/// The methods with which the recipient replies to the client directly.
+pub(super) const DSR_METHODS: [(&str, Method); 3] =
+    [("l2", Method::L2), ("ipip", Method::IpIp), ("gue", Method::Gue)];
+
+/// A placeholder for ports that could not be parsed. The configuration is rejected anyway.
+pub(super) const INVALID_PORTS: RangeInclusive<u16> = 0..=0;
 
 /// Reads the `[[service]]` sections of a document, and checks them against each other.
 pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
@@ -26,7 +35,7 @@ pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec
         section.finish();
         out.push(service);
     }
-    service_rules::warn_across(root, &out, host, &lines);
+    service_rules::check_across(root, &out, host, &lines);
     out
 }
 
@@ -38,23 +47,21 @@ pub(super) fn service(
     lines: &mut Lines,
 ) -> ServiceSpec {
     lines.services.push(section.line());
-    let address =
-        section.require("address", "\"192.0.2.1\"", |value| one_per_service(value, values::unicast));
+    let address = section.require("address", "\"192.0.2.1\"", vip);
     if let Some(address) = &address {
         host.service(section, address);
     }
     let address = address.map_or(INVALID_ADDRESS, |at| at.value);
-    let port =
-        section.require("port", "80", |value| one_per_service(value, values::port)).map_or(0, |at| at.value);
+    let ports = section.require("port", "80", port_range::read);
     let protocol = section.choice("protocol", &[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]);
-    let method = section
-        .require("method", "\"ipip\"", |value| {
-            values::choice(value, &[("l2", Method::L2), ("ipip", Method::IpIp), ("gue", Method::Gue)])
-        })
-        .map(|at| at.value);
+    let method = method(section, ports.as_ref());
+    let ports = ports.map_or(INVALID_PORTS, |at| at.value);
+    let gateway = gateway::read(section, address, method, host);
+    let previous = takeover::read(section, (address, protocol), gateway, host);
     let gue_port = section.take("gue_port", values::port);
     if let (Some(at), Some(method)) = (&gue_port, method)
         && method != Method::Gue
+        && previous.is_none_or(|previous| previous.method != Method::Gue)
     {
         let message =
             format!("applies only with method = \"gue\", not \"{}\": remove it", method_name(method));
@@ -69,16 +76,29 @@ pub(super) fn service(
     let all_down = section.take("all_down", |value| {
         values::choice(value, &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw)])
     });
-    let parent = Parent { name: &name, address, port, protocol, method };
+    let parent = Parent {
+        name: &name,
+        address,
+        ports: ports.clone(),
+        protocol,
+        method,
+        gateway,
+        previous: previous.map(|previous| previous.address),
+    };
     let health = health_check::read(section, &parent, host);
     let backends = backends(section, &parent, host, lines);
     let service = ServiceSpec {
         name,
         address,
-        port,
+        port: *ports.start(),
+        last_port: *ports.end(),
         protocol,
         method: method.unwrap_or(Method::IpIp),
         gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
+        gateway,
+        affinity: client_settings::affinity(section, address),
+        allowed_sources: client_settings::allowed_sources(section, address),
+        previous,
         idle_timeout: idle.value,
         linger: linger.value,
         reset_linger: reset_linger.value,
@@ -99,25 +119,39 @@ pub(super) fn service(
     service
 }
 
-/// Reads a service's VIP or port, and explains what to do with several.
-fn one_per_service<T>(value: &DeValue<'_>, read: fn(&DeValue<'_>) -> values::Read<T>) -> values::Read<T> {
-    read(value).map_err(|(kind, message)| {
-        let is_range = value.as_str().and_then(|text| text.split_once('-')).is_some_and(|(low, high)| {
-            low.trim().parse::<u16>().is_ok() && high.trim().parse::<u16>().is_ok()
-        });
-        if is_range || values::is_several(value) {
-            let advice = "a service has one VIP and one port, so write a [[service]] for each";
+/// Reads a service's VIP, and explains what to do with several.
+fn vip(value: &DeValue<'_>) -> values::Read<IpAddr> {
+    values::unicast(value).map_err(|(kind, message)| {
+        if values::is_several(value) {
+            let advice = "a service has one VIP, so write a [[service]] for each";
             return (kind, format!("expected one value, not {}: {advice}", values::show(value)));
         }
         (kind, message)
     })
 }
 
-/// Reads a backend's address, and explains what to do with several, or with a port.
-pub(super) fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
+/// Reads a service's method. Returns `None` if it is invalid or does not fit the service's ports.
+fn method(section: &mut Section<'_, '_>, ports: Option<&At<RangeInclusive<u16>>>) -> Option<Method> {
+    let [l2, ipip, gue] = DSR_METHODS;
+    let read = |value| values::choice(value, &[l2, ipip, gue, ("nat", Method::Nat)]);
+    let method = section.require("method", "\"ipip\"", read)?.value;
+    if let Some(ports) = ports.filter(|ports| method == Method::Nat && ports.value.len() > 1) {
+        let message =
+            "method \"nat\" needs a single port: write a [[service]] for each port, or use another method";
+        section.fail(ports.line, "port", Kind::Conflict, message);
+        return None;
+    }
+    Some(method)
+}
+
+/// Reads a backend's address, and explains what to do with several, or with a port. `method` is the service's.
+pub(super) fn backend_address(value: &DeValue<'_>, method: Option<Method>) -> values::Read<IpAddr> {
     values::unicast(value).map_err(|(kind, message)| {
-        if value.as_str().and_then(values::address_before_port).is_some() {
-            (kind, format!("{message}; {}", keepalived_terms::SAME_PORT))
+        if let Some(socket) = value.as_str().and_then(values::address_with_port) {
+            match method {
+                Some(Method::Nat) => (kind, format!("{message}, and port = {}", socket.port())),
+                _ => (kind, format!("{message}; {}", keepalived_terms::SAME_PORT)),
+            }
         } else if values::is_several(value) {
             (
                 kind,
@@ -136,10 +170,13 @@ pub(super) fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
 pub(super) struct Parent<'a> {
     pub(super) name: &'a str,
     pub(super) address: IpAddr,
-    pub(super) port: u16,
+    pub(super) ports: RangeInclusive<u16>,
     pub(super) protocol: Protocol,
     /// `None` if the field is invalid.
     pub(super) method: Option<Method>,
+    pub(super) gateway: Option<IpAddr>,
+    /// The address of the previous load balancer.
+    pub(super) previous: Option<IpAddr>,
 }
 
 fn backends(
@@ -154,32 +191,38 @@ fn backends(
         let message = format!("service {name} has no backends, so its packets are dropped: add one");
         section.warn(section.line(), "backend", message);
     }
-    let mut seen: HashMap<IpAddr, usize> = HashMap::new();
+    let mut seen: HashMap<BackendKey, usize> = HashMap::new();
     let mut out = Vec::new();
     for mut section in sections {
-        let address = section.require("address", "\"10.0.2.21\"", backend_address);
-        if let Some(At { value: address, line }) = address {
-            if let Some(first) = seen.get(&address) {
+        let address =
+            section.require("address", "\"10.0.2.21\"", |value| backend_address(value, service.method));
+        let port = section.take("port", values::port);
+        // Without a valid method or port, the backend's identity is unknown.
+        let has_key = section.skip("port").is_none() || port.is_some() && service.method.is_some();
+        let backend = backend(&mut section, address.as_ref(), port, service, host);
+        if let Some(address) = address {
+            if has_key && let Some(first) = seen.insert(backend.key(), address.line) {
                 let message = format!(
-                    "service {name} has backend {address} twice (also on line {first}): remove one, and add its weight \
-                     to the other"
+                    "service {name} has backend {} twice (also on line {first}): remove one, and add its weight to \
+                     the other",
+                    backend.key()
                 );
-                section.fail(line, "address", Kind::Duplicate, message);
+                section.fail(address.line, "address", Kind::Duplicate, message);
             }
-            seen.entry(address).or_insert(line);
-            lines.backends.push(At { value: address, line });
+            lines.backends.push(address);
         }
-        out.push(backend(&mut section, address.as_ref(), service, host));
+        out.push(backend);
         section.finish();
     }
     service_rules::check_weights(section, section.line(), name, &out);
     out
 }
 
-/// Reads a backend's fields except its address, which is `None` if it is invalid.
+/// Reads a backend's fields except its address and port, which are `None` if they are absent or invalid.
 pub(super) fn backend(
     section: &mut Section<'_, '_>,
     address: Option<&At<IpAddr>>,
+    port: Option<At<u16>>,
     service: &Parent<'_>,
     host: &HostChecks<'_>,
 ) -> BackendSpec {
@@ -187,8 +230,17 @@ pub(super) fn backend(
         service_rules::check_backend(section, address, service);
         host.backend(section, address, service.method);
     }
+    let is_nat = service.method == Some(Method::Nat);
+    if let Some(port) = port.as_ref().filter(|_| service.method.is_some() && !is_nat) {
+        let message = format!(
+            "{}; the service's port belongs in [[service]], and a port for checks in [service.health]",
+            keepalived_terms::SAME_PORT
+        );
+        section.fail(port.line, "port", Kind::Conflict, message);
+    }
     BackendSpec {
         address: address.map_or(INVALID_ADDRESS, |at| at.value),
+        port: is_nat.then(|| port.map_or(*service.ports.start(), |at| at.value)),
         weight: section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT),
         drain: section.boolean("drain", false),
         spare: section.boolean("spare", false),

@@ -7,10 +7,10 @@ use phalanx_flow::Method;
 
 use crate::error::ConfigErrorKind as Kind;
 use crate::host_checks::HostChecks;
-use crate::service::Parent;
+use crate::service::{INVALID_PORTS, Parent};
 use crate::toml_reader::{At, Section};
-use crate::values::INVALID_ADDRESS;
-use crate::{BackendSpec, Protocol, ServiceSpec, check_load};
+use crate::values::{self, INVALID_ADDRESS};
+use crate::{BackendSpec, Claims, ServiceSpec, check_load, method_name};
 
 /// The line numbers of a document's services and backends, in their order. They are 0 if there is no document.
 #[derive(Default)]
@@ -19,11 +19,13 @@ pub(super) struct Lines {
     pub(super) backends: Vec<At<IpAddr>>,
 }
 
-/// The names and identities of the services so far, which must be unique, with their line numbers.
+/// The names, ports and NAT backends of the services so far, which must be unique.
 #[derive(Default)]
 pub(super) struct Identities {
     names: HashMap<String, usize>,
-    sockets: HashMap<(IpAddr, u16, Protocol), (String, usize)>,
+    claims: Claims,
+    /// The name, the ports and the line number of each holder in `claims`.
+    holders: Vec<(String, String, usize)>,
 }
 
 impl Identities {
@@ -41,38 +43,65 @@ impl Identities {
             section.fail(line, "name", Kind::Duplicate, message);
         }
         self.names.entry(service.name.clone()).or_insert(line);
-        if service.address == INVALID_ADDRESS || service.port == 0 {
+        if service.address == INVALID_ADDRESS || service.ports() == INVALID_PORTS {
             return;
         }
-        let key = (service.address, service.port, service.protocol);
-        if let Some((other, first)) = self.sockets.get(&key) {
-            let message = format!(
-                "{} port {} over {} is already service {other}{}: merge their backends or change one",
-                service.address,
-                service.port,
-                service.protocol.as_str(),
-                place("line", *first)
-            );
-            section.fail(line, "address", Kind::Duplicate, message);
+        let (ports, protocol, holder) = (service.ports_text(), service.protocol.as_str(), self.holders.len());
+        self.holders.push((service.name.clone(), ports.clone(), line));
+        if let Err(earlier) = self.claims.claim_ports(service, holder) {
+            let (other, its_ports, first) = &self.holders[earlier];
+            let other = format!("service {other}{}", place("line", *first));
+            let own = format!("{} port {ports} over {protocol}", service.address);
+            if *its_ports == ports {
+                let message = format!("{own} is already {other}: merge their backends or change one");
+                section.fail(line, "address", Kind::Duplicate, message);
+            } else {
+                let message = format!(
+                    "{own} overlaps port {its_ports} of {other}: change one, or use port = \"all\" for the ports that \
+                     no other service has"
+                );
+                section.fail(line, "port", Kind::Duplicate, message);
+            }
+            return;
         }
-        self.sockets.entry(key).or_insert((service.name.clone(), line));
+        for backend in service.backends.iter().filter(|backend| backend.address != INVALID_ADDRESS) {
+            if let Err(earlier) = self.claims.claim_backend(service.protocol, backend, holder) {
+                let (other, _, first) = &self.holders[earlier];
+                let message = format!(
+                    "NAT services {other}{} and {} both have backend {} over {protocol}, so its replies would match \
+                     either: use another port of the backend for one of them",
+                    place("line", *first),
+                    service.name,
+                    backend.key()
+                );
+                section.fail(line, "backend", Kind::Duplicate, message);
+            }
+        }
     }
 }
 
 /// Checks a backend's address against its service.
 pub(super) fn check_backend(section: &Section<'_, '_>, address: &At<IpAddr>, service: &Parent<'_>) {
-    let (address, line, vip) = (address.value, address.line, service.address);
+    let (address, line, vip, name) = (address.value, address.line, service.address, service.name);
+    let fail = |message| section.fail(line, "address", Kind::Conflict, message);
     if address == vip {
-        let message = format!("this is the VIP of service {}: use the backend's own address", service.name);
-        section.fail(line, "address", Kind::Conflict, message);
+        fail(format!("this is the VIP of service {name}: use the backend's own address"));
+    } else if Some(address) == service.gateway {
+        fail(format!("{address} is the gateway of service {name}: give the gateway an address of its own"));
+    } else if Some(address) == service.previous {
+        fail(format!(
+            "{address} is the previous load balancer of service {name}, so it cannot also be its backend: leave this \
+             backend out until the takeover has ended"
+        ));
     }
-    let families_differ = vip != INVALID_ADDRESS && address.is_ipv4() != vip.is_ipv4();
-    if service.method == Some(Method::L2) && families_differ {
-        let message = format!(
-            "method \"l2\" needs service {vip} and backend {address} in the same family: use an address of the \
-             other family, or method \"ipip\" or \"gue\""
-        );
-        section.fail(line, "address", Kind::Conflict, message);
+    if let Some(method @ (Method::L2 | Method::Nat)) = service.method
+        && values::families_differ(address, vip)
+    {
+        fail(format!(
+            "method \"{}\" needs service {vip} and backend {address} in the same family: use an address of the \
+             other family, or method \"ipip\" or \"gue\"",
+            method_name(method)
+        ));
     }
 }
 
@@ -85,13 +114,15 @@ pub(super) fn check_weights(section: &Section<'_, '_>, line: usize, name: &str, 
     }
 }
 
-/// Warns about loops, missing source addresses, ineffective spares and the CPU time of health checks.
-pub(super) fn warn_across(
+/// Rejects addresses with several roles. Warns about loops, missing source addresses, ineffective spares and the CPU
+/// time of health checks.
+pub(super) fn check_across(
     root: &Section<'_, '_>,
     services: &[ServiceSpec],
     host: &HostChecks<'_>,
     lines: &Lines,
 ) {
+    check_roles(root, services, &lines.services);
     HostChecks::check_loops(root, services, &lines.backends);
     host.sources(root, services, &lines.backends);
     for (service, line) in services.iter().zip(&lines.services) {
@@ -111,5 +142,45 @@ pub(super) fn warn_across(
     }
     if let Some((service, message)) = check_load::excess(services) {
         root.warn(lines.services[service], "service.health.interval", message);
+    }
+}
+
+/// Rejects a gateway or a previous load balancer whose address has another role in another service. Within one service,
+/// the field's reader does that.
+fn check_roles(root: &Section<'_, '_>, services: &[ServiceSpec], lines: &[usize]) {
+    // For each address, the first service in which it has the role.
+    let (mut vips, mut gateways, mut backends) = (HashMap::new(), HashMap::new(), HashMap::new());
+    let has_gateway = services.iter().any(|service| service.gateway.is_some());
+    for (index, service) in services.iter().enumerate().rev() {
+        vips.insert(service.address, index);
+        gateways.extend(service.gateway.map(|gateway| (gateway, index)));
+        if has_gateway {
+            backends.extend(service.backends.iter().map(|backend| (backend.address, index)));
+        }
+    }
+    for (service, line) in services.iter().zip(lines) {
+        let check = |field: &str,
+                     address: IpAddr,
+                     roles: [(&str, &HashMap<IpAddr, usize>); 2],
+                     advice: &str| {
+            let found = roles
+                .into_iter()
+                .find_map(|(role, holders)| Some((role, &services[*holders.get(&address)?])));
+            if let Some((role, other)) = found.filter(|(_, other)| !std::ptr::eq(*other, service)) {
+                let message = format!(
+                    "{address} is the {field} address of service {}, but also {role} of service {}: {advice}",
+                    service.name, other.name
+                );
+                root.fail(*line, &format!("service.{field}"), Kind::Conflict, message);
+            }
+        };
+        if let Some(gateway) = service.gateway {
+            let advice = "give the gateway an address of its own";
+            check("gateway", gateway, [("the VIP", &vips), ("a backend", &backends)], advice);
+        }
+        if let Some(previous) = service.previous {
+            let advice = "use the previous load balancer's own address";
+            check("previous", previous.address, [("the VIP", &vips), ("the gateway", &gateways)], advice);
+        }
     }
 }

@@ -1,18 +1,20 @@
 //! The definition of a service, its backends and its health check. These types do not depend on TOML.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use phalanx_flow::{BackendId, Method};
-use phalanx_forwarder::ServiceKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{DnsQuery, ExpectedResponse};
+use crate::{DnsQuery, ExpectedResponse, port_range};
 
 /// The defaults of a service's fields, where they differ from those of the fields' types.
 pub(crate) mod defaults {
-    use super::{Duration, Protocol};
+    use super::{CheckTarget, Duration, IpAddr, Method, Protocol};
 
     pub(crate) const LINGER: Duration = Duration::from_secs(60);
     pub(crate) const RESET_LINGER: Duration = Duration::from_secs(5);
@@ -23,6 +25,12 @@ pub(crate) mod defaults {
     pub(crate) const QUERY_NAME: &str = ".";
     pub(crate) const RISE: u32 = 2;
     pub(crate) const FALL: u32 = 3;
+    pub(crate) const PREVIOUS_METHOD: Method = Method::L2;
+
+    /// The whole address.
+    pub(crate) const fn affinity_prefix(vip: IpAddr) -> u8 {
+        if vip.is_ipv4() { 32 } else { 128 }
+    }
 
     pub(crate) const fn idle_timeout(protocol: Protocol) -> Duration {
         Duration::from_secs(match protocol {
@@ -31,12 +39,21 @@ pub(crate) mod defaults {
         })
     }
 
+    /// With NAT, 0 stands for each backend's port.
+    pub(crate) const fn check_port(is_nat: bool, service_port: u16) -> u16 {
+        if is_nat { 0 } else { service_port }
+    }
+
+    pub(crate) const fn check_target(is_nat: bool) -> CheckTarget {
+        if is_nat { CheckTarget::Backend } else { CheckTarget::Vip }
+    }
+
     pub(crate) fn check_timeout(interval: Duration) -> Duration {
         interval.min(Duration::from_secs(1))
     }
 }
 
-/// `[[service]]`: one VIP, protocol and port.
+/// `[[service]]`: one VIP and protocol, with one port, a range of ports or all ports.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceSpec {
     /// The name in logs, metrics and the admin API. It must be unique, and has the same syntax as `cluster.name`.
@@ -44,14 +61,24 @@ pub struct ServiceSpec {
     pub name: String,
     /// The service's VIP. Required.
     pub address: IpAddr,
-    /// The service's port: 1 to 65535. Required.
+    /// The service's port, the first port of its range, or 0 for all ports. Required.
     pub port: u16,
+    /// The last port of the service's range: equal to `port` for a single port, and 65535 for all ports.
+    pub last_port: u16,
     /// The service's protocol: TCP (the default) or UDP.
     pub protocol: Protocol,
     /// The forwarding method by which packets reach the backends. Required.
     pub method: Method,
-    /// UDP port of the backends' GUE decapsulator: 1 to 65535, default 6080. For method gue only.
+    /// UDP port of the GUE decapsulator: 1 to 65535, default 6080. Only if [`Self::uses_gue`].
     pub gue_port: u16,
+    /// The floating address that the backends use as their gateway, default none. For method nat only.
+    pub gateway: Option<IpAddr>,
+    /// With `affinity = "client"`, the length of the client's prefix that chooses the backend: default 32 or 128.
+    pub affinity: Option<u8>,
+    /// The clients whose packets are forwarded, in the order of their definition. If empty (the default), all are.
+    pub allowed_sources: Vec<IpNet>,
+    /// The load balancer that is being replaced, default none. For TCP only.
+    pub previous: Option<Previous>,
     /// A flow expires after this time without packets: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. A
     /// connection that is idle for longer still survives as long as the backends are unchanged.
     pub idle_timeout: Duration,
@@ -73,6 +100,15 @@ pub struct ServiceSpec {
     pub health: Option<HealthSpec>,
     /// The service's backends, in the order of their definition. Without any, its packets are dropped.
     pub backends: Vec<BackendSpec>,
+}
+
+/// `service.previous` and `service.previous_method`: the load balancer that keeps the connections that began on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Previous {
+    /// The previous load balancer's own address.
+    pub address: IpAddr,
+    /// The method by which packets reach it: l2 (the default), ipip or gue.
+    pub method: Method,
 }
 
 /// The values of `service.protocol`.
@@ -132,8 +168,10 @@ impl AllDown {
 /// A `[[service.backend]]` section: one backend of a service.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BackendSpec {
-    /// The backend's own address. Required, and unique within the service.
+    /// The backend's own address. Required, and unique within the service together with `port`.
     pub address: IpAddr,
+    /// The port to which packets are translated, default the service's. It is `Some` exactly with method nat.
+    pub port: Option<u16>,
     /// Share of the flows, relative to the service's other backends: 0 to 65535, default 100. 0 takes no new flows.
     pub weight: u32,
     /// If true, the backend keeps its flows but takes no new ones; default false. This acts like weight 0, but
@@ -149,6 +187,11 @@ pub struct BackendSpec {
 }
 
 impl BackendSpec {
+    /// Returns the backend's identity within its service.
+    pub const fn key(&self) -> BackendKey {
+        BackendKey { address: self.address, port: self.port }
+    }
+
     /// The backend's weight for new flows.
     pub const fn effective_weight(&self) -> u32 {
         if self.drain { 0 } else { self.weight }
@@ -160,9 +203,11 @@ impl BackendSpec {
 pub struct HealthSpec {
     /// The kind of health check and its success criterion.
     pub kind: HealthKind,
-    /// The address that is checked, default the VIP. Scripts ignore it.
+    /// The address that is checked: default the VIP, and the backend's with method nat. For scripts it is the VIP.
     pub target: CheckTarget,
-    /// The port that is checked: 1 to 65535, default the service's. Required for a check over TCP of a UDP service.
+    /// The port that is checked: 1 to 65535, default the service's. Required for a check over TCP of a UDP service,
+    /// and for a service with several ports. With method nat the default is 0, which stands for each backend's port:
+    /// see [`Self::port_of`].
     pub port: u16,
     /// Time between checks of one backend: 100 ms to 10 min, default 1 s; jittered by up to a tenth.
     pub interval: Duration,
@@ -177,6 +222,14 @@ pub struct HealthSpec {
 }
 
 impl HealthSpec {
+    /// Returns the port that is checked on `backend`.
+    pub const fn port_of(&self, backend: &BackendSpec) -> u16 {
+        match (self.port, backend.port) {
+            (0, Some(port)) => port,
+            (port, _) => port,
+        }
+    }
+
     /// Returns true if the check is sent to the VIP, through the forwarder.
     pub const fn uses_vip(&self) -> bool {
         matches!(self.target, CheckTarget::Vip) && !matches!(self.kind, HealthKind::Script { .. })
@@ -238,7 +291,55 @@ impl ServiceSpec {
 
     /// Returns the ID that identifies one of the service's backends on the wire.
     pub fn backend_id(&self, backend: &BackendSpec) -> BackendId {
-        BackendId::new(backend.address, self.method, self.gue_port)
+        BackendId::new(backend.address, self.method, backend.port.unwrap_or(self.gue_port))
+    }
+
+    /// Returns the ID under which the previous load balancer stands in for a backend.
+    pub fn previous_id(&self) -> Option<BackendId> {
+        self.previous.map(|previous| BackendId::new(previous.address, previous.method, self.gue_port))
+    }
+
+    /// Returns the service's ports, which are `0..=65535` for "all".
+    pub const fn ports(&self) -> RangeInclusive<u16> {
+        self.port..=self.last_port
+    }
+
+    /// Returns the service's ports as they are written: `80`, `20000-20100` or `all`.
+    pub fn ports_text(&self) -> String {
+        port_range::text(&self.ports())
+    }
+
+    /// Returns the VIP with the ports: `192.0.2.1:80`, `192.0.2.1:20000-20100` or `[2001:db8::1]:all`.
+    pub fn socket_text(&self) -> String {
+        match self.address {
+            IpAddr::V4(address) => format!("{address}:{}", self.ports_text()),
+            IpAddr::V6(address) => format!("[{address}]:{}", self.ports_text()),
+        }
+    }
+
+    /// Returns this service on another single port.
+    #[must_use]
+    pub fn with_port(self, port: u16) -> Self {
+        Self { port, last_port: port, ..self }
+    }
+
+    /// Returns true if the backends or the previous load balancer are reached at `gue_port`.
+    pub fn uses_gue(&self) -> bool {
+        self.method == Method::Gue || self.previous.is_some_and(|previous| previous.method == Method::Gue)
+    }
+
+    /// Returns the settings in use that a member of release 0.2 would misread, as they are written in the file.
+    pub fn new_features(&self) -> impl Iterator<Item = &'static str> + use<> {
+        let features = [
+            (self.port == 0, "port = \"all\""),
+            (self.port != 0 && self.port < self.last_port, "port = \"FIRST-LAST\""),
+            (self.method == Method::Nat, "method = \"nat\""),
+            (self.affinity.is_some(), "affinity = \"client\""),
+            (!self.allowed_sources.is_empty(), "allowed_sources"),
+            (self.previous.is_some(), "previous"),
+            (self.backends.iter().any(|backend| backend.spare), "spare = true"),
+        ];
+        features.into_iter().filter_map(|(is_used, setting)| is_used.then_some(setting))
     }
 
     /// Returns the health check of one of the service's backends.
@@ -251,7 +352,7 @@ impl ServiceSpec {
         self.backends.iter().any(|backend| !backend.spare && backend.effective_weight() > 0)
     }
 
-    /// The service's VIP and port.
+    /// The service's VIP and first port.
     pub const fn socket(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
@@ -263,5 +364,6 @@ pub const fn method_name(method: Method) -> &'static str {
         Method::L2 => "l2",
         Method::IpIp => "ipip",
         Method::Gue => "gue",
+        Method::Nat => "nat",
     }
 }

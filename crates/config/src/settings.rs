@@ -37,6 +37,8 @@ pub struct MemberConfig {
     /// If true, the member answers ARP requests and neighbour solicitations for a VIP on its segments, provided that it
     /// ranks first among the members that have this setting. Default false.
     pub answer_arp: bool,
+    /// If false, the member checks backends and forwards, but advertises no VIP and no gateway. Default true.
+    pub advertise: bool,
     /// The directory that stores applied services and overrides, default `$STATE_DIRECTORY`. A relative path is already
     /// resolved against the file's directory. With `None`, written as the empty string, nothing is stored.
     pub state_dir: Option<PathBuf>,

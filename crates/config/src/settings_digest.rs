@@ -2,10 +2,11 @@
 
 use std::hash::Hasher;
 
+use phalanx_flow::Method;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
-use super::{BackupSite, Config, OwnerSite, ServiceSpec, method_name};
+use super::{BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
 
 /// The digests of a configuration, which members exchange by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,56 +29,13 @@ pub struct FieldDigest {
 
 impl ClusterDigests {
     pub(super) fn of(config: &Config) -> Self {
-        Self { backends: backends_digest(&config.services), ..Self::without_backends(config) }
-    }
-
-    /// Leaves out the digest of the backends, which takes by far the longest.
-    pub(super) fn without_backends(config: &Config) -> Self {
-        let cluster = &config.cluster;
-        let rows = cluster.scoring.rows().to_string();
-        let seed = format!("{:016x}{:016x}", cluster.hash_seed.0[0], cluster.hash_seed.0[1]);
-        let sites = format!("entry {}", cluster.sites.join(" "));
-        let site = match (cluster.owner_site, cluster.backup_site) {
-            (OwnerSite::Entry, _) => sites.as_str(),
-            (OwnerSite::Any, BackupSite::Any) => "any",
-            (OwnerSite::Any, BackupSite::Other) => "other",
-        };
-        let backups = cluster.backups.to_string();
-        let handoff = cluster.handoff_port.to_string();
-        let services = lines(config.services.iter().map(service));
-        let must_match = [
-            ("cluster.name", cluster.name.as_str()),
-            ("cluster.hash_seed", seed.as_str()),
-            ("cluster.scoring", cluster.scoring.as_str()),
-            ("rows", rows.as_str()),
-            ("cluster.backup_site", site),
-            ("cluster.backups", backups.as_str()),
-            ("cluster.profile", cluster.profile.as_str()),
-            ("cluster.handoff_port", handoff.as_str()),
-            ("service", services.as_str()),
-        ]
-        .into_iter()
-        .map(|(name, value)| FieldDigest { name, digest: digest(name, value) })
-        .collect();
-        Self { must_match, backends: 0 }
+        Self { must_match: must_match(config), backends: backends_digest(&config.services) }
     }
 
     /// Returns the digests that the gossip protocol compares. It checks the cluster name and the profile by other
     /// means: the name is mixed into the keys, and the profile is part of the timing digest.
     pub fn shared(&self) -> SharedSettings {
-        let field = |name| {
-            let found = self.must_match.iter().find(|field| field.name == name);
-            found.map_or(Digest::default(), |field| Digest(field.digest))
-        };
-        SharedSettings {
-            hash_seed: field("cluster.hash_seed"),
-            scoring: field("cluster.scoring"),
-            rows: field("rows"),
-            backup_site: field("cluster.backup_site"),
-            backups: field("cluster.backups"),
-            handoff_port: field("cluster.handoff_port"),
-            services: field("service"),
-        }
+        shared(&self.must_match)
     }
 
     /// The names of the fields in which `other` differs.
@@ -92,13 +50,60 @@ impl ClusterDigests {
     }
 }
 
+/// Returns [`ClusterDigests::must_match`].
+pub(super) fn must_match(config: &Config) -> Vec<FieldDigest> {
+    let cluster = &config.cluster;
+    let rows = cluster.scoring.rows().to_string();
+    let seed = format!("{:016x}{:016x}", cluster.hash_seed.0[0], cluster.hash_seed.0[1]);
+    let sites = format!("entry {}", cluster.sites.join(" "));
+    let site = match (cluster.owner_site, cluster.backup_site) {
+        (OwnerSite::Entry, _) => sites.as_str(),
+        (OwnerSite::Any, BackupSite::Any) => "any",
+        (OwnerSite::Any, BackupSite::Other) => "other",
+    };
+    let backups = cluster.backups.to_string();
+    let handoff = cluster.handoff_port.to_string();
+    let services = lines(config.services.iter().map(service));
+    [
+        ("cluster.name", cluster.name.as_str()),
+        ("cluster.hash_seed", seed.as_str()),
+        ("cluster.scoring", cluster.scoring.as_str()),
+        ("rows", rows.as_str()),
+        ("cluster.backup_site", site),
+        ("cluster.backups", backups.as_str()),
+        ("cluster.profile", cluster.profile.as_str()),
+        ("cluster.handoff_port", handoff.as_str()),
+        ("service", services.as_str()),
+    ]
+    .into_iter()
+    .map(|(name, value)| FieldDigest { name, digest: digest(name, value) })
+    .collect()
+}
+
+/// Returns [`ClusterDigests::shared`] without the digest of the backends, which takes by far the longest.
+pub(super) fn shared(must_match: &[FieldDigest]) -> SharedSettings {
+    let field = |name| {
+        let found = must_match.iter().find(|field| field.name == name);
+        found.map_or(Digest::default(), |field| Digest(field.digest))
+    };
+    SharedSettings {
+        hash_seed: field("cluster.hash_seed"),
+        scoring: field("cluster.scoring"),
+        rows: field("rows"),
+        backup_site: field("cluster.backup_site"),
+        backups: field("cluster.backups"),
+        handoff_port: field("cluster.handoff_port"),
+        services: field("service"),
+    }
+}
+
 /// Returns [`ClusterDigests::backends`] for these services.
 pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
     let backends = services.iter().flat_map(|of| {
+        let service = service(of);
         of.backends.iter().map(move |backend| {
             format!(
-                "{} {} {} {} {}{}",
-                service(of),
+                "{service} {} {} {} {}{}",
                 backend.address,
                 method_name(of.method),
                 of.backend_id(backend).port.map(|byte| format!("{byte:02x}")).concat(),
@@ -113,8 +118,23 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
     digest("backends", &backends)
 }
 
+/// Describes a service without its backends. The text is that of release 0.2 exactly if the service has no
+/// [new features](ServiceSpec::new_features), so a member of that release cannot join a cluster that uses one.
 fn service(service: &ServiceSpec) -> String {
-    format!("{} {}", service.protocol.as_str(), service.socket())
+    let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
+    let parts = [
+        Some(format!("{} {}", service.protocol.as_str(), service.socket_text())),
+        (service.method == Method::Nat).then(|| "nat".to_owned()),
+        service.gateway.map(|gateway| format!("gateway {gateway}")),
+        service.affinity.map(|prefix| format!("affinity {prefix}")),
+        // The list may be long, and this text is repeated for each backend.
+        (!sources.is_empty()).then(|| format!("sources {:016x}", digest("sources", &sources))),
+        service.backends.iter().any(|backend| backend.spare).then(|| "spares".to_owned()),
+        service.previous.map(|Previous { address, method }| {
+            format!("previous {address} {} {}", method_name(method), service.gue_port)
+        }),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
 /// Sorts and joins lines, so that their order in the file does not affect the digest.

@@ -81,6 +81,7 @@ pub(super) fn is_number(field: &str) -> bool {
         "rise",
         "fall",
         "expect_status",
+        "affinity_prefix",
     ];
     field == "port" || field.ends_with("_port") || others.contains(&field)
 }
@@ -100,7 +101,7 @@ mod tests {
                 "fragment",
                 "fragment belongs in [[service]]: move it there, above the first [[service.backend]]",
             ),
-            ("service.backend", "port", "port belongs in [[service]]"),
+            ("service.backend", "gateway", "gateway belongs in [[service]]"),
             ("service.backend", "interval", "interval belongs in [service.health]"),
             ("service.backend", "Address", "write address"),
             ("service.backend", "adress", "write address if you meant that"),

@@ -5,6 +5,7 @@
 
 use super::keepalived_terms;
 use super::lookalike_characters::{lookalike, shown};
+use super::port_range;
 use super::suggestions::{REPEATABLE, head, is_number};
 use super::toml_reader::Source;
 use super::values::whole_number;
@@ -216,10 +217,14 @@ fn without_quotes(key: &str, value: &str) -> String {
     if is_number(key) {
         return match whole_number(value) {
             Some(number) => format!("a number must be plain digits: write {} = {number}", shown(key)),
-            None if key == "port" && value.contains([',', ' ', '-']) => format!(
-                "port takes one whole number, not {}: write a [[service]] for each port",
-                shown(value)
-            ),
+            None if key == "port"
+                && let Some(ports) = port_range::suggest(value) =>
+            {
+                format!("a service's range or \"all\" needs quotes: write port = {ports}")
+            }
+            None if key == "port" && value.contains([',', ' ', '-']) => {
+                format!("port takes one number or range, not {}: write a [[service]] for each", shown(value))
+            }
             None => format!("{} takes one whole number, not {}", shown(key), shown(value)),
         };
     }
@@ -280,7 +285,8 @@ mod tests {
             ("max_flows = 1,000,000", "write max_flows = 1000000"),
             ("max_flows = 1M", "write max_flows = 1000000"),
             ("port = 080", "write port = 80"),
-            ("port = 80-90", "port takes one whole number, not 80-90"),
+            ("port = 80-90", "write port = \"80-90\""),
+            ("port = all", "write port = \"all\""),
             ("port = 80 // http", "TOML comments start with #"),
             ("port = 80, protocol = \"tcp\"", "its own line"),
             ("key_file = \"C:\\keys\"", "starts an escape sequence"),

@@ -12,6 +12,7 @@ use crate::fixtures::{FakeHost, SMALL, good, parse};
 mod definitions;
 mod health_checks;
 mod mistakes;
+mod service_options;
 mod shared_file;
 
 pub(super) const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
@@ -244,7 +245,7 @@ fn invalid_value_error_names_the_expected_form() {
     assert_error(&single_error("port = 80", "port = 0"), 13, &["service.port", "0 is below 1"]);
     assert_error(&single_error("port = 80", "port = \"80\""), 13, &["service.port", "without quotes"]);
     assert_error(
-        &single_error("\"ipip\"", "\"nat\""),
+        &single_error("\"ipip\"", "\"proxy\""),
         14,
         &["service.method", "\"l2\" or \"ipip\" or \"gue\""],
     );
@@ -491,11 +492,14 @@ fn digests_ignore_service_order() {
 }
 
 #[test]
-fn reload_changes_only_services_and_weight() {
+fn reload_changes_only_services_weight_and_advertisement() {
     let old = good(SMALL);
     let new = |from: &str, to: &str| good(&SMALL.replacen(from, to, 1));
     assert_eq!(old.needs_restart(&new("10.0.2.21", "10.0.2.22")), [""; 0]);
     assert_eq!(old.needs_restart(&new("id = 1", "id = 1\nweight = 50")), [""; 0]);
+    let dry_start = new("id = 1", "id = 1\nadvertise = false");
+    assert!(old.member.advertise && !dry_start.member.advertise);
+    assert_eq!((old.needs_restart(&dry_start), old.cluster_digests()), (vec![], dry_start.cluster_digests()));
     assert_eq!(old.needs_restart(&new("id = 1", "id = 2")), ["[member]"]);
     assert_eq!(old.needs_restart(&new("[forwarder]", "[forwarder]\nthreads = 2")), ["[forwarder]"]);
 }

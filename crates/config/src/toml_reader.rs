@@ -233,6 +233,17 @@ impl<'a, 'i> Section<'a, 'i> {
         }
     }
 
+    /// Reads a field that has a default. Returns `None` if it is invalid, so that the rules that depend on it can be
+    /// skipped.
+    pub(super) fn take_or<T>(
+        &mut self,
+        key: &'static str,
+        default: T,
+        read: impl FnOnce(&'a DeValue<'i>) -> Read<T>,
+    ) -> Option<T> {
+        if self.ask(key).is_none() { Some(default) } else { self.take(key, read).map(|at| at.value) }
+    }
+
     /// Reads a required configuration field.
     pub(super) fn require<T>(
         &mut self,

@@ -63,7 +63,8 @@ impl Validator<'_> {
     ) -> Result<Validated<ServiceSpec>, Vec<ConfigError>> {
         validate(text, (format, TopLevel::Object), |source, table| {
             let mut section = Section::root(source, "service", table);
-            let name = identifier(&mut section, "name", name, values::name).map(|at| at.value);
+            let name = identifier(&mut section, "name", &DeValue::String(name.into()), values::name)
+                .map(|at| at.value);
             let (host, mut lines) = (self.host(), Lines::default());
             let service = service::service(&mut section, name.unwrap_or_default(), &host, &mut lines);
             section.finish();
@@ -71,12 +72,13 @@ impl Validator<'_> {
         })
     }
 
-    /// Reads one backend of `service`, whose fields are at the top level. The text may be empty, and may omit `address`
-    /// but must not contradict it. The service's present backends are ignored.
+    /// Reads one backend of `service`, whose fields are at the top level. `key` is its address, with or without a port.
+    /// The text may be empty, and may omit what `key` gives but must not contradict it. The service's present backends
+    /// are ignored.
     pub fn backend(
         &self,
         service: &ServiceSpec,
-        address: &str,
+        key: &str,
         text: &str,
         format: DocumentFormat,
     ) -> Result<Validated<BackendSpec>, Vec<ConfigError>> {
@@ -84,8 +86,17 @@ impl Validator<'_> {
         let (text, format) = if text.trim().is_empty() { ("", DocumentFormat::Toml) } else { (text, format) };
         validate(text, (format, TopLevel::Object), |source, table| {
             let mut section = Section::root(source, "service.backend", table);
-            let address = identifier(&mut section, "address", address, service::backend_address);
-            let backend = service::backend(&mut section, address.as_ref(), &parent(service), &self.host());
+            let socket = values::parse_socket(key);
+            let address = socket.map_or_else(|| key.to_owned(), |socket| socket.ip().to_string());
+            let read_address = |value: &DeValue<'_>| service::backend_address(value, Some(service.method));
+            let address = identifier(&mut section, "address", &DeValue::String(address.into()), read_address);
+            let port = socket.map(|socket| socket.port().to_string());
+            let port = match port.as_deref().and_then(|port| DeValue::parse(port).ok()) {
+                Some(port) => identifier(&mut section, "port", port.get_ref(), values::port),
+                None => section.take("port", values::port),
+            };
+            let backend =
+                service::backend(&mut section, address.as_ref(), port, &parent(service), &self.host());
             section.finish();
             backend
         })
@@ -111,7 +122,7 @@ impl Validator<'_> {
             // Without line numbers, the warnings about one address would be identical.
             lines.backends.sort_by_key(|at| at.value);
             lines.backends.dedup_by_key(|at| at.value);
-            service_rules::warn_across(&root, services, &self.host(), &lines);
+            service_rules::check_across(&root, services, &self.host(), &lines);
         });
         validated.map(|validated| validated.warnings)
     }
@@ -135,8 +146,9 @@ fn validate<T>(
 }
 
 fn parent(service: &ServiceSpec) -> Parent<'_> {
-    let ServiceSpec { ref name, address, port, protocol, method, .. } = *service;
-    Parent { name, address, port, protocol, method: Some(method) }
+    let ServiceSpec { ref name, address, protocol, method, gateway, .. } = *service;
+    let previous = service.previous.map(|previous| previous.address);
+    Parent { name, address, ports: service.ports(), protocol, method: Some(method), gateway, previous }
 }
 
 /// Accepts the sections that a configuration file has besides its services, with one warning.
@@ -151,17 +163,15 @@ fn ignore_other_sections(root: &mut Section<'_, '_>) {
     }
 }
 
-/// Reads the name or address that a request gives outside its text, and checks that the field `key` agrees with it.
+/// Reads the name, address or port that a request gives outside its text, and checks that the field `key` agrees with it.
 fn identifier<T: PartialEq + std::fmt::Display>(
     section: &mut Section<'_, '_>,
     key: &'static str,
-    given: &str,
-    read: fn(&DeValue<'_>) -> values::Read<T>,
+    given: &DeValue<'_>,
+    read: impl Fn(&DeValue<'_>) -> values::Read<T>,
 ) -> Option<At<T>> {
-    let written = section.take(key, read);
-    let value = read(&DeValue::String(given.into()))
-        .map_err(|(kind, message)| section.fail(0, key, kind, message))
-        .ok()?;
+    let written = section.take(key, &read);
+    let value = read(given).map_err(|(kind, message)| section.fail(0, key, kind, message)).ok()?;
     if let Some(At { value: written, line }) = written.as_ref().filter(|at| at.value != value) {
         let message =
             format!("the request is for {value}, but the definition has {written}: correct one of them");

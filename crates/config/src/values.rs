@@ -143,11 +143,11 @@ pub(super) fn address(value: &DeValue<'_>) -> Read<IpAddr> {
     })
 }
 
-/// Returns the address of `address:port`, of a URL with a port, or of keepalived's `address port`.
-pub(super) fn address_before_port(text: &str) -> Option<IpAddr> {
+/// Parses `address:port`, a URL with a port, or keepalived's `address port`.
+pub(super) fn address_with_port(text: &str) -> Option<SocketAddr> {
     match text.trim().split_once(' ') {
-        Some((address, port)) => port.trim().parse::<u16>().ok().and(parse_ip(address)),
-        None => parse_socket(url::split(text).0).map(|socket| socket.ip()),
+        Some((address, port)) => Some(SocketAddr::new(parse_ip(address)?, port.trim().parse().ok()?)),
+        None => parse_socket(url::split(text).0),
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) fn suggest_address(text: &str) -> Option<String> {
         .or_else(|| found(plain, "without the brackets or extra quotes"))
         .or_else(|| found(trimmed.split('/').next()?, "without the prefix length"))
         .or_else(|| found(trimmed.split('%').next()?, "without the interface"))
-        .or_else(|| found(&address_before_port(trimmed)?.to_string(), "without the port"))
+        .or_else(|| found(&address_with_port(trimmed)?.ip().to_string(), "without the port"))
         .or_else(|| found(url::split(trimmed).0.trim_matches(['[', ']']), "not a URL"))
         .or_else(|| found(&trimmed.replace(',', "."), "with dots"))
         .or_else(|| found(&octets()?, "without leading zeros"))
@@ -216,6 +216,11 @@ pub(super) fn unicast(value: &DeValue<'_>) -> Read<IpAddr> {
     } else {
         Err((Kind::Range, format!("{address} is not a unicast address: use the address of a single host")))
     }
+}
+
+/// Returns true if `address` is not in the address family of a VIP that could be parsed.
+pub(super) fn families_differ(address: IpAddr, vip: IpAddr) -> bool {
+    vip != INVALID_ADDRESS && address.is_ipv4() != vip.is_ipv4()
 }
 
 pub(super) fn is_unicast(address: IpAddr) -> bool {

@@ -13,7 +13,8 @@ use rustix::net::{AddressFamily, SocketType, socket};
 
 use crate::output::{print, print_error, report_invalid_file};
 use phalanx_config::{
-    AllDown, BackendSpec, Config, ConfigError, ForwarderKind, OwnerSite, ScoringKind, first, printable,
+    AllDown, BackendSpec, Config, ConfigError, ForwarderKind, OwnerSite, ScoringKind, check_limits, first,
+    printable,
 };
 use phalanx_host::path_mtu;
 
@@ -81,6 +82,13 @@ pub fn warnings(config: &Config) -> Vec<String> {
     if config.member.seeds.iter().all(|seed| seed.address.ip() == config.member.address) {
         out.push(
             "member.seeds: lists no other member, so this member runs alone until another one contacts it"
+                .to_owned(),
+        );
+    }
+    if !config.member.advertise {
+        out.push(
+            "member.advertise: is false, so this member advertises no VIP and no gateway: set it to true and reload to \
+             take traffic"
                 .to_owned(),
         );
     }
@@ -161,14 +169,11 @@ fn host_warnings(config: &Config) -> Vec<String> {
     if let Err(reason) = permission(config) {
         out.push(format!("forwarder.kind: {reason}"));
     }
-    let backends: BTreeSet<_> = config
-        .services
-        .iter()
-        .flat_map(|service| service.backends.iter().map(|backend| service.backend_id(backend)))
-        .collect();
-    let (kind, vips) = (config.forwarder.kind, config.services.iter().map(|service| service.address));
-    if let Err(error) = kind.check_limits(vips).and_then(|()| kind.check_backends(backends.len())) {
+    if let Err(error) = check_limits(config.forwarder.kind, &config.services) {
         out.push(format!("a member would refuse this file: {error}"));
+    }
+    if let Some(refusal) = phalanx_commands::refusal_for_old_members(config) {
+        out.push(format!("the running member would refuse this file: {refusal}"));
     }
     if config.member.route_table.is_some()
         && let Err(error) = File::options().read(true).write(true).open("/dev/net/tun")
@@ -177,10 +182,9 @@ fn host_warnings(config: &Config) -> Vec<String> {
             "member.route_table: the routes need a TUN device, and /dev/net/tun cannot be opened ({error})"
         ));
     }
-    if config.member.answer_arp {
-        // Skip these warnings if the kernel cannot be queried.
-        out.extend(phalanx_advertise::obstacles(config).unwrap_or_default());
-    }
+    // Skip these warnings if the kernel cannot be queried.
+    out.extend(phalanx_advertise::obstacles(config).unwrap_or_default());
+    out.extend(phalanx_host::nat_obstacles(config).unwrap_or_default());
     for name in &config.forwarder.interfaces {
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name));
         if let Ok(link) = link
@@ -311,6 +315,7 @@ mod tests {
     #[test]
     fn risky_setting_gives_one_warning_that_names_the_field() {
         for (from, to, words) in [
+            ("advertise = true", "advertise = false", "member.advertise"),
             ("replication = true", "replication = false", "cluster.replication"),
             ("\"rendezvous\"", "\"crc8-lowest\"", "cluster.scoring"),
             (

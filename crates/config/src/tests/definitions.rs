@@ -10,7 +10,7 @@ use crate::fixtures::{SMALL, good, parse};
 use crate::from_toml::SCHEMA;
 use crate::{ConfigError, ServiceDefinitions, ServiceSpec, Validator};
 
-/// A service in which every field differs from its default.
+/// Services in which every field differs from its default at least once.
 const UNUSUAL: &str = r#"[[service]]
 name = "dns"
 address = "2001:db8::1"
@@ -27,6 +27,34 @@ local_percent = 7
 all_down = "withdraw"
 health = { kind = "https", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset" }
 backend = [{ address = "10.0.2.21", weight = 0, drain = true, spare = true, site = "a", health = { kind = "dns", query_name = "example.org", query_type = "AAAA" } }]
+[[service]]
+name = "nat"
+address = "192.0.2.1"
+port = 80
+method = "nat"
+gateway = "10.0.2.1"
+affinity = "client"
+affinity_prefix = 24
+allowed_sources = ["192.0.2.7", "10.0.0.0/8"]
+previous = "fd00::5"
+previous_method = "gue"
+gue_port = 7
+health = { kind = "http" }
+backend = [{ address = "10.0.2.21", port = 8080, health = { kind = "tcp", port = 80 } }, { address = "10.0.2.21" }]
+[[service]]
+name = "range"
+address = "192.0.2.1"
+port = "20000-20100"
+method = "l2"
+affinity = "client"
+previous = "10.0.1.5"
+health = { kind = "dns", port = 20000 }
+[[service]]
+name = "all"
+address = "192.0.2.1"
+port = "all"
+method = "l2"
+health = { kind = "tcp", port = 21 }
 "#;
 
 fn web() -> Value {
@@ -61,10 +89,16 @@ fn definitions_round_trip_in_both_formats() {
 fn definition_has_exactly_the_fields_that_differ_from_their_defaults() {
     let define = |service: &ServiceSpec| serde_json::to_value(service.definition()).unwrap();
     assert_eq!(define(&good(SMALL).services[0]), web());
-    let unusual = define(&Validator::default().services(UNUSUAL, Toml).unwrap().value[0]);
+    let unusual: Vec<Value> =
+        Validator::default().services(UNUSUAL, Toml).unwrap().value.iter().map(define).collect();
+    assert_eq!(unusual[1]["health"], json!({"kind": "http"}));
+    assert_eq!(unusual[1]["backend"][1], json!({"address": "10.0.2.21"}));
+    assert_eq!([&unusual[2]["port"], &unusual[3]["port"]], ["20000-20100", "all"]);
+    assert_eq!([unusual[2].get("affinity_prefix"), unusual[2].get("previous_method")], [None, None]);
     for field in SCHEMA.iter().filter_map(|field| field.strip_prefix("service.")) {
         let pointer = format!("/{}", field.replace("backend.", "backend/0/").replace('.', "/"));
-        let value = unusual.pointer(&pointer).or(unusual["backend"][0].pointer(&pointer));
+        let value =
+            unusual.iter().find_map(|one| one.pointer(&pointer).or(one["backend"][0].pointer(&pointer)));
         // Only the configuration file may have a command.
         assert_eq!(value.is_some(), field != "health.command", "{field}");
     }
@@ -78,6 +112,9 @@ fn json_gets_the_errors_of_check() {
         ("port", json!(80.0)),
         ("port", json!("80")),
         ("port", json!([80, 443])),
+        ("port", json!("90-80")),
+        ("allowed_sources", json!([])),
+        ("gateway", json!("10.0.2.1")),
         ("method", json!("DR")),
         ("linger", json!(60)),
         ("fragment", json!("yes")),
@@ -175,14 +212,34 @@ fn single_backend_is_checked_against_its_service() {
     assert_eq!(read("10.0.2.21", r#"{"address": "::ffff:10.0.2.21", "weight": 7}"#).unwrap().value.weight, 7);
     for (address, text, start) in [
         ("10.0.2.22", r#"{"address": "10.0.2.21"}"#, "line 1: service.backend.address: the request is for"),
-        ("10.0.2.22", r#"{"port": 80}"#, "line 1: service.backend.port: unknown field"),
-        ("10.0.2.22:80", "", "service.backend.address: expected an IP address"),
+        ("10.0.2.22", r#"{"port": 80}"#, "line 1: service.backend.port: with direct server return"),
+        ("10.0.2.22:80", "", "service.backend.port: with direct server return"),
+        ("10.0.2.22:http", "", "service.backend.address: expected an IP address"),
         ("192.0.2.1", "", "service.backend.address: this is the VIP"),
         ("fd00::1", "", "service.backend.address: method \"l2\" needs"),
         ("127.0.0.1", "", "service.backend.address: 127.0.0.1 is a loopback address"),
     ] {
         assert_refused(read(address, text), start);
     }
+}
+
+#[test]
+fn single_nat_backend_takes_its_port_from_the_request_the_text_or_the_service() {
+    let service = good(&SMALL.replace("ipip", "nat")).services.remove(0);
+    let read = |key, text| Validator::default().backend(&service, key, text, Json);
+    for (key, text, port) in [
+        ("10.0.2.21", "", 80),
+        ("10.0.2.21:8080", "", 8080),
+        ("10.0.2.21", r#"{"port": 8080}"#, 8080),
+        ("[::ffff:10.0.2.21]:8080", r#"{"address": "10.0.2.21", "port": 8080}"#, 8080),
+    ] {
+        assert_eq!(read(key, text).unwrap().value.key().to_string(), format!("10.0.2.21:{port}"));
+    }
+    assert_refused(
+        read("10.0.2.21:81", r#"{"port": 80}"#),
+        "line 1: service.backend.port: the request is for 81",
+    );
+    assert_refused(read("10.0.2.21:0", ""), "service.backend.port: 0 is below 1");
 }
 
 #[test]
@@ -203,7 +260,7 @@ fn member_addresses_cannot_become_vips() {
 fn rules_across_services_apply_to_all_in_force() {
     let web = good(SMALL).services.remove(0);
     let with = |change: fn(&mut ServiceSpec)| {
-        let mut other = ServiceSpec { name: "api".to_owned(), port: 81, ..web.clone() };
+        let mut other = ServiceSpec { name: "api".to_owned(), ..web.clone().with_port(81) };
         change(&mut other);
         Validator::default().together(&[web.clone(), other])
     };
@@ -213,7 +270,7 @@ fn rules_across_services_apply_to_all_in_force() {
         "service.name: two services are named web: rename",
     );
     assert_refused(
-        with(|other| other.port = 80),
+        with(|other| (other.port, other.last_port) = (80, 80)),
         "service.address: 192.0.2.1 port 80 over tcp is already service web:",
     );
     assert_refused(

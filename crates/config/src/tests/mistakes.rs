@@ -97,7 +97,7 @@ fn several_values_in_one_are_split() {
     }
     assert_advice("[\"eth0\"]", "\"eth0,eth1\"", "write [\"eth0\", \"eth1\"]");
     assert_advice("eth0", "eth0, eth1", "write \"eth0\", \"eth1\"");
-    for ports in ["[80, 443]", "\"80,443\"", "\"80-90\""] {
+    for ports in ["[80, 443]", "\"80,443\""] {
         assert_advice("port = 80", &format!("port = {ports}"), "write a [[service]] for each");
     }
     assert_advice("192.0.2.1", "192.0.2.1, 2001:db8::1", "write a [[service]] for each");
@@ -107,13 +107,11 @@ fn several_values_in_one_are_split() {
 
 #[test]
 fn backend_port_is_explained_by_dsr() {
-    for line in ["port = 8443", "targetPort = 8443"] {
-        assert_advice(LAST_LINE, &format!("{LAST_LINE}\n{line}"), "(DSR)");
-    }
+    assert_advice(LAST_LINE, &format!("{LAST_LINE}\nport = 8443"), "(DSR)");
+    assert_advice(LAST_LINE, &format!("{LAST_LINE}\ntargetPort = 8443"), "method = \"nat\"");
     for address in ["10.0.2.21:8443", "[2001:db8::21]:8443", "10.0.2.21 8443"] {
         assert_advice("10.0.2.21", address, "(without the port); with direct server return (DSR)");
     }
-    assert_advice("ipip", "NAT", "NAT is not supported: with direct server return");
     assert!(!single_error("10.0.2.21", "10.0.2.21/24").contains("DSR"));
 }
 
@@ -122,6 +120,12 @@ fn terms_of_keepalived_and_ipvs_are_translated() {
     for (from, to, words) in [
         ("ipip", "DR", "write \"l2\"."),
         ("ipip", "gatewaying", "write \"l2\"."),
+        ("ipip", "NAT", "write \"nat\""),
+        ("ipip", "masq", "write \"nat\"."),
+        ("ipip", "FULLNAT", "source NAT is not supported"),
+        ("port = 80", "port = 80\npersistence_timeout = 50", "write affinity = \"client\""),
+        ("port = 80", "port = 80\naffinity = \"ClientIP\"", "write \"client\"."),
+        ("port = 80", "port = 80\npersistence_granularity = 24", "write affinity_prefix"),
         ("ipip", "TUN", "write \"ipip\"."),
         (BACKEND, &*health("HTTP_GET", ""), "write \"http\"."),
         (BACKEND, &health("SSL_GET", ""), "write \"https\"."),

@@ -1,0 +1,304 @@
+//! Tests port ranges, NAT, affinity, allowed sources and takeover.
+
+use phalanx_flow::{BackendId, Method};
+
+use crate::fixtures::{SMALL, good, parse};
+use crate::{CheckTarget, Config, ServiceDefinitions, ServiceSpec};
+
+const NAT: &str = "method = \"nat\"";
+
+/// Returns a file of a member with seed 10.0.1.12, and a service for each item. An item has the lines that follow the
+/// service's name. The VIP defaults to 192.0.2.1, the port to 80, and the method to l2.
+fn file(services: &[&str]) -> String {
+    let head = &SMALL[..SMALL.find("[[service]]").unwrap()];
+    let mut text = head.replace("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]");
+    for (index, lines) in services.iter().enumerate() {
+        text += &format!("[[service]]\nname = \"s{index}\"\n");
+        for default in ["address = \"192.0.2.1\"", "port = 80", "method = \"l2\""] {
+            let key = &default[..=default.find(' ').unwrap()];
+            if !lines.lines().any(|line| line.starts_with(key)) {
+                text += &format!("{default}\n");
+            }
+        }
+        text += &format!("{lines}\n");
+    }
+    text
+}
+
+fn service(lines: &str) -> ServiceSpec {
+    good(&file(&[lines])).services.remove(0)
+}
+
+/// Returns the lines of a NAT service with these backends, each given by the fields of an inline table.
+fn nat(lines: &str, backends: &[&str]) -> String {
+    let backends: Vec<String> = backends.iter().map(|fields| format!("{{ {fields} }}")).collect();
+    format!("{NAT}\n{lines}\nbackend = [{}]", backends.join(", "))
+}
+
+/// Asserts that the services give one error, which is about `field`.
+#[track_caller]
+fn assert_refused(services: &[&str], field: &str, words: &str) {
+    let errors = parse(&file(services)).expect_err(words);
+    let [error] = &errors[..] else { panic!("{services:?}: {errors:#?}") };
+    assert!(
+        error.field == format!("service.{field}") && error.message.contains(words),
+        "{services:?}: {error}"
+    );
+}
+
+#[test]
+fn port_is_a_number_a_range_or_all() {
+    for (written, ports, text) in [
+        ("80", 80..=80, "80"),
+        ("\"80-80\"", 80..=80, "80"),
+        ("\"20000-20100\"", 20_000..=20_100, "20000-20100"),
+        ("\"1-65535\"", 1..=65_535, "1-65535"),
+        ("\"all\"", 0..=65_535, "all"),
+    ] {
+        let service = service(&format!("port = {written}"));
+        assert_eq!(service.key().port, *ports.start());
+        assert_eq!((service.ports(), service.socket_text()), (ports, format!("192.0.2.1:{text}")));
+    }
+    for (written, words) in [
+        ("0", "write \"all\""),
+        ("\"*\"", "write \"all\""),
+        ("\"0-65535\"", "write \"all\""),
+        ("\"0-100\"", "write \"1-100\""),
+        ("\"90-80\"", "write \"80-90\""),
+        ("\"80:90\"", "write \"80-90\""),
+        ("\"80 - 90\"", "write \"80-90\""),
+        ("\"80\"", "write 80"),
+        ("\"80-65536\"", "a range like"),
+        ("\"http\"", "a range like"),
+        ("65536", "above 65535"),
+    ] {
+        assert_refused(&[&format!("port = {written}")], "port", words);
+    }
+}
+
+#[test]
+fn ports_of_one_vip_and_protocol_must_not_overlap() {
+    let range = "port = \"100-200\"";
+    for other in
+        ["100", "150", "200", "\"50-100\"", "\"200-300\"", "\"120-130\"", "\"100-300\"", "\"1-65535\""]
+    {
+        let other = format!("port = {other}");
+        assert_refused(&[range, &other], "port", "overlaps port 100-200 of service s0 (line 11)");
+        assert_refused(&["port = 65535\nprotocol = \"udp\"", &other, range], "port", "of service s1");
+        for elsewhere in ["protocol = \"udp\"", "address = \"192.0.2.2\""] {
+            good(&file(&[range, &format!("{other}\n{elsewhere}")]));
+        }
+    }
+    let all = "port = \"all\"";
+    good(&file(&[range, all, "port = 99", "port = 201", "port = \"1-98\""]));
+    assert_refused(&[all, range, all], "address", "port all over tcp is already service s0");
+}
+
+#[test]
+fn check_of_several_ports_needs_a_port_unless_it_is_a_script() {
+    for ports in ["port = \"all\"", "port = \"100-200\""] {
+        let with = |check: &str| format!("{ports}\nhealth = {{ {check} }}");
+        for kind in ["tcp", "http", "dns"] {
+            assert_refused(&[&with(&format!("kind = \"{kind}\""))], "health.port", "several ports");
+        }
+        assert_eq!(service(&with("kind = \"tcp\", port = 21")).health.unwrap().port, 21);
+        let script = service(&with("kind = \"script\", command = [\"/bin/true\"]"));
+        let shown = ServiceDefinitions { service: vec![script.effective_definition()] }.to_toml();
+        assert_eq!(good(&(file(&[]) + &shown)).services, [script]);
+    }
+}
+
+#[test]
+fn nat_backends_are_identified_and_checked_by_address_and_port() {
+    let backends = ["address = \"10.0.2.21\"", "address = \"10.0.2.21\", port = 8080"];
+    let checked = |check: &str| {
+        let service = service(&nat(&format!("health = {{ {check} }}"), &backends));
+        let keys = service.backends.iter().map(|backend| service.check_key(backend).unwrap());
+        keys.map(|key| (key.socket.to_string(), key.target)).collect::<Vec<_>>()
+    };
+    let on_backend = |sockets: [&str; 2]| sockets.map(|socket| (socket.to_owned(), CheckTarget::Backend));
+    assert_eq!(checked("kind = \"tcp\""), on_backend(["10.0.2.21:80", "10.0.2.21:8080"]));
+    assert_eq!(checked("kind = \"tcp\", port = 80"), on_backend(["10.0.2.21:80"; 2]));
+
+    let web = service(&nat("", &backends));
+    assert_eq!(web.backend_id(&web.backends[1]), BackendId::new([10, 0, 2, 21].into(), Method::Nat, 8080));
+    assert_eq!(service("backend = [{ address = \"10.0.2.21\" }]").backends[0].port, None);
+}
+
+#[test]
+fn nat_service_is_checked_against_its_backends() {
+    let one = "address = \"10.0.2.21\"";
+    for (lines, backends, field, words) in [
+        ("port = \"80-90\"", &[one][..], "port", "needs a single port"),
+        ("port = \"all\"", &[one], "port", "needs a single port"),
+        ("", &[one, "address = \"10.0.2.21\", port = 80"], "backend.address", "backend 10.0.2.21:80 twice"),
+        ("", &["address = \"10.0.2.21\", port = 0", one], "backend.port", "below 1"),
+        ("", &["address = \"10.0.2.21:8080\""], "backend.address", "(without the port), and port = 8080"),
+        ("", &["address = \"fd00::21\""], "backend.address", "method \"nat\" needs"),
+        ("", &["address = \"10.0.1.11\""], "backend.address", "a member's address"),
+        ("", &["address = \"10.0.1.12\""], "backend.address", "a member's address"),
+        ("health = { kind = \"tcp\", target = \"vip\" }", &[one], "health.target", "does not have the VIP"),
+        ("gateway = \"10.0.2.21\"", &[one], "backend.address", "the gateway of service s0"),
+    ] {
+        assert_refused(&[&nat(lines, backends)], field, words);
+    }
+}
+
+#[test]
+fn nat_backend_belongs_to_one_service() {
+    let at = |port: u16| format!("address = \"10.0.2.21\", port = {port}");
+    let first = nat("", &[&at(8080)]);
+    for other in ["port = 81", "address = \"192.0.2.2\""] {
+        let words = "NAT services s0 (line 11) and s1 both have backend 10.0.2.21:8080 over tcp";
+        assert_refused(&[&first, &nat(other, &[&at(8080)])], "backend", words);
+        good(&file(&[&first, &nat(other, &[&at(8081)])]));
+    }
+    good(&file(&[&first, &nat("protocol = \"udp\"", &[&at(8080)])]));
+    good(&file(&[&first, "port = 8080\nbackend = [{ address = \"10.0.2.21\" }]"]));
+}
+
+#[test]
+fn gateway_needs_nat_and_an_address_of_its_own() {
+    let gateway = |address: &str| format!("{NAT}\ngateway = \"{address}\"");
+    let valid = gateway("10.0.2.1");
+    let shared = good(&file(&[&valid, &format!("{valid}\nport = 81")])).services;
+    assert_eq!([shared[0].gateway, shared[1].gateway], [Some([10, 0, 2, 1].into()); 2]);
+    assert_refused(&["gateway = \"10.0.2.1\""], "gateway", "only with method = \"nat\"");
+    for (address, words) in [
+        ("fd00::1", "address family"),
+        ("127.0.0.1", "loopback"),
+        ("192.0.2.1", "the service's VIP"),
+        ("10.0.1.11", "a member's address"),
+        ("10.0.1.12", "a member's address"),
+        ("10.0.2.1/24", "without the prefix length"),
+    ] {
+        assert_refused(&[&gateway(address)], "gateway", words);
+    }
+    assert_refused(&[&format!("address = \"2001:db8::1\"\n{}", gateway("fe80::1"))], "gateway", "link-local");
+    assert_refused(&[&valid, "address = \"10.0.2.1\""], "gateway", "also the VIP of service s1");
+    let other = "port = 81\nbackend = [{ address = \"10.0.2.1\" }]";
+    assert_refused(&[other, &valid], "gateway", "also a backend of service s0");
+}
+
+#[test]
+fn affinity_prefix_defaults_to_the_whole_address() {
+    let (client, v6) = ("affinity = \"client\"", "address = \"2001:db8::1\"");
+    for (lines, prefix) in [
+        ("affinity = \"none\"", None),
+        (client, Some(32)),
+        (&format!("{client}\n{v6}"), Some(128)),
+        (&format!("{client}\n{v6}\naffinity_prefix = 64"), Some(64)),
+    ] {
+        assert_eq!(service(lines).affinity, prefix, "{lines}");
+    }
+    for (prefix, words) in
+        [("33", "above 32"), ("0", "below 1"), ("\"/24\"", "write 24"), ("\"255.255.254.0\"", "write 23")]
+    {
+        assert_refused(&[&format!("{client}\naffinity_prefix = {prefix}")], "affinity_prefix", words);
+    }
+    assert_refused(&["affinity_prefix = 24"], "affinity_prefix", "only with affinity = \"client\"");
+    assert_refused(&["affinity = true\naffinity_prefix = 24"], "affinity", "\"none\" or \"client\"");
+}
+
+#[test]
+fn allowed_sources_are_exact_prefixes_of_the_vips_family() {
+    let sources =
+        service("allowed_sources = [\"10.0.0.0/8\", \"::ffff:192.0.2.7\", \"0.0.0.0/0\"]").allowed_sources;
+    assert_eq!(sources, ["10.0.0.0/8", "192.0.2.7/32", "0.0.0.0/0"].map(|text| text.parse().unwrap()));
+    for (list, words) in [
+        ("[]", "the list is empty"),
+        ("\"10.0.0.0/8\"", "write [\"10.0.0.0/8\"]"),
+        ("[\"10.0.0.0/8, 10.1.0.0/16\"]", "write \"10.0.0.0/8\", \"10.1.0.0/16\""),
+        ("[\"10.1.2.3/8\"]", "write \"10.0.0.0/8\" for the network, or \"10.1.2.3\" for the host"),
+        ("[\"10.0.0.0/255.0.0.0\"]", "write \"10.0.0.0/8\""),
+        ("[\"10.0.0.0/33\"]", "expected an address or a prefix"),
+        ("[\"fd00::/8\"]", "address family"),
+    ] {
+        assert_refused(&[&format!("allowed_sources = {list}")], "allowed_sources", words);
+    }
+}
+
+#[test]
+fn previous_is_another_machine_of_a_tcp_service() {
+    let previous = |address: &str| format!("previous = \"{address}\"");
+    let valid = previous("10.0.1.5");
+    let id = |method, port| Some(BackendId::new([10, 0, 1, 5].into(), method, port));
+    assert_eq!(service(&valid).previous_id(), id(Method::L2, 0));
+    assert_eq!(
+        service(&format!("{valid}\nprevious_method = \"gue\"\ngue_port = 7")).previous_id(),
+        id(Method::Gue, 7)
+    );
+    service(&format!("{}\nprevious_method = \"ipip\"", previous("fd00::5")));
+    for (address, words) in [
+        ("192.0.2.1", "the service's VIP"),
+        ("127.0.0.1", "loopback"),
+        ("10.0.1.11", "a member's address"),
+        ("10.0.1.12", "a member's address"),
+        ("fd00::5", "in the same family"),
+    ] {
+        assert_refused(&[&previous(address)], "previous", words);
+    }
+    let gateway = format!("{NAT}\ngateway = \"10.0.1.5\"");
+    for (lines, field, words) in [
+        ("protocol = \"udp\"", "previous", "a takeover needs TCP"),
+        (&gateway, "previous", "the service's gateway"),
+        ("previous_method = \"nat\"", "previous_method", "\"l2\" or \"ipip\" or \"gue\", not"),
+        ("gue_port = 7", "gue_port", "only with method"),
+        ("backend = [{ address = \"10.0.1.5\" }]", "backend.address", "until the takeover has ended"),
+    ] {
+        assert_refused(&[&format!("{valid}\n{lines}")], field, words);
+    }
+    assert_refused(&["previous_method = \"ipip\""], "previous_method", "only with previous");
+    assert_refused(&[&valid, "address = \"10.0.1.5\""], "previous", "also the VIP of service s1");
+    assert_refused(&[&valid, &format!("{gateway}\nport = 81")], "previous", "also the gateway of service s1");
+}
+
+#[test]
+fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
+    let config = |lines: &str| {
+        let backend = if lines.contains("backend") { "" } else { "backend = [{ address = \"10.0.2.21\" }]" };
+        good(&file(&[&format!("{lines}\n{backend}")]))
+    };
+    let digests = |config: &Config| [config.shared_settings().services.0, config.cluster_digests().backends];
+    let mut seen = Vec::new();
+    for (lines, feature) in [
+        ("affinity = \"none\"", None),
+        ("port = \"all\"", Some("port = \"all\"")),
+        ("port = \"80-90\"", Some("port = \"FIRST-LAST\"")),
+        ("port = \"80-91\"", Some("port = \"FIRST-LAST\"")),
+        (NAT, Some(NAT)),
+        ("method = \"nat\"\ngateway = \"10.0.2.1\"", Some(NAT)),
+        ("affinity = \"client\"", Some("affinity = \"client\"")),
+        ("affinity = \"client\"\naffinity_prefix = 24", Some("affinity = \"client\"")),
+        ("allowed_sources = [\"10.0.0.0/8\"]", Some("allowed_sources")),
+        ("allowed_sources = [\"10.0.0.0/9\"]", Some("allowed_sources")),
+        ("previous = \"10.0.1.5\"", Some("previous")),
+        ("previous = \"10.0.1.5\"\nprevious_method = \"ipip\"", Some("previous")),
+        ("backend = [{ address = \"10.0.2.21\", spare = true }]", Some("spare = true")),
+    ] {
+        let config = config(lines);
+        assert_eq!(config.services[0].new_features().collect::<Vec<_>>(), feature.as_slice(), "{lines}");
+        for digest in digests(&config) {
+            assert!(!seen.contains(&digest), "{lines}");
+            seen.push(digest);
+        }
+    }
+    let other_port = config(&nat("", &["address = \"10.0.2.21\", port = 81"]));
+    assert_ne!(digests(&other_port)[1], digests(&config(NAT))[1]);
+    let sources = |list: &str| digests(&config(&format!("allowed_sources = [{list}]")));
+    assert_eq!(sources("\"10.0.0.1\", \"10.0.0.2\""), sources("\"10.0.0.2/32\", \"10.0.0.1\""));
+}
+
+/// The values are those of release 0.2, whose members compare them by gossip.
+#[test]
+fn digests_without_new_settings_are_those_of_the_last_release() {
+    let digests = |text: &str| {
+        let config = good(text);
+        (config.shared_settings().services.0, config.cluster_digests().backends)
+    };
+    assert_eq!(digests(SMALL), (0xe801_a76d_e753_0904, 0x255f_98f8_1370_850b));
+    assert_eq!(
+        digests(&SMALL.replace("192.0.2.1", "2001:db8::1").replace("ipip", "gue")),
+        (0xeb11_a3e2_7395_eb28, 0x1abf_cafb_015e_9b3a)
+    );
+}

@@ -64,14 +64,20 @@ impl Applied {
     }
 }
 
-/// A service's key in the catalog, such as `tcp 192.0.2.1:80`. It is stored, so its form must not change.
+/// A service's key in the catalog, such as `tcp 192.0.2.1:80`. It has the first port of a range, and 0 for all ports.
+/// It is stored, so its form must not change.
 pub(crate) fn identity(service: &ServiceSpec) -> String {
     format!("{} {}", service.protocol.as_str(), service.socket())
 }
 
-/// A backend's key within its service. It is stored, so its form must not change.
+/// Names a service's protocol, VIP and ports for messages.
+pub(crate) fn describe(service: &ServiceSpec) -> String {
+    format!("{} {}", service.protocol.as_str(), service.socket_text())
+}
+
+/// A backend's key within its service: its address, and with NAT its port. It is stored, so its form must not change.
 pub(crate) fn backend_identity(backend: &BackendSpec) -> String {
-    backend.address.to_string()
+    backend.key().to_string()
 }
 
 /// Returns the records' values for a service. Defaults are omitted, so equal services have equal values.
@@ -105,7 +111,7 @@ pub(crate) fn make_names_unique(services: &mut [ServiceSpec]) -> Vec<String> {
             renamed.push(format!(
                 "two services are named {}, so the applied one on {} is shown as {shown}: rename or remove one",
                 service.name,
-                identity(service)
+                describe(service)
             ));
             service.name = shown;
         }
@@ -124,23 +130,29 @@ fn distinct_name(service: &ServiceSpec) -> String {
 fn parse(identity: &str, records: &Arc<Service>) -> Parsed {
     let (validator, settings) = (Validator::default(), records.settings().unwrap_or_default());
     let (name, mut problems) = (name_in(settings), Vec::new());
-    let mut note = |what: String, errors: Vec<ConfigError>| {
-        let reason = errors.first().map(|error| format!("{}: {}", error.field, error.message));
-        problems.push(format!("{what} is not in force: {}", reason.unwrap_or_default()));
+    let mut note = |what: String, reason: String| problems.push(format!("{what} is not in force: {reason}"));
+    let reason = |errors: Vec<ConfigError>| {
+        errors.first().map(|error| format!("{}: {}", error.field, error.message)).unwrap_or_default()
     };
     let service = validator.service(&name, settings, Json);
     let mut spec = service
-        .map_err(|errors| note(format!("service {name} ({identity})"), errors))
+        .map_err(|errors| note(format!("service {name} ({identity})"), reason(errors)))
         .ok()
         .map(|valid| valid.value);
     if let Some(spec) = &mut spec {
-        for (address, backend) in records.backends() {
-            match validator.backend(spec, address, backend, Json) {
-                Ok(backend) => spec.backends.push(backend.value),
-                Err(errors) => note(format!("backend {address} of service {name}"), errors),
+        for (key, backend) in records.backends() {
+            let what = || format!("backend {key} of service {name}");
+            match validator.backend(spec, key, backend, Json).map(|valid| valid.value) {
+                Ok(backend) if backend_identity(&backend) == key => spec.backends.push(backend),
+                // The default port would be a guess, and could duplicate another record.
+                Ok(_) => note(
+                    what(),
+                    "it has no port, because it was added for another method: add it again".to_owned(),
+                ),
+                Err(errors) => note(what(), reason(errors)),
             }
         }
-        spec.backends.sort_by_key(|backend| backend.address);
+        spec.backends.sort_by_key(BackendSpec::key);
     }
     Parsed { records: Arc::clone(records), spec, problems }
 }

@@ -1,6 +1,5 @@
 //! The union of the file's services and the applied ones, and the effect of overrides on it.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -9,7 +8,8 @@ use phalanx_config::{Config, ServiceSpec, backends_digest};
 use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
 use phalanx_flow::MemberId;
 
-use crate::applied::{identity, make_names_unique};
+use crate::applied::make_names_unique;
+use crate::resolution::resolve;
 
 /// The configured values of the settings that overrides can change.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,25 +33,9 @@ impl Configured {
     /// Combines a configuration, as read from its file, with the applied services. The file wins a conflict, so a
     /// service can move to the catalog without an outage: it is applied first, and then deleted from the files.
     pub fn new(file: &Config, applied: Arc<Vec<ServiceSpec>>) -> Self {
-        let in_file: HashMap<_, _> =
-            file.services.iter().map(|service| (service.key(), &service.name)).collect();
-        let (mut services, mut conflicts) = (file.services.clone(), Vec::new());
-        for service in applied.iter() {
-            let name = &service.name;
-            if let Some(other) = in_file.get(&service.key()) {
-                conflicts.push(format!(
-                    "applied service {name} is not in force, because the configuration file defines {} as service \
-                     {other}: delete it from the file and reload, or remove the applied one",
-                    identity(service)
-                ));
-            } else if service.address == file.member.address {
-                conflicts.push(format!(
-                    "applied service {name} is not in force, because its VIP is this member's address: change one"
-                ));
-            } else {
-                services.push(service.clone());
-            }
-        }
+        let (in_force, mut conflicts) = resolve(file, &applied);
+        let mut services = file.services.clone();
+        services.extend(in_force);
         conflicts.extend(make_names_unique(&mut services));
         Self {
             backends_digest: backends_digest(&services),
@@ -77,9 +61,9 @@ impl Configured {
     pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
         match subject {
             Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
-            Subject::Backend(key, address) => {
+            Subject::Backend(key, backend_key) => {
                 let service = self.services.iter().find(|service| service.key() == *key)?;
-                let backend = service.backends.iter().find(|backend| backend.address == *address)?;
+                let backend = service.backends.iter().find(|backend| backend.key() == *backend_key)?;
                 Some(format_value(if backend.drain {
                     OverrideValue::Drain
                 } else {
@@ -94,10 +78,10 @@ impl Configured {
 pub fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec]) -> Vec<ServiceSpec> {
     let mut services = configured.to_vec();
     for (subject, record) in overrides.active(now) {
-        let Subject::Backend(key, address) = subject else { continue };
+        let Subject::Backend(key, backend_key) = subject else { continue };
         let service = services.iter_mut().find(|service| service.key() == *key);
         let backends = service.into_iter().flat_map(|service| &mut service.backends);
-        for backend in backends.filter(|backend| backend.address == *address) {
+        for backend in backends.filter(|backend| backend.key() == *backend_key) {
             match record.value {
                 OverrideValue::File => {}
                 OverrideValue::Drain => backend.drain = true,
@@ -129,7 +113,7 @@ mod tests {
         let (now, configured) = (Instant::now(), small("").services);
         let mut overrides = Overrides::default();
         let mut set = |value| {
-            let subject = Subject::Backend(configured[0].key(), configured[0].backends[0].address);
+            let subject = Subject::Backend(configured[0].key(), configured[0].backends[0].key());
             let request =
                 OverrideRequest { subject, value, author: "alice".to_owned(), lasts: None, deadline: None };
             overrides.set(now, 1, MemberId(1), request);
@@ -145,7 +129,7 @@ mod tests {
         let file = small("");
         let web = &file.services[0];
         let same_identity = ServiceSpec { name: "moved".to_owned(), ..web.clone() };
-        let same_name = ServiceSpec { port: 9, ..web.clone() };
+        let same_name = web.clone().with_port(9);
         let own_address = ServiceSpec { name: "own".to_owned(), address: file.member.address, ..web.clone() };
         let configured = Configured::new(&file, Arc::new(vec![same_identity, same_name, own_address]));
         assert_eq!(configured.file_services(), file.services);

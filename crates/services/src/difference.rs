@@ -66,12 +66,16 @@ fn service(identity: &str, old: &Catalog, new: &Catalog) -> Option<(ServiceChang
     let backends = differing(&old.backends, &new.backends).map(|(backend, old, new)| BackendChange {
         backend: backend.clone(),
         kind: self::kind(old.is_some(), new.is_some()),
-        fields: fields(old.map_or("", String::as_str), new.map_or("", String::as_str), "address"),
+        fields: fields(old.map_or("", String::as_str), new.map_or("", String::as_str), &["address", "port"]),
     });
     let change = ServiceChange {
         service: name_in(if kind == ChangeKind::Removed { &old.settings } else { &new.settings }),
         kind,
-        fields: fields(&old.settings, &new.settings, if kind == ChangeKind::Updated { "" } else { "name" }),
+        fields: fields(
+            &old.settings,
+            &new.settings,
+            if kind == ChangeKind::Updated { &[] } else { &["name"] },
+        ),
         backends: backends.collect(),
     };
     Some((change, author))
@@ -85,12 +89,12 @@ const fn kind(existed: bool, exists: bool) -> ChangeKind {
     }
 }
 
-/// Compares two JSON objects, either of which may be the empty string. The field `except` is left out.
-fn fields(old: &str, new: &str, except: &str) -> Vec<FieldChange> {
+/// Compares two JSON objects, either of which may be the empty string. The fields in `except` are left out.
+fn fields(old: &str, new: &str, except: &[&str]) -> Vec<FieldChange> {
     let [old, new] = [old, new].map(|text| {
         let mut fields = BTreeMap::new();
         flatten("", serde_json::from_str(text).unwrap_or_default(), &mut fields);
-        fields.remove(except);
+        fields.retain(|field, _| !except.contains(&field.as_str()));
         fields
     });
     let change = |(field, old, new): (&String, Option<&String>, Option<&String>)| FieldChange {

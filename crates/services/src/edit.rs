@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, FieldError, Refusal, Tags};
 use phalanx_catalog::Author;
 use phalanx_config::{
-    ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceSpec, Validated, Validator, first,
-    nearest, shown,
+    BackendSpec, ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceSpec, Validated,
+    Validator, check_limits, first, nearest, parse_socket, shown,
 };
+use phalanx_forwarder::BackendKey;
 
-use crate::applied::{Applied, backend_identity, definition, identity};
+use crate::applied::{Applied, definition, describe, identity};
 
 #[cfg(test)]
 mod tests;
@@ -39,8 +40,12 @@ pub(crate) struct Edited {
 /// Why an edit needs `force` if the service has connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Risk {
-    /// The service is removed, or gets another VIP, protocol or port.
+    /// The service is removed, or gets another VIP, protocol or first port.
     Removed,
+    /// The service's range loses ports at its end.
+    Narrowed,
+    /// Another service takes one of its NAT backends, and with it the backend's replies.
+    BackendMoved(BackendKey),
     /// The service loses its last backend.
     Emptied,
 }
@@ -65,12 +70,8 @@ impl Editor<'_> {
         let in_file: HashSet<String> = self.file.iter().map(identity).collect();
         self.check_together(&applied, &desired, &in_file, &mut warnings)?;
         let in_force = self.applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
-        let at_risk = in_force.filter_map(|service| match desired.get(&identity(service))? {
-            None => Some((service.clone(), Risk::Removed)),
-            Some(new) => (new.backends.is_empty() && !service.backends.is_empty())
-                .then(|| (service.clone(), Risk::Emptied)),
-        });
-        Ok(Edited { at_risk: at_risk.collect(), applied, target, warnings: first(warnings.into_iter()) })
+        let at_risk = at_risk(in_force, &desired);
+        Ok(Edited { at_risk, applied, target, warnings: first(warnings.into_iter()) })
     }
 
     /// Evaluates `If-Match` and `If-None-Match` (RFC 9110 §13.2.2).
@@ -133,7 +134,8 @@ impl Editor<'_> {
                 let mut others = self.applied.services.iter().filter(|other| other.name != service.name);
                 if let Some(other) = others.find(|other| other.key() == service.key()) {
                     let message = format!(
-                        "{identity} is already service {}: change that service, or rename it with `phalanx apply`",
+                        "{} is already service {}: change that service, or rename it with `phalanx apply`",
+                        describe(other),
                         other.name
                     );
                     return Err(invalid("service.address", message));
@@ -143,20 +145,13 @@ impl Editor<'_> {
             Edit::PutBackend { service, backend, document: Document { text, format } } => {
                 let mut service = self.existing(service)?.clone();
                 let backend = accept(self.validator.backend(&service, backend, text, *format), warnings)?;
-                service.backends.retain(|other| backend_identity(other) != backend_identity(&backend));
+                service.backends.retain(|other| other.key() != backend.key());
                 service.backends.push(backend);
                 service
             }
             Edit::RemoveBackend { service, backend } => {
                 let mut service = self.existing(service)?.clone();
-                let named = Validator::default().backend(&service, backend, "", DocumentFormat::Toml);
-                let named = backend_identity(&accept(named, &mut Vec::new())?);
-                let Some(index) = service.backends.iter().position(|other| backend_identity(other) == named)
-                else {
-                    let message =
-                        format!("service {} has no backend {named}: see `phalanx services`", service.name);
-                    return Err(EditRefusal::Other(Refusal::Unknown("backend", message)));
-                };
+                let index = find_backend(&service, backend)?;
                 service.backends.remove(index);
                 service
             }
@@ -198,14 +193,15 @@ impl Editor<'_> {
         let file_names: HashMap<&str, &ServiceSpec> =
             self.file.iter().map(|one| (one.name.as_str(), one)).collect();
         for (identity, service) in desired {
-            let Some(ServiceSpec { name, .. }) = service else { continue };
+            let Some(service @ ServiceSpec { name, .. }) = service else { continue };
             if in_file.contains(identity) {
                 warnings.push(format!(
-                    "the configuration file also defines {identity}, and stays in force: delete it there and reload, so \
-                     that applied service {name} takes over"
+                    "the configuration file also defines {}, and stays in force: delete it there and reload, so \
+                     that applied service {name} takes over",
+                    describe(self.file.iter().find(|one| one.key() == service.key()).unwrap_or(service))
                 ));
             } else if let Some(other) = file_names.get(name.as_str()) {
-                let other = self::identity(other);
+                let other = describe(other);
                 let message =
                     format!("the configuration file has a service {name} on {other}: choose another name");
                 return Err(invalid("service.name", message));
@@ -218,7 +214,8 @@ impl Editor<'_> {
         let check = |applied| self.validator.together(&in_force(applied));
         let only_removes = desired.values().all(Option::is_none);
         if !only_removes {
-            check_limits(self.forwarder, &in_force(applied)).map_err(|error| invalid("service", error))?;
+            check_limits(self.forwarder, &in_force(applied))
+                .map_err(|error| invalid("service", error.to_string()))?;
         }
         // Only what this edit causes is reported. Concurrent writes can leave an error, which must not block others.
         match check(applied) {
@@ -242,12 +239,55 @@ impl Editor<'_> {
     }
 }
 
-fn check_limits(forwarder: ForwarderKind, services: &[ServiceSpec]) -> Result<(), String> {
-    let backends =
-        services.iter().flat_map(|service| service.backends.iter().map(|one| service.backend_id(one)));
-    let limits = forwarder.check_limits(services.iter().map(|service| service.address));
-    let limits = limits.and_then(|()| forwarder.check_backends(backends.collect::<HashSet<_>>().len()));
-    limits.map_err(|error| error.to_string())
+/// Lists the services whose connections the desired state puts at risk.
+fn at_risk<'a>(
+    in_force: impl Iterator<Item = &'a ServiceSpec>,
+    desired: &Desired,
+) -> Vec<(ServiceSpec, Risk)> {
+    let nat_services: HashMap<_, _> = desired
+        .values()
+        .flatten()
+        .flat_map(|new| new.backends.iter().map(move |backend| ((backend.key(), new.protocol), new.key())))
+        .filter(|((backend, _), _)| backend.port.is_some())
+        .collect();
+    let risk = |old: &ServiceSpec| {
+        let Some(new) = desired.get(&identity(old))? else { return Some(Risk::Removed) };
+        let is_moved = |backend: &BackendKey| {
+            nat_services.get(&(*backend, old.protocol)).is_some_and(|key| *key != old.key())
+        };
+        if let Some(backend) = old.backends.iter().map(BackendSpec::key).find(is_moved) {
+            Some(Risk::BackendMoved(backend))
+        } else if new.last_port < old.last_port {
+            Some(Risk::Narrowed)
+        } else {
+            (new.backends.is_empty() && !old.backends.is_empty()).then_some(Risk::Emptied)
+        }
+    };
+    in_force.filter_map(|service| risk(service).map(|risk| (service.clone(), risk))).collect()
+}
+
+/// Returns the index of the backend with this address and port. The port may be omitted if the address is unambiguous.
+fn find_backend(service: &ServiceSpec, written: &str) -> Result<usize, EditRefusal> {
+    let parsed = Validator::default().backend(service, written, "", DocumentFormat::Toml);
+    let address = accept(parsed, &mut Vec::new())?.address;
+    let named = BackendKey { address, port: parse_socket(written).map(|socket| socket.port()) };
+    let keys = service.backends.iter().map(BackendSpec::key).enumerate();
+    let found: Vec<(usize, BackendKey)> = keys.filter(|(_, key)| named.selects(*key)).collect();
+    let name = &service.name;
+    Err(EditRefusal::Other(match found[..] {
+        [(index, _)] => return Ok(index),
+        [] => Refusal::Unknown(
+            "backend",
+            format!("service {name} has no backend {named}: see `phalanx services`"),
+        ),
+        _ => {
+            let choices: Vec<String> = found.iter().map(|(_, key)| key.to_string()).collect();
+            Refusal::Conflict(format!(
+                "service {name} has several backends on {address}: name one of {}",
+                choices.join(", ")
+            ))
+        }
+    }))
 }
 
 /// The refusal for a name that none of `services` has.

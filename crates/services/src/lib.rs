@@ -18,6 +18,7 @@ mod handle;
 mod lag;
 mod override_store;
 mod protocol;
+mod resolution;
 mod store;
 
 pub use configured::{Configured, format_value, with_overrides};

@@ -150,6 +150,14 @@ async fn connections_at_risk(daemon: &Arc<impl Daemon>, at_risk: &[(ServiceSpec,
             Risk::Removed => format!(
                 "service {name} has {connections}, which its removal would break: wait for them to end, or use --force"
             ),
+            Risk::Narrowed => format!(
+                "service {name} has {connections}, and those on the ports that it loses would break: wait for them to \
+                 end, or use --force"
+            ),
+            Risk::BackendMoved(backend) => format!(
+                "service {name} has {connections}, and those to NAT backend {backend} would break when another service \
+                 takes it: first run `phalanx backend remove {name} {backend} --wait`, or use --force"
+            ),
             Risk::Emptied => format!(
                 "service {name} has {connections} and would have no backend for new ones: add another backend first, \
                  or use --force"

@@ -136,8 +136,8 @@ impl CatalogDriver {
             let what =
                 key.backend.as_ref().map(|backend| format!("backend {backend} of ")).unwrap_or_default();
             let detail = format!(
-                "the change to {what}service {service} by {} on member {} was overwritten by one by {} on \
-                 member {}; the lost change was: {}",
+                "the change to {what}service {service} by {} on member {} was overwritten by a concurrent change that \
+                 {} made on member {}; the lost change was: {}",
                 loser.author.name,
                 loser.author.member,
                 winner.author.name,

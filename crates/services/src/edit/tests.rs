@@ -195,6 +195,84 @@ fn concurrent_writes_that_do_not_fit_together_lose_as_little_as_possible() {
     assert!(names.iter().all(|name| merged.find(name).is_some()));
 }
 
+/// Returns [`MAIL`] with method nat, and with these lines after its backend's address.
+fn nat(lines: &str) -> String {
+    MAIL.replace("ipip", "nat") + lines
+}
+
+#[test]
+fn records_of_a_dsr_service_keep_their_stored_form() {
+    let Member(applied) = Member::new(1);
+    let stored = applied.catalog.service("tcp 192.0.2.2:25").unwrap().definition().unwrap();
+    assert_eq!(stored.settings, r#"{"name":"mail","address":"192.0.2.2","port":25,"method":"ipip"}"#);
+    assert_eq!(stored.backends, [("10.0.2.21".to_owned(), r#"{"address":"10.0.2.21"}"#.to_owned())].into());
+}
+
+#[test]
+fn nat_backends_are_edited_by_address_and_port() {
+    let mut member = Member::new(1);
+    assert_eq!(member.risks(apply(&nat(""), false)), []);
+    for (edit, summary) in [
+        (apply(&nat(""), false), "method = \"nat\", backend 10.0.2.21 removed, backend 10.0.2.21:25 added"),
+        (put_backend("mail", "10.0.2.21:2525", ""), "backend 10.0.2.21:2525 added"),
+        (put_backend("mail", "10.0.2.21", "port = 2525\nweight = 5"), "backend 10.0.2.21:2525 weight = 5"),
+    ] {
+        assert_eq!(member.commit(edit), [format!("mail updated {summary}")]);
+    }
+    let refusal = |backend| match member.try_edit(remove_backend(backend)) {
+        Err(EditRefusal::Other(refusal)) => refusal,
+        result => panic!("{result:?}"),
+    };
+    assert!(
+        matches!(refusal("10.0.2.21"), Refusal::Conflict(text) if text.ends_with("10.0.2.21:25, 10.0.2.21:2525"))
+    );
+    assert!(matches!(refusal("10.0.2.21:26"), Refusal::Unknown("backend", _)));
+    assert_eq!(member.commit(remove_backend("10.0.2.21:25")), ["mail updated backend 10.0.2.21:25 removed"]);
+    assert_eq!(member.commit(remove_backend("10.0.2.21")), ["mail updated backend 10.0.2.21:2525 removed"]);
+}
+
+#[test]
+fn nat_backend_of_another_service_is_refused_and_moving_it_is_a_risk() {
+    let mut member = Member::new(1);
+    member.commit(apply(&nat(""), false));
+    let other = nat("port = 25\n").replace("mail", "other").replace("2.2\"", "2.3\"");
+    assert_eq!(member.invalid_field(apply(&other, false)), "service.backend");
+    let moved = nat("port = 26\n") + &other;
+    assert_eq!(member.risks(apply(&moved, false)), [Risk::BackendMoved("10.0.2.21:25".parse().unwrap())]);
+    assert_eq!(member.risks(apply(&nat("port = 26"), false)), []);
+    assert_eq!(member.risks(apply(&nat("port = 25").replacen("25", "587", 1), false)), [Risk::Removed]);
+}
+
+#[test]
+fn range_keeps_its_identity_and_must_not_overlap_either_source() {
+    let mut member = Member::new(1);
+    let range = |ports: &str| MAIL.replace("25", &format!("\"{ports}\""));
+    assert_eq!(member.risks(apply(&range("25-30"), false)), []);
+    assert_eq!(member.commit(apply(&range("25-30"), false)), ["mail updated port = \"25-30\""]);
+    assert_eq!(member.risks(apply(&range("25-29"), false)), [Risk::Narrowed]);
+    assert_eq!(member.invalid_field(apply(&range("30-31").replace("mail", "other"), false)), "service.port");
+    assert_eq!(member.invalid_field(apply(&range("70-90").replace("2.2\"", "2.1\""), false)), "service.port");
+    assert_eq!(member.commit(apply(&range("all").replace("mail", "rest"), false)), ["rest added"]);
+}
+
+#[test]
+fn backend_written_for_another_method_is_left_out_until_the_next_edit() {
+    let (mut a, mut b) = (Member::new(1), Member::new(2));
+    a.commit(put_backend("mail", "10.0.2.22", ""));
+    b.commit(apply(&nat(""), false));
+    let mut catalog = a.0.catalog.clone();
+    catalog.merge(b.0.catalog.snapshot());
+    let mut merged = Member(Applied::new(catalog, None));
+    assert_eq!(merged.0.services, b.0.services);
+    let [problem] = &merged.0.problems[..] else { panic!("{:?}", merged.0.problems) };
+    assert!(
+        problem.starts_with("backend 10.0.2.22 of service mail is not in force: it has no port"),
+        "{problem}"
+    );
+    merged.commit(put_backend("mail", "10.0.2.22", ""));
+    assert_eq!((merged.0.problems.len(), merged.0.services[0].backends.len()), (0, 2));
+}
+
 #[test]
 fn script_check_in_a_record_is_not_in_force() {
     let Member(applied) = Member::new(1);

@@ -1,0 +1,161 @@
+//! Decides which applied services and backends can be in force beside the file's.
+//!
+//! An edit that causes a conflict is refused, but a reload of the file or a concurrent write on another member can
+//! still cause one. The result depends only on the file and the services' content, so all members agree on it.
+
+use std::collections::HashMap;
+
+use phalanx_config::{Claims, Config, ServiceSpec};
+
+use crate::applied::describe;
+
+/// Returns the applied services that are in force, in their order, and a sentence for each conflict.
+///
+/// The file wins over the catalog. Within the catalog the lower VIP and port wins, and not the older record: a later
+/// edit of the winner would then reverse the result.
+pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpec>, Vec<String>) {
+    let all: Vec<&ServiceSpec> = file.services.iter().chain(applied).collect();
+    let mut resolver = Resolver { file, all: &all, claims: Claims::default(), conflicts: Vec::new() };
+    for (holder, service) in file.services.iter().enumerate() {
+        // A valid file has no conflicts of its own.
+        let _ = resolver.claims.claim_ports(service, holder);
+        for backend in &service.backends {
+            let _ = resolver.claims.claim_backend(service.protocol, backend, holder);
+        }
+    }
+    let holders = file.services.len()..all.len();
+    let mut by_priority: Vec<usize> = holders.clone().collect();
+    by_priority.sort_by_key(|holder| (all[*holder].address, all[*holder].port));
+    let mut admitted: HashMap<usize, ServiceSpec> =
+        by_priority.into_iter().filter_map(|holder| Some((holder, resolver.admit(holder)?))).collect();
+    (holders.filter_map(|holder| admitted.remove(&holder)).collect(), resolver.conflicts)
+}
+
+struct Resolver<'a> {
+    file: &'a Config,
+    /// The file's services followed by the applied ones. A holder in `claims` is an index.
+    all: &'a [&'a ServiceSpec],
+    claims: Claims,
+    conflicts: Vec<String>,
+}
+
+impl Resolver<'_> {
+    /// Returns an applied service without its conflicting parts, or `None` if it cannot be in force at all.
+    fn admit(&mut self, holder: usize) -> Option<ServiceSpec> {
+        let (applied, own) = (self.all[holder], self.file.member.address);
+        let name = &applied.name;
+        if applied.address == own {
+            self.conflicts.push(format!(
+                "applied service {name} is not in force, because its VIP is this member's address: change one"
+            ));
+            return None;
+        }
+        if let Err(earlier) = self.claims.claim_ports(applied, holder) {
+            let (ports, other) = (describe(self.all[earlier]), &self.all[earlier].name);
+            let reason = if earlier < self.file.services.len() {
+                format!(
+                    "the configuration file defines {ports} as service {other}: delete it from the file and reload, or \
+                     remove the applied one"
+                )
+            } else {
+                format!("its ports overlap those of applied service {other} on {ports}: change or remove one")
+            };
+            self.conflicts.push(format!("applied service {name} is not in force, because {reason}"));
+            return None;
+        }
+        let mut service = applied.clone();
+        service.backends.retain(|backend| {
+            let Err(earlier) = self.claims.claim_backend(applied.protocol, backend, holder) else { return true };
+            self.conflicts.push(format!(
+                "backend {} of applied service {name} is not in force, because NAT service {} also has it: remove it \
+                 from one of them",
+                backend.key(),
+                self.all[earlier].name
+            ));
+            false
+        });
+        // For example, the previous load balancer was retired and then became a member.
+        let ignored = [
+            service.gateway.take_if(|gateway| *gateway == own).map(|_| "gateway"),
+            service.previous.take_if(|previous| previous.address == own).map(|_| "previous"),
+        ];
+        self.conflicts.extend(ignored.into_iter().flatten().map(|field| {
+            format!(
+                "the setting {field} of applied service {name} is not in force, because it is this member's address: \
+                 change or remove it"
+            )
+        }));
+        Some(service)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_config::fixtures::{SMALL, good};
+
+    use super::*;
+
+    /// Returns a service on the VIP of [`SMALL`], with these further lines.
+    fn service(name: &str, port: &str, method: &str, lines: &str) -> ServiceSpec {
+        let text = SMALL.replace("web", name).replace("port = 80", &format!("port = {port}"));
+        good(&(text.replace("ipip", method) + lines)).services.remove(0)
+    }
+
+    /// Resolves the services in both orders, and returns a line for each one in force, and the conflicts.
+    fn outcome(file: ServiceSpec, mut applied: Vec<ServiceSpec>) -> (Vec<String>, Vec<String>) {
+        let file = Config { services: vec![file], ..good(SMALL) };
+        let (services, conflicts) = resolve(&file, &applied);
+        applied.reverse();
+        let (mut reversed, same_conflicts) = resolve(&file, &applied);
+        reversed.reverse();
+        assert_eq!((&services, &conflicts), (&reversed, &same_conflicts));
+        let line = |service: &ServiceSpec| {
+            let backends: Vec<String> = service.backends.iter().map(|one| one.key().to_string()).collect();
+            format!("{} {}", service.name, backends.join(" "))
+        };
+        (services.iter().map(line).collect(), conflicts)
+    }
+
+    #[test]
+    fn file_and_then_the_lower_port_wins_overlapping_ports() {
+        let on = |name, port| service(name, port, "l2", "");
+        let applied = vec![
+            on("inside", "85"),
+            on("high", "\"1000-1100\""),
+            on("low", "\"900-1000\""),
+            on("beyond", "1050"),
+            on("rest", "\"all\""),
+        ];
+        let (services, conflicts) = outcome(on("web", "\"80-90\""), applied);
+        assert_eq!(services, ["low 10.0.2.21", "beyond 10.0.2.21", "rest 10.0.2.21"]);
+        let [inside, high] = &conflicts[..] else { panic!("{conflicts:?}") };
+        assert!(inside.contains("inside") && inside.contains("file defines tcp 192.0.2.1:80-90"), "{inside}");
+        assert!(high.contains("service high is not") && high.contains("applied service low"), "{high}");
+    }
+
+    #[test]
+    fn shared_nat_backend_is_left_out_of_the_later_service() {
+        let lines =
+            |second: u16| format!("port = 1\n[[service.backend]]\naddress = \"10.0.2.22\"\nport = {second}");
+        let nat = |name, port, second| service(name, port, "nat", &lines(second));
+        let applied = vec![nat("c", "100", 3), nat("b", "20", 3), nat("moved", "80", 3), nat("d", "200", 4)];
+        let (services, conflicts) = outcome(nat("web", "80", 2), applied);
+        assert_eq!(services, ["c ", "b 10.0.2.22:3", "d 10.0.2.22:4"]);
+        let lost =
+            "backend 10.0.2.22:3 of applied service c is not in force, because NAT service b also has it";
+        assert!(conflicts.len() == 5 && conflicts.iter().any(|one| one.starts_with(lost)), "{conflicts:?}");
+    }
+
+    #[test]
+    fn gateway_or_previous_on_this_member_is_ignored() {
+        let (file, plain) = (good(SMALL), service("api", "81", "nat", ""));
+        let with = |address| {
+            let previous = phalanx_config::Previous { address, method: phalanx_flow::Method::L2 };
+            [ServiceSpec { gateway: Some(address), previous: Some(previous), ..plain.clone() }]
+        };
+        let (services, conflicts) = resolve(&file, &with(file.member.address));
+        assert_eq!((services, conflicts.len()), (vec![plain.clone()], 2));
+        let elsewhere = with([10, 0, 1, 5].into());
+        assert_eq!(resolve(&file, &elsewhere), (elsewhere.to_vec(), vec![]));
+    }
+}

@@ -12,6 +12,8 @@ pub enum Method {
     IpIp = 1,
     /// IP in UDP, as Linux FOU/GUE decodes it (GUE version 1: no header of its own).
     Gue = 2,
+    /// Rewrite the destination address and port. Replies return through a member: see [`crate::nat`].
+    Nat = 3,
 }
 
 impl Method {
@@ -22,6 +24,7 @@ impl Method {
             0 => Some(Self::L2),
             1 => Some(Self::IpIp),
             2 => Some(Self::Gue),
+            3 => Some(Self::Nat),
             _ => None,
         }
     }
@@ -33,7 +36,8 @@ impl Method {
 pub struct BackendId {
     /// The address that packets are sent to. An IPv4 address is stored IPv4-mapped.
     pub address: [u8; 16],
-    /// UDP port of the decapsulator for [`Method::Gue`], otherwise zero; network byte order.
+    /// The decapsulator's UDP port for [`Method::Gue`], the backend's port for [`Method::Nat`], and otherwise zero;
+    /// network byte order.
     pub port: [u8; 2],
     /// The forwarding [`Method`], as a number.
     pub method: u8,
@@ -42,10 +46,10 @@ pub struct BackendId {
 }
 
 impl BackendId {
-    /// The id of the backend at `address`. `port` is ignored unless `method` is GUE.
+    /// The id of the backend at `address`. `port` is ignored unless `method` is GUE or NAT.
     pub const fn new(address: IpAddr, method: Method, port: u16) -> Self {
         let (octets, family) = crate::key::octets(address);
-        let port = if matches!(method, Method::Gue) { port.to_be_bytes() } else { [0; 2] };
+        let port = if matches!(method, Method::Gue | Method::Nat) { port.to_be_bytes() } else { [0; 2] };
         Self { address: octets, port, method: method as u8, family }
     }
 
@@ -67,7 +71,12 @@ impl BackendId {
 
 impl core::fmt::Debug for BackendId {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "{} by {:?}", self.ip(), Method::from_u8(self.method))
+        match Method::from_u8(self.method) {
+            method @ Some(Method::Nat) => {
+                write!(f, "{} port {} by {method:?}", self.ip(), u16::from_be_bytes(self.port))
+            }
+            method => write!(f, "{} by {method:?}", self.ip()),
+        }
     }
 }
 

@@ -15,8 +15,7 @@ use crate::{BackendId, BackendIndex};
 pub use on_demand::BackendList;
 pub use whole_table::{Contest, WholeTable, Winners};
 
-/// The number of hash slots per service. A flow's slot is the low 16 bits of its hash, which also select its rendezvous
-/// row (hash bucket).
+/// The number of hash slots per service. [`Affinity::slot`](crate::Affinity::slot) maps a flow to one.
 pub const SLOTS: usize = 65_536;
 
 /// A backend and its weight.

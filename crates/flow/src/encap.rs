@@ -19,6 +19,7 @@ pub use icmp::{IcmpError, ReplyError, echo_reply, icmp_error, tcp_reset, too_big
 use crate::Method;
 use crate::checksum;
 use crate::key::UDP;
+use crate::nat::{self, Checksum, Endpoint, Side};
 use crate::packet::{Frame, Packet};
 
 /// Length of an Ethernet header in bytes.
@@ -64,7 +65,7 @@ pub struct Outer {
     pub destination: [u8; 16],
     /// UDP source port, 49,152 to 65,535: see [`source_port`].
     pub source_port: u16,
-    /// UDP port of the decapsulator, or of the member ([`GENEVE_PORT`]).
+    /// The port of the decapsulator, of a NAT backend, or of the member ([`GENEVE_PORT`]).
     pub destination_port: u16,
     /// The IPv6 flow label, in the low 20 bits. It lets routers apply ECMP to tunnel packets (RFC 6438).
     pub flow_label: u32,
@@ -125,7 +126,7 @@ pub enum EncapError {
 #[inline(always)]
 pub const fn overhead(method: Method, family: u8) -> u16 {
     match method {
-        Method::L2 => 0,
+        Method::L2 | Method::Nat => 0,
         Method::IpIp => ip_length(family) as u16,
         Method::Gue => ip_length(family).wrapping_add(UDP_LENGTH) as u16,
     }
@@ -170,6 +171,8 @@ pub const fn spread_source(source: [u8; 16], bits: u32, flow_hash: u64) -> [u8; 
 ///
 /// The type of service is copied to the outer header: DSCP as in the uniform model of RFC 2983, and ECN as in the
 /// normal mode of RFC 6040 §4.1.
+///
+/// With [`Method::Nat`] this is [`nat::forward`] for a complete checksum, which refuses ICMP errors.
 #[inline(always)]
 pub fn encapsulate<F: Frame>(
     frame: &mut F,
@@ -182,6 +185,11 @@ pub fn encapsulate<F: Frame>(
         Method::L2 => forward_l2(frame, packet, mtu, link),
         Method::IpIp => wrap(frame, packet, outer, Layer::Ip, mtu, link),
         Method::Gue => wrap(frame, packet, outer, Layer::Udp, mtu, link),
+        Method::Nat if outer.family != packet.key.family => Err(EncapError::NoRoom),
+        Method::Nat => {
+            let backend = Endpoint { address: outer.destination, port: outer.destination_port.to_be_bytes() };
+            nat::forward(frame, packet, Side::Destination, &backend, Checksum::Complete, mtu, link)
+        }
     }
 }
 
@@ -205,15 +213,22 @@ pub fn forward_l2<F: Frame>(
     mtu: u16,
     link: &LinkHeader,
 ) -> Result<(), EncapError> {
+    check_mtu_and_ttl(packet, mtu)?;
+    expand_head(frame, packet, 0)?;
+    decrement_ttl(frame, packet.key.family, ETHERNET)?;
+    headers::ethernet(frame, link, packet.key.family)
+}
+
+/// The checks of a router before it forwards a packet without encapsulation.
+#[inline(always)]
+pub(crate) const fn check_mtu_and_ttl(packet: &Packet, mtu: u16) -> Result<(), EncapError> {
     if packet.l3_length > mtu {
         return Err(EncapError::TooBig { mtu });
     }
     if packet.ttl <= 1 {
         return Err(EncapError::TtlExpired);
     }
-    expand_head(frame, packet, 0)?;
-    decrement_ttl(frame, packet.key.family, ETHERNET)?;
-    headers::ethernet(frame, link, packet.key.family)
+    Ok(())
 }
 
 /// Encapsulates a packet in Geneve over UDP, for a hand-off to another member.
@@ -319,6 +334,6 @@ fn expand_head<F: Frame>(frame: &mut F, packet: &Packet, added: usize) -> Result
 
 /// Turns a failed write into [`EncapError::NoRoom`].
 #[inline(always)]
-const fn written(ok: bool) -> Result<(), EncapError> {
+pub(crate) const fn written(ok: bool) -> Result<(), EncapError> {
     if ok { Ok(()) } else { Err(EncapError::NoRoom) }
 }

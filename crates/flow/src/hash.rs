@@ -14,7 +14,8 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The two multipliers of the finaliser of splitmix64 (variant 13 of David Stafford's).
 const STAFFORD: [u64; 2] = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
-/// A keyed 64-bit hash of a flow key. Its low 16 bits select the row (for the owner) and the hash slot (for the backend).
+/// A keyed 64-bit hash of a flow key. Its low 16 bits select the row (for the owner) and, without
+/// [`Affinity`](crate::Affinity), the hash slot (for the backend).
 ///
 /// It uses only multiplications, shifts and XORs, so it is cheap in eBPF too: four multiplications for IPv4 and seven
 /// for IPv6. The key makes it hard to aim traffic at one row, but the hash is not a message authentication code.
@@ -40,8 +41,21 @@ pub fn flow_hash(seed: FlowSeed, key: &FlowKey) -> u64 {
         let state = absorb(state, destination_high, multiplier);
         absorb(state, destination_low, multiplier)
     };
+    finalise(absorb(state, last ^ k1, GOLDEN))
+}
+
+/// A keyed 64-bit hash of an address prefix, which is given as two words.
+#[inline(always)]
+pub(crate) const fn prefix_hash(FlowSeed([k0, k1]): FlowSeed, high: u64, low: u64) -> u64 {
+    let multiplier = k1 | 1;
+    let state = absorb(absorb(k0 ^ GOLDEN, high, multiplier), low, multiplier);
+    finalise(absorb(state, k1, GOLDEN))
+}
+
+/// The finaliser of splitmix64.
+#[inline(always)]
+const fn finalise(state: u64) -> u64 {
     let [m0, m1] = STAFFORD;
-    let state = absorb(state, last ^ k1, GOLDEN);
     let state = (state ^ (state >> 30)).wrapping_mul(m0);
     let state = (state ^ (state >> 27)).wrapping_mul(m1);
     state ^ (state >> 31)
@@ -56,7 +70,7 @@ const fn absorb(state: u64, word: u64, multiplier: u64) -> u64 {
 
 /// The two little-endian words of an address.
 #[inline(always)]
-const fn halves(octets: [u8; 16]) -> (u64, u64) {
+pub(crate) const fn halves(octets: [u8; 16]) -> (u64, u64) {
     let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = octets;
     (u64::from_le_bytes([a, b, c, d, e, f, g, h]), u64::from_le_bytes([i, j, k, l, m, n, o, p]))
 }

@@ -28,6 +28,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+mod affinity;
 mod backend;
 #[cfg(feature = "alloc")]
 pub mod backend_slots;
@@ -43,6 +44,7 @@ pub mod hash;
 pub mod key;
 pub mod member;
 pub mod microflow_cache;
+pub mod nat;
 pub mod packet;
 #[cfg(feature = "alloc")]
 mod rendezvous_ranking;
@@ -59,6 +61,7 @@ pub mod siphash;
 pub mod syn_flood;
 mod wire_version;
 
+pub use affinity::Affinity;
 pub use backend::{BackendId, BackendIndex, Method};
 #[cfg(feature = "alloc")]
 pub use backend_slots::{BackendList, BackendTable, RankedBackend};

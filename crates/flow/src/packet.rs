@@ -9,7 +9,7 @@ pub(crate) mod test_packets;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use parse::{ETHERTYPE_IPV4, ETHERTYPE_IPV6};
+pub(crate) use parse::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, quoted_ports_offset};
 pub use parse::{ParseError, Reason, parse, parse_plain};
 pub use reader::{Frame, FrameBuf, HEADROOM, Reader};
 

@@ -100,7 +100,7 @@ pub fn decline_record<T: Tables>(decision: &mut Decision, tables: &T) -> bool {
     let is_declined = !decision.urgent
         && matches!(decision.event, Some(FlowEventKind::New))
         && matches!(decision.verdict, Verdict::Forward(_))
-        && is_recoverable(decision.service, decision.hash, decision.entry.backend, tables);
+        && is_recoverable(decision.service, decision.slot, decision.entry.backend, tables);
     if is_declined {
         (decision.action, decision.event) = (Action::Keep, None);
     }
@@ -111,12 +111,11 @@ pub fn decline_record<T: Tables>(decision: &mut Decision, tables: &T) -> bool {
 ///
 /// With several sites or during a handover, an unknown segment visits further members, which may hash it differently
 /// or drop it. After the loss of a member it is hashed over the earlier backends.
-#[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
 #[inline(always)]
-pub fn is_recoverable<T: Tables>(service: u32, hash: u64, backend: BackendIndex, tables: &T) -> bool {
+pub fn is_recoverable<T: Tables>(service: u32, slot: u16, backend: BackendIndex, tables: &T) -> bool {
     tables.local().site == 0
         && !tables.is_in_handover()
-        && tables.hashed_choice(service, hash as u16, Began::Earlier).backend == backend
+        && tables.hashed_choice(service, slot, Began::Earlier).backend == backend
 }
 
 #[cfg(test)]

@@ -334,7 +334,10 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
         services: vec![PlanService {
             address: VIP.into(),
             port: PORT,
+            last_port: PORT,
             protocol: 17,
+            affinity: None,
+            allowed_sources: [].into(),
             slots: Arc::new(Slots::all(BackendIndex(0))),
             earlier: None,
             remapped: None,
@@ -350,10 +353,13 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             id: BackendId::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), Method::L2, 0),
             source: MEMBER,
         }],
+        nat_replies: [].into(),
+        gateways: Vec::new(),
     };
     let forwarder = RawsockForwarder::start(&Config::new(vec!["in1".to_owned()], MEMBER), plan)?;
     forwarder.set_next_hops(NextHops {
         sources: Vec::new(),
+        local_addresses: Vec::new(),
         members: vec![None],
         backends: vec![Some(NextHop {
             interface: path.egress,

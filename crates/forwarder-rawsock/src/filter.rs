@@ -5,9 +5,10 @@
 //! addresses between them. The engine ignores those copies and the kernel keeps the originals, so every frame still has one owner.
 
 pub(crate) mod ingress;
+mod nat_replies;
 mod search;
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use phalanx_netlink::BpfInstruction;
 use phalanx_netlink::classic_bpf::{
@@ -15,6 +16,7 @@ use phalanx_netlink::classic_bpf::{
     LDX_MSH, RET, ST_MEM,
 };
 
+pub(crate) use nat_replies::NatReplies;
 use search::{EXACT, Verdicts, search};
 
 /// The socket filter's verdict that accepts the whole frame.
@@ -24,6 +26,8 @@ const IGNORE: u32 = 0;
 /// `TC_ACT_SHOT` and `TC_ACT_UNSPEC`, include/uapi/linux/pkt_cls.h.
 const TC_DROP: u32 = 2;
 const TC_NEXT: u32 = u32::MAX;
+/// A placeholder for a verdict, which [`continuing`] replaces by a jump.
+const CONTINUE: u32 = 0x7fff_ffff;
 
 /// The number of instructions that match one peer's MAC address.
 const PEER_INSTRUCTIONS: usize = 5;
@@ -51,23 +55,26 @@ const FIRST_DISCOVERY: u32 = 133;
 const LAST_DISCOVERY: u32 = 137;
 
 /// The most IPv4 and IPv6 address ranges in a socket filter. It then takes less than 8 kB of `optmem_max`, whose
-/// default is 20,480 bytes before Linux 6.8. While one filter replaces another, both are charged.
+/// default is 20,480 bytes before Linux 6.8. While one filter replaces another, both are charged. The
+/// test for NAT replies takes the place of half of the ranges.
 const SOCKET_RANGES: [usize; 2] = [32, 16];
 
-/// The most instructions of one classic tc filter, excluding those for peer MAC addresses. The kernel describes a
-/// filter in a netlink message, for which it guarantees only a page (`NLMSG_GOODSIZE`).
+/// The most instructions of one classic tc filter, excluding those for peer MAC addresses and for the destinations that
+/// are exempt from NAT. The kernel describes a filter in a netlink message, for which it guarantees only a page (`NLMSG_GOODSIZE`).
 const PART_INSTRUCTIONS: usize = 400;
 
 /// The frames that the member handles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Selection {
-    /// The VIPs, sorted and without duplicates.
+    /// The VIPs and gateways, sorted and without duplicates.
     pub(crate) services: Vec<IpAddr>,
     /// The address and port at which the member receives hand-offs.
     pub(crate) hand_off: (IpAddr, u16),
     /// The sorted MAC addresses of the members that use this host as a backend. Their frames to VIPs are already
     /// balanced, and go to the kernel.
     pub(crate) peer_macs: Vec<[u8; 6]>,
+    /// The replies of NAT backends.
+    pub(crate) nat_replies: NatReplies,
 }
 
 impl Selection {
@@ -75,7 +82,7 @@ impl Selection {
         let mut services: Vec<IpAddr> = services.into_iter().collect();
         services.sort();
         services.dedup();
-        Self { services, hand_off, peer_macs: Vec::new() }
+        Self { services, hand_off, peer_macs: Vec::new(), nat_replies: NatReplies::default() }
     }
 
     /// Sets the MAC addresses of the members that use this host as a backend.
@@ -89,50 +96,52 @@ impl Selection {
     /// The frames that either selection includes.
     pub(crate) fn union(&self, other: &Self) -> Self {
         let peer_macs = self.peer_macs.iter().filter(|peer| other.peer_macs.contains(*peer)).copied();
-        Self::new(self.services.iter().chain(&other.services).copied(), other.hand_off)
-            .with_peer_macs(peer_macs.collect())
+        let both = Self::new(self.services.iter().chain(&other.services).copied(), other.hand_off);
+        Self {
+            nat_replies: self.nat_replies.union(&other.nat_replies),
+            ..both.with_peer_macs(peer_macs.collect())
+        }
     }
 
     /// The packet socket's program. It accepts at least what [`Self::drop_program`] drops.
     pub(crate) fn socket_program(&self) -> Vec<BpfInstruction> {
-        self.program(&self.services, SOCKET_RANGES, Verdicts { hit: ACCEPT, miss: IGNORE })
+        let replies = (!self.nat_replies.backends.is_empty()).then(|| self.nat_replies.socket_test());
+        let ranges = SOCKET_RANGES.map(|ranges| if replies.is_some() { ranges / 2 } else { ranges });
+        self.program(&self.services, ranges, replies, Verdicts { hit: ACCEPT, miss: IGNORE })
     }
 
     /// The program for tc ingress, to be translated to eBPF. It may be too long for a classic filter.
     pub(crate) fn drop_program(&self) -> Vec<BpfInstruction> {
-        self.drop_program_of(&self.services)
+        self.drop_program_of(&self.services, &self.nat_replies.backends)
     }
 
     /// [`Self::drop_program`] for the frames from these MAC addresses only, of which there must be at least one.
     pub(crate) fn drop_program_for(&self, senders: &[[u8; 6]]) -> Vec<BpfInstruction> {
-        let mut program = from_peer_macs(senders, TC_DROP);
-        // A match skips the verdict for other senders, instead of returning one.
-        let end = program.len();
-        for (at, instruction) in program.iter_mut().enumerate().filter(|(_, found)| found.code == RET) {
-            *instruction = ins(JUMP, 0, 0, (end - at) as u32);
-        }
+        let mut program = from_peer_macs(senders, CONTINUE);
         program.push(ins(RET, 0, 0, TC_NEXT));
+        let mut program = continuing(program);
         program.extend(self.drop_program());
         program
     }
 
-    /// [`Self::drop_program`] as a chain of classic filters, each of which drops some of the VIPs. Any 32 VIPs fit one
-    /// filter.
+    /// [`Self::drop_program`] as a chain of classic filters, each of which drops some of the VIPs or some of the NAT
+    /// replies. Any 32 VIPs fit one filter.
     pub(crate) fn drop_filters(&self) -> Vec<Vec<BpfInstruction>> {
-        let (mut filters, mut pending) = (Vec::new(), vec![&self.services[..]]);
-        while let Some(vips) = pending.pop() {
-            let program = self.drop_program_of(vips);
-            if program.len() <= PART_INSTRUCTIONS + self.peer_macs.len() * PEER_INSTRUCTIONS {
-                filters.push(program);
-            } else {
-                pending.extend(<[_; 2]>::from(vips.split_at(vips.len() / 2)));
-            }
+        let limit = PART_INSTRUCTIONS + self.peer_macs.len() * PEER_INSTRUCTIONS;
+        let mut filters = split(&self.services, limit, |vips| self.drop_program_of(vips, &[]));
+        for family in
+            self.nat_replies.backends.chunk_by(|(one, _), (other, _)| one.is_ipv4() == other.is_ipv4())
+        {
+            // Every filter repeats the exempt destinations, so leave room for backends however many there are.
+            let limit = limit.max(self.drop_program_of(&[], &family[..1]).len() + PART_INSTRUCTIONS / 4);
+            filters.extend(split(family, limit, |backends| self.drop_program_of(&[], backends)));
         }
         filters
     }
 
-    fn drop_program_of(&self, vips: &[IpAddr]) -> Vec<BpfInstruction> {
-        self.program(vips, [EXACT; 2], Verdicts { hit: TC_DROP, miss: TC_NEXT })
+    fn drop_program_of(&self, vips: &[IpAddr], backends: &[(SocketAddr, u8)]) -> Vec<BpfInstruction> {
+        let replies = (!backends.is_empty()).then(|| self.nat_replies.drop_test(backends));
+        self.program(vips, [EXACT; 2], replies, Verdicts { hit: TC_DROP, miss: TC_NEXT })
     }
 
     /// Whether `program` is the drop filter of the member with this hand-off address. Releases 0.1 and 0.2 have the
@@ -143,7 +152,14 @@ impl Selection {
         program.windows(test.len()).any(|window| window.iter().map(operation).eq(test.iter().map(operation)))
     }
 
-    fn program(&self, vips: &[IpAddr], ranges: [usize; 2], verdicts: Verdicts) -> Vec<BpfInstruction> {
+    /// `replies` is the code that decides on packets to other addresses than the VIPs, if any are selected.
+    fn program(
+        &self,
+        vips: &[IpAddr],
+        ranges: [usize; 2],
+        replies: Option<Vec<BpfInstruction>>,
+        verdicts: Verdicts,
+    ) -> Vec<BpfInstruction> {
         // Ignore frames for other MAC addresses. A switch floods frames for unknown destinations, and virtual and
         // promiscuous interfaces deliver them. Members would otherwise forward each other's frames again.
         let mut program = vec![
@@ -153,9 +169,42 @@ impl Selection {
         ];
         program.extend(own_address(self.hand_off, verdicts));
         program.extend(from_peer_macs(&self.peer_macs, verdicts.miss));
-        program.extend(to_vips(vips, ranges, verdicts));
+        if let Some(replies) = replies {
+            program.extend(continuing(to_vips(vips, ranges, Verdicts { miss: CONTINUE, ..verdicts })));
+            program.extend(replies);
+        } else {
+            program.extend(to_vips(vips, ranges, verdicts));
+        }
         program
     }
+}
+
+/// Compiles `items` to several programs of at most `limit` instructions, which must suffice for any single item.
+fn split<T>(
+    items: &[T],
+    limit: usize,
+    compile: impl Fn(&[T]) -> Vec<BpfInstruction>,
+) -> Vec<Vec<BpfInstruction>> {
+    let (mut programs, mut pending) = (Vec::new(), vec![items]);
+    while let Some(items) = pending.pop() {
+        let program = compile(items);
+        if program.len() <= limit {
+            programs.push(program);
+        } else {
+            pending.extend(<[_; 2]>::from(items.split_at(items.len() / 2)));
+        }
+    }
+    programs
+}
+
+/// Makes `code` go on with the instruction after it wherever it would return [`CONTINUE`].
+fn continuing(mut code: Vec<BpfInstruction>) -> Vec<BpfInstruction> {
+    for (following, instruction) in (0..).zip(code.iter_mut().rev()) {
+        if (instruction.code, instruction.k) == (RET, CONTINUE) {
+            *instruction = ins(JUMP, 0, 0, following);
+        }
+    }
+    code
 }
 
 /// Decides on packets to the member's own address, which is never a VIP. Others fall through.
@@ -230,13 +279,7 @@ fn from_peer_macs(peer_macs: &[[u8; 6]], verdict: u32) -> Vec<BpfInstruction> {
 
 /// Returns a hit for packets to these sorted VIPs, also behind one more VLAN tag, and a miss for all other frames.
 fn to_vips(vips: &[IpAddr], [ranges4, ranges6]: [usize; 2], verdicts: Verdicts) -> Vec<BpfInstruction> {
-    let (mut vips4, mut vips6) = (Vec::new(), Vec::new());
-    for vip in vips {
-        match vip {
-            IpAddr::V4(vip) => vips4.push([vip.to_bits()]),
-            IpAddr::V6(vip) => vips6.push(words(*vip)),
-        }
-    }
+    let (vips4, vips6) = by_family(vips.iter().copied());
     // Loads the ethertype, and puts the offset of the IP header into the index register.
     let mut program = vec![
         ins(LDX_IMM, 0, 0, ETHERNET),
@@ -264,6 +307,18 @@ fn to_vips(vips: &[IpAddr], [ranges4, ranges6]: [usize; 2], verdicts: Verdicts) 
     }
     program.extend(search(&vips6, ranges6, verdicts));
     program
+}
+
+/// The IPv4 and the IPv6 addresses, as keys for a search.
+fn by_family(addresses: impl Iterator<Item = IpAddr>) -> (Vec<[u32; 1]>, Vec<[u32; 4]>) {
+    let (mut v4, mut v6) = (Vec::new(), Vec::new());
+    for address in addresses {
+        match address {
+            IpAddr::V4(address) => v4.push([address.to_bits()]),
+            IpAddr::V6(address) => v6.push(words(address)),
+        }
+    }
+    (v4, v6)
 }
 
 fn words(address: Ipv6Addr) -> [u32; 4] {

@@ -1,7 +1,7 @@
 //! A forwarder on `AF_PACKET` sockets. It runs on any Linux with raw sockets.
 //!
 //! The sockets receive frames before tc ingress, where a filter drops exactly the frames that the member handles.
-//! Either the member or the kernel therefore handles each frame, never both. After a SIGKILL the filter stays in place,
+//! Either the member or the kernel therefore handles each frame (`filter::nat_replies` has the one exception). After a SIGKILL the filter stays in place,
 //! because the kernel must not handle these packets even while no member runs. The next start takes it over.
 //!
 //! Invariant: this crate only moves bytes. [`phalanx_forwarder::rewrite`] and the engine determine what happens to a
@@ -27,19 +27,19 @@ use std::time::Duration;
 use phalanx_flow::{BackendId, MemberSlot};
 use phalanx_forwarder::engine::{Engine, TableLimits};
 use phalanx_forwarder::{
-    Counters, Drop as Reason, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, Plan,
-    SendError, delegate_flow_table, delegate_forwarder, rewrite,
+    Counters, Drop as Reason, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops,
+    Plan, SendError, delegate_flow_table, delegate_forwarder, rewrite,
 };
-use phalanx_netlink::FrameSender;
+use phalanx_netlink::{FrameSender, RoutedSender};
 
 pub use error::StartError;
-use filter::Selection;
 use filter::ingress::Ingress;
 pub use filter::ingress::{
     cancel_drop_after_leaving, detach, drop_after_leaving, drop_senders_after_leaving,
 };
+use filter::{NatReplies, Selection};
 use interfaces::Interfaces;
-use worker::{ClientSockets, Worker, WorkerState};
+use worker::{Worker, WorkerState};
 
 /// include/uapi/linux/udp.h
 const UDP_NO_CHECK6_RX: libc::c_int = 102;
@@ -114,7 +114,7 @@ impl RawsockForwarder {
         if config.interfaces.is_empty() {
             return Err(StartError::NoInterfaces);
         }
-        let selection = select(&plan, config.data_address)?;
+        let selection = select(&plan, &NextHops::default(), config.data_address)?;
         let handoff_port = plan.handoff.port;
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let mut ingress = Ingress::open(selection.hand_off)
@@ -141,7 +141,7 @@ impl RawsockForwarder {
         let mut workers = Vec::new();
         for (index, (rings, new_rings)) in rings.into_iter().zip(inboxes).enumerate() {
             let clients =
-                ClientSockets::open().map_err(|error| StartError::system("open raw sockets", error))?;
+                RoutedSender::open().map_err(|error| StartError::system("open raw sockets", error))?;
             workers.push(Worker {
                 shared: Arc::clone(&shared),
                 index,
@@ -253,8 +253,8 @@ impl Forwarder for RawsockForwarder {
 
     fn install(&self, plan: Plan) -> Result<(), InstallError> {
         let mut reception = lock(&self.reception);
-        let selection =
-            select(&plan, self.data_address)?.with_peer_macs(reception.selection.peer_macs.clone());
+        let selection = select(&plan, &self.engine.next_hops(), self.data_address)?
+            .with_peer_macs(reception.selection.peer_macs.clone());
         if plan.handoff.port != reception.selection.hand_off.1 {
             return Err(InstallError::Inconsistent(
                 "changing the hand-off port requires a restart".to_owned(),
@@ -268,6 +268,20 @@ impl Forwarder for RawsockForwarder {
                 tracing::error!(%error, "cannot restore the filters after a rejected forwarding plan");
             }
         })
+    }
+
+    fn set_next_hops(&self, next_hops: NextHops) {
+        let has_other_addresses = self.engine.next_hops().local_addresses != next_hops.local_addresses;
+        self.engine.set_next_hops(next_hops);
+        if !has_other_addresses {
+            return;
+        }
+        let mut reception = lock(&self.reception);
+        let nat_replies = NatReplies::of(&self.engine.plan().plan, &self.engine.next_hops());
+        let selection = Selection { nat_replies, ..reception.selection.clone() };
+        if let Err(error) = reception.select(selection) {
+            tracing::error!(%error, "cannot update the filters for NAT replies; health checks from a new address of this host will fail");
+        }
     }
 
     fn follow_interfaces(&self) -> Vec<InterfaceFault> {
@@ -323,10 +337,10 @@ impl Forwarder for RawsockForwarder {
 }
 
 /// The filter that selects this member's frames for a forwarding plan. Fails if the plan has too many VIPs.
-fn select(plan: &Plan, data_address: IpAddr) -> Result<Selection, InstallError> {
-    let vips = plan.services.iter().map(|service| service.address);
-    ForwarderKind::Rawsock.check_limits(vips.clone())?;
-    Ok(Selection::new(vips, (data_address, plan.handoff.port)))
+fn select(plan: &Plan, next_hops: &NextHops, data_address: IpAddr) -> Result<Selection, InstallError> {
+    ForwarderKind::Rawsock.check_limits(plan.services.iter().map(|service| service.address))?;
+    let selection = Selection::new(plan.addresses(), (data_address, plan.handoff.port));
+    Ok(Selection { nat_replies: NatReplies::of(plan, next_hops), ..selection })
 }
 
 /// Opens the UDP socket of the hand-off port. It receives the fragmented hand-offs that the kernel reassembles, and

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  ring of each interface ──► blocks ──► 64 frames a batch: rewrite::process ──► Transmit ──► sendmmsg
-//!  UDP socket of the hand-off port ──► hand-offs that the kernel reassembled ──►┘         └─► raw sockets: ICMP to clients
+//!  UDP socket of the hand-off port ──► hand-offs that the kernel reassembled ──►┘         └─► raw sockets: ICMP, NAT replies
 //! ```
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
 use phalanx_forwarder::engine::{Engine, Prefetcher};
 use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
 use phalanx_forwarder::{Drop as Reason, STALE_AFTER};
-use socket2::{Domain, Protocol, Socket, Type};
+use phalanx_netlink::RoutedSender;
 
 use crate::interfaces::NewRing;
 use crate::offloads::big_tcp::BigTcp;
@@ -69,7 +69,7 @@ pub(crate) struct Worker {
     pub(crate) old_rings: Sender<Ring>,
     /// Receives the hand-offs that the kernel reassembled. Only one thread has this socket.
     pub(crate) reassembled: Option<UdpSocket>,
-    pub(crate) clients: ClientSockets,
+    pub(crate) clients: RoutedSender,
 }
 
 impl Worker {
@@ -217,7 +217,7 @@ fn process_block(
 /// The [`Sink`] of one thread.
 struct Output<'a> {
     transmit: &'a mut Transmit,
-    clients: &'a ClientSockets,
+    clients: &'a RoutedSender,
 }
 
 impl Sink for Output<'_> {
@@ -231,52 +231,16 @@ impl Sink for Output<'_> {
         self.transmit.push_copy(interface, frame);
     }
 
-    fn to_client(&mut self, ip_packet: &[u8]) {
-        self.clients.send(ip_packet);
+    fn to_client(&mut self, ip_packet: &[u8]) -> io::Result<()> {
+        self.clients.send(ip_packet)
+    }
+
+    fn path_mtu(&mut self, ip_packet: &[u8]) -> io::Result<u16> {
+        RoutedSender::path_mtu(ip_packet)
     }
 
     fn pass(&mut self) {
         // The socket received a copy. The kernel has the original, unless tc dropped it for a VIP that was being added or removed.
-    }
-}
-
-/// Raw IP sockets through which the kernel routes the member's ICMP errors, from a VIP to a client.
-#[derive(Debug)]
-pub(crate) struct ClientSockets {
-    v4: Option<Socket>,
-    v6: Option<Socket>,
-}
-
-impl ClientSockets {
-    /// Opens a socket for each address family that the host supports.
-    pub(crate) fn open() -> io::Result<Self> {
-        let open = |domain| {
-            // With IPPROTO_RAW the packet includes its own IP header (raw(7)).
-            match Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW))) {
-                Ok(socket) => {
-                    socket.set_nonblocking(true)?;
-                    Ok(Some(socket))
-                }
-                Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => Ok(None),
-                Err(error) => Err(error),
-            }
-        };
-        Ok(Self { v4: open(Domain::IPV4)?, v6: open(Domain::IPV6)? })
-    }
-
-    fn send(&self, packet: &[u8]) {
-        let address = |at: usize, length: usize| packet.get(at..at + length);
-        let (socket, destination) = match packet.first().map(|first| first >> 4) {
-            Some(4) => (&self.v4, address(16, 4).and_then(|a| <[u8; 4]>::try_from(a).ok()).map(IpAddr::from)),
-            Some(6) => {
-                (&self.v6, address(24, 16).and_then(|a| <[u8; 16]>::try_from(a).ok()).map(IpAddr::from))
-            }
-            _ => return,
-        };
-        if let (Some(socket), Some(destination)) = (socket, destination) {
-            // Best effort: if the send fails, the client's next packet triggers another one.
-            let _ = socket.send_to(packet, &SocketAddr::new(destination, 0).into());
-        }
     }
 }
 

@@ -20,7 +20,7 @@ pub enum Drop {
     TtlExpired,
     /// The route or MAC address of the backend or member is not resolved yet. The daemon requests it.
     NoNextHop,
-    /// The encapsulated packet would exceed the path MTU. The client is sent an ICMP error.
+    /// The encapsulated packet would exceed the path MTU. Its sender gets an ICMP error.
     TooBig,
     /// A hand-off with a wrong cookie.
     BadCookie,
@@ -36,10 +36,14 @@ pub enum Drop {
     Stale,
     /// This member has no authority to decide, and cannot hand the packet off. See [`DropReason::NotJoined`].
     NotJoined,
+    /// The client is not among the service's allowed sources.
+    SourceNotAllowed,
+    /// The host has no route to the client, which a NAT reply needs.
+    NoRoute,
 }
 
 /// Number of [`Drop`] reasons.
-pub const DROPS: usize = 14;
+pub const DROPS: usize = 16;
 
 impl Drop {
     /// All reasons, in numeric order.
@@ -58,7 +62,18 @@ impl Drop {
         Self::RingFull,
         Self::Stale,
         Self::NotJoined,
+        Self::SourceNotAllowed,
+        Self::NoRoute,
     ];
+
+    /// The reason for a packet that the kernel's routing refused.
+    pub(crate) fn of_routing_error(error: &std::io::Error) -> Self {
+        match error.raw_os_error() {
+            // The last two are the errors of a route of type prohibit and blackhole.
+            Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL) => Self::NoRoute,
+            _ => Self::Transmit,
+        }
+    }
 
     /// The name used in metrics and in the manual.
     pub const fn name(self) -> &'static str {
@@ -77,6 +92,8 @@ impl Drop {
             Self::RingFull => "ring_full",
             Self::Stale => "stale",
             Self::NotJoined => "not_joined",
+            Self::SourceNotAllowed => "source_not_allowed",
+            Self::NoRoute => "no_route",
         }
     }
 }
@@ -88,6 +105,7 @@ impl From<DropReason> for Drop {
             DropReason::NoBackend => Self::NoBackend,
             DropReason::Protocol => Self::Protocol,
             DropReason::NotJoined => Self::NotJoined,
+            DropReason::SourceNotAllowed => Self::SourceNotAllowed,
         }
     }
 }
@@ -110,6 +128,7 @@ pub const OUTCOME_NAMES: [&str; OUTCOMES] = [
     "held",
     "icmp_steered",
     "reset",
+    "nat_reply",
 ];
 
 /// The values of a forwarder's counters.

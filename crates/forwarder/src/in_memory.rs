@@ -1,5 +1,7 @@
 //! A forwarder without sockets, for tests and the simulator. Frames go in and out through function calls.
 
+use std::io;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
 use phalanx_flow::{BackendId, MemberSlot};
 
 use crate::engine::{Clock, Engine, TableLimits};
-use crate::plan::Plan;
+use crate::plan::{NextHops, Plan};
 use crate::rewrite::{self, LocalFrame, Offload, Scratch, Sink};
 use crate::{Counters, FlowTable, Forwarder, InstallError, SendError};
 
@@ -34,6 +36,7 @@ pub enum Output {
 pub struct MemoryForwarder {
     engine: Engine,
     sent: Mutex<Vec<Output>>,
+    client_mtu: AtomicU16,
 }
 
 impl MemoryForwarder {
@@ -44,7 +47,16 @@ impl MemoryForwarder {
 
     /// Like [`Self::new`], but with the given clock.
     pub fn with_clock(plan: Plan, limits: TableLimits, clock: Clock) -> Result<Self, InstallError> {
-        Ok(Self { engine: Engine::with_clock(plan, limits, clock)?, sent: Mutex::default() })
+        Ok(Self {
+            engine: Engine::with_clock(plan, limits, clock)?,
+            sent: Mutex::default(),
+            client_mtu: u16::MAX.into(),
+        })
+    }
+
+    /// Sets the MTU of the route to the clients, which is otherwise unlimited.
+    pub fn set_client_mtu(&self, mtu: u16) {
+        self.client_mtu.store(mtu, Ordering::Relaxed);
     }
 
     /// The forwarder's engine.
@@ -67,7 +79,7 @@ impl MemoryForwarder {
     ) -> Vec<Output> {
         let mut bytes = vec![0; HEADROOM];
         bytes.extend_from_slice(frame);
-        let mut outputs = Outputs(Vec::new());
+        let mut outputs = Outputs(Vec::new(), self.client_mtu.load(Ordering::Relaxed));
         if let Some(mut frame) = FrameBuf::new(&mut bytes, HEADROOM, frame.len()) {
             let mut scratch = Scratch::default();
             let batch = self.engine.batch();
@@ -88,7 +100,8 @@ impl MemoryForwarder {
     }
 }
 
-struct Outputs(Vec<Output>);
+/// The outputs so far, and the MTU of the route to the clients.
+struct Outputs(Vec<Output>, u16);
 
 impl Sink for Outputs {
     fn frame(&mut self, interface: u32, frame: &mut FrameBuf<'_>, offload: Offload) {
@@ -99,8 +112,16 @@ impl Sink for Outputs {
         self.0.push(Output::Frame { interface, bytes: frame.to_vec(), offload: Offload::NONE });
     }
 
-    fn to_client(&mut self, ip_packet: &[u8]) {
+    fn to_client(&mut self, ip_packet: &[u8]) -> io::Result<()> {
+        if ip_packet.len() > usize::from(self.1) {
+            return Err(io::Error::from_raw_os_error(libc::EMSGSIZE));
+        }
         self.0.push(Output::ToClient(ip_packet.to_vec()));
+        Ok(())
+    }
+
+    fn path_mtu(&mut self, _ip_packet: &[u8]) -> io::Result<u16> {
+        Ok(self.1)
     }
 
     fn pass(&mut self) {
@@ -112,10 +133,6 @@ impl Sink for Outputs {
 #[macro_export]
 macro_rules! delegate_forwarder {
     ($engine:ident) => {
-        fn set_next_hops(&self, next_hops: $crate::NextHops) {
-            self.$engine.set_next_hops(next_hops);
-        }
-
         fn renew_lease(&self, term: std::time::Duration) {
             self.$engine.renew_lease(term);
         }
@@ -254,6 +271,10 @@ impl Forwarder for MemoryForwarder {
 
     fn install(&self, plan: Plan) -> Result<(), InstallError> {
         self.engine.install(plan)
+    }
+
+    fn set_next_hops(&self, next_hops: NextHops) {
+        self.engine.set_next_hops(next_hops);
     }
 
     fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError> {

@@ -7,6 +7,7 @@
 //!
 //! Invariant: this crate does not depend on boots, membership views, peer connections or sockets.
 
+mod backend_key;
 pub mod conformance;
 pub mod counters;
 pub mod engine;
@@ -17,6 +18,7 @@ mod interface_problems;
 pub mod plan;
 pub mod rewrite;
 mod service_key;
+mod service_lookup;
 pub mod traffic;
 
 use std::time::Duration;
@@ -24,15 +26,17 @@ use std::time::Duration;
 pub use phalanx_flow::Upserted;
 use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot};
 
+pub use backend_key::BackendKey;
 pub use counters::{Counters, Drop};
 pub use engine::FlowSnapshot;
 pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
 pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES};
 pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
 pub use plan::{
-    Draft, Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots,
+    Draft, Handoff, NatReply, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots,
 };
 pub use service_key::ServiceKey;
+pub use service_lookup::ServiceLookup;
 pub use traffic::{Route, Totals, Traffic};
 
 /// After a longer pause, other members may have taken over. The member then marks its records as stale and discards
@@ -70,6 +74,9 @@ pub enum SendError {
     /// The packet exceeds the path MTU.
     #[error("the packet exceeds the path MTU")]
     TooBig,
+    /// The backend uses NAT. Its replies to a member are not translated, so a probe of the VIP could never succeed.
+    #[error("a NAT backend can be checked only at its own address")]
+    Nat,
     /// The socket returned an error.
     #[error("cannot send: {0}")]
     Io(#[from] std::io::Error),

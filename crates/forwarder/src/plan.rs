@@ -3,14 +3,19 @@
 mod backend_ranking;
 mod backend_slots;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{BackendId, BackendIndex, FlowSeed, MemberId, MemberSlot, Row};
+use phalanx_flow::{
+    Affinity, BackendId, BackendIndex, FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash,
+};
+use serde::{Deserialize, Serialize};
 
+use crate::ServiceKey;
 pub use backend_ranking::{BackendRanking, Rankings};
 pub use backend_slots::{SLOTS, SlotSet, Slots};
 
@@ -47,6 +52,33 @@ pub struct Plan {
     /// A backend keeps its index while a flow may refer to it. The index is then [`PlanBackend::VACANT`] until it is
     /// reused.
     pub backends: Vec<PlanBackend>,
+    /// The reply table, sorted: the service of each NAT backend that a flow on any member may use.
+    pub nat_replies: Arc<[NatReply]>,
+    /// The floating gateway addresses of NAT backends. Each answers pings, like a VIP without services.
+    pub gateways: Vec<IpAddr>,
+}
+
+impl Plan {
+    /// The addresses whose packets the forwarder handles: the VIPs and the gateways. An address may appear repeatedly.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + Clone {
+        self.services.iter().map(|service| service.address).chain(self.gateways.iter().copied())
+    }
+
+    /// The addresses of this host and of the members. A packet to one of them is never a NAT reply, so that health
+    /// checks reach a backend's own address and port. An address may appear repeatedly.
+    pub fn cluster_addresses(&self, next_hops: &NextHops) -> impl Iterator<Item = IpAddr> {
+        self.members.iter().map(|member| member.address).chain(next_hops.local_addresses.iter().copied())
+    }
+}
+
+/// An entry of the reply table. Packets from `backend` with the service's protocol get the service's VIP and port as
+/// their source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NatReply {
+    /// The backend's address and port.
+    pub backend: SocketAddr,
+    /// The service that the backend belongs to.
+    pub service: ServiceKey,
 }
 
 /// A forwarding plan that is about to be installed, for [`Forwarder::prepare`](crate::Forwarder::prepare).
@@ -88,15 +120,22 @@ pub struct Handoff {
     pub uses_cache_fill: bool,
 }
 
-/// A service: one VIP, protocol and port.
+/// A service: one VIP, one protocol, and a port or a range of ports.
 #[derive(Clone, Debug)]
 pub struct PlanService {
     /// The VIP.
     pub address: IpAddr,
-    /// The service's port.
+    /// The service's port, or the first port of its range.
     pub port: u16,
+    /// The last port of the range, which equals `port` for a single one. The range 0 to 65,535 takes the ports that no
+    /// other service has.
+    pub last_port: u16,
     /// IP protocol number: 6 or 17.
     pub protocol: u8,
+    /// With client affinity, the length of the client's prefix that selects the hash slot.
+    pub affinity: Option<u8>,
+    /// The clients that may use the service. An empty list allows all.
+    pub allowed_sources: Arc<[IpNet]>,
     /// The hashed backend of each hash slot.
     pub slots: Arc<Slots>,
     /// The hash slots by which a lost member picked backends: `slots` when that member was last reachable, if it has
@@ -118,6 +157,28 @@ pub struct PlanService {
     pub replicate_syn: bool,
     /// Fragment an outer packet that exceeds the path MTU to the backend, instead of sending the client an ICMP error.
     pub fragment: bool,
+}
+
+impl PlanService {
+    /// The service's identity.
+    pub const fn key(&self) -> ServiceKey {
+        ServiceKey { address: self.address, port: self.port, protocol: self.protocol }
+    }
+
+    /// The service's affinity in the form that the decision reads.
+    pub const fn slot_affinity(&self) -> Affinity {
+        Affinity::new(self.affinity, phalanx_flow::key::octets(self.address).1)
+    }
+
+    /// The hash slot of one of the service's flows.
+    pub fn slot(&self, seed: FlowSeed, key: &FlowKey) -> u16 {
+        self.slot_affinity().slot(seed, key, flow_hash(seed, key))
+    }
+
+    /// Whether the service takes the ports that no other service of its VIP and protocol has.
+    pub const fn takes_all_ports(&self) -> bool {
+        self.port == 0 && self.last_port == u16::MAX
+    }
 }
 
 /// A backend, as the packet path sees it.
@@ -152,6 +213,8 @@ pub struct NextHops {
     /// Per [`BackendIndex`]: an outer source address that overrides [`PlanBackend::source`]. It depends on the route, so it changes
     /// together with the next hop. The list may be shorter than `backends`.
     pub sources: Vec<Option<IpAddr>>,
+    /// The addresses of this host. See [`Plan::cluster_addresses`].
+    pub local_addresses: Vec<IpAddr>,
 }
 
 impl NextHops {

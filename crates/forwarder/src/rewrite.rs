@@ -5,15 +5,18 @@
 //!                      │                                                     ├─► member: hand-off header
 //!                      └─► echo: reply, or notify the daemon                 ├─► ping: reply in place
 //!                                                                            └─► early fragment: queue
+//!  a NAT backend's reply ─► translate ─► the kernel routes it to the client
 //!  larger than the path MTU ─► fragment if allowed, or else send the client an ICMP error
-//!  merged, or partial checksum ─► l2 forwards it as it is; tunnels segment it and finish its checksums first
+//!  merged, or partial checksum ─► l2 and NAT forward it as it is; tunnels segment it and finish its checksums first
 //! ```
 //!
 //! Frames are rewritten in place, and the caller's [`Sink`] sends them.
 
+mod nat;
 mod oversize_frames;
 mod probes;
 
+use std::io;
 use std::sync::atomic::Ordering;
 
 use phalanx_flow::decide::Outcome;
@@ -30,6 +33,7 @@ use crate::Drop;
 use crate::engine::{Batch, HeldFrame, Target, lock};
 use crate::plan::NextHop;
 use crate::traffic::Traffic;
+pub use nat::execute_nat_reply;
 pub use probes::{LocalFrame, echo_frame, probe_frame};
 
 /// The length of the Ethernet header of every outgoing frame.
@@ -59,6 +63,13 @@ pub struct Merged {
     pub header_length: u16,
 }
 
+impl Merged {
+    /// The length of the IP packet that carries a full segment of `packet`.
+    fn segment_length(self, packet: &Packet) -> u16 {
+        packet.payload_offset().saturating_sub(packet.l3_offset).saturating_add(self.size)
+    }
+}
+
 impl Offload {
     /// A plain frame that needs no offload.
     pub const NONE: Self = Self { checksum: None, merged: None };
@@ -84,8 +95,12 @@ pub trait Sink {
     /// Sends an Ethernet frame whose memory is valid only during the call.
     fn copy(&mut self, interface: u32, frame: &[u8]);
 
-    /// Sends a locally generated IP packet to a client, through the kernel's routing.
-    fn to_client(&mut self, ip_packet: &[u8]);
+    /// Sends an IP packet through the kernel's routing: a NAT reply, or a locally generated error or reply. Fails with
+    /// `EMSGSIZE` if the packet exceeds [`Self::path_mtu`].
+    fn to_client(&mut self, ip_packet: &[u8]) -> io::Result<()>;
+
+    /// The MTU of the route that [`Self::to_client`] takes for this packet.
+    fn path_mtu(&mut self, ip_packet: &[u8]) -> io::Result<u16>;
 
     /// Leaves the frame to the kernel.
     fn pass(&mut self);
@@ -294,6 +309,9 @@ impl<S: Sink> Processor<'_, '_, S> {
         arrival: &Arrival,
         offload: Offload,
     ) {
+        if arrival.hops == 0 && self.batch.is_from_nat_backend(&packet.key) {
+            return self.receive_from_nat_backend(frame, packet, link, offload);
+        }
         let mut decision = Decision::PASS;
         self.batch.decide_into(&mut decision, packet, arrival);
         self.execute(frame, packet, link, arrival, &decision, offload);
@@ -328,6 +346,9 @@ impl<S: Sink> Processor<'_, '_, S> {
                 let (source, family) = phalanx_flow::key::octets(backend.source);
                 let port = u16::from_be_bytes(backend.id.port);
                 let outer = Outer::new(method, family, source, backend.id.address, port, decision.hash);
+                if method == Method::Nat {
+                    return self.send_nat_request(frame, packet, &backend.id, outer, &next_hop, offload);
+                }
                 let encapsulation = Encapsulation::Backend { outer, fragment };
                 self.send(frame, packet, encapsulation, &next_hop, offload);
             }
@@ -404,17 +425,20 @@ impl<S: Sink> Processor<'_, '_, S> {
                 self.send_oversize(frame, packet, encapsulation, next_hop, mtu, offload);
             }
             Err(EncapError::TtlExpired) => {
-                self.drop(Drop::TtlExpired);
-                self.send_icmp_error(frame, packet, IcmpError::TimeExceeded);
+                self.refuse(frame, packet, IcmpError::TimeExceeded);
             }
             Err(EncapError::NoRoom) => self.drop(Drop::Malformed),
         }
     }
 
-    /// Sends the client an ICMP error from the VIP, if the packet permits one and the rate limit allows it. Overwrites
-    /// the frame.
+    /// Drops the packet, and sends an ICMP error from its destination if the packet permits one and the rate limit allows
+    /// it. Overwrites the frame.
     #[cold]
-    fn send_icmp_error(&mut self, frame: &mut FrameBuf<'_>, packet: &Packet, error: IcmpError) {
+    fn refuse(&mut self, frame: &mut FrameBuf<'_>, packet: &Packet, error: IcmpError) {
+        self.drop(match error {
+            IcmpError::TooBig { .. } => Drop::TooBig,
+            IcmpError::TimeExceeded => Drop::TtlExpired,
+        });
         if !self.batch.engine().may_send_error() {
             return;
         }
@@ -429,7 +453,8 @@ impl<S: Sink> Processor<'_, '_, S> {
         if frame.move_head(isize::try_from(packet.l3_offset).unwrap_or(0))
             && icmp_error(frame, &bare, error, source, None).is_ok()
         {
-            self.sink.to_client(frame.bytes());
+            // If this fails, the sender's next packet causes another attempt.
+            let _ = self.sink.to_client(frame.bytes());
         }
     }
 
@@ -448,7 +473,11 @@ impl<S: Sink> Processor<'_, '_, S> {
         }
         match link {
             Link::Ethernet => self.sink.frame(self.ingress, frame, Offload::NONE),
-            Link::Ip => self.sink.to_client(frame.bytes()),
+            Link::Ip => {
+                if let Err(error) = self.sink.to_client(frame.bytes()) {
+                    self.drop(Drop::of_routing_error(&error));
+                }
+            }
         }
     }
 
@@ -510,8 +539,12 @@ impl Sink for CopySink<'_> {
         self.0.copy(interface, frame);
     }
 
-    fn to_client(&mut self, ip_packet: &[u8]) {
-        self.0.to_client(ip_packet);
+    fn to_client(&mut self, ip_packet: &[u8]) -> io::Result<()> {
+        self.0.to_client(ip_packet)
+    }
+
+    fn path_mtu(&mut self, ip_packet: &[u8]) -> io::Result<u16> {
+        self.0.path_mtu(ip_packet)
     }
 
     fn pass(&mut self) {

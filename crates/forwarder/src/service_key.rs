@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct ServiceKey {
     /// The VIP.
     pub address: IpAddr,
-    /// The service port.
+    /// The service's port, the first port of its range, or 0 if it takes all ports.
     pub port: u16,
     /// The IP protocol number.
     pub protocol: u8,

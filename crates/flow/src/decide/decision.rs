@@ -80,6 +80,8 @@ pub enum DropReason {
     /// Picking the hashed backend could reset a connection that other members know, or start one that none of them
     /// learns of. The packet is dropped instead, and the client retransmits it.
     NotJoined = 3,
+    /// The client is not among the service's allowed sources.
+    SourceNotAllowed = 4,
 }
 
 /// The change to the flow table or the flow cache.
@@ -127,10 +129,12 @@ pub enum Outcome {
     IcmpSteered = 11,
     /// Answered with a RST, because the flow's backend has failed.
     Reset = 12,
+    /// A NAT backend's reply was translated. Replies need no decision: see [`crate::nat`].
+    NatReply = 13,
 }
 
 /// Number of [`Outcome`]s.
-pub const OUTCOMES: usize = 13;
+pub const OUTCOMES: usize = 14;
 
 /// The verdict for a packet, and the changes that the forwarder must record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,6 +147,8 @@ pub struct Decision {
     pub key: FlowKey,
     /// The flow hash, which also selects the queue and the outer source port.
     pub hash: u64,
+    /// The flow's [hash slot](crate::Affinity::slot). It is valid only if the full decision has found the flow's service.
+    pub slot: u16,
     /// The index of the flow's service in the forwarding plan, whose timeouts apply.
     pub service: u32,
     /// The change to the flow table or the flow cache.
@@ -166,6 +172,7 @@ impl Decision {
         outcome: Outcome::Passed,
         key: FlowKey::NONE,
         hash: 0,
+        slot: 0,
         service: u32::MAX,
         action: Action::Keep,
         entry: NO_ENTRY,
@@ -181,6 +188,7 @@ impl Decision {
     pub(crate) fn restart(&mut self, key: &FlowKey) {
         self.key = *key;
         self.hash = 0;
+        self.slot = 0;
         self.service = u32::MAX;
         self.action = Action::Keep;
         self.event = None;

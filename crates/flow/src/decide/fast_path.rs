@@ -89,8 +89,8 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     }
     // Read early, so that the memory accesses for the row, the backend's hash slot and the half-open table overlap.
     tables.prefetch_half_open(hash);
-    #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
-    let choice = tables.hashed_choice(service.index, hash as u16, Began::Now);
+    let slot = service.affinity.slot(local.seed, &packet.key, hash);
+    let choice = tables.hashed_choice(service.index, slot, Began::Now);
     let is_used = tables.flow(&packet.key).is_some() || tables.cached(&packet.key).is_some();
     if is_used || choice.backend == BackendIndex::NONE {
         return None;
@@ -100,7 +100,7 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
         created_at: first_timestamp(tables) | u64::from(local.site),
         ..picked(choice.backend, local.now_ms)
     };
-    Some(NewFlow { entry, urgent, hash, service: service.index })
+    Some(NewFlow { entry, urgent, hash, slot, service: service.index })
 }
 
 /// The result of [`new_flow`].
@@ -113,6 +113,8 @@ pub struct NewFlow {
     pub urgent: bool,
     /// The flow hash.
     pub hash: u64,
+    /// The flow's [hash slot](crate::Affinity::slot).
+    pub slot: u16,
     /// The index of the flow's service in the forwarding plan.
     pub service: u32,
 }

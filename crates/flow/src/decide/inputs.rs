@@ -5,7 +5,8 @@ use core::cmp::Ordering;
 use crate::entry::low;
 use crate::member::Liveness;
 use crate::{
-    BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Requester, Row, WireVersion, flow_hash,
+    Affinity, BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Requester, Row, WireVersion,
+    flow_hash,
 };
 
 /// The way a packet reached this member: from the wire, or in a hand-off with these header fields.
@@ -69,6 +70,8 @@ pub enum ServiceMatch {
     Foreign,
     /// The destination is a VIP, but no service has this port and protocol.
     AddressOnly,
+    /// A service has this port and protocol, but the client is not among its allowed sources.
+    Refused,
     /// The packet belongs to this service.
     Service(Service),
 }
@@ -87,6 +90,8 @@ pub struct Service {
     /// The service evicts flows from failed or removed backends (`on_failure = "reset"`), and currently has such a
     /// backend. [`Tables::has_failed`] identifies it. TCP connections are evicted with a RST.
     pub evict_failed: bool,
+    /// The part of a flow that selects its hash slot.
+    pub affinity: Affinity,
 }
 
 /// The time at which a connection began, which selects the backend table to hash it with.
@@ -123,7 +128,7 @@ pub trait Tables {
     fn has_new_suspect(&self) -> bool {
         false
     }
-    /// Looks up the key's destination address, port and protocol among the services.
+    /// Looks up the key's destination address, port and protocol among the services, and checks its source.
     fn service(&self, key: &FlowKey) -> ServiceMatch;
     /// The number of the row (hash bucket) of a flow that entered at `site`.
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32;

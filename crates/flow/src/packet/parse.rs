@@ -582,3 +582,15 @@ fn quote<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reaso
     packet.kind = PacketKind::IcmpError;
     Ok(())
 }
+
+/// The offset of the transport header in the quote of a [`PacketKind::IcmpError`].
+#[inline(always)]
+pub(crate) fn quoted_ports_offset<R: Reader + ?Sized>(frame: &R, packet: &Packet) -> Option<usize> {
+    let start = usize::from(packet.payload_offset());
+    let h = frame.read::<8>(start)?;
+    if packet.key.family == 4 {
+        return Some(start.wrapping_add(usize::from(ipv4_header_length(h[0]))));
+    }
+    let end = start.wrapping_add(usize::from(packet.payload_length));
+    Some(extensions(frame, start.wrapping_add(40), end, h[6]).ok()?.offset)
+}

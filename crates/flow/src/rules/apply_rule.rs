@@ -318,11 +318,10 @@ impl<'a, T: Tables> Resolution<'a, T> {
         decision.end(Verdict::HandOff(hand_off), outcome);
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
     #[inline(always)]
     fn hashed_backend(&self, began: Began) -> Choice {
         let env = &self.facts.env;
-        env.tables.hashed_choice(env.input.service.index, env.input.hash as u16, began)
+        env.tables.hashed_choice(env.input.service.index, env.input.slot, began)
     }
 
     /// A new record is stale from the start if another member holds the row (hash bucket), or may take it over.

@@ -7,7 +7,7 @@ use crate::key::UDP;
 use crate::member::Liveness;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use crate::row::Row;
-use crate::{FlowKey, FlowSeed, MemberSlot};
+use crate::{Affinity, FlowKey, FlowSeed, MemberSlot};
 
 /// The packet's flow, service and hand-off metadata, as stage 1 found them.
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +24,8 @@ pub(super) struct Input {
     pub(super) ports: Option<[[u8; 2]; 2]>,
     /// The [`Local::site`] of the member that received the packet from a router.
     pub(super) entry_site: u8,
+    /// The flow's [hash slot](Affinity::slot).
+    pub(super) slot: u16,
 }
 
 impl Input {
@@ -38,10 +40,18 @@ impl Input {
             now_ms: 0,
             uses_cache_fill: false,
         },
-        service: Service { index: 0, idle_ms: 0, linger_ms: 0, replicate_syn: false, evict_failed: false },
+        service: Service {
+            index: 0,
+            idle_ms: 0,
+            linger_ms: 0,
+            replicate_syn: false,
+            evict_failed: false,
+            affinity: Affinity::NONE,
+        },
         meta_in: HandOffMeta::EMPTY,
         ports: None,
         entry_site: 0,
+        slot: 0,
     };
 
     /// Returns whether the packet belongs to a flow of a service. If it does not, `decision` is complete.
@@ -71,6 +81,11 @@ impl Input {
         match tables.service(&decision.key) {
             ServiceMatch::Service(service) => self.service = service,
             ServiceMatch::Foreign => return false,
+            ServiceMatch::Refused => {
+                // A first fragment's ports are still stored, so that the other fragments are refused as well.
+                decision.refuse(DropReason::SourceNotAllowed);
+                return false;
+            }
             ServiceMatch::AddressOnly => {
                 answer_without_service(decision, packet);
                 return false;
@@ -78,7 +93,8 @@ impl Input {
         }
         decision.service = self.service.index;
         decision.hash = flow_hash(self.local.seed, &decision.key);
-        (self.key, self.hash) = (decision.key, decision.hash);
+        decision.slot = self.service.affinity.slot(self.local.seed, &decision.key, decision.hash);
+        (self.key, self.hash, self.slot) = (decision.key, decision.hash, decision.slot);
         true
     }
 }

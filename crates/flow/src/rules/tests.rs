@@ -84,6 +84,7 @@ impl Tables for World {
     }
     fn service(&self, _: &FlowKey) -> ServiceMatch {
         ServiceMatch::Service(Service {
+            affinity: crate::Affinity::NONE,
             index: 0,
             idle_ms: 60_000,
             linger_ms: 6_000,

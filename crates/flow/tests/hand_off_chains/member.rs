@@ -180,6 +180,7 @@ pub(crate) fn entry(backend: u32, state: FlowState) -> FlowEntry {
 }
 
 pub(crate) const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
+    affinity: phalanx_flow::Affinity::NONE,
     index: 0,
     idle_ms: 60_000,
     linger_ms: 6_000,

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_flow::key::octets;
-use phalanx_netlink::{BpfFilter, BpfInstruction, Filter, LoadedProgram, Netlink, Result, Tcx};
+use phalanx_netlink::{BpfFilter, BpfInstruction, Error, Filter, LoadedProgram, Netlink, Result, Tcx};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{RET, Selection, TC_NEXT, ins};
@@ -168,6 +168,13 @@ impl Ingress {
 
     /// Adds a chain of clsact filters beside the previous one, then deletes that. On an error the previous one stays.
     fn install_filters(&mut self, index: u32, programs: Vec<Vec<BpfInstruction>>) -> Result<()> {
+        if programs.len() > MAX_CHAIN as usize {
+            return Err(Error::Kernel {
+                operation: format!("add {} tc filters to link {index}", programs.len()),
+                source: io::Error::from_raw_os_error(libc::E2BIG),
+                hint: Some("there are too many VIPs and NAT backends with unrelated addresses".to_owned()),
+            });
+        }
         self.netlink.ensure_clsact(index)?;
         let mut previous = self.filters(index)?;
         previous.retain(|filter| is_member_handle(filter.handle));

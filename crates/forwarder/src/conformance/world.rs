@@ -131,7 +131,10 @@ impl World {
         let service = |address: &str, port, protocol| PlanService {
             address: ip(address),
             port,
+            last_port: port,
             protocol,
+            affinity: None,
+            allowed_sources: Arc::default(),
             slots: slots(self.backend),
             earlier: self.earlier.map(slots),
             remapped: self.remapped.then(|| Arc::new(SlotSet::differing([slots(0), slots(1)]))),
@@ -181,6 +184,8 @@ impl World {
                     source: if id.family == 4 { ip(OUR_ADDRESS) } else { ip("fd00::1") },
                 })
                 .collect(),
+            nat_replies: Arc::default(),
+            gateways: Vec::new(),
         }
     }
 
@@ -192,6 +197,6 @@ impl World {
             destination_mac: ROUTER_MAC,
             mtu: self.mtu,
         });
-        NextHops { members: vec![hop; 4], backends: vec![hop; backends().len()], sources: Vec::new() }
+        NextHops { members: vec![hop; 4], backends: vec![hop; backends().len()], ..NextHops::default() }
     }
 }

@@ -3,14 +3,16 @@
 use std::cmp::Ordering;
 use std::sync::OnceLock;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use phalanx_flow::decide::{Began, Choice, Service, ServiceMatch};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowKey, MemberId, MemberSlot, Row};
 
+use super::allowed_sources::AllowedSources;
 use super::entry::{FLOW_STATES, shortest_lifetimes};
-use crate::InstallError;
+use super::reply_table::ReplyTable;
 use crate::plan::{Plan, PlanBackend, PlanMember, PlanService};
+use crate::{InstallError, ServiceKey, ServiceLookup};
 
 /// Address, port and protocol of a service.
 pub(super) type ServiceName = ([u8; 16], [u8; 2], u8);
@@ -20,8 +22,12 @@ pub(super) type ServiceName = ([u8; 16], [u8; 2], u8);
 pub struct CompiledPlan {
     /// The forwarding plan that the lookup maps were built from.
     pub plan: Plan,
-    services: HashMap<ServiceName, Service>,
-    addresses: HashMap<[u8; 16], ()>,
+    lookup: ServiceLookup,
+    /// The services and their allowed sources, in the order of the plan.
+    services: Vec<(Service, Option<AllowedSources>)>,
+    /// The VIPs and gateways.
+    addresses: HashSet<[u8; 16]>,
+    pub(super) replies: ReplyTable,
     local_address: ([u8; 16], u8),
     slots: HashMap<MemberId, MemberSlot>,
     backends: HashMap<BackendId, BackendIndex>,
@@ -46,19 +52,20 @@ impl CompiledPlan {
             return wrong("the previous and current tables differ in row count");
         }
         let local_address = phalanx_flow::key::octets(local.address);
-        let mut services = HashMap::new();
-        let mut addresses = HashMap::new();
+        let lookup = plan.services.iter().map(|service| (service.key(), service.last_port)).collect();
+        let addresses = plan.addresses().map(|address| phalanx_flow::key::octets(address).0).collect();
+        let replies = ReplyTable::new(&plan.nat_replies);
+        let mut services = Vec::with_capacity(plan.services.len());
         for (index, service) in (0_u32..).zip(&plan.services) {
-            let (address, _) = phalanx_flow::key::octets(service.address);
             let read = Service {
                 index,
                 idle_ms: u32::try_from(service.idle.as_millis()).unwrap_or(u32::MAX),
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 replicate_syn: service.replicate_syn,
                 evict_failed: !service.failed.is_empty(),
+                affinity: service.slot_affinity(),
             };
-            services.insert((address, service.port.to_be_bytes(), service.protocol), read);
-            addresses.insert(address, ());
+            services.push((read, AllowedSources::new(service.address, &service.allowed_sources)));
         }
         let slots =
             (0_u16..).zip(&plan.members).map(|(slot, member)| (member.id, MemberSlot(slot))).collect();
@@ -66,7 +73,18 @@ impl CompiledPlan {
         let backends = backends.map(|(index, backend)| (backend.id, BackendIndex(index))).collect();
         let shortest_lifetime_ms = shortest_lifetimes(&plan.services);
         let named = OnceLock::new();
-        Ok(Self { plan, services, addresses, local_address, slots, backends, named, shortest_lifetime_ms })
+        Ok(Self {
+            plan,
+            lookup,
+            services,
+            addresses,
+            replies,
+            local_address,
+            slots,
+            backends,
+            named,
+            shortest_lifetime_ms,
+        })
     }
 
     /// The address at which this member receives hand-offs (IPv4-mapped for IPv4), and its family.
@@ -74,9 +92,9 @@ impl CompiledPlan {
         self.local_address
     }
 
-    /// Whether `address` is a VIP.
+    /// Whether `address` is a VIP or a gateway.
     pub fn is_service_address(&self, address: &[u8; 16]) -> bool {
-        self.addresses.contains_key(address)
+        self.addresses.contains(address)
     }
 
     /// A backend's index in the forwarding plan.
@@ -130,8 +148,20 @@ impl CompiledPlan {
 
     /// The service of a flow.
     pub fn service_of(&self, key: &FlowKey) -> Option<&PlanService> {
-        let service = self.services.get(&(key.destination, key.destination_port, key.protocol))?;
-        self.service(service.index)
+        self.plan.services.get(self.lookup.of_flow(key)?)
+    }
+
+    /// The NAT service whose backend is the source of `key`. This ignores the destination: see
+    /// [`Plan::cluster_addresses`].
+    #[inline]
+    pub fn nat_service_of(&self, key: &FlowKey) -> Option<ServiceKey> {
+        self.replies.service(key)
+    }
+
+    /// The position in the plan of a flow's service.
+    #[inline]
+    pub(super) fn find_service(&self, key: &FlowKey) -> Option<usize> {
+        self.lookup.of_flow(key)
     }
 
     #[inline]
@@ -141,11 +171,13 @@ impl CompiledPlan {
 
     // The remaining methods serve the implementations of `phalanx_flow::decide::Tables`.
 
+    /// Completes a service lookup. `found` is the result of [`Self::find_service`] for `key`.
     #[inline]
-    pub(super) fn match_service(&self, name: &ServiceName) -> ServiceMatch {
-        match self.services.get(name) {
-            Some(service) => ServiceMatch::Service(*service),
-            None if self.is_service_address(&name.0) => ServiceMatch::AddressOnly,
+    pub(super) fn match_service(&self, key: &FlowKey, found: Option<usize>) -> ServiceMatch {
+        match found.and_then(|position| self.services.get(position)) {
+            Some((_, Some(allowed))) if !allowed.contains(key.source) => ServiceMatch::Refused,
+            Some((service, _)) => ServiceMatch::Service(*service),
+            None if self.is_service_address(&key.destination) => ServiceMatch::AddressOnly,
             None => ServiceMatch::Foreign,
         }
     }

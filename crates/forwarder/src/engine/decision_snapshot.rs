@@ -49,7 +49,7 @@ impl Tables for FlowSnapshot {
     }
 
     fn service(&self, key: &FlowKey) -> ServiceMatch {
-        self.plan.match_service(&(key.destination, key.destination_port, key.protocol))
+        self.plan.match_service(key, self.plan.find_service(key))
     }
 
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {

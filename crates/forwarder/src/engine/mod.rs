@@ -4,6 +4,7 @@
 //! decision to the flow table. [`Batch::target`] resolves the destination, and [`crate::rewrite`] builds the outgoing
 //! frame.
 
+mod allowed_sources;
 mod backend_refs;
 mod clock;
 mod compiled_plan;
@@ -18,6 +19,7 @@ mod miss_rate_limit;
 mod packet_batch;
 mod prefetch;
 mod rate_limiter;
+mod reply_table;
 mod syn_flood_guard;
 #[cfg(test)]
 mod tests;
@@ -29,6 +31,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use hashbrown::HashSet;
+use phalanx_flow::key::octets;
 use phalanx_flow::{FlowEntry, FlowEvent, FlowKey, Record, TIMESTAMP_MS_BITS};
 
 use crate::counters::SharedCounters;
@@ -87,6 +91,16 @@ pub struct Engine {
 struct State {
     plan: Arc<CompiledPlan>,
     next_hops: Arc<NextHops>,
+    /// [`Plan::cluster_addresses`].
+    cluster_addresses: HashSet<[u8; 16]>,
+}
+
+impl State {
+    fn new(plan: Arc<CompiledPlan>, next_hops: NextHops) -> Arc<Self> {
+        let cluster_addresses =
+            plan.plan.cluster_addresses(&next_hops).map(|address| octets(address).0).collect();
+        Arc::new(Self { plan, next_hops: Arc::new(next_hops), cluster_addresses })
+    }
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -105,10 +119,7 @@ impl Engine {
     /// Like [`Self::new`], but with the given clock.
     pub fn with_clock(plan: Plan, limits: TableLimits, clock: Clock) -> Result<Self, InstallError> {
         Ok(Self {
-            state: ArcSwap::from_pointee(State {
-                plan: Arc::new(CompiledPlan::new(plan)?),
-                next_hops: Arc::default(),
-            }),
+            state: ArcSwap::new(State::new(Arc::new(CompiledPlan::new(plan)?), NextHops::default())),
             installing: Mutex::default(),
             table: FlowTable::new(limits),
             fragments: Mutex::default(),
@@ -203,7 +214,7 @@ impl Engine {
         });
         let next_hops = NextHops { members: members.collect(), ..NextHops::clone(&state.next_hops) };
         commit(&compiled, &next_hops)?;
-        self.state.store(Arc::new(State { plan: Arc::new(compiled), next_hops: Arc::new(next_hops) }));
+        self.state.store(State::new(Arc::new(compiled), next_hops));
         Ok(())
     }
 
@@ -211,7 +222,7 @@ impl Engine {
     /// [`crate::Forwarder::set_next_hops`].
     pub fn set_next_hops(&self, next_hops: NextHops) {
         let _one_at_a_time = lock(&self.installing);
-        self.state.store(Arc::new(State { plan: self.plan(), next_hops: Arc::new(next_hops) }));
+        self.state.store(State::new(self.plan(), next_hops));
     }
 
     /// Lets the local member own flows for `term` from now. See [`crate::Forwarder::renew_lease`].

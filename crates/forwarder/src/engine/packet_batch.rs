@@ -10,8 +10,8 @@ use std::sync::{Arc, MutexGuard};
 use arc_swap::Guard;
 use hashbrown::HashMap;
 use phalanx_flow::decide::{
-    Action, Began, Choice, Decision, DropReason, HandOff, Hit, Local, OUTCOMES, Outcome, Service,
-    ServiceMatch, Tables, hit,
+    Action, Began, Choice, Decision, DropReason, HandOff, Hit, Local, OUTCOMES, Outcome, ServiceMatch,
+    Tables, hit,
 };
 use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
@@ -84,7 +84,7 @@ pub struct Batch<'a> {
     leased: bool,
     outcomes: [Cell<u32>; OUTCOMES],
     /// The result of the last service lookup. The next packet is usually for the same service.
-    last_service: Cell<Option<(ServiceName, Service)>>,
+    last_service: Cell<Option<(ServiceName, usize)>>,
     pub(super) traffic: traffic_counters::Held<'a>,
 }
 
@@ -156,16 +156,14 @@ impl Tables for View<'_, '_> {
     #[inline]
     fn service(&self, key: &FlowKey) -> ServiceMatch {
         let name = (key.destination, key.destination_port, key.protocol);
-        if let Some((last, service)) = self.batch.last_service.get()
-            && last == name
-        {
-            return ServiceMatch::Service(service);
-        }
-        let found = self.plan().match_service(&name);
-        if let ServiceMatch::Service(service) = found {
-            self.batch.last_service.set(Some((name, service)));
-        }
-        found
+        let found = match self.batch.last_service.get() {
+            Some((last, position)) if last == name => Some(position),
+            _ => self
+                .plan()
+                .find_service(key)
+                .inspect(|position| self.batch.last_service.set(Some((name, *position)))),
+        };
+        self.plan().match_service(key, found)
     }
 
     #[inline]
@@ -218,9 +216,7 @@ impl Tables for View<'_, '_> {
     }
 
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]> {
-        let fragments = lock(&self.batch.engine.fragments);
-        let (ports, until_ms) = fragments.ports.get(key)?;
-        (self.batch.now_ms < *until_ms).then_some(*ports)
+        self.batch.fragment_ports(key)
     }
 
     fn is_in_handover(&self) -> bool {
@@ -270,6 +266,21 @@ impl Batch<'_> {
     pub fn count(&self, outcome: Outcome) {
         let count = &self.outcomes[outcome as usize];
         count.set(count.get() + 1);
+    }
+
+    /// Whether a packet with this key is a NAT reply if the reply table has its port and protocol.
+    #[inline]
+    pub(crate) fn is_from_nat_backend(&self, key: &FlowKey) -> bool {
+        self.plan().replies.has_address(&key.source)
+            && !self.plan().is_service_address(&key.destination)
+            && !self.state.cluster_addresses.contains(&key.destination)
+    }
+
+    /// The ports of a fragmented packet, by its [`Packet::fragment_key`].
+    pub(crate) fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]> {
+        let fragments = lock(&self.engine.fragments);
+        let (ports, until_ms) = fragments.ports.get(key)?;
+        (self.now_ms < *until_ms).then_some(*ports)
     }
 
     /// Decides one packet, and applies the decision to the flow tables.
@@ -387,7 +398,7 @@ impl Engine {
         shard: Option<MutexGuard<'_, Shard>>,
     ) {
         if decision.store_fragment_ports {
-            self.store_fragment_ports(packet, decision, now_ms);
+            self.store_fragment_ports(packet, &decision.key, now_ms);
         }
         if !decision.erase_cache && decision.action == Action::Keep && decision.event.is_none() {
             return;
@@ -447,10 +458,11 @@ impl Engine {
         }
     }
 
-    fn store_fragment_ports(&self, packet: &Packet, decision: &Decision, now_ms: u64) {
+    /// Remembers the ports of `flow` for the other fragments of `packet`.
+    pub(crate) fn store_fragment_ports(&self, packet: &Packet, flow: &FlowKey, now_ms: u64) {
         let mut fragments = lock(&self.fragments);
         let Some(key) = packet.fragment_key() else { return };
-        let ports = [decision.key.source_port, decision.key.destination_port];
+        let ports = [flow.source_port, flow.destination_port];
         if fragments.ports.insert(key, (ports, now_ms + FRAGMENT_LIFE_MS)).is_none() {
             fragments.order.push_back(key);
         }

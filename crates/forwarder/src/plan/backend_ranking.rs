@@ -163,8 +163,11 @@ impl Rankings {
         self.find(key, backends).unwrap_or_else(|| {
             let known = self.0.entry(key).or_default();
             known.retain(Known::is_in_use);
-            let related = known.iter().map(|known| Weak::clone(&known.ranking)).collect();
-            let ranking = BackendRanking { related, ..BackendRanking::new(BackendList::new(key, backends)) };
+            let list = BackendList::new(key, backends);
+            // All services with affinity have one key, but only a ranking with a common backend can save hashes.
+            let related = known.iter().filter(|known| known.shares_a_backend_with(&list));
+            let related = related.map(|known| Weak::clone(&known.ranking)).collect();
+            let ranking = BackendRanking { related, ..BackendRanking::new(list) };
             let ranking = Arc::new(ranking);
             known.push(Known { backends: backends.to_vec(), ranking: Arc::downgrade(&ranking) });
             ranking
@@ -178,6 +181,10 @@ impl Rankings {
 }
 
 impl Known {
+    fn shares_a_backend_with(&self, list: &BackendList) -> bool {
+        self.backends.iter().any(|backend| list.ids().binary_search(&backend.id).is_ok())
+    }
+
     fn is_in_use(&self) -> bool {
         self.ranking.strong_count() > 0
     }

@@ -1,4 +1,4 @@
-//! Maps a new flow's hash slot, the low 16 bits of its hash, to its backend.
+//! Maps a new flow's [hash slot](phalanx_flow::Affinity::slot) to its backend.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use phalanx_flow::{BackendId, BackendIndex, BackendList, Method, RankedBackend};
 
 use super::BackendRanking;
 
-/// The number of hash slots of every service (2^16). A slot is the low 16 bits of the flow hash.
+/// The number of hash slots of every service (2^16).
 pub const SLOTS: usize = 1 << 16;
 
 /// The backend of every hash slot of a service, by its index in the forwarding plan.

@@ -25,10 +25,8 @@ impl<S: Sink> Processor<'_, '_, S> {
         offload: Offload,
         merged: Merged,
     ) {
-        let headers = packet.payload_offset().saturating_sub(packet.l3_offset);
-        if headers.saturating_add(merged.size) > next_hop.mtu {
-            self.drop(Drop::TooBig);
-            return self.send_icmp_error(frame, packet, IcmpError::TooBig { mtu: next_hop.mtu });
+        if merged.segment_length(packet) > next_hop.mtu {
+            return self.refuse(frame, packet, IcmpError::TooBig { mtu: next_hop.mtu });
         }
         let start = frame.start();
         match encapsulation.apply(frame, packet, u16::MAX, &link_header(next_hop)) {
@@ -37,8 +35,7 @@ impl<S: Sink> Processor<'_, '_, S> {
                 self.sink.frame(next_hop.interface, frame, offload);
             }
             Err(EncapError::TtlExpired) => {
-                self.drop(Drop::TtlExpired);
-                self.send_icmp_error(frame, packet, IcmpError::TimeExceeded);
+                self.refuse(frame, packet, IcmpError::TimeExceeded);
             }
             Err(EncapError::TooBig { .. } | EncapError::NoRoom) => self.drop(Drop::Malformed),
         }
@@ -92,12 +89,10 @@ impl<S: Sink> Processor<'_, '_, S> {
         match failed {
             None => {}
             Some(EncapError::TooBig { mtu }) => {
-                self.drop(Drop::TooBig);
-                self.send_icmp_error(frame, packet, IcmpError::TooBig { mtu });
+                self.refuse(frame, packet, IcmpError::TooBig { mtu });
             }
             Some(EncapError::TtlExpired) => {
-                self.drop(Drop::TtlExpired);
-                self.send_icmp_error(frame, packet, IcmpError::TimeExceeded);
+                self.refuse(frame, packet, IcmpError::TimeExceeded);
             }
             Some(EncapError::NoRoom) => self.drop(Drop::Malformed),
         }
@@ -122,8 +117,7 @@ impl<S: Sink> Processor<'_, '_, S> {
             return self.drop(Drop::Malformed);
         }
         if !self.send_fragments(frame, &bare, &mut encapsulation, next_hop, mtu) {
-            self.drop(Drop::TooBig);
-            self.send_icmp_error(frame, &bare, IcmpError::TooBig { mtu });
+            self.refuse(frame, &bare, IcmpError::TooBig { mtu });
         }
     }
 

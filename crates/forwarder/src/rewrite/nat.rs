@@ -1,0 +1,213 @@
+//! The two directions of NAT. docs/design/nat.md explains the design.
+//!
+//! ```text
+//!  request ─► check MTU and TTL ─► translate the destination ─► as for an l2 backend
+//!  reply ─► reply table ─► translate the source ─► segment, finish checksums ─► the kernel's routing
+//! ```
+//!
+//! An ICMP error must quote the packet as its sender knows it, so it is always built from the untranslated packet.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use phalanx_flow::decide::Outcome;
+use phalanx_flow::encap::{IcmpError, Outer, decrement_ttl};
+use phalanx_flow::key::octets;
+use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
+use phalanx_flow::packet::{Fragment, FrameBuf, Link, Packet, PacketKind, parse};
+use phalanx_flow::{Arrival, BackendId, FlowKey, Method, segmentation_offload};
+
+use super::{Encapsulation, Offload, Processor, Scratch, Sink, finish, ip_packet};
+use crate::engine::Batch;
+use crate::{Drop, NextHop, ServiceKey};
+
+#[cfg(test)]
+mod tests;
+
+/// Translates and sends a NAT reply that the XDP program has already counted, and passed to user space. For a later
+/// fragment, `ports` has the source and destination port of the first one.
+pub fn execute_nat_reply<S: Sink>(
+    batch: &Batch<'_>,
+    scratch: &mut Scratch,
+    frame: &mut FrameBuf<'_>,
+    link: Link,
+    ports: Option<[[u8; 2]; 2]>,
+    sink: &mut S,
+) {
+    let mut processor = Processor { batch, scratch, ingress: 0, sink };
+    let Ok(packet) = parse(frame, link) else { return processor.drop(Drop::Malformed) };
+    match batch.plan().nat_service_of(&with_ports(&packet.key, ports)) {
+        Some(service) => processor.send_nat_reply(frame, &packet, service, Offload::NONE),
+        // The entry was removed while the packet was queued.
+        None => processor.drop(Drop::NoService),
+    }
+}
+
+/// The reason why a translated reply was not sent.
+enum RouteError {
+    /// It exceeds this MTU, and must not be fragmented.
+    TooBig(u16),
+    Dropped(Drop),
+}
+
+impl From<io::Error> for RouteError {
+    fn from(error: io::Error) -> Self {
+        Self::Dropped(Drop::of_routing_error(&error))
+    }
+}
+
+impl<S: Sink> Processor<'_, '_, S> {
+    /// Translates a client's packet, and sends it to its NAT backend.
+    #[inline]
+    pub(super) fn send_nat_request(
+        &mut self,
+        frame: &mut FrameBuf<'_>,
+        packet: &Packet,
+        backend: &BackendId,
+        outer: Outer,
+        next_hop: &NextHop,
+        mut offload: Offload,
+    ) {
+        if packet.ttl <= 1 {
+            return self.refuse(frame, packet, IcmpError::TimeExceeded);
+        }
+        let is_too_big = match offload.merged {
+            Some(merged) => merged.segment_length(packet) > next_hop.mtu,
+            None => packet.l3_length > next_hop.mtu && packet.dont_fragment,
+        };
+        if is_too_big {
+            return self.refuse(frame, packet, IcmpError::TooBig { mtu: next_hop.mtu });
+        }
+        let to = Endpoint { address: backend.address, port: backend.port };
+        if backend.family != packet.key.family
+            || !translate(frame, packet, Side::Destination, &to, &mut offload)
+        {
+            return self.drop(Drop::Malformed);
+        }
+        let outer = Outer { method: Method::L2, ..outer };
+        self.send(frame, packet, Encapsulation::Backend { outer, fragment: false }, next_hop, offload);
+    }
+
+    /// Handles a packet from a NAT backend's address to a remote one. It is either a reply, or belongs to the kernel.
+    pub(super) fn receive_from_nat_backend(
+        &mut self,
+        frame: &mut FrameBuf<'_>,
+        packet: &Packet,
+        link: Link,
+        offload: Offload,
+    ) {
+        let mut ports = None;
+        if packet.kind == PacketKind::LaterFragment {
+            ports = packet.fragment_key().and_then(|key| self.batch.fragment_ports(&key));
+            if ports.is_none() {
+                self.batch.count(Outcome::Held);
+                return self.hold(frame, packet, link, &Arrival::WIRE);
+            }
+        }
+        if let Some(service) = self.batch.plan().nat_service_of(&with_ports(&packet.key, ports)) {
+            self.batch.count(Outcome::NatReply);
+            self.send_nat_reply(frame, packet, service, offload);
+        } else {
+            self.batch.count(Outcome::Passed);
+            self.sink.pass();
+        }
+        // The ports of other packets are stored too, so that their later fragments are not held.
+        if matches!(packet.fragment, Fragment::First { .. }) {
+            self.batch.engine().store_fragment_ports(packet, &packet.key, self.batch.now_ms());
+            self.release(packet);
+        }
+    }
+
+    /// Translates a reply, and has the kernel route it to the client.
+    fn send_nat_reply(
+        &mut self,
+        frame: &mut FrameBuf<'_>,
+        packet: &Packet,
+        service: ServiceKey,
+        mut offload: Offload,
+    ) {
+        if packet.ttl <= 1 {
+            return self.refuse(frame, packet, IcmpError::TimeExceeded);
+        }
+        let vip = Endpoint { address: octets(service.address).0, port: service.port.to_be_bytes() };
+        let is_ready = translate(frame, packet, Side::Source, &vip, &mut offload)
+            && decrement_ttl(frame, packet.key.family, packet.l3_offset.into()).is_ok()
+            && (offload.merged.is_some() || finish(frame, packet, &mut offload));
+        if !is_ready {
+            return self.drop(Drop::Malformed);
+        }
+        let translated = ip_packet(frame, packet);
+        let routed = match offload.merged {
+            None => self.route(translated, packet),
+            Some(merged) => self.route_segments(translated, packet, merged.size),
+        };
+        match routed {
+            Ok(()) => {}
+            Err(RouteError::Dropped(reason)) => self.drop(reason),
+            Err(RouteError::TooBig(mtu)) => {
+                let key = FlowKey { source: vip.address, source_port: vip.port, ..packet.key };
+                let backend = Side::Source.of(&packet.key);
+                translate(frame, &Packet { key, ..*packet }, Side::Source, &backend, &mut offload);
+                self.refuse(frame, packet, IcmpError::TooBig { mtu });
+            }
+        }
+    }
+
+    /// Routes the segments of a merged reply, up to the first one that fails.
+    fn route_segments(&mut self, merged: &[u8], packet: &Packet, size: u16) -> Result<(), RouteError> {
+        let mut segments = std::mem::take(&mut self.scratch.segments);
+        let mut routed = Ok(());
+        let segmented = segmentation_offload::segment(merged, size, 0, &mut segments, |segment| {
+            if routed.is_ok() {
+                routed = self.route(segment, packet);
+            }
+        });
+        self.scratch.segments = segments;
+        segmented.map_err(|_| RouteError::Dropped(Drop::Malformed))?;
+        self.batch.engine().counters.segmented.fetch_add(1, Ordering::Relaxed);
+        routed
+    }
+
+    /// Routes a translated reply or one of its segments. Fragments it if that is necessary and allowed.
+    fn route(&mut self, translated: &[u8], packet: &Packet) -> Result<(), RouteError> {
+        match self.sink.to_client(translated) {
+            Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
+            sent => return Ok(sent?),
+        }
+        let mtu = self.sink.path_mtu(translated)?;
+        if packet.dont_fragment {
+            return Err(RouteError::TooBig(mtu));
+        }
+        let mut sent = Ok(());
+        segmentation_offload::fragment(translated, mtu, 0, 0, &mut self.scratch.fragments, |fragment| {
+            if sent.is_ok() {
+                sent = self.sink.to_client(fragment);
+            }
+        })
+        .map_err(|_| RouteError::Dropped(Drop::TooBig))?;
+        self.batch.engine().counters.fragmented.fetch_add(1, Ordering::Relaxed);
+        Ok(sent?)
+    }
+}
+
+fn with_ports(key: &FlowKey, ports: Option<[[u8; 2]; 2]>) -> FlowKey {
+    ports.map_or(*key, |[source_port, destination_port]| FlowKey { source_port, destination_port, ..*key })
+}
+
+/// Translates one side of any packet of a flow. Returns false if the frame is malformed.
+#[inline]
+fn translate(
+    frame: &mut FrameBuf<'_>,
+    packet: &Packet,
+    side: Side,
+    to: &Endpoint,
+    offload: &mut Offload,
+) -> bool {
+    if packet.kind == PacketKind::IcmpError {
+        return finish(frame, packet, offload) && nat::translate_error(frame, packet, side, to).is_ok();
+    }
+    // A partial checksum that starts further in belongs to a packet that this one tunnels.
+    let is_partial = offload.checksum.is_some_and(|(start, _)| start == packet.l4_offset);
+    let checksum = if is_partial { Checksum::Partial } else { Checksum::Complete };
+    nat::translate(frame, packet, side, to, checksum).is_ok()
+}

@@ -1,0 +1,1 @@
+//! Tests of NAT with offloads and small MTUs.

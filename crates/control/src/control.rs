@@ -29,6 +29,7 @@ mod flush_pacing;
 mod graceful_leave;
 mod handover;
 mod interval_timer;
+mod nat_retention;
 mod row_summary;
 mod row_table_switch;
 mod slot_tables;
@@ -48,6 +49,7 @@ use flush_pacing::FlushPacer;
 use graceful_leave::Leave;
 use handover::HandoverTimers;
 use interval_timer::Interval;
+use nat_retention::NatRetention;
 pub use stale_records::mark_all_stale;
 pub use table_scan::SCAN_SLICE;
 use young_flows::YoungFlows;
@@ -131,7 +133,7 @@ pub enum Event {
 ///   [`poll_event`](Self::poll_event) until each returns `None`.
 /// - **Commands**: [`reconfigure`](Self::reconfigure), [`set_services`](Self::set_services),
 ///   [`set_usable`](Self::set_usable), [`set_failed`](Self::set_failed), [`set_keys`](Self::set_keys),
-///   [`begin_leave`](Self::begin_leave).
+///   [`set_peer_nat_replies`](Self::set_peer_nat_replies), [`begin_leave`](Self::begin_leave).
 pub struct Control {
     settings: Settings,
     planner: Planner,
@@ -176,6 +178,7 @@ pub struct Control {
     /// A backend list that only a lost member had stays valid until this time.
     lost_list_until: Option<Instant>,
     forget_backends: Interval,
+    nat: NatRetention,
     view_changes: u64,
     /// Counts calls of [`Self::run_timers`].
     turn: usize,
@@ -225,6 +228,7 @@ impl Control {
             eviction_scan_at: None,
             lost_list_until: None,
             forget_backends: Interval::default(),
+            nat: NatRetention::default(),
             view_changes: 0,
             turn: 0,
             events: VecDeque::new(),
@@ -235,8 +239,9 @@ impl Control {
     /// planner was [restored](crate::planner::Rows::restore), so the first membership view is treated as a change from
     /// that state. Call [`mark_all_stale`] first.
     #[must_use]
-    pub const fn resumed(mut self, boot: u64) -> Self {
+    pub fn resumed(mut self, boot: u64) -> Self {
         self.resumed = Some(boot);
+        self.adopt_nat_replies();
         self
     }
 

@@ -1,7 +1,6 @@
 //! Builds the forwarder's [`Plan`] from views, configuration and backend health.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::hash::Hasher as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,27 +9,31 @@ use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
-use phalanx_flow::{BackendId, FlowKey, FlowSeed, MemberId, Method, flow_hash};
+use phalanx_flow::{BackendId, FlowKey, FlowSeed, MemberId, Method, Record, flow_hash};
 use phalanx_forwarder::plan::Rankings;
-use phalanx_forwarder::{Draft, Handoff, Plan, SlotSet};
+use phalanx_forwarder::{Draft, Handoff, NatReply, Plan, SlotSet};
 use phalanx_membership::{KeyRing, MemberView, View};
-use siphasher::sip::SipHasher24;
 
 use crate::row_table_cache::SharedTables;
 
 mod backend_indexes;
+pub(crate) mod nat_replies;
 mod replicator_adapter;
 mod row_counts;
 mod row_tables;
+mod service_input;
+mod service_ranking;
 mod services;
 mod site_backend_history;
 
 use backend_indexes::Backends;
+use nat_replies::NatReplies;
 pub use replicator_adapter::{SentAhead, TableChange, TableRanking};
 pub use row_counts::RowCounts;
 pub use row_tables::{Rows, Snapshot, are_different_sites};
-pub use services::Service;
-use services::{ServiceName, Services, name_of};
+pub use service_input::Service;
+pub use service_ranking::{affinity_key, service_key};
+use services::Services;
 
 /// SYNs in remapped hash slots (those whose backend has just changed) are replicated immediately for this long, about
 /// as long as a client retransmits a SYN before it reports a failure to the application.
@@ -75,6 +78,10 @@ pub struct Destinations {
     pub backends: Vec<Destination>,
     /// The VIPs, which must not become the source address of a tunnel.
     pub vips: BTreeSet<IpAddr>,
+    /// The addresses of the services' previous load balancers, which are among `backends`.
+    pub previous: BTreeSet<IpAddr>,
+    /// Whether the forwarding plan translates the replies of any NAT backend.
+    pub has_nat_replies: bool,
 }
 
 /// An address whose next hop must be resolved.
@@ -106,6 +113,7 @@ pub struct Planner {
     pub rows: Rows,
     services: Services,
     backends: Backends,
+    nat: NatReplies,
     /// Not part of a [`Checkpoint`], so that the rankings of a draft are found when it is applied.
     rankings: Rankings,
     /// Enables fragmentation of hand-offs that exceed the path MTU, whenever all members support it. See
@@ -122,6 +130,7 @@ impl Planner {
             rows: Rows::new(&fixed)?,
             services: Services::default(),
             backends: Backends::new(fixed.address),
+            nat: NatReplies::default(),
             rankings: Rankings::default(),
             fixed,
             fragments: false,
@@ -150,24 +159,23 @@ impl Planner {
     /// Applies the services of a configuration. Existing services keep their usable backends until [`Self::set_usable`]
     /// is called.
     pub fn set_services(&mut self, configs: &[Service]) {
-        self.services.set(configs, self.fixed.seed);
-        self.rankings.prune();
-        for config in configs {
-            for backend in &config.backends {
-                self.backends.register(*backend);
-            }
+        for backend in configs.iter().flat_map(Service::destinations) {
+            self.backends.register(backend);
         }
+        self.services.set(configs, self.fixed.seed, &self.backends);
+        self.nat.configure(configs);
+        self.rankings.prune();
     }
 
     /// Saves the services and backends, for [`Self::roll_back`].
     pub(crate) fn checkpoint(&self) -> Checkpoint {
-        Checkpoint { services: self.services.clone(), backends: self.backends.clone() }
+        Checkpoint { services: self.services.clone(), backends: self.backends.clone(), nat: self.nat.clone() }
     }
 
     /// Undoes all changes of services and backends since the checkpoint. No forwarding plan may have been installed
     /// meanwhile.
     pub(crate) fn roll_back(&mut self, checkpoint: Checkpoint) {
-        (self.services, self.backends) = (checkpoint.services, checkpoint.backends);
+        Checkpoint { services: self.services, backends: self.backends, nat: self.nat } = checkpoint;
     }
 
     /// The forwarding plan that these services and backends would give, without changing anything. `None` keeps the
@@ -203,9 +211,9 @@ impl Planner {
     /// service.
     pub fn slots_that_would_change(&self, usable: &[Vec<RankedBackend>]) -> ChangedSlots<'_> {
         let mut changed = HashMap::new();
-        for (plan, usable) in self.services.iter().zip(usable) {
+        for (index, (plan, usable)) in self.services.iter().zip(usable).enumerate() {
             if let Some(slots) = plan.changes_to(usable, &self.backends, &self.rankings) {
-                changed.insert(plan.config.name(), slots);
+                changed.insert(index, slots);
             }
         }
         ChangedSlots { planner: self, changed }
@@ -302,21 +310,74 @@ impl Planner {
         self.backends.forget(|id, index| !services.have(id) && !named.contains(id) && !slots.contains(&index))
     }
 
-    /// The service of a flow.
-    pub fn service_of(&self, key: &FlowKey) -> Option<&Service> {
-        Some(&self.services.get(self.services.position(&name_of(key))?)?.config)
+    /// This member's own list of NAT reply entries. See [`Control::nat_replies`](crate::Control::nat_replies).
+    pub const fn own_nat_replies(&self) -> &Arc<[NatReply]> {
+        &self.nat.own
     }
 
-    /// The index of a flow's service in the forwarding plan, and the flow's hashed backend.
+    /// The NAT reply table of the forwarding plan.
+    pub const fn nat_reply_table(&self) -> &Arc<[NatReply]> {
+        &self.nat.table
+    }
+
+    /// Sets the union of the other members' NAT reply lists. Returns whether the forwarding plan changed.
+    pub fn set_peer_nat_replies(&mut self, entries: Vec<NatReply>) -> bool {
+        self.change_nat_replies(|nat| nat.set_of_peers(entries))
+    }
+
+    /// Keeps these NAT reply entries until several scans in a row have found no record that uses them.
+    pub fn retain_nat_replies(&mut self, entries: impl IntoIterator<Item = NatReply>) {
+        self.nat.retain(entries);
+    }
+
+    /// Retains the NAT reply entries that these records use. Returns whether the forwarding plan changed.
+    pub(crate) fn retain_nat_replies_of(&mut self, records: &[Record]) -> bool {
+        let missing: Vec<NatReply> = records
+            .iter()
+            .filter_map(nat_replies::needed_by)
+            .filter(|reply| !self.nat.has_own(reply))
+            .collect();
+        !missing.is_empty() && self.change_nat_replies(|nat| nat.retain(missing))
+    }
+
+    /// Applies a scan that found records of these NAT reply entries. Returns whether the forwarding plan changed.
+    pub(crate) fn finish_nat_scan(&mut self, used: BTreeSet<NatReply>) -> bool {
+        self.change_nat_replies(|nat| nat.finish_scan(used))
+    }
+
+    fn change_nat_replies(&mut self, change: impl FnOnce(&mut NatReplies)) -> bool {
+        let before = Arc::clone(&self.nat.table);
+        change(&mut self.nat);
+        !Arc::ptr_eq(&before, &self.nat.table)
+    }
+
+    /// Whether a record may use a NAT backend that its service does not have here.
+    pub(crate) fn may_have_unconfigured_nat_flows(&self) -> bool {
+        let is_unconfigured = |id: BackendId| id.method == Method::Nat as u8 && !self.services.have(&id);
+        self.nat.has_unconfigured() || self.backends.ids().any(is_unconfigured)
+    }
+
+    /// The service of a flow.
+    pub fn service_of(&self, key: &FlowKey) -> Option<&Service> {
+        self.services.of(key).map(|(_, plan)| &plan.config)
+    }
+
+    /// The index of a flow's service in the forwarding plan.
+    pub fn service_index(&self, key: &FlowKey) -> Option<usize> {
+        self.services.of(key).map(|(index, _)| index)
+    }
+
+    /// The index of a flow's service in the forwarding plan, and the backend that the flow would get if it were new.
     pub fn hashed_backend(&self, key: &FlowKey) -> Option<(usize, Option<BackendId>)> {
-        let service = self.services.position(&name_of(key))?;
-        let backend = self.services.get(service)?.slots.get(self.slot(key));
-        Some((service, self.backends.get(backend)))
+        let (index, plan) = self.services.of(key)?;
+        Some((index, self.backends.get(plan.slots.get(plan.slot(key)))))
     }
 
     /// The flow's hash slot in its service's backend table.
     pub fn slot(&self, key: &FlowKey) -> u16 {
-        flow_hash(self.fixed.seed, key) as u16
+        self.services
+            .of(key)
+            .map_or_else(|| flow_hash(self.fixed.seed, key) as u16, |(_, plan)| plan.slot(key))
     }
 
     /// Whether this member requests cache fills for the flows that it hands off (`cache = "learned"`).
@@ -332,6 +393,7 @@ impl Planner {
     /// The forwarding plan to install now.
     pub fn plan(&self) -> Plan {
         let (members, previous) = self.rows.to_plan();
+        let gateways: BTreeSet<IpAddr> = self.services().filter_map(|service| service.gateway).collect();
         Plan {
             local: self.rows.slot_of(self.fixed.local),
             site: self.site(),
@@ -347,6 +409,8 @@ impl Planner {
             },
             services: self.services.to_plan(&self.backends, self.fixed.replicate_syn),
             backends: self.backends.to_plan(),
+            nat_replies: Arc::clone(&self.nat.table),
+            gateways: gateways.into_iter().collect(),
         }
     }
 
@@ -356,6 +420,8 @@ impl Planner {
             members: self.rows.destinations(),
             backends: self.backends.destinations(|id| self.services.have(id)),
             vips: self.services().map(|service| service.address).collect(),
+            previous: self.services().filter_map(|service| Some(service.previous?.ip())).collect(),
+            has_nat_replies: !self.nat.table.is_empty(),
         }
     }
 }
@@ -364,12 +430,13 @@ impl Planner {
 pub(crate) struct Checkpoint {
     services: Services,
     backends: Backends,
+    nat: NatReplies,
 }
 
-/// The hash slots whose backend changes, by service.
+/// The hash slots whose backend changes, by the index of their service.
 pub struct ChangedSlots<'a> {
     planner: &'a Planner,
-    changed: HashMap<ServiceName, SlotSet>,
+    changed: HashMap<usize, SlotSet>,
 }
 
 impl ChangedSlots<'_> {
@@ -380,23 +447,12 @@ impl ChangedSlots<'_> {
 
     /// Whether the flow is in a hash slot whose backend changes.
     pub fn has(&self, key: &FlowKey) -> bool {
-        self.changed.get(&name_of(key)).is_some_and(|slots| slots.contains(self.planner.slot(key)))
+        let Some((index, plan)) = self.planner.services.of(key) else { return false };
+        self.changed.get(&index).is_some_and(|slots| slots.contains(plan.slot(key)))
     }
 }
 
-/// The key for ranking a service's backends. It differs between services, and is equal on all members.
-pub fn service_key(seed: FlowSeed, address: IpAddr, port: u16, protocol: u8) -> [u64; 2] {
-    let [k0, k1] = seed.0;
-    let part = |salt: u8| {
-        let mut hasher = SipHasher24::new_with_keys(k0, k1);
-        hasher.write_u8(salt);
-        hasher.write(&phalanx_flow::key::octets(address).0);
-        hasher.write(&port.to_be_bytes());
-        hasher.write_u8(protocol);
-        hasher.finish()
-    };
-    [part(1), part(2)]
-}
-
+#[cfg(test)]
+mod service_tests;
 #[cfg(test)]
 mod tests;

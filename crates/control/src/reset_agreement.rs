@@ -7,10 +7,9 @@
 //! This module is sans-io: the caller sends each query to all live peers, and passes their replies back.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_forwarder::ServiceKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 
 /// For this long after a backend fails, queries are frequent and a peer that does not reply blocks the agreement. The
@@ -24,7 +23,7 @@ const FAST_INTERVAL: Duration = Duration::from_millis(200);
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A backend of a service.
-pub type ServiceBackend = (ServiceKey, IpAddr);
+pub type ServiceBackend = (ServiceKey, BackendKey);
 
 /// A member's opinion of a backend. The order of the variants is the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +116,10 @@ mod tests {
     use super::*;
 
     fn backend(last: u8) -> ServiceBackend {
-        (ServiceKey { address: [192, 0, 2, 1].into(), port: 80, protocol: 6 }, [10, 0, 2, last].into())
+        (
+            ServiceKey { address: [192, 0, 2, 1].into(), port: 80, protocol: 6 },
+            std::net::IpAddr::from([10, 0, 2, last]).into(),
+        )
     }
 
     fn failed(now: Instant) -> ResetAgreement {

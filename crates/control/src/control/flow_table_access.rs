@@ -149,6 +149,9 @@ impl Flows for OwnFlows<'_> {
         if !seen.is_empty() {
             self.forwarder.touch(&seen);
         }
+        if self.planner.retain_nat_replies_of(records) {
+            install(self.forwarder, self.planner, self.events);
+        }
         self.mark_unheld(records);
         for (record, _) in records.iter().zip(&answers).filter(|(_, answer)| **answer == Upserted::Applied) {
             self.ended.schedule(self.now, self.planner, record, true);

@@ -85,7 +85,11 @@ impl Control {
     pub fn work_interval(&self) -> Option<Duration> {
         if self.catch_up.has_waiting_events {
             Some(Duration::ZERO)
-        } else if self.catch_up.is_active() || self.repair.is_scanning() || self.ended.is_late {
+        } else if self.catch_up.is_active()
+            || self.repair.is_scanning()
+            || self.nat.is_scanning()
+            || self.ended.is_late
+        {
             Some(URGENT_POLL_INTERVAL)
         } else {
             self.pacer.closed_until.map(|_| self.busy_poll_interval())

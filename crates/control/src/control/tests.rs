@@ -28,11 +28,14 @@ mod cache_recovery;
 mod clock_skew;
 mod handover;
 mod missing_member;
+mod nat_retention;
 mod overload;
 mod periodic_work_cost;
 mod record_aging;
+mod service_changes;
 mod short_connections;
 mod stale_records;
+mod takeover;
 mod udp_eviction;
 mod unknown_flow_floods;
 
@@ -51,6 +54,11 @@ fn service() -> Service {
     Service {
         address: IpAddr::from([192, 0, 2, 1]),
         port: 80,
+        last_port: 80,
+        affinity: None,
+        allowed_sources: Arc::default(),
+        previous: None,
+        gateway: None,
         protocol: phalanx_flow::key::TCP,
         backends: vec![backend()],
         idle: IDLE,
@@ -255,6 +263,39 @@ impl Cluster {
         let table = self.members[&1].0.planner().rows.current();
         let [owner, backup, _] = table.holders(table.row_of(&key(n), 0));
         [owner, backup].map(|id| id.map_or(0, |id| id.0))
+    }
+
+    /// Reloads one member with these services, all of whose backends are usable.
+    fn reload(&mut self, id: u32, services: &[Service]) {
+        let usable = |service: &Service| {
+            service.backends.iter().map(|id| RankedBackend { id: *id, weight: 1 }).collect()
+        };
+        let (now, usable): (_, Vec<_>) = (self.now, services.iter().map(usable).collect());
+        self.control(id).reconfigure(now, services, &usable).expect("a valid plan");
+        self.deliver();
+    }
+
+    /// Creates three settled members that serve these services and have a lease.
+    fn of_three(services: &[Service]) -> Self {
+        let mut cluster = Self::new(&[1, 2, 3]);
+        for id in 1..=3 {
+            cluster.reload(id, services);
+            cluster.forwarder(id).renew_lease(Duration::from_secs(3600));
+        }
+        cluster.see(&[1, 2, 3], &[], 1, None);
+        cluster.pass(LINGER + 20 * TICK);
+        cluster.set_next_hops();
+        cluster
+    }
+
+    /// Sends a segment of flow `n` to `member`, and returns whether it reached a backend.
+    fn send(&self, member: u32, n: u16, flags: &str) -> bool {
+        self.carry(member, frame(&format!("ip4 198.51.100.7>192.0.2.1 tcp {}>80 {flags}", 1024 + n))).1
+    }
+
+    /// The backends in the records of flow `n` at its owner and its backup.
+    fn recorded(&self, n: u16) -> [Option<BackendId>; 2] {
+        self.holders(n).map(|holder| self.forwarder(holder).get(&key(n)).map(|record| record.backend))
     }
 
     fn forwarder(&self, id: u32) -> &MemoryForwarder {

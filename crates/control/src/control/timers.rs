@@ -17,7 +17,10 @@ const TASKS: [fn(&mut Control, Instant); 14] = [
     Control::clear_stale_if_due,
     Control::sweep_if_due,
     Control::forget_cached_if_due,
-    Control::forget_backends_if_due,
+    |control, now| {
+        control.scan_nat_replies_if_due(now);
+        control.forget_backends_if_due(now);
+    },
     Control::leave_if_due,
 ];
 

@@ -66,23 +66,18 @@ impl Control {
     fn removed_backends(&self) -> HashMap<usize, BTreeSet<BackendId>> {
         let datagrams =
             self.planner.services().enumerate().filter(|(_, service)| service.protocol == key::UDP);
-        let services: HashMap<_, _> = datagrams
-            .map(|(index, service)| {
-                let backends: BTreeSet<BackendId> = service.backends.iter().copied().collect();
-                ((key::octets(service.address).0, service.port.to_be_bytes()), (index, backends))
-            })
-            .collect();
+        let services: HashMap<usize, BTreeSet<BackendId>> =
+            datagrams.map(|(index, service)| (index, service.backends.iter().copied().collect())).collect();
         let mut found: HashMap<usize, BTreeSet<BackendId>> = HashMap::new();
         if services.is_empty() {
             return found;
         }
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if record.key.protocol == key::UDP
-                && let Some((index, backends)) =
-                    services.get(&(record.key.destination, record.key.destination_port))
-                && !backends.contains(&record.backend)
+                && let Some(index) = self.planner.service_index(&record.key)
+                && services.get(&index).is_some_and(|backends| !backends.contains(&record.backend))
             {
-                found.entry(*index).or_default().insert(record.backend);
+                found.entry(index).or_default().insert(record.backend);
             }
         });
         found

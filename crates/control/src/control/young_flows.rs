@@ -36,7 +36,7 @@ impl Control {
             && self.young.order.len() < MAX_HELD
             && !self.pacer.is_expedited(now)
             && self.replicator.is_own(&key, created_at)
-            && self.planner.service_of(&key).is_some_and(|service| !service.replicate_syn)
+            && self.planner.service_of(&key).is_some_and(|service| !service.needs_every_record())
             && self.planner.hashed_backend(&key).is_some_and(|(_, hashed)| hashed == Some(backend));
         if is_young {
             self.young.held.insert(key, created_at);

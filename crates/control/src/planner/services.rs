@@ -1,18 +1,18 @@
 //! The services of a forwarding plan, with their current and previous slot tables (hash slot to backend).
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::backend_slots::RankedBackend;
-use phalanx_flow::{BackendId, BackendIndex, BackendList, FlowKey, FlowSeed};
+use phalanx_flow::{Affinity, BackendId, BackendIndex, BackendList, FlowKey, FlowSeed, flow_hash};
 use phalanx_forwarder::plan::{BackendRanking, Rankings};
-use phalanx_forwarder::{PlanService, SlotSet, Slots};
+use phalanx_forwarder::{PlanService, ServiceKey, ServiceLookup, SlotSet, Slots};
 
 use super::backend_indexes::Backends;
+use super::service_ranking::Candidates;
 use super::site_backend_history::Preferences;
-use super::{REMAPPED, service_key};
+use super::{REMAPPED, Service};
 
 /// Time between the last contact with a member and its suspicion. The member may have missed backend changes made
 /// within this time.
@@ -21,55 +21,23 @@ const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of previous slot tables (hash slot to backend) per service.
 const MAX_PREVIOUS_SLOTS: usize = 8;
 
-/// A configured service: its address, backends and flow timeouts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Service {
-    /// The VIP.
-    pub address: IpAddr,
-    /// The service's port.
-    pub port: u16,
-    /// IP protocol number: 6 or 17.
-    pub protocol: u8,
-    /// All its backends, including those that take no new flows.
-    pub backends: Vec<BackendId>,
-    /// A flow that no owner or backup has seen for this long is idle.
-    pub idle: Duration,
-    /// How long a closing flow is kept after its last packet.
-    pub linger: Duration,
-    /// How long a reset flow is kept after its last packet.
-    pub reset_linger: Duration,
-    /// How long a half-open flow is kept after its last packet.
-    pub half_open: Duration,
-    /// Fragment the outer packet if it exceeds the path MTU to the backend.
-    pub fragment: bool,
-    /// Replicate a connection at its first packet. This is needed if members pick different backends, because the
-    /// backup would pick another one if the owner were lost before the second packet.
-    pub replicate_syn: bool,
-}
-
-/// A service's VIP, port and protocol, in the format of a flow key.
-pub(super) type ServiceName = ([u8; 16], [u8; 2], u8);
-
-/// The service of a flow.
-pub(super) const fn name_of(key: &FlowKey) -> ServiceName {
-    (key.destination, key.destination_port, key.protocol)
-}
-
-impl Service {
-    /// The VIP, port and protocol that identify the service.
-    pub(super) fn name(&self) -> ServiceName {
-        (phalanx_flow::key::octets(self.address).0, self.port.to_be_bytes(), self.protocol)
-    }
-}
+/// The least time for which a half-open flow is kept during a takeover. Without its record, the client's ACK would go to
+/// the previous load balancer. Linux retransmits a SYN-ACK for 63 s (`tcp_synack_retries`).
+const TAKEOVER_HALF_OPEN: Duration = Duration::from_secs(64);
 
 /// The planner's state for one service.
 #[derive(Clone)]
 pub(super) struct ServicePlan {
     pub(super) config: Service,
-    key: [u64; 2],
+    seed: FlowSeed,
+    /// For a service of all ports, the first and last ports of the other services of its VIP and protocol.
+    excluded: Vec<(u16, u16)>,
     /// The backends that `slots` was built from.
     usable: Vec<RankedBackend>,
     pub(super) slots: Arc<Slots>,
+    outdated: Outdated,
+    /// During a takeover, the slot table in which every hash slot has the previous load balancer.
+    takeover: Option<Arc<Slots>>,
     /// Previous values of `slots` and when each was replaced, oldest first. They are kept while a lost member may have
     /// used them.
     previous_slots: VecDeque<(Arc<Slots>, Instant)>,
@@ -82,6 +50,26 @@ pub(super) struct ServicePlan {
     pub(super) removed_backends: Vec<BackendId>,
 }
 
+/// What a new configuration has outdated although the usable backends may be the same, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Outdated {
+    Nothing,
+    /// The ranking of a service with affinity, which depends on its unusable backends too.
+    Ranking,
+    /// The guess for an open connection in any hash slot: the service may have gained ports from another one, or a
+    /// takeover has begun.
+    Guesses,
+    /// The function from flows to hash slots.
+    Hash,
+}
+
+impl Outdated {
+    /// If every hash slot counts as remapped, a slot table that differs from the others in all of them.
+    fn remaps_all(self) -> Option<Arc<Slots>> {
+        (self >= Self::Guesses).then(no_slots)
+    }
+}
+
 /// The hash slots whose backend changed recently.
 #[derive(Clone)]
 struct Remapped {
@@ -91,13 +79,15 @@ struct Remapped {
 }
 
 impl ServicePlan {
-    fn new(config: Service, seed: FlowSeed) -> Self {
-        let key = service_key(seed, config.address, config.port, config.protocol);
+    fn new(config: Service, seed: FlowSeed, excluded: Vec<(u16, u16)>, backends: &Backends) -> Self {
         Self {
+            takeover: takeover_slots(&config, backends),
             config,
-            key,
+            seed,
+            excluded,
             usable: Vec::new(),
-            slots: Arc::new(Slots::new(BackendList::new(key, &[]), |_| BackendIndex::NONE)),
+            slots: no_slots(),
+            outdated: Outdated::Nothing,
             previous_slots: VecDeque::new(),
             preferences: Preferences::default(),
             lost_slots: None,
@@ -107,11 +97,46 @@ impl ServicePlan {
         }
     }
 
+    /// Applies a new configuration of the same service. The next [`Self::set_usable`] rebuilds what that outdates.
+    fn reconfigure(&mut self, config: Service, excluded: Vec<(u16, u16)>, backends: &Backends) {
+        let old = &self.config;
+        let outdated = if config.affinity != old.affinity {
+            // The earlier tables are indexed by hash slots that no flow has any more.
+            self.previous_slots.clear();
+            (self.preferences, self.lost_slots) = (Preferences::default(), None);
+            Outdated::Hash
+        } else if config.last_port > old.last_port
+            || excluded != self.excluded
+            || config.previous.is_some() && old.previous.is_none()
+        {
+            Outdated::Guesses
+        } else if config.affinity.is_some() && config.backends != old.backends {
+            Outdated::Ranking
+        } else {
+            Outdated::Nothing
+        };
+        if config.previous != old.previous {
+            self.takeover = takeover_slots(&config, backends);
+        }
+        self.outdated = self.outdated.max(outdated);
+        (self.config, self.excluded) = (config, excluded);
+    }
+
+    /// The flow's hash slot in the service's slot table.
+    pub(super) fn slot(&self, key: &FlowKey) -> u16 {
+        Affinity::new(self.config.affinity, key.family).slot(self.seed, key, flow_hash(self.seed, key))
+    }
+
     /// Builds the slot table (hash slot to backend) that the lost site `site` used at `last_contact`.
     fn lose_site(&mut self, site: u8, last_contact: Instant, backends: &Backends) {
-        let ranking = self.preferences.at(last_contact, site);
-        let ranking = ranking.filter(|ranking| !Arc::ptr_eq(ranking, self.slots.ranking()));
-        self.lost_slots = ranking.map(|ranking| slots_of(Arc::clone(ranking), backends));
+        let slots = self.preferences.at(last_contact, site).map(|ranking| ranking.slots(backends));
+        self.lost_slots = slots.filter(|slots| {
+            !Arc::ptr_eq(slots.ranking(), self.slots.ranking()) || slots.backends() != self.slots.backends()
+        });
+    }
+
+    fn is_built_from(&self, usable: &[RankedBackend]) -> bool {
+        self.outdated == Outdated::Nothing && self.usable == usable
     }
 
     /// The hash slots that would change with these backends, or `None` if they are the current ones.
@@ -121,10 +146,9 @@ impl ServicePlan {
         backends: &Backends,
         rankings: &Rankings,
     ) -> Option<SlotSet> {
-        (self.usable != usable).then(|| {
-            let new = || Arc::new(BackendRanking::new(BackendList::new(self.key, usable)));
-            let slots = slots_of(rankings.find(self.key, usable).unwrap_or_else(new), backends);
-            SlotSet::differing([Arc::clone(&self.slots), slots])
+        (!self.is_built_from(usable)).then(|| {
+            let slots = Candidates::new(self.seed, &self.config, usable).preview(rankings).slots(backends);
+            SlotSet::differing([Arc::clone(&self.slots), slots].into_iter().chain(self.outdated.remaps_all()))
         })
     }
 
@@ -135,24 +159,26 @@ impl ServicePlan {
         rankings: &mut Rankings,
         now: Instant,
     ) {
-        if self.usable == usable {
+        if self.is_built_from(usable) {
             return;
         }
         self.usable = usable.to_vec();
-        let slots = slots_of(rankings.find_or_create(self.key, usable), backends);
+        let outdated = std::mem::replace(&mut self.outdated, Outdated::Nothing);
+        let slots = Candidates::new(self.seed, &self.config, usable).rank(rankings).slots(backends);
         let previous = std::mem::replace(&mut self.slots, Arc::clone(&slots));
         let mut between = match self.remapped.take() {
             Some(still) if still.until > now => still.between,
             _ => VecDeque::from([Arc::clone(&previous)]),
         };
+        between.extend(outdated.remaps_all());
         between.push_back(slots);
-        if between.len() > MAX_PREVIOUS_SLOTS {
+        while between.len() > MAX_PREVIOUS_SLOTS {
             between.pop_front();
         }
         let set = Arc::new(SlotSet::differing(between.iter().cloned()));
         self.remapped = Some(Remapped { between, set, until: now + REMAPPED });
         // A slot table without backends forwarded no flow.
-        if !previous.is_empty() {
+        if !previous.is_empty() && outdated != Outdated::Hash {
             self.previous_slots.push_back((previous, now));
         }
         if self.previous_slots.len() > MAX_PREVIOUS_SLOTS {
@@ -173,12 +199,17 @@ impl ServicePlan {
         replicate_syn: bool,
     ) -> PlanService {
         let config = &self.config;
+        let earlier = self.takeover.as_ref().or(self.lost_slots.as_ref());
+        let least_half_open = if self.takeover.is_some() { TAKEOVER_HALF_OPEN } else { Duration::ZERO };
         PlanService {
             address: config.address,
             port: config.port,
+            last_port: config.last_port,
             protocol: config.protocol,
+            affinity: config.affinity,
+            allowed_sources: Arc::clone(&config.allowed_sources),
             slots: Arc::clone(&self.slots),
-            earlier: self.lost_slots.as_ref().or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
+            earlier: earlier.or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
             remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)),
             failed: self
                 .failed
@@ -189,61 +220,77 @@ impl ServicePlan {
             idle: config.idle,
             linger: config.linger,
             reset_linger: config.reset_linger,
-            half_open: config.half_open,
-            replicate_syn: replicate_syn || config.replicate_syn,
+            half_open: config.half_open.max(least_half_open),
+            replicate_syn: replicate_syn || config.needs_every_record(),
             fragment: config.fragment,
         }
     }
 }
 
-/// The slot table (hash slot to backend) of a ranking.
-fn slots_of(ranking: Arc<BackendRanking>, backends: &Backends) -> Arc<Slots> {
-    Arc::new(Slots::of(ranking, |id| backends.index(id).unwrap_or(BackendIndex::NONE)))
+/// A slot table without backends.
+fn no_slots() -> Arc<Slots> {
+    Arc::new(Slots::new(BackendList::new([0; 2], &[]), |_| BackendIndex::NONE))
+}
+
+fn takeover_slots(config: &Service, backends: &Backends) -> Option<Arc<Slots>> {
+    Some(Arc::new(Slots::all(backends.index(&config.previous?)?)))
+}
+
+/// The port ranges that other services take from a service of all ports.
+fn excluded_ports(service: &Service, all: &[Service]) -> Vec<(u16, u16)> {
+    if service.port != 0 {
+        return Vec::new();
+    }
+    let siblings =
+        all.iter().filter(|other| (other.address, other.protocol) == (service.address, service.protocol));
+    let mut ranges: Vec<_> =
+        siblings.filter(|other| other.port != 0).map(|other| (other.port, other.last_port)).collect();
+    ranges.sort_unstable();
+    ranges
 }
 
 /// All services, in the order of the configuration.
 #[derive(Clone, Default)]
 pub(super) struct Services {
     plans: Vec<ServicePlan>,
-    indexes: HashMap<ServiceName, usize>,
-    /// The backends of all services, including those that take no new flows.
+    indexes: ServiceLookup,
+    /// The backends of all services, including those that take no new flows, and the previous load balancers.
     backends: HashSet<BackendId>,
     /// The time when the latest suspected or lost member was last reachable, and the time when that expires.
     last_contact: Option<(Instant, Instant)>,
 }
 
 impl Services {
-    /// Applies the services of a configuration.
-    pub(super) fn set(&mut self, configs: &[Service], seed: FlowSeed) {
-        let old = std::mem::take(&mut self.plans);
-        let mut old: HashMap<ServiceName, ServicePlan> =
-            old.into_iter().map(|plan| (plan.config.name(), plan)).collect();
-        self.plans = configs
-            .iter()
-            .map(|config| match old.remove(&config.name()) {
-                Some(plan) => ServicePlan { config: config.clone(), ..plan },
-                None => ServicePlan::new(config.clone(), seed),
-            })
-            .collect();
-        self.indexes = configs.iter().enumerate().map(|(index, config)| (config.name(), index)).collect();
-        self.backends = configs.iter().flat_map(|config| config.backends.iter().copied()).collect();
+    /// Applies the services of a configuration, whose backends must be in `backends`.
+    pub(super) fn set(&mut self, configs: &[Service], seed: FlowSeed, backends: &Backends) {
+        let mut old: HashMap<ServiceKey, ServicePlan> =
+            self.plans.drain(..).map(|plan| (plan.config.key(), plan)).collect();
+        for config in configs {
+            let excluded = excluded_ports(config, configs);
+            self.plans.push(match old.remove(&config.key()) {
+                Some(mut plan) => {
+                    plan.reconfigure(config.clone(), excluded, backends);
+                    plan
+                }
+                None => ServicePlan::new(config.clone(), seed, excluded, backends),
+            });
+        }
+        self.indexes = configs.iter().map(|config| (config.key(), config.last_port)).collect();
+        self.backends = configs.iter().flat_map(Service::destinations).collect();
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ServicePlan> {
         self.plans.iter()
     }
 
-    pub(super) fn get(&self, index: usize) -> Option<&ServicePlan> {
-        self.plans.get(index)
-    }
-
     pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut ServicePlan> {
         self.plans.get_mut(index)
     }
 
-    /// The position of the service `name` in the service list.
-    pub(super) fn position(&self, name: &ServiceName) -> Option<usize> {
-        self.indexes.get(name).copied()
+    /// The service of a flow, and its position in the service list.
+    pub(super) fn of(&self, key: &FlowKey) -> Option<(usize, &ServicePlan)> {
+        let index = self.indexes.of_flow(key)?;
+        Some((index, self.plans.get(index)?))
     }
 
     /// Whether any service has this backend.
@@ -275,13 +322,15 @@ impl Services {
         let plans = self.plans.iter_mut().enumerate();
         for (index, plan) in plans.filter(|(_, plan)| plan.config.protocol == phalanx_flow::key::TCP) {
             let lists = usable.iter().map(|of_site| of_site.get(index).map_or(&[][..], Vec::as_slice));
-            plan.preferences.set(now, lists.map(|list| rankings.find_or_create(plan.key, list)).collect());
+            let ranked = lists.map(|list| Candidates::new(plan.seed, &plan.config, list).rank(rankings));
+            plan.preferences.set(now, ranked.collect());
         }
     }
 
     /// The rankings by which the sites pick backends now.
     pub(super) fn site_rankings(&self) -> Vec<Arc<BackendRanking>> {
-        self.plans.iter().flat_map(|plan| plan.preferences.latest()).cloned().collect()
+        let latest = self.plans.iter().flat_map(|plan| plan.preferences.latest());
+        latest.map(|of_site| Arc::clone(&of_site.ranking)).collect()
     }
 
     /// Detects the loss of a remote site, whose last owners are suspected, gone or restarted without their flows. See

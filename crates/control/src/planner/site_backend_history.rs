@@ -2,13 +2,12 @@
 //! last reachable.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_forwarder::plan::BackendRanking;
+use super::service_ranking::ServiceRanking;
 
 /// One ranking of backends per site, in cluster order.
-type BySite = Vec<Arc<BackendRanking>>;
+type BySite = Vec<ServiceRanking>;
 
 /// The lists, oldest first, each with the time when it took effect.
 #[derive(Clone, Default)]
@@ -16,18 +15,18 @@ pub(super) struct Preferences(VecDeque<(Instant, BySite)>);
 
 impl Preferences {
     pub(super) fn set(&mut self, now: Instant, lists: BySite) {
-        if !self.latest().iter().map(Arc::as_ptr).eq(lists.iter().map(Arc::as_ptr)) {
+        if self.latest() != lists {
             self.0.push_back((now, lists));
         }
     }
 
     /// The rankings that are in effect now.
-    pub(super) fn latest(&self) -> &[Arc<BackendRanking>] {
+    pub(super) fn latest(&self) -> &[ServiceRanking] {
         self.0.back().map_or(&[], |(_, latest)| latest)
     }
 
     /// The backends that site number `site` preferred at `time`, or else the earliest known ones.
-    pub(super) fn at(&self, time: Instant, site: u8) -> Option<&Arc<BackendRanking>> {
+    pub(super) fn at(&self, time: Instant, site: u8) -> Option<&ServiceRanking> {
         let (_, lists) = self.0.iter().rfind(|(since, _)| *since <= time).or(self.0.front())?;
         lists.get(usize::from(site).checked_sub(1)?)
     }

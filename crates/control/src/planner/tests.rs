@@ -70,7 +70,7 @@ fn joining() -> View {
 }
 
 /// A planner of member 1 that has seen members 1 to 3 active.
-fn of_three() -> Planner {
+pub(super) fn of_three() -> Planner {
     let mut planner = Planner::new(fixed(1)).unwrap();
     planner.rows.set_view(&view(1, vec![active(1), active(2), active(3)]), true).unwrap().unwrap();
     planner.rows.end_handover();
@@ -350,10 +350,15 @@ fn leaving_member_is_unranked_but_reachable() {
     assert_eq!(plan.members[usize::from(slot.0)].liveness, Liveness::Alive);
 }
 
-fn service(backends: &[u8]) -> Service {
+pub(super) fn service(backends: &[u8]) -> Service {
     Service {
         address: IpAddr::from([192, 0, 2, 1]),
         port: 80,
+        last_port: 80,
+        affinity: None,
+        allowed_sources: Arc::default(),
+        previous: None,
+        gateway: None,
         protocol: TCP,
         backends: backends
             .iter()
@@ -373,7 +378,7 @@ fn start() -> Instant {
     crate::test_epoch()
 }
 
-fn ranked(service: &Service) -> Vec<RankedBackend> {
+pub(super) fn ranked(service: &Service) -> Vec<RankedBackend> {
     service.backends.iter().map(|&id| RankedBackend { id, weight: 100 }).collect()
 }
 

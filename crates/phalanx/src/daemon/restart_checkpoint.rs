@@ -2,14 +2,22 @@
 
 use phalanx_control::{Planner, Snapshot};
 use phalanx_flow::{BackendId, MemberId};
+use phalanx_forwarder::NatReply;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
+use std::collections::HashSet;
 use std::hash::Hasher as _;
 
 use phalanx_config::{Config, OwnerSite};
 
 /// The format version of [`Checkpoint`]. Tables with another version are not resumed.
 const VERSION: u8 = 1;
+
+/// The room for a [`Checkpoint`] and the NAT reply entries that follow it. XDP stores a little less than 64 KiB.
+const MAX_BYTES: usize = 65_000;
+
+/// The longest encoding of a [`NatReply`]: two IPv6 addresses with their tags, two ports and the protocol.
+const NAT_REPLY_BYTES: usize = 2 * 17 + 2 * 3 + 1;
 
 /// The state adopted from an XDP forwarder that kept running while the daemon restarted.
 pub(super) struct Adopted {
@@ -47,12 +55,34 @@ pub(super) fn checkpoint(config: &Config, planner: &Planner, boot: u64) -> Optio
         meaning: settings_digest(config),
         snapshot: planner.rows.snapshot()?,
     };
-    postcard::to_stdvec(&checkpoint).ok()
+    let bytes = postcard::to_stdvec(&checkpoint).ok()?;
+    let room = MAX_BYTES.saturating_sub(bytes.len()) / NAT_REPLY_BYTES;
+    // Earlier releases ignore the bytes that follow the checkpoint.
+    postcard::to_extend(&nat_replies(config, planner, room), bytes).ok()
+}
+
+/// The NAT reply entries that the next process needs before it has its peers' lists. If there are more than
+/// `room`, the configured ones are left out.
+fn nat_replies(config: &Config, planner: &Planner, room: usize) -> Vec<NatReply> {
+    let mut entries = planner.nat_reply_table().to_vec();
+    if entries.len() > room {
+        let backends = config.services.iter().flat_map(|service| {
+            service
+                .backends
+                .iter()
+                .filter_map(|backend| Some((service.key(), (backend.address, backend.port?).into())))
+        });
+        let configured: HashSet<_> =
+            backends.map(|(service, backend)| NatReply { backend, service }).collect();
+        entries.retain(|entry| !configured.contains(entry));
+        entries.truncate(room);
+    }
+    entries
 }
 
 /// Restores the planner from the adopted state. An error explains why the tables cannot be used.
 pub(super) fn resume(config: &Config, planner: &mut Planner, adopted: &Adopted) -> Result<Resumed, String> {
-    let checkpoint: Checkpoint = postcard::from_bytes(&adopted.checkpoint)
+    let (checkpoint, rest) = postcard::take_from_bytes::<Checkpoint>(&adopted.checkpoint)
         .map_err(|_| "the previous process had not joined a cluster, or ran another version".to_owned())?;
     if checkpoint.version != VERSION {
         return Err("the maps were pinned by another version".to_owned());
@@ -68,6 +98,7 @@ pub(super) fn resume(config: &Config, planner: &mut Planner, adopted: &Adopted) 
     for backend in &adopted.backends {
         planner.register(*backend);
     }
+    planner.retain_nat_replies(postcard::from_bytes::<Vec<NatReply>>(rest).unwrap_or_default());
     let alone = checkpoint.snapshot.ranked.iter().all(|(id, ..)| *id == checkpoint.local);
     Ok(Resumed { boot: checkpoint.boot, alone })
 }
@@ -90,4 +121,43 @@ fn settings_digest(config: &Config) -> u64 {
         hasher.write(format!("{:?} {}", cluster.sites, config.member.site).as_bytes());
     }
     hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use phalanx_forwarder::ServiceKey;
+    use phalanx_membership::KeyRing;
+
+    use super::*;
+
+    #[test]
+    fn nat_reply_table_survives_a_restart_as_far_as_it_fits() {
+        let config = phalanx_config::fixtures::small("");
+        let new_planner =
+            || super::super::first_planner(&config, &KeyRing::new(vec![[7; 32]]).unwrap()).unwrap();
+        let (id, mut planner) = (config.member.id.0, new_planner());
+        let members = vec![(id, config.member.address, true)];
+        planner.rows.restore(&Snapshot { members, ranked: vec![(id, 100, 0, 1)], view_digest: 0 }).unwrap();
+        let restored = |checkpoint: Vec<u8>| {
+            let mut next = new_planner();
+            resume(&config, &mut next, &Adopted { checkpoint, backends: Vec::new() }).unwrap();
+            next.nat_reply_table().to_vec()
+        };
+        let service = ServiceKey { address: Ipv6Addr::LOCALHOST.into(), port: 60_000, protocol: 6 };
+        let entries: Vec<_> = (0..3_000)
+            .map(|host| NatReply { backend: (Ipv6Addr::from_bits(host), 60_000).into(), service })
+            .collect();
+
+        planner.set_peer_nat_replies(entries[..2].to_vec());
+        let bytes = checkpoint(&config, &planner, 1).unwrap();
+        assert_eq!(restored(bytes.clone()), entries[..2]);
+        let as_in_earlier_releases: Checkpoint = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(restored(postcard::to_stdvec(&as_in_earlier_releases).unwrap()), []);
+
+        planner.set_peer_nat_replies(entries);
+        let bytes = checkpoint(&config, &planner, 1).unwrap();
+        assert!(bytes.len() <= MAX_BYTES + 2 && restored(bytes).len() > 1_500);
+    }
 }

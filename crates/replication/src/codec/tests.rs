@@ -163,6 +163,19 @@ fn other_versions_and_protocols_get_specific_errors() {
 }
 
 #[test]
+fn nat_backends_on_one_address_keep_their_ports() {
+    let associate = |port| {
+        let backend = phalanx_flow::BackendId::new([10, 0, 2, 21].into(), phalanx_flow::Method::Nat, port);
+        Item::Associate { record: Record { backend, ..record(1, 1) }, cache: false }
+    };
+    let frame = Frame::Batch { seq: 1, items: vec![associate(8080), associate(8081)] };
+    let bytes = encode(&frame);
+    let dictionary = bytes.len() - 2 * (ITEM_LEN + BACKEND_LEN);
+    assert_eq!(bytes[dictionary + 16..][..4], [0x1f, 0x90, 3, 4], "port, method and family");
+    assert_eq!(decode_all(&[&bytes]), Ok(vec![frame]));
+}
+
+#[test]
 fn every_reserved_byte_and_number_is_checked() {
     let frame = Frame::Batch { seq: 1, items: vec![Item::Associate { record: record(1, 1), cache: false }] };
     let bytes = encode(&frame);

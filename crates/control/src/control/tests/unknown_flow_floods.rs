@@ -60,7 +60,7 @@ impl Cluster {
             let plan = control.planner().plan();
             let members = plan.members.iter().map(|member| hop(member.id.0 as u8)).collect();
             let backends = plan.backends.iter().map(|_| hop(BACKENDS)).collect();
-            forwarder.set_next_hops(NextHops { members, backends, sources: Vec::new() });
+            forwarder.set_next_hops(NextHops { members, backends, ..NextHops::default() });
         }
     }
 

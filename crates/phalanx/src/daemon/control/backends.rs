@@ -11,6 +11,7 @@ use phalanx_flow::backend_slots::RankedBackend;
 
 use super::ControlDriver;
 use phalanx_config::{BackendSpec, Config, OnFailure, Protocol, ServiceSpec};
+use phalanx_forwarder::BackendKey;
 use phalanx_health::{Health, HealthChange, HealthTable, prefers_site};
 use phalanx_status::{Severity, notice};
 use tokio::sync::mpsc;
@@ -38,8 +39,13 @@ pub fn services(config: &Config) -> Vec<Service> {
     let service = |service: &ServiceSpec| Service {
         address: service.address,
         port: service.port,
+        last_port: service.last_port,
         protocol: service.protocol.number(),
         backends: service.backends.iter().map(|backend| service.backend_id(backend)).collect(),
+        affinity: service.affinity,
+        allowed_sources: service.allowed_sources.as_slice().into(),
+        previous: service.previous_id(),
+        gateway: service.gateway,
         idle: service.idle_timeout,
         linger: service.linger,
         reset_linger: service.reset_linger,
@@ -88,7 +94,7 @@ impl ControlDriver {
             return;
         }
         let service = self.service_name(service);
-        let name = format!("backend {} of service {service}", backend.ip());
+        let name = format!("backend {} of service {service}", BackendKey::of(&backend));
         let (level, state) = match (healthy, before) {
             (true, _) => {
                 tracing::info!(%service, ?backend, healthy, reason, "backend healthy");
@@ -128,7 +134,7 @@ impl ControlDriver {
     fn failed(&self, service: &ServiceSpec) -> Vec<BackendId> {
         let mut failed = self.overdue(service);
         for id in self.evictable(service) {
-            let is_agreed = self.state.resets.agreement.is_agreed(&(service.key(), id.ip()));
+            let is_agreed = self.state.resets.agreement.is_agreed(&(service.key(), BackendKey::of(&id)));
             if (is_agreed || service.protocol == Protocol::Udp) && !failed.contains(&id) {
                 failed.push(id);
             }
@@ -160,7 +166,7 @@ impl ControlDriver {
         self.core.set_usable_by_site(now, &by_site);
         let mut to_reset = BTreeSet::new();
         for service in services.iter().filter(|service| service.protocol == Protocol::Tcp) {
-            to_reset.extend(self.evictable(service).iter().map(|id| (service.key(), id.ip())));
+            to_reset.extend(self.evictable(service).iter().map(|id| (service.key(), BackendKey::of(id))));
         }
         self.state.resets.agreement.handle_unhealthy(now, to_reset);
         let failed: Vec<Vec<BackendId>> = services.iter().map(|service| self.failed(service)).collect();

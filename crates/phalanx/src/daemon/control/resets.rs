@@ -68,7 +68,7 @@ impl ControlDriver {
             self.config.services.iter().map(|service| (service.key(), service)).collect();
         let vote = |(key, address): &ServiceBackend| {
             let service = services.get(key)?;
-            let backend = service.backends.iter().find(|backend| backend.address == *address)?;
+            let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
             let is_unhealthy = self.health.is_unhealthy(*key, service.backend_id(backend));
             Some(if is_unhealthy { Vote::Unhealthy } else { Vote::NotUnhealthy })
         };

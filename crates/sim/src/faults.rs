@@ -90,6 +90,12 @@ pub enum Fault {
     FullDiskIgnored,
     /// Versions count writes, and ignore the wall clock.
     WallClockIgnored,
+    /// A NAT reply entry is dropped as soon as its backend is removed from the configuration.
+    NatReplyDropped,
+    /// Members do not pull each other's lists of NAT reply entries.
+    NatListsNotPulled,
+    /// One member takes the hash slot from the five-tuple although the service has affinity.
+    AffinityIgnored,
 }
 
 impl Fault {
@@ -137,6 +143,9 @@ impl Fault {
         Self::WallClockIgnored,
     ];
 
+    /// The faults that runs with NAT expose.
+    pub const NAT: [Self; 2] = [Self::NatReplyDropped, Self::NatListsNotPulled];
+
     /// Returns the name used in reports and on the command line.
     pub fn name(self) -> &'static str {
         match self {
@@ -177,6 +186,9 @@ impl Fault {
             Self::StoreNotFlushed => "store-not-flushed",
             Self::FullDiskIgnored => "full-disk-ignored",
             Self::WallClockIgnored => "wall-clock-ignored",
+            Self::NatReplyDropped => "nat-reply-dropped",
+            Self::NatListsNotPulled => "nat-lists-not-pulled",
+            Self::AffinityIgnored => "affinity-ignored",
         }
     }
 
@@ -185,14 +197,17 @@ impl Fault {
         Self::ALL
             .into_iter()
             .chain(Self::CATALOG)
-            .chain([Self::AbsenceIgnored])
+            .chain(Self::NAT)
+            .chain([Self::AbsenceIgnored, Self::AffinityIgnored])
             .find(|fault| fault.name() == name)
     }
 
     /// Returns true if the fault affects `member`. Single-member faults affect member 2, which every cluster has.
     pub fn concerns(self, member: MemberId) -> bool {
         match self {
-            Self::WrongTieBreak | Self::StaleTable | Self::DroppedAck => member == MemberId(2),
+            Self::WrongTieBreak | Self::StaleTable | Self::DroppedAck | Self::AffinityIgnored => {
+                member == MemberId(2)
+            }
             _ => true,
         }
     }

@@ -106,6 +106,17 @@ impl SimForwarder {
         flows
     }
 
+    /// Drops the reply entries of TCP backends that are in no hash slot, which are the removed and the dead ones.
+    fn drop_removed_nat_replies(plan: &mut Plan) {
+        let indexes = plan.services.iter().flat_map(|service| service.slots.backends());
+        let used: HashSet<_> =
+            indexes.filter_map(|index| Some(plan.backends.get(index.0 as usize)?.id.ip())).collect();
+        let kept = plan.nat_replies.iter().filter(|entry| {
+            entry.service.protocol != phalanx_flow::key::TCP || used.contains(&entry.backend.ip())
+        });
+        plan.nat_replies = kept.copied().collect();
+    }
+
     fn swap_ranks(plan: &mut Plan) {
         let ids: Vec<u32> = plan.members.iter().map(|member| member.id.0).collect();
         let id = |slot: MemberSlot| ids.get(usize::from(slot.0)).copied();
@@ -143,9 +154,9 @@ impl FlowTable for SimForwarder {
                 let plan = self.engine.plan();
                 let mut records = records.to_vec();
                 for record in &mut records {
-                    let slot = phalanx_flow::flow_hash(plan.plan.seed, &record.key) as u16;
                     if let Some(service) = plan.service_of(&record.key)
-                        && let Some(backend) = plan.backend(service.slots.get(slot))
+                        && let Some(backend) =
+                            plan.backend(service.slots.get(service.slot(plan.plan.seed, &record.key)))
                     {
                         record.backend = backend.id;
                     }
@@ -265,6 +276,10 @@ impl Forwarder for SimForwarder {
         match self.fault {
             Some(Fault::WrongTieBreak) => Self::swap_ranks(&mut plan),
             Some(Fault::NoWindow) => plan.previous = None,
+            Some(Fault::NatReplyDropped) => Self::drop_removed_nat_replies(&mut plan),
+            Some(Fault::AffinityIgnored) => {
+                plan.services.iter_mut().for_each(|service| service.affinity = None)
+            }
             // Let the cold start finish, since its first views come in quick succession.
             Some(Fault::StaleTable) if installs > 8 && self.elapsed_ms.load(Ordering::Relaxed) > 9_000 => {
                 // Keep the new backends and member slots, or the engine would reject later input.

@@ -45,6 +45,12 @@ struct Cli {
     /// Change the service catalog during crashes, partitions, lost and full disks and wrong clocks, without traffic.
     #[arg(long, conflicts_with_all = ["days", "chaos", "incident", "incidents", "mixed"])]
     catalog: bool,
+    /// The forwarding method. With nat, replies pass an arbitrary member, and drained TCP backends are removed.
+    #[arg(long, default_value = "gue", value_parser = ["gue", "nat"], conflicts_with_all = ["consistency", "losses", "incidents"])]
+    method: String,
+    /// Use client affinity: by address in even seeds, and by prefix in odd ones.
+    #[arg(long, conflicts_with_all = ["consistency", "losses", "incidents"])]
+    affinity: bool,
     /// Add IPv6 and ICMP errors, and in half of the seeds a member with an outdated backend list.
     #[arg(long)]
     mixed: bool,
@@ -117,6 +123,8 @@ fn main() -> ExitCode {
         sites: cli.sites.into(),
         more_backups: usize::from(cli.backups) - 1,
         catalog: cli.catalog,
+        nat: cli.method == "nat",
+        affinity: cli.affinity,
         mixed: cli.mixed,
         harsh: cli.harsh,
         sprays: cli.sprays,
@@ -279,6 +287,8 @@ fn replay_arguments(options: &Options) -> String {
     }
     for (given, word) in [
         (options.catalog, " --catalog"),
+        (options.nat, " --method nat"),
+        (options.affinity, " --affinity"),
         (options.harsh, " --harsh"),
         (options.sprays, " --sprays"),
         (options.pauses, " --pauses"),
@@ -323,7 +333,12 @@ fn faults(cli: &Cli, options: Options) -> ExitCode {
         cli.seeds
     );
     let mut missed = false;
-    let all: &[Fault] = if cli.catalog { &Fault::CATALOG } else { &Fault::ALL };
+    let all: &[Fault] = match options {
+        Options { catalog: true, .. } => &Fault::CATALOG,
+        Options { nat: true, .. } => &Fault::NAT,
+        Options { affinity: true, .. } => &[Fault::AffinityIgnored],
+        _ => &Fault::ALL,
+    };
     let faults = cli.fault.map_or_else(|| all.to_vec(), |fault| vec![fault]);
     let options = Options { fault: None, ..options };
     fault_detection::table(&faults, cli.from, cli.seeds, cli.threads, options, |row| {

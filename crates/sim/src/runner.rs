@@ -34,6 +34,10 @@ pub struct Options {
     pub chaos: Option<Duration>,
     /// Change the service catalog, instead of sending traffic.
     pub catalog: bool,
+    /// Forward by NAT.
+    pub nat: bool,
+    /// Use client affinity.
+    pub affinity: bool,
     /// Add IPv6, ICMP errors and a member with an outdated backend list.
     pub mixed: bool,
     /// Reuse most tuples repeatedly, and apply more changes.
@@ -100,6 +104,8 @@ impl Options {
             replication: !self.twin,
             backups: 1 + self.more_backups,
             fault: self.fault,
+            nat: self.nat,
+            affinity: self.affinity,
             sprays: self.sprays,
             pauses: self.pauses,
             flush_interval: self.flush_interval.unwrap_or(settings.flush_interval),

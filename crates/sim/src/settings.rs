@@ -154,6 +154,10 @@ pub struct Settings {
     pub chaos: Option<Duration>,
     /// The members have a service catalog.
     pub catalog: bool,
+    /// The services use NAT instead of GUE, and the TCP services remove a backend instead of draining it.
+    pub nat: bool,
+    /// The services have client affinity, and the connections come from a few clients.
+    pub affinity: bool,
 }
 
 impl Settings {
@@ -223,6 +227,8 @@ impl Settings {
             rounds: 1,
             chaos: None,
             catalog: false,
+            nat: false,
+            affinity: false,
         }
     }
 
@@ -269,6 +275,11 @@ impl Settings {
     /// Returns true if the schedule waits for the cold start to finish.
     pub(crate) fn waits_for_cold_start(&self) -> bool {
         self.members > LARGE || !self.site_delay.is_zero()
+    }
+
+    /// Returns true if affinity is by a prefix, which it is in half of the seeds, rather than by the whole address.
+    pub(crate) const fn has_affinity_by_prefix(&self) -> bool {
+        self.affinity && self.seed % 2 == 1
     }
 
     /// Returns the site names, or none if there is only one site.

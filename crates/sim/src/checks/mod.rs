@@ -2,10 +2,12 @@
 
 pub mod backend_stickiness;
 pub mod catalog_durability;
+pub mod client_affinity;
 pub mod convergence;
 pub mod dead_peer_bypass;
 pub mod hand_off_loops;
 pub mod memory_leaks;
+pub mod nat_translation;
 pub mod record_placement;
 pub mod single_owner;
 
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use crate::schedule::Change;
 use crate::world::event::Packet;
+use crate::world::nat::ReplyAtMember;
 use crate::world::{PacketDecision, World};
 
 /// A violation of an invariant.
@@ -68,6 +71,9 @@ pub trait Checker {
     /// Called when a packet of an open connection reaches the wrong backend.
     fn on_misrouted(&mut self, _world: &World, _packet: &Packet, _backend: usize, _findings: &mut Findings) {}
 
+    /// Called when the reply of a NAT backend reaches a member.
+    fn on_nat_reply(&mut self, _world: &World, _reply: &ReplyAtMember, _findings: &mut Findings) {}
+
     /// Called before a change is applied.
     fn before_change(&mut self, _world: &World, _change: &Change, _findings: &mut Findings) {}
 
@@ -96,11 +102,13 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(memory_leaks::NoGrowth::default()),
         Box::new(memory_leaks::NoImmortal),
         Box::new(catalog_durability::Durable),
+        Box::new(nat_translation::Translates::default()),
+        Box::new(client_affinity::Affinity::default()),
     ]
 }
 
 /// The names of all checkers, and of the errors that the simulated daemons report.
-pub const NAMES: [&str; 11] = [
+pub const NAMES: [&str; 13] = [
     "one-owner",
     "no-loop",
     "sticky",
@@ -110,6 +118,8 @@ pub const NAMES: [&str; 11] = [
     "no-growth",
     "no-immortal",
     "durable",
+    "translates",
+    "affinity",
     "install",
     "streams",
 ];

@@ -44,7 +44,7 @@ pub(crate) fn decide_with_fault(
     let learned = || engine.cached().into_iter().filter(|record| record.key == *key);
     match (fault, context.rule()) {
         (Fault::LastPlacePicks, 3) => {
-            to(engine.snapshot(key).hashed_choice(correct.service, correct.hash as u16, Began::Now).backend)
+            to(engine.snapshot(key).hashed_choice(correct.service, correct.slot, Began::Now).backend)
         }
         (Fault::PickedUnasked, 2) if own.is_none() && correct.outcome == Outcome::Asked => rule(&last),
         (Fault::SynTakenAnywhere, 2) if packet.kind == PacketKind::TcpSyn => rule(&last),

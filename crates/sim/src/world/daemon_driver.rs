@@ -128,7 +128,7 @@ impl World {
     /// Updates a member's metadata. It runs once per second.
     pub(super) fn second(&mut self, at: usize, life: u64) {
         let entry = &mut self.nodes[at];
-        let (weight, backends) = (entry.weight, node::list_digest(entry));
+        let (weight, backends) = (entry.weight, node::list_digest(&self.settings, entry));
         let Some(process) = entry.process.as_mut().filter(|_| entry.life == life) else { return };
         process.metadata.weight = weight;
         process.metadata.backends = backends;
@@ -343,6 +343,7 @@ impl World {
             let late = self.latency_between(at, peer) * 2;
             self.push_in(late, Event::Dial { node: at, peer });
         }
+        self.exchange_nat_replies(at);
         self.after_control(at);
     }
 
@@ -392,6 +393,7 @@ impl World {
         }
         process.tick = None;
         process.control.handle_timeout(clock);
+        self.exchange_nat_replies(at);
         self.after_control(at);
         self.schedule_tick(at, self.settings.idle_tick);
     }
@@ -499,10 +501,11 @@ impl World {
         entry.usable[backend] = usable;
         entry.dead[backend] = dead;
         // A lagging member learns about a new backend through a configuration reload.
-        let reloaded = entry.lacks.contains(&backend).then(|| {
+        let catches_up = entry.lacks.contains(&backend);
+        if catches_up {
             entry.lacks = 0..0;
-            node::services(&self.settings, entry)
-        });
+        }
+        let reloaded = (catches_up || self.settings.nat).then(|| node::services(&self.settings, entry));
         let lists = node::usable_lists(&self.settings, entry);
         let elsewhere = node::usable_elsewhere(&self.settings, entry);
         let failed = node::failed_lists(&self.settings, entry);
@@ -513,6 +516,7 @@ impl World {
         process.control.set_usable(clock, &lists);
         process.control.set_usable_by_site(clock, &elsewhere);
         process.control.set_failed(&failed);
+        self.exchange_nat_replies(at);
         self.after_control(at);
     }
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use phalanx_flow::Arrival;
+use phalanx_forwarder::NatReply;
 
 use super::catalog_driver;
 
@@ -42,7 +43,7 @@ pub struct Packet {
     pub path: Vec<u16>,
 }
 
-/// A backend's reply, which goes directly to the client (DSR).
+/// A backend's reply, which goes directly to the client (DSR), or with NAT through a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     SynAck,
@@ -144,6 +145,13 @@ pub(crate) enum Event {
         life: u64,
         input: Box<catalog_driver::Input>,
     },
+    /// A peer's list of NAT reply entries arrives.
+    NatList {
+        node: usize,
+        life: u64,
+        digest: u32,
+        list: Vec<NatReply>,
+    },
 
     // Traffic.
     RouterSees {
@@ -209,6 +217,7 @@ impl Event {
             | Self::Lost { node, .. }
             | Self::Health { node, .. }
             | Self::Catalog { node, .. }
+            | Self::NatList { node, .. }
             | Self::AtMember { node, .. } => Some(*node),
             Self::Datagram { to, .. }
             | Self::Echo { to, .. }

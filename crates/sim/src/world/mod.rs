@@ -9,6 +9,7 @@ mod crash_counts;
 mod daemon_driver;
 pub mod event;
 mod flow_trace;
+pub mod nat;
 pub mod node;
 mod peer_streams;
 mod router;
@@ -66,7 +67,7 @@ pub struct World {
     trace: DefaultHasher,
     network: StdRng,
     traffic: StdRng,
-    /// The generator for the features that [`Settings::mixed`] adds.
+    /// The generator for the features that [`Settings::mixed`] and [`Settings::nat`] add.
     extras: StdRng,
     seeds: StdRng,
     /// The members' hosts. A dead member keeps its index.
@@ -378,6 +379,7 @@ impl World {
             Event::Bytes { link, from, to, bytes } => self.bytes(link, from, to, bytes),
             Event::Health { node, backend, usable } => self.health(node, backend, usable),
             Event::Catalog { node, life, input } => self.catalog_input(node, life, *input),
+            Event::NatList { node, life, digest, list } => self.nat_list(node, life, digest, list),
             Event::RouterSees { node, up, life } => self.router_sees(node, up, life),
             Event::AtRouter(packet) => self.at_router(packet),
             Event::AtMember { node, packet, arrival } => self.at_member(node, packet, &arrival),

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
     Control, Planner, PlannerSettings, Service, Settings as ControlSettings, SharedTables, Snapshot,
@@ -35,6 +36,9 @@ pub const VIP_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 1);
 pub const TCP_PORT: u16 = 443;
 /// The port of the UDP service.
 pub const UDP_PORT: u16 = 4433;
+
+/// The port of NAT backends.
+pub(super) const NAT_PORT: u16 = 8443;
 
 /// The maximum number of seeds. In a smaller cluster every member is a seed.
 const SEEDS: usize = 16;
@@ -65,6 +69,7 @@ pub struct Process {
     pub(super) view_due: bool,
     pub(super) metadata: Metadata,
     pub(super) catalog: Option<catalog_driver::Driver>,
+    pub(super) nat_exchange: NatReplyExchange,
 }
 
 /// A member's host.
@@ -179,14 +184,20 @@ pub(super) fn at_address(address: SocketAddr) -> Option<usize> {
     (u32::from_be_bytes([0, a, b, c]) as usize).checked_sub(1)
 }
 
-/// Returns the ID of the backend with this index.
-pub fn backend_id(backend: usize) -> BackendId {
-    BackendId::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, backend as u8 + 1)), Method::Gue, 6080)
+/// Returns the ID of the backend with this index in the services of `vip`. A NAT backend has the VIP's address family.
+pub fn backend_id(settings: &Settings, vip: IpAddr, backend: usize) -> BackendId {
+    let host = backend as u8 + 1;
+    let address = match vip {
+        IpAddr::V6(_) if settings.nat => Ipv6Addr::new(0x2001, 0xdb8, 3, 0, 0, 0, 0, host.into()).into(),
+        _ => Ipv4Addr::new(198, 51, 100, host).into(),
+    };
+    let (method, port) = if settings.nat { (Method::Nat, NAT_PORT) } else { (Method::Gue, 6080) };
+    BackendId::new(address, method, port)
 }
 
 /// Returns the index of a backend.
 pub fn backend_number(id: &BackendId) -> usize {
-    usize::from(phalanx_flow::key::unmapped(id.address)[3]) - 1
+    usize::from(id.address[15]) - 1
 }
 
 /// Returns the VIPs.
@@ -195,10 +206,29 @@ fn addresses(settings: &Settings) -> Vec<IpAddr> {
     both.into_iter().take(if settings.ipv6 > 0.0 { 2 } else { 1 }).collect()
 }
 
+/// Returns true if the member's TCP services lack this backend because it is drained. That is so with NAT, where it
+/// makes the backend's replies depend on retained entries. UDP flows would be evicted.
+fn is_removed(settings: &Settings, node: &Node, backend: usize) -> bool {
+    let is_known = |other: usize| !node.lacks.contains(&other);
+    let has_usable = || (0..node.usable.len()).any(|other| is_known(other) && node.usable[other]);
+    settings.nat && !node.usable[backend] && !node.dead[backend] && has_usable()
+}
+
 /// Returns the services, for the planner.
 pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
-    let backends: Vec<BackendId> =
-        (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend)).map(backend_id).collect();
+    let backends = |vip, protocol| {
+        let is_listed = |backend: &usize| {
+            !(node.lacks.contains(backend)
+                || protocol == phalanx_flow::key::TCP && is_removed(settings, node, *backend))
+        };
+        (0..node.usable.len()).filter(is_listed).map(|backend| backend_id(settings, vip, backend)).collect()
+    };
+    let prefix = |vip: IpAddr| match (vip, settings.has_affinity_by_prefix()) {
+        (IpAddr::V4(_), true) => 24,
+        (IpAddr::V4(_), false) => 32,
+        (IpAddr::V6(_), true) => 112,
+        (IpAddr::V6(_), false) => 128,
+    };
     let ports = [(TCP_PORT, phalanx_flow::key::TCP), (UDP_PORT, phalanx_flow::key::UDP)];
     addresses(settings)
         .into_iter()
@@ -206,8 +236,13 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
         .map(|(address, port, protocol)| Service {
             address,
             port,
+            last_port: port,
             protocol,
-            backends: backends.clone(),
+            backends: backends(address, protocol),
+            affinity: settings.affinity.then(|| prefix(address)),
+            allowed_sources: Arc::default(),
+            previous: None,
+            gateway: None,
             idle: settings.idle,
             linger: settings.linger,
             reset_linger: settings.reset_linger,
@@ -234,11 +269,13 @@ fn usable_lists_at(site: usize, settings: &Settings, node: &Node) -> Vec<Vec<Ran
     let open = !known().any(|(_, usable)| *usable);
     let is_near = |backend: usize| backend % settings.sites == site;
     let near = settings.near && known().any(|(backend, usable)| *usable && is_near(backend));
-    let list: Vec<RankedBackend> = known()
-        .filter(|(backend, usable)| (open || **usable) && (!near || is_near(*backend)))
-        .map(|(backend, _)| RankedBackend { id: backend_id(backend), weight: 1 })
-        .collect();
-    vec![list; 2 * addresses(settings).len()]
+    let list = |vip| -> Vec<RankedBackend> {
+        known()
+            .filter(|(backend, usable)| (open || **usable) && (!near || is_near(*backend)))
+            .map(|(backend, _)| RankedBackend { id: backend_id(settings, vip, backend), weight: 1 })
+            .collect()
+    };
+    addresses(settings).into_iter().flat_map(|vip| [list(vip), list(vip)]).collect()
 }
 
 /// Returns each service's backends whose flows must move. For UDP these are the dead ones, unless no backend is usable.
@@ -246,14 +283,15 @@ fn usable_lists_at(site: usize, settings: &Settings, node: &Node) -> Vec<Vec<Ran
 pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<Vec<BackendId>> {
     let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
     let open = !known().any(|backend| node.usable[backend]);
-    let dead: Vec<BackendId> =
-        known().filter(|backend| !open && node.dead[*backend]).map(backend_id).collect();
-    addresses(settings).iter().flat_map(|_| [Vec::new(), dead.clone()]).collect()
+    let dead = || known().filter(|backend| !open && node.dead[*backend]);
+    let ids = |vip| dead().map(|backend| backend_id(settings, vip, backend)).collect();
+    addresses(settings).into_iter().flat_map(|vip| [Vec::new(), ids(vip)]).collect()
 }
 
 /// Returns a stand-in for the digest of the member's backend lists.
-pub(super) fn list_digest(node: &Node) -> Digest {
-    Digest(node.lacks.len() as u64)
+pub(super) fn list_digest(settings: &Settings, node: &Node) -> Digest {
+    let removed = (0..node.usable.len()).filter(|backend| is_removed(settings, node, *backend));
+    Digest(removed.fold(node.lacks.len() as u64, |digest, backend| digest | 0x100 << backend))
 }
 
 /// Starts the daemon of `node`. It adopts the node's forwarder, or creates a new one.
@@ -293,6 +331,10 @@ pub(super) fn start(
         }
     }
     planner.set_services(&services(settings, node));
+    if let Some(forwarder) = &node.forwarder {
+        // The daemon stores the reply table in its checkpoint.
+        planner.retain_nat_replies(forwarder.plan().plan.nat_replies.iter().copied());
+    }
     for (service, usable) in usable_lists(settings, node).iter().enumerate() {
         planner.set_usable(service, usable, clock);
     }
@@ -334,7 +376,7 @@ pub(super) fn start(
         fingerprint: [node.id.0 as u8; 32],
         cache: node.cache,
         version: "sim".to_owned(),
-        backends: list_digest(node),
+        backends: list_digest(settings, node),
         ..Metadata::default()
     };
     let keys = KeyRing::new(vec![[7; 32]]).map_err(|error| error.to_string())?;
@@ -389,5 +431,6 @@ pub(super) fn start(
         view_due: false,
         metadata,
         catalog: None,
+        nat_exchange: NatReplyExchange::default(),
     })
 }

@@ -28,6 +28,9 @@ const SYN_ACKS: u32 = 5;
 /// The interval between a downloading client's ACKs.
 const DOWNLOAD_ACK_INTERVAL: Duration = Duration::from_millis(200);
 
+/// With affinity, the number of clients. A flow's client is its index modulo this number.
+pub(crate) const AFFINITY_CLIENTS: usize = 16;
+
 /// A client's traffic pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
@@ -156,6 +159,13 @@ impl World {
             let number = self.flows.len() as u32;
             let [_, a, b, c] = number.to_be_bytes();
             let port = self.traffic.random_range(1_024..u16::MAX);
+            let ([a, b, c], port) = if self.settings.affinity {
+                let host = if self.settings.has_affinity_by_prefix() { c } else { 1 };
+                let (client, nth) = (number as usize % AFFINITY_CLIENTS, number as usize / AFFINITY_CLIENTS);
+                ([0, client as u8, host], 1_024 + nth as u16)
+            } else {
+                ([a, b, c], port)
+            };
             let is_ipv6 = self.settings.ipv6 > 0.0 && self.extras.random_bool(self.settings.ipv6);
             let [client, address] = if is_ipv6 {
                 let [one, other] = [a, b].map(u16::from);
@@ -462,7 +472,9 @@ impl World {
 
     fn reply(&mut self, flow: usize, life: u32, sequence: u32, backend: usize, reply: Reply) {
         let [_, loss] = self.settings.loss;
-        if !self.network.random_bool(loss) {
+        if !self.network.random_bool(loss)
+            && (!self.settings.nat || self.translates_reply(flow, life, backend))
+        {
             let late = self.latency();
             self.push_in(late, Event::AtClient { flow, life, sequence, backend, reply });
         }

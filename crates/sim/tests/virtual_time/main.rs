@@ -3,5 +3,6 @@
 mod catalog;
 mod chaos;
 mod random_seeds;
+mod service_features;
 mod sites;
 mod stale_records;

@@ -46,7 +46,7 @@ fn describe(report: &Report) -> Vec<String> {
 
 /// Runs these seeds and asserts that there are no violations.
 #[track_caller]
-fn assert_no_violations(seeds: Range<u64>, options: Options) -> Vec<Report> {
+pub(crate) fn assert_no_violations(seeds: Range<u64>, options: Options) -> Vec<Report> {
     let mut reports = Vec::new();
     runner::run_many(seeds.start, seeds.end - seeds.start, THREADS, options, |report| reports.push(report));
     let found: Vec<String> = reports.iter().flat_map(describe).collect();

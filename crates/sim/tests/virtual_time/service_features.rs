@@ -1,0 +1,25 @@
+//! Random seeds with NAT and with client affinity.
+
+use phalanx_sim::fault_detection;
+use phalanx_sim::faults::Fault;
+use phalanx_sim::runner::Options;
+
+use crate::random_seeds::assert_no_violations;
+
+#[test]
+fn nat_and_affinity_pass_all_checkers() {
+    let plain = Options::default();
+    assert_no_violations(0..20, Options { nat: true, ..plain });
+    assert_no_violations(20..30, Options { affinity: true, ..plain });
+    assert_no_violations(30..40, Options { nat: true, affinity: true, mixed: true, ..plain });
+}
+
+#[test]
+fn every_planted_fault_is_caught() {
+    let nat = Fault::NAT.map(|fault| (fault, "translates", Options { nat: true, ..Options::default() }));
+    let affinity = (Fault::AffinityIgnored, "affinity", Options { affinity: true, ..Options::default() });
+    for (fault, checker, options) in nat.into_iter().chain([affinity]) {
+        let shows = |seed| fault_detection::caught_in(seed, fault, options).contains(checker);
+        assert!((0..50).any(shows), "{} passes {checker}", fault.name());
+    }
+}

@@ -56,6 +56,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("phalanx-config", &["phalanx-flow", "phalanx-forwarder", "phalanx-membership", "phalanx-netlink"]),
+    ("phalanx-import", &["phalanx-config"]),
     ("phalanx-commands", &["phalanx-admin", "phalanx-config"]),
     ("phalanx-status", &["phalanx-admin", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
     (
@@ -115,6 +116,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-forwarder-xdp",
             "phalanx-health",
             "phalanx-host",
+            "phalanx-import",
             "phalanx-lab",
             "phalanx-membership",
             "phalanx-netlink",

@@ -70,6 +70,13 @@ pub enum Command {
     ///
     /// Run it once, and copy both files to the other members. It never overwrites a configuration or a key.
     Init(crate::init::InitArgs),
+    /// Convert keepalived.conf or the output of ipvsadm-save to a configuration.
+    ///
+    /// Prints the configuration to stdout, and to stderr a note for each setting that it changed or left out. The members start
+    /// without advertising their VIPs. If the cluster's key file does not exist, it is created.
+    ///
+    /// Exit status: 0 if a configuration was printed, 2 if the input was refused.
+    Import(Box<crate::import::ImportArgs>),
     /// Generate a cluster key file, and print a new hash seed.
     Keygen {
         /// The key file to create. It must not exist yet.
@@ -115,6 +122,7 @@ pub fn main() -> ExitCode {
             },
         ),
         Command::Init(args) => crate::init::command(args),
+        Command::Import(args) => crate::import::command(*args),
         Command::Keygen { file } => keygen(&file),
         Command::Operator(command) => command.run(),
         Command::Completions { shell } => print(&completions(shell)),

@@ -6,6 +6,7 @@ pub mod cli;
 pub mod daemon;
 pub mod decap;
 mod detach;
+mod import;
 mod init;
 mod limits;
 pub mod logging;

@@ -1,0 +1,274 @@
+//! Converts IPVS virtual servers to services.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use phalanx_config::{MAX_WEIGHT, Protocol, shown};
+
+use crate::Options;
+use crate::ipvs::{
+    Check, Director, FloatingAddress, Frontend, Method, Ports, Probe, RealServer, VirtualServer,
+};
+use crate::notes::{At, Location, Notes, Refusal};
+use crate::service::{Backend, Service};
+
+/// The most services and backends together. More would not fit in a configuration file.
+const MAX_ENTRIES: usize = 200_000;
+
+pub(crate) fn services(
+    director: &Director,
+    options: &Options,
+    notes: &mut Notes,
+) -> Result<Vec<Service>, Refusal> {
+    let (mut services, mut entries) = (Vec::new(), 0);
+    let mut sockets = HashMap::new();
+    let mut nat_backends = HashMap::new();
+    for server in &director.virtual_servers {
+        for At { value: (address, ports), location } in frontends(server, options, notes) {
+            entries += 1 + server.real_servers.len();
+            if entries > MAX_ENTRIES {
+                return Err(
+                    location.refuse(format!("there are more than {MAX_ENTRIES} services and backends"))
+                );
+            }
+            let mut service = service(server, location, address, ports, notes);
+            let (name, key) = (service.name(), (address, ports, server.protocol));
+            if let Some(first) = sockets.get(&key) {
+                notes.left_out(
+                    &service.location,
+                    format!("service {name}"),
+                    format!("{first} already defines it"),
+                );
+                continue;
+            }
+            if service.method == Method::Nat {
+                if ports.single().is_none() {
+                    let why = "NAT needs a single port, so write a service for each port";
+                    notes.left_out(&service.location, format!("service {name}"), why);
+                    continue;
+                }
+                claim_nat_backends(&mut service, &mut nat_backends, notes);
+                service.gateway = gateway(&service, &director.floating);
+            }
+            if service.backends.is_empty() && !server.real_servers.is_empty() {
+                notes.left_out(&service.location, format!("service {name}"), "none of its backends is left");
+                continue;
+            }
+            match (&options.previous, server.protocol) {
+                (Some(_), Protocol::Udp) => notes.review(
+                    &server.location,
+                    "UDP has no takeover, so at the switch a client may move to another backend",
+                ),
+                (previous, _) => service.previous.clone_from(previous),
+            }
+            sockets.insert(key, service.location.clone());
+            services.push(service);
+        }
+    }
+    Ok(services)
+}
+
+/// Returns the VIPs and ports of a virtual server.
+fn frontends(server: &VirtualServer, options: &Options, notes: &mut Notes) -> Vec<At<(IpAddr, Ports)>> {
+    let mut out = Vec::new();
+    for At { value, location } in &server.frontends {
+        let at = |address, ports| At { value: (address, ports), location: location.clone() };
+        match *value {
+            Frontend::Socket(address, 0) => out.push(at(address, Ports::All)),
+            Frontend::Socket(address, port) => out.push(at(address, Ports::One(port))),
+            Frontend::Mark(mark) => {
+                let before = out.len();
+                let marked = options.marks.iter().filter(|marked| marked.mark == mark);
+                out.extend(marked.map(|marked| at(marked.address, marked.ports)));
+                if out.len() == before {
+                    let why = format!(
+                        "only the firewall's rules say which packets have this mark, so name them with --fwmark \
+                         {mark}=VIP:PORT"
+                    );
+                    notes.left_out(location, format!("fwmark {mark}"), why);
+                } else {
+                    let protocol = server.protocol.as_str();
+                    notes.changed(
+                        location,
+                        format!("fwmark {mark} becomes a {protocol} service for each --fwmark"),
+                    );
+                }
+            }
+        }
+    }
+    out
+}
+
+fn service(
+    server: &VirtualServer,
+    location: Location,
+    address: IpAddr,
+    ports: Ports,
+    notes: &mut Notes,
+) -> Service {
+    let first = server.real_servers.iter().min_by_key(|real| real.is_sorry_server);
+    let mut service = Service {
+        location,
+        address,
+        ports,
+        protocol: server.protocol,
+        method: first.map_or(Method::DirectRouting, |real| real.method),
+        has_affinity: false,
+        affinity_prefix: None,
+        idle_timeout: server.idle_timeout.clone(),
+        gateway: None,
+        previous: None,
+        backends: Vec::new(),
+    };
+    let mut seen = HashSet::new();
+    for real in &server.real_servers {
+        let what = format!("backend {}", real.address);
+        if real.method != service.method {
+            notes.left_out(
+                &real.location,
+                what,
+                "its forwarding method differs from that of the first backend",
+            );
+            continue;
+        }
+        let backend = backend(real, &service, notes);
+        if seen.insert((backend.address, backend.port)) {
+            service.backends.push(backend);
+        } else {
+            notes.left_out(&real.location, what, "the service already has it");
+        }
+    }
+    if server.real_servers.is_empty() {
+        notes.review(&server.location, "there are no real servers, so add backends and set the method");
+    }
+    schedule(server, &mut service, notes);
+    persist(server, &mut service, notes);
+    scale_weights(&mut service, notes);
+    service
+}
+
+fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
+    let own_port = Some(real.port).filter(|port| *port != 0).or(service.ports.single());
+    let port = own_port.filter(|_| service.method == Method::Nat);
+    if service.method != Method::Nat && own_port != service.ports.single() {
+        let what = format!(
+            "port {} is used only for health checks: without NAT, packets keep their port, as they do in IPVS",
+            real.port
+        );
+        notes.changed(&real.location, what);
+    }
+    let check = real.check.clone().map(|At { value: check, location }| {
+        let address = check.address.filter(|address| *address != real.address).filter(|address| {
+            let is_vip = *address == service.address && service.method != Method::Nat;
+            if !is_vip {
+                notes.changed(&location, format!("the check goes to {} instead of {address}", real.address));
+            }
+            is_vip
+        });
+        let uses_tcp = matches!(check.probe, Probe::Tcp | Probe::Http(_));
+        if matches!(check.probe, Probe::Dns { .. }) && service.protocol == Protocol::Tcp {
+            notes.changed(&location, "the DNS query uses TCP, as the service does");
+        }
+        // A TCP check of a UDP service has no default port.
+        let default =
+            port.or(service.ports.single()).filter(|_| !uses_tcp || service.protocol == Protocol::Tcp);
+        let port = check.port.or(own_port).filter(|port| Some(*port) != default);
+        At { value: Check { address, port, ..check }, location }
+    });
+    Backend {
+        location: real.location.clone(),
+        address: real.address,
+        port,
+        weight: real.weight,
+        is_spare: real.is_sorry_server,
+        check,
+    }
+}
+
+/// Approximates the scheduler with weights, spares and affinity.
+fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
+    let Some(At { value: name, location }) = &server.scheduler else { return };
+    let mut regular: Vec<&mut Backend> =
+        service.backends.iter_mut().filter(|backend| !backend.is_spare && backend.weight > 0).collect();
+    let highest = regular.iter().map(|backend| backend.weight).max().unwrap_or_default();
+    regular.retain(|backend| backend.weight != highest);
+    let counterpart = match name.as_str() {
+        "sh" | "mh" if !server.hashes_port => {
+            service.has_affinity = true;
+            "client affinity, whose hash may give a client another backend than IPVS did"
+        }
+        "rr" | "lc" if !regular.is_empty() => {
+            regular.iter_mut().for_each(|backend| backend.weight = highest);
+            "hashing with equal weights, because that scheduler ignores the weights"
+        }
+        "fo" => {
+            regular.iter_mut().for_each(|backend| backend.is_spare = true);
+            "hashing over the backends with the highest weight, and the others become spares"
+        }
+        "lc" | "wlc" | "sed" | "nq" | "ovf" | "twos" | "lblc" | "lblcr" => {
+            "weighted hashing, which does not count connections"
+        }
+        _ => "weighted hashing",
+    };
+    notes.changed(location, format!("scheduler {} becomes {counterpart}", shown(name)));
+}
+
+fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
+    if let Some(At { value: seconds @ 1.., location }) = &server.persistence {
+        service.has_affinity = true;
+        let what = format!(
+            "persistence becomes client affinity; its timeout of {seconds} s has no counterpart, because a client keeps \
+             its backend until the backends change"
+        );
+        notes.changed(location, what);
+        let whole_address = if service.address.is_ipv4() { 32 } else { 128 };
+        service.affinity_prefix = server.granularity.clone().filter(|prefix| prefix.value != whole_address);
+    } else if let Some(granularity) = &server.granularity {
+        notes.left_out(&granularity.location, "the persistence granularity", "persistence is off");
+    }
+}
+
+fn scale_weights(service: &mut Service, notes: &mut Notes) {
+    let highest = service.backends.iter().map(|backend| backend.weight).max().unwrap_or_default();
+    if highest > MAX_WEIGHT {
+        for backend in &mut service.backends {
+            let scaled = (u64::from(backend.weight) * u64::from(MAX_WEIGHT)).div_ceil(u64::from(highest));
+            backend.weight = u32::try_from(scaled).unwrap_or(MAX_WEIGHT);
+        }
+        notes.changed(&service.location, format!("the weights are scaled down to at most {MAX_WEIGHT}"));
+    }
+}
+
+/// Removes the backends that an earlier NAT service has. A reply's source must identify its service.
+fn claim_nat_backends(
+    service: &mut Service,
+    owners: &mut HashMap<(IpAddr, Option<u16>, Protocol), String>,
+    notes: &mut Notes,
+) {
+    let (name, protocol) = (service.name(), service.protocol);
+    service.backends.retain(|backend| {
+        let owner = owners.entry((backend.address, backend.port, protocol)).or_insert_with(|| name.clone());
+        if *owner != name {
+            let why = format!(
+                "with NAT, an address and port can belong to only one service, here {owner}, so let the backend listen \
+                 on a second port"
+            );
+            notes.left_out(&backend.location, format!("backend {} of service {name}", backend.address), why);
+        }
+        *owner == name
+    });
+}
+
+/// Returns the floating address in the subnet of a NAT service's backends.
+fn gateway(service: &Service, floating: &[FloatingAddress]) -> Option<At<IpAddr>> {
+    let backend = service.backends.iter().min_by_key(|backend| backend.is_spare)?.address;
+    let is_neighbour = |candidate: &&FloatingAddress| {
+        // Floating addresses are often written without their subnet.
+        let (usual, whole) = if candidate.address.is_ipv4() { (24, 32) } else { (64, 128) };
+        let prefix = candidate.prefix.filter(|prefix| *prefix != whole).unwrap_or(usual);
+        IpNet::new(candidate.address, prefix).is_ok_and(|subnet| subnet.contains(&backend))
+    };
+    let found = floating.iter().filter(|candidate| !candidate.is_vip).find(is_neighbour)?;
+    Some(At { value: found.address, location: found.location.clone() })
+}

@@ -1,0 +1,97 @@
+//! Finds, reads and decodes input files.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use crate::notes::{Location, Refusal};
+
+/// The size of the largest input file, in bytes. It is the limit of a configuration file.
+pub(crate) const MAX_BYTES: usize = 16_000_000;
+
+/// The most files in one import. A site with one file per virtual server has far fewer.
+pub(crate) const MAX_FILES: usize = 20_000;
+
+/// The files that the input refers to.
+pub trait Files {
+    /// Returns the regular files that match a shell pattern, in alphabetical order.
+    fn find(&self, pattern: &str) -> Vec<PathBuf>;
+    /// Reads a file.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Returns a path that is the same for all names of a file.
+    fn canonical(&self, path: &Path) -> PathBuf {
+        path.to_owned()
+    }
+}
+
+/// The host's file system.
+#[derive(Clone, Copy, Debug)]
+pub struct Disk;
+
+impl Files for Disk {
+    fn find(&self, pattern: &str) -> Vec<PathBuf> {
+        // To glob(3), which keepalived uses, `**` is the same as `*`.
+        let mut pattern = pattern.to_owned();
+        while pattern.contains("**") {
+            pattern = pattern.replace("**", "*");
+        }
+        let paths = glob::glob(&pattern).into_iter().flatten().flatten();
+        // Wildcards do not match hidden files. The crate's option for this panics on names that are not UTF-8.
+        let is_hidden = |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes()[0] == b'.');
+        let wants_hidden = is_hidden(Path::new(&pattern));
+        paths
+            .filter(|path| path.is_file() && (wants_hidden || !is_hidden(path)))
+            .take(MAX_FILES + 1)
+            .collect()
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        read_limited(File::open(path)?)
+    }
+
+    fn canonical(&self, path: &Path) -> PathBuf {
+        path.canonicalize().unwrap_or_else(|_| path.to_owned())
+    }
+}
+
+/// An empty file system, for input that must not cause any file to be read.
+#[derive(Clone, Copy, Debug)]
+pub struct NoFiles;
+
+impl Files for NoFiles {
+    fn find(&self, _: &str) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    fn read(&self, _: &Path) -> io::Result<Vec<u8>> {
+        Err(io::ErrorKind::NotFound.into())
+    }
+}
+
+/// Reads to the end, or just far enough for an import to refuse the input as too large.
+pub fn read_limited(reader: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    reader.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Returns a file's text, with LF line endings. Bytes that are not UTF-8, as in the comments of old files, become U+FFFD.
+pub(crate) fn decode(bytes: &[u8], file: &Location) -> Result<String, Refusal> {
+    if bytes.len() > MAX_BYTES {
+        let size = MAX_BYTES / 1_000_000;
+        return Err(file.refuse(format!("the file is larger than {size} MB: check that the path is correct")));
+    }
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
+    };
+    let text = text.replace('\r', if text.contains('\n') { "" } else { "\n" });
+    match text.lines().position(|line| line.contains('\0')) {
+        Some(index) => Err(file.at_line(index + 1).refuse("found a NUL byte: this is not a text file")),
+        None => Ok(text),
+    }
+}

@@ -1,0 +1,90 @@
+//! Reads `keepalived.conf`, as keepalived.conf(5) of version 2.2 describes it.
+//!
+//! Reading a statement or an argument marks it as used. At the end, `unused` adds a note for everything that has no
+//! mark, so a setting that this crate does not know cannot disappear in silence.
+
+use std::path::Path;
+
+use crate::Options;
+use crate::files::Files;
+use crate::ipvs::{self, Director};
+use crate::notes::{At, Notes, Refusal};
+
+mod checks;
+mod frontends;
+mod http_check;
+mod includes;
+mod loops;
+mod parser;
+mod passwords;
+mod preprocessor;
+mod script_check;
+mod statement;
+mod tokenizer;
+mod unused;
+mod virtual_server;
+mod vrrp;
+
+use passwords::Passwords;
+use statement::Statement;
+
+pub(crate) fn read(
+    text: &str,
+    path: &Path,
+    options: &Options,
+    files: &dyn Files,
+    notes: &mut Notes,
+) -> Result<Director, Refusal> {
+    let mut passwords = Passwords::default();
+    let lines = preprocessor::expand(text, path, &options.config_id, files, &mut passwords, notes)?;
+    let root = parser::parse(&lines, &mut passwords, notes)?;
+    let mut reader = Reader { notes, passwords, refusal: None };
+    let mut director = Director::default();
+    virtual_server::read_all(&root, &mut director, &mut reader)?;
+    vrrp::read_all(&root, &options.marks, &mut director, &mut reader);
+    unused::note(&root, &mut reader);
+    reader.refusal.map_or(Ok(director), Err)
+}
+
+/// Reads the values of statements, and notes those that are invalid. As keepalived does, it then uses the default.
+struct Reader<'a> {
+    notes: &'a mut Notes,
+    passwords: Passwords,
+    /// The first template variable where a value is needed. It ends the import.
+    refusal: Option<Refusal>,
+}
+
+impl Reader<'_> {
+    /// Parses a statement's first argument. `expected` describes a valid one.
+    fn value<T>(
+        &mut self,
+        statement: Option<&Statement>,
+        expected: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<At<T>> {
+        let statement = statement?;
+        let value = statement.argument(0).and_then(parse);
+        if value.is_none() {
+            self.leave_out(statement, &format!("expected {expected}"));
+        }
+        value.map(|value| statement.location.with(value))
+    }
+
+    /// Returns a statement's first argument, which is a name.
+    fn name(&mut self, statement: Option<&Statement>) -> Option<At<String>> {
+        self.value(statement, "a name", |word| (!ipvs::has_variable(word)).then(|| word.to_owned()))
+    }
+
+    /// Leaves out a statement with its block, because it cannot be used.
+    fn leave_out(&mut self, statement: &Statement, why: &str) {
+        self.refuse_if(statement.has_variable(), statement);
+        self.notes.left_out(&statement.location, statement.label(), why);
+        statement.dismiss();
+    }
+
+    fn refuse_if(&mut self, has_variable: bool, statement: &Statement) {
+        if has_variable {
+            self.refusal.get_or_insert_with(|| statement.location.refuse_template());
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! A statement of `keepalived.conf`, which remembers how much of it has been read.
+
+use std::cell::Cell;
+
+use crate::ipvs;
+use crate::notes::Location;
+
+pub(super) struct Statement {
+    pub(super) location: Location,
+    /// The first word in lower case, with `_` for `-`.
+    pub(super) keyword: String,
+    /// The keyword as it is written, and the arguments.
+    words: Vec<String>,
+    /// The content of the block, or `None` if there are no braces.
+    pub(super) block: Option<Vec<Self>>,
+    /// The number of words that have been read.
+    read: Cell<usize>,
+    is_overridden: Cell<bool>,
+}
+
+/// What the converter has made of a statement.
+pub(super) enum Usage {
+    Whole,
+    /// It has not read the last arguments.
+    Partial,
+    /// It has read a later statement with the same keyword.
+    Overridden,
+    Unread,
+}
+
+impl Statement {
+    pub(super) fn new(location: Location, words: Vec<String>) -> Self {
+        let keyword =
+            words.first().map(|word| word.to_ascii_lowercase().replace('-', "_")).unwrap_or_default();
+        Self { location, keyword, words, block: None, read: Cell::new(0), is_overridden: Cell::new(false) }
+    }
+
+    /// Returns the statements in the block, without marking them.
+    pub(super) fn children(&self) -> &[Self] {
+        self.block.as_deref().unwrap_or_default()
+    }
+
+    /// Reads the keyword of each statement in the block that has one of `keywords`.
+    pub(super) fn all<'a>(&'a self, keywords: &[&str]) -> impl Iterator<Item = &'a Self> {
+        self.children()
+            .iter()
+            .filter(|child| keywords.contains(&&*child.keyword))
+            .inspect(|child| child.mark(1))
+    }
+
+    /// Reads the keyword of the last statement in the block that has one of `keywords`.
+    pub(super) fn last(&self, keywords: &[&str]) -> Option<&Self> {
+        self.all(keywords).reduce(|earlier, later| {
+            earlier.is_overridden.set(true);
+            later
+        })
+    }
+
+    /// Reads the word at `index`. The keyword has index 0.
+    pub(super) fn word(&self, index: usize) -> Option<&str> {
+        self.mark(index + 1);
+        self.peek(index)
+    }
+
+    /// Returns the word at `index` without marking it.
+    pub(super) fn peek(&self, index: usize) -> Option<&str> {
+        self.words.get(index).map(String::as_str)
+    }
+
+    /// Reads the argument at `index`.
+    pub(super) fn argument(&self, index: usize) -> Option<&str> {
+        self.word(index + 1)
+    }
+
+    /// Reads all arguments.
+    pub(super) fn arguments(&self) -> &[String] {
+        self.mark(self.words.len());
+        self.words.get(1..).unwrap_or_default()
+    }
+
+    /// Marks the statement and its block as read, after a note that covers both.
+    pub(super) fn dismiss(&self) {
+        self.mark(self.words.len().max(1));
+        self.children().iter().for_each(Self::dismiss);
+    }
+
+    pub(super) fn has_variable(&self) -> bool {
+        self.words.iter().any(|word| ipvs::has_variable(word))
+    }
+
+    /// Names the statement in a note. Arguments and other free text are never shown, because they may be passwords.
+    pub(super) fn label(&self) -> &str {
+        const MAX_KEYWORD: usize = 40;
+        let is_keyword = |word: &&str| {
+            let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+            is_plain && word.len() <= MAX_KEYWORD && word.starts_with(char::is_alphabetic)
+        };
+        self.peek(0).filter(is_keyword).unwrap_or("this line")
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        match self.read.get() {
+            _ if self.is_overridden.get() => Usage::Overridden,
+            0 => Usage::Unread,
+            read if read < self.words.len() => Usage::Partial,
+            _ => Usage::Whole,
+        }
+    }
+
+    fn mark(&self, words: usize) {
+        self.read.set(self.read.get().max(words));
+    }
+}
+
+/// Nested blocks, from the innermost outwards. An inner block inherits the settings that it lacks.
+#[derive(Clone, Copy)]
+pub(super) struct Scope<'a>(pub(super) &'a [&'a Statement]);
+
+impl<'a> Scope<'a> {
+    pub(super) fn get(self, keywords: &[&str]) -> Option<&'a Statement> {
+        self.0.iter().find_map(|block| block.last(keywords))
+    }
+}

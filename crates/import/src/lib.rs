@@ -1,0 +1,147 @@
+//! Converts `keepalived.conf` and the output of `ipvsadm-save` to a Phalanx configuration.
+//!
+//! ```text
+//! keepalived ─┐                      convert            member, validate           render
+//!             ├─► ipvs::Director ──► service::Service ────────────────────► checked ──► TOML
+//! ipvsadm ────┘
+//! ```
+//!
+//! Three rules hold for every input:
+//!
+//! - The configuration reader accepts the output on the given host, because it has judged every part of it.
+//! - Whatever was changed or left out has a [`Note`].
+//! - No password reaches the output, a note or a refusal.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use phalanx_config::Environment;
+
+mod convert;
+mod files;
+mod ipvs;
+mod ipvsadm;
+mod keepalived;
+mod member;
+mod notes;
+mod render;
+mod service;
+#[cfg(test)]
+mod tests;
+mod validate;
+
+pub use files::{Disk, Files, NoFiles, read_limited};
+pub use ipvs::{FirewallMark, Ports};
+pub use notes::{Location, Note, Refusal};
+
+use notes::Notes;
+use validate::Validator;
+
+/// The settings that the input cannot provide.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// `cluster.name`.
+    pub name: String,
+    /// `cluster.key_file`.
+    pub key_file: PathBuf,
+    /// `cluster.hash_seed`.
+    pub hash_seed: String,
+    /// `member.seeds`. If empty, they are VRRP's unicast peers, or else this host's address.
+    pub seeds: Vec<String>,
+    /// `forwarder.interfaces`. If empty, they are VRRP's interfaces.
+    pub interfaces: Vec<String>,
+    /// Sets `member.answer_arp` even if the input has no VRRP instance for a VIP.
+    pub answer_arp: bool,
+    /// `member.route_table`.
+    pub route_table: Option<u32>,
+    /// The load balancer from which the TCP services take over.
+    pub previous: Option<Previous>,
+    /// The VIPs and ports that the firewall marks stand for.
+    pub marks: Vec<FirewallMark>,
+    /// The name that keepalived's `@name` conditions are compared with.
+    pub config_id: String,
+    /// Leaves out all sections but the services.
+    pub services_only: bool,
+}
+
+/// The load balancer that is being replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Previous {
+    /// The value of `previous`.
+    pub address: IpAddr,
+    /// The value of `previous_method`, or `None` for the default.
+    pub method: Option<String>,
+}
+
+/// The text to import.
+#[derive(Clone, Copy, Debug)]
+pub struct Input<'a> {
+    /// The path, which appears in notes. Relative includes start in its directory.
+    pub path: &'a Path,
+    /// The content, in any encoding that is compatible with ASCII, or in UTF-16.
+    pub bytes: &'a [u8],
+}
+
+/// The result of an import.
+#[derive(Debug)]
+pub struct Outcome {
+    /// What was changed or left out, by file and line. After a refusal, they may explain its cause.
+    pub notes: Vec<Note>,
+    /// The configuration, or the reason why there is none.
+    pub result: Result<Imported, Refusal>,
+}
+
+/// An imported configuration.
+#[derive(Debug)]
+pub struct Imported {
+    /// The text of the configuration file.
+    pub toml: String,
+    /// The number of services in it.
+    pub services: usize,
+}
+
+/// Converts `input` to a configuration that is valid on `host`. Included files come from `files`.
+pub fn import(input: Input<'_>, options: &Options, files: &dyn Files, host: &dyn Environment) -> Outcome {
+    let mut notes = Notes::default();
+    let result = run(input, options, files, host, &mut notes);
+    Outcome { notes: notes.into_sorted(), result }
+}
+
+fn run(
+    input: Input<'_>,
+    options: &Options,
+    files: &dyn Files,
+    host: &dyn Environment,
+    notes: &mut Notes,
+) -> Result<Imported, Refusal> {
+    let file = Location::file(input.path);
+    let text = files::decode(input.bytes, &file)?;
+    let director = if ipvsadm::is_rules(&text) {
+        ipvsadm::read(&text, &file, files, notes)?
+    } else {
+        keepalived::read(&text, input.path, options, files, notes)?
+    };
+    if director.virtual_servers.is_empty() && !director.has_unusable_servers {
+        return Err(file.refuse(
+            "found neither a virtual_server nor a rule of ipvsadm-save; a file with only VRRP has no services to import",
+        ));
+    }
+    let mut services = convert::services(&director, options, notes)?;
+    let member = member::settings(&director, &services, options, host, notes)?;
+    let validator = Validator::new(render::header(&member, options), host);
+    services = validator.accepted(services, notes)?;
+    if services.is_empty() {
+        return Err(file.refuse("no virtual server can be imported; the notes above give the reasons"));
+    }
+    member::note_advertising(&director, &services, &member, &file, notes);
+
+    let body: String = services.iter().map(render::service).collect();
+    let whole = validator.document(&body).map_err(|reason| file.refuse(reason))?;
+    let toml = if options.services_only {
+        services.iter().for_each(|service| service.note_scripts(notes));
+        body.trim_start().to_owned()
+    } else {
+        whole
+    };
+    Ok(Imported { toml, services: services.len() })
+}

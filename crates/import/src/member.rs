@@ -1,0 +1,204 @@
+//! Derives the settings of the members from VRRP, the options and this host.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use phalanx_config::{Environment, Network, shown, source_address};
+
+use crate::ipvs::{Director, Method};
+use crate::notes::{At, Location, Notes, Refusal};
+use crate::service::Service;
+use crate::validate::Validator;
+use crate::{Options, render};
+
+#[derive(Clone)]
+pub(crate) struct Member {
+    pub(crate) seeds: Vec<String>,
+    /// True if the only seed is this host, for lack of a better one.
+    pub(crate) is_alone: bool,
+    pub(crate) answer_arp: bool,
+    pub(crate) route_table: Option<u32>,
+    /// Empty for the default.
+    pub(crate) interfaces: Vec<String>,
+}
+
+/// Returns settings that are valid on `host`.
+pub(crate) fn settings(
+    director: &Director,
+    services: &[Service],
+    options: &Options,
+    host: &dyn Environment,
+    notes: &mut Notes,
+) -> Result<Member, Refusal> {
+    let used = used_addresses(services);
+    let floating = || director.floating.iter().filter(|floating| used.contains(&floating.address));
+    let mut named: Vec<&At<String>> = floating().filter_map(|floating| floating.interface.as_ref()).collect();
+    let mut member = Member {
+        seeds: options.seeds.clone(),
+        is_alone: false,
+        answer_arp: options.answer_arp || options.route_table.is_none() && floating().any(|one| one.is_vip),
+        route_table: options.route_table,
+        interfaces: options.interfaces.clone(),
+    };
+    let check = |member: &Member| Validator::new(render::header(member, options), host).document("");
+    let is_previous = |address: IpAddr| options.previous.as_ref().is_some_and(|old| old.address == address);
+
+    for At { value: peer, location } in &director.peers {
+        let mut seeds = member.seeds.clone();
+        if seeds.contains(&peer.to_string()) {
+            continue;
+        }
+        seeds.push(peer.to_string());
+        let why = if !options.seeds.is_empty() {
+            Some("--seeds names the members".to_owned())
+        } else if is_previous(*peer) {
+            Some("the previous load balancer is no member".to_owned())
+        } else {
+            let interfaces = vec!["lo".to_owned()];
+            let trial =
+                render::header(&Member { seeds: seeds.clone(), interfaces, ..member.clone() }, options);
+            Validator::new(trial, host).seeds_problem()
+        };
+        match why {
+            Some(why) => notes.left_out(location, format!("seed {peer}"), why),
+            None => member.seeds = seeds,
+        }
+    }
+    if member.seeds.is_empty() {
+        let own = host.network().and_then(|network| own_address(network, director, &named, &used));
+        if own.is_some_and(is_previous) {
+            return Err(Refusal::of_options(
+                "this host is the previous load balancer: name the members with --seeds",
+            ));
+        }
+        member.seeds.push(own.unwrap_or(Ipv4Addr::LOCALHOST.into()).to_string());
+        member.is_alone = true;
+    }
+
+    if options.interfaces.is_empty() {
+        member.interfaces = interfaces(&named, &member.seeds, services, host.network());
+        if check(&member).is_err() {
+            named.retain(|At { value: name, location }| {
+                let exists = host.interface_exists(name);
+                if !exists {
+                    let why = "this host has no such interface, so name the right ones with --interfaces";
+                    notes.left_out(location, format!("interface {}", shown(name)), why);
+                }
+                exists
+            });
+            member.interfaces = interfaces(&named, &member.seeds, services, host.network());
+        }
+    } else {
+        for At { value: name, location } in named.iter().filter(|at| !options.interfaces.contains(&at.value))
+        {
+            notes.left_out(location, format!("interface {}", shown(name)), "--interfaces replaces it");
+        }
+    }
+    check(&member).map_err(Refusal::of_options)?;
+    Ok(member)
+}
+
+/// Notes the addresses that are advertised differently than before.
+pub(crate) fn note_advertising(
+    director: &Director,
+    services: &[Service],
+    member: &Member,
+    file: &Location,
+    notes: &mut Notes,
+) {
+    let used = used_addresses(services);
+    for floating in &director.floating {
+        let (address, location) = (floating.address, &floating.location);
+        if !used.contains(&address) {
+            let why = "members advertise only the VIPs and NAT gateways of their services";
+            notes.left_out(location, format!("address {address}"), why);
+        } else if floating.is_vip {
+            notes.changed(location, format!("the members advertise {address} without VRRP"));
+        } else {
+            let interface = floating.interface.as_ref().map(|name| format!(" on {}", shown(&name.value)));
+            let interface = interface.unwrap_or_default();
+            notes.changed(location, format!("{address}{interface} becomes the gateway of the NAT backends"));
+        }
+    }
+    let floating: HashSet<IpAddr> = director.floating.iter().map(|floating| floating.address).collect();
+    for service in services {
+        if service.method == Method::Nat && service.gateway.is_none() {
+            let what = "NAT backends must route their replies through the members, and no floating gateway was found: \
+                        set gateway in the service";
+            notes.review(&service.location, what);
+        }
+        if member.answer_arp && !floating.is_empty() && !floating.contains(&service.address) {
+            let what = format!("no VRRP instance has {}, but the members will advertise it", service.address);
+            notes.review(&service.location, what);
+        }
+    }
+    if !member.answer_arp && member.route_table.is_none() {
+        let what = "no VRRP instance has a VIP, so the members advertise none: unless routers have static routes to \
+                    them, use --answer-arp or --route-table";
+        notes.review(file, what);
+    }
+    if member.is_alone {
+        let what = format!("the only seed is this host ({}): name all members with --seeds", member.seeds[0]);
+        notes.review(file, what);
+    }
+}
+
+/// Returns the VIPs and the gateways.
+fn used_addresses(services: &[Service]) -> HashSet<IpAddr> {
+    let gateways = services.iter().filter_map(|service| Some(service.gateway.as_ref()?.value));
+    services.iter().map(|service| service.address).chain(gateways).collect()
+}
+
+/// Returns a fixed address of this host: preferably on one of `interfaces`, or else its default source address.
+fn own_address(
+    network: &dyn Network,
+    director: &Director,
+    interfaces: &[&At<String>],
+    used: &HashSet<IpAddr>,
+) -> Option<IpAddr> {
+    let is_fixed = |address: &IpAddr| {
+        !used.contains(address) && director.floating.iter().all(|floating| floating.address != *address)
+    };
+    let candidates = network.addresses().into_iter().map(|(address, _)| address);
+    let candidates = candidates.filter(|address| is_routable(*address));
+    candidates.filter(is_fixed).min_by_key(|address| {
+        let interface = network.interface_with(*address);
+        let rank = interfaces.iter().position(|name| Some(&name.value) == interface.as_ref());
+        let default_source =
+            network.route_to(source_address::outside(*address)).and_then(|route| route.source);
+        (rank.unwrap_or(usize::MAX), address.is_ipv6(), default_source != Some(*address))
+    })
+}
+
+const fn is_routable(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+    }
+}
+
+/// Returns VRRP's interfaces. On a member's host, it adds those that hand-offs and the replies of NAT backends arrive on.
+fn interfaces(
+    named: &[&At<String>],
+    seeds: &[String],
+    services: &[Service],
+    network: Option<&dyn Network>,
+) -> Vec<String> {
+    let mut names: Vec<String> = named.iter().map(|name| name.value.clone()).collect();
+    let addresses = || seeds.iter().filter_map(|seed| seed.rsplit('@').next()?.parse().ok());
+    if let Some(network) = network
+        && let Some(own) = addresses().find_map(|seed| network.interface_with(seed))
+    {
+        let nat = services.iter().filter(|service| service.method == Method::Nat);
+        let routes =
+            nat.flat_map(|service| &service.backends).filter_map(|one| network.route_to(one.address));
+        let on_link = routes.filter(|route| route.gateway.is_none()).map(|route| route.interface);
+        names.extend(on_link.chain([own.clone()]).filter(|name| name != "lo"));
+        if names.is_empty() {
+            names.push(own);
+        }
+    }
+    let mut seen = HashSet::new();
+    names.retain(|name| seen.insert(name.clone()));
+    names
+}

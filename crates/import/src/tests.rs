@@ -1,0 +1,110 @@
+//! Imports whole inputs, and checks what the configuration reader makes of the output.
+
+use std::path::Path;
+
+use phalanx_config::fixtures::FakeHost;
+use phalanx_config::init::check_draft;
+use phalanx_config::{Config, Environment};
+
+use crate::{Disk, Files, Input, NoFiles, Options, Outcome, import};
+
+mod checks;
+mod hosts;
+mod mutations;
+mod passwords;
+mod services;
+mod syntax;
+
+const DIRECT_ROUTING: &str = include_str!("tests/fixtures/direct-routing.conf");
+const NAT: &str = include_str!("tests/fixtures/nat.conf");
+const IPVSADM: &str = include_str!("tests/fixtures/ipvsadm-save.txt");
+
+fn options() -> Options {
+    Options {
+        name: "imported".to_owned(),
+        key_file: "cluster.key".into(),
+        hash_seed: "6f1c9e0b5a7d4e38a2b1c0d9e8f7a6b5".to_owned(),
+        config_id: "lb1".to_owned(),
+        ..Options::default()
+    }
+}
+
+/// A virtual server on 192.0.2.1:80 with direct routing and these lines.
+fn server(lines: &str) -> String {
+    format!("virtual_server 192.0.2.1 80 {{\nlb_kind DR\n{lines}\n}}\n")
+}
+
+/// [`server`] with one real server that has these lines, which start on line 5.
+fn real_server(lines: &str) -> String {
+    server(&format!("delay_loop 5\nreal_server 10.0.1.21 80 {{\n{lines}\n}}"))
+}
+
+fn outcome(bytes: &[u8], options: &Options) -> Outcome {
+    import(Input { path: Path::new("k.conf"), bytes }, options, &NoFiles, &FakeHost)
+}
+
+fn from_disk(path: &Path) -> Outcome {
+    import(Input { path, bytes: &Disk.read(path).unwrap() }, &options(), &Disk, &FakeHost)
+}
+
+fn accepted(text: impl AsRef<[u8]>) -> Accepted {
+    accepted_with(text, &options())
+}
+
+fn accepted_with(text: impl AsRef<[u8]>, options: &Options) -> Accepted {
+    Accepted::on(outcome(text.as_ref(), options), &FakeHost)
+}
+
+fn refusal(text: impl AsRef<[u8]>) -> String {
+    outcome(text.as_ref(), &options()).result.unwrap_err().to_string()
+}
+
+struct Accepted {
+    toml: String,
+    config: Config,
+    notes: Vec<String>,
+}
+
+impl Accepted {
+    fn on(outcome: Outcome, host: &dyn Environment) -> Self {
+        let notes: Vec<String> = outcome.notes.iter().map(ToString::to_string).collect();
+        let toml = outcome.result.unwrap_or_else(|refusal| panic!("{refusal}\n{notes:#?}")).toml;
+        let config = check_draft(Path::new("phalanx.toml"), &toml, host);
+        Self { config: config.unwrap_or_else(|errors| panic!("{errors:#?}\n{toml}")), toml, notes }
+    }
+
+    /// Asserts that the output has these consecutive lines.
+    #[track_caller]
+    fn has(&self, lines: &str) -> &Self {
+        assert!(
+            self.toml.contains(&format!("\n{lines}\n")),
+            "no\n{lines}\nin\n{}\n{:#?}",
+            self.toml,
+            self.notes
+        );
+        self
+    }
+
+    #[track_caller]
+    fn lacks(&self, text: &str) -> &Self {
+        assert!(!self.toml.contains(text), "{text} is in\n{}", self.toml);
+        self
+    }
+
+    /// Asserts that a note on this line has `text`.
+    #[track_caller]
+    fn notes(&self, line: usize, text: &str) -> &Self {
+        let is_match = |note: &String| note.contains(&format!(":{line}: ")) && note.contains(text);
+        assert!(self.notes.iter().any(is_match), "no note on line {line} with {text:?}: {:#?}", self.notes);
+        self
+    }
+
+    fn names(&self) -> Vec<&str> {
+        self.config.services.iter().map(|service| service.name.as_str()).collect()
+    }
+
+    /// Returns the addresses of the first service's backends.
+    fn backends(&self) -> Vec<String> {
+        self.config.services[0].backends.iter().map(|backend| backend.address.to_string()).collect()
+    }
+}

@@ -1,0 +1,53 @@
+//! No password reaches the output, a note or a refusal.
+
+use super::*;
+
+#[track_caller]
+fn assert_hidden(text: &str) {
+    let outcome = outcome(text.as_bytes(), &options());
+    assert!(!format!("{outcome:?}").contains("hunter"), "{text}\n{outcome:#?}");
+}
+
+#[test]
+fn password_settings_are_never_shown() {
+    for lines in [
+        "authentication { auth_type PASS auth_pass hunter2 }",
+        "authentication {\nauth_pass a}hunter2\n}",
+        "authentication {\nauth_pass\nhunter2\n}",
+        "auth_pass {{hunter2",
+        "auth_pass \"hunter2",
+        "interface auth_pass hunter2",
+        "notify \"/bin/mail --password hunter2\"",
+        "}\nSSL {\npassword hunter2",
+    ] {
+        let text = format!("vrrp_instance a {{\n{lines}\n}}\n");
+        assert_hidden(&text);
+        assert_hidden(&(text + &real_server("")));
+    }
+    assert_hidden(DIRECT_ROUTING);
+}
+
+#[test]
+fn checks_with_a_password_are_not_copied() {
+    let known = "$DB_PASSWORD=hunter3\nvrrp_instance a {\nauthentication {\nauth_pass hunter4\n}\n}\n";
+    for command in [
+        "/usr/bin/mysqladmin -u root -phunter2 ping",
+        "/bin/check -p hunter2",
+        "/bin/check --password=hunter2",
+        "/bin/check --token hunter2",
+        "/usr/bin/redis-cli -a hunter2 ping",
+        "/usr/bin/curl -u admin:hunter2 10.0.1.21",
+        "/usr/bin/curl http://admin:hunter2@10.0.1.21/",
+        "/bin/sh -c 'PGPASSWORD=hunter2 psql'",
+        "/bin/check $DB_PASSWORD",
+        "/bin/check hunter4",
+    ] {
+        let text = real_server(&format!("MISC_CHECK {{\nmisc_path \"{command}\"\n}}"));
+        assert_hidden(&format!("{known}{text}"));
+    }
+    let url = |path: &str| real_server(&format!("HTTP_GET {{\nurl {{\npath {path}\n}}\n}}"));
+    assert_hidden(&url("/health?user=lb&password=hunter2"));
+    accepted(url("/health?token=hunter2")).has("kind = \"tcp\"").notes(7, "seems to have a password");
+    // Negative control: other text is copied.
+    accepted(url("/health?user=hunter2")).has("path = \"/health?user=hunter2\"");
+}

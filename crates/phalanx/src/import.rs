@@ -1,0 +1,143 @@
+//! `phalanx import`: prints the configuration that corresponds to `keepalived.conf` or to IPVS rules.
+
+use std::fs;
+use std::io::{self, IsTerminal as _};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use phalanx_config::{System, counted, keys, printable};
+use phalanx_import::{Disk, Files as _, FirewallMark, Input, Options, Previous, read_limited};
+
+use crate::output::{EXIT_USAGE, print, print_error};
+
+/// The options of `phalanx import`.
+#[derive(Debug, clap::Args)]
+pub struct ImportArgs {
+    /// keepalived.conf, or the output of `ipvsadm-save -n` [default: standard input]
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// The members' addresses, separated by commas [default: VRRP's unicast peers, or else this host]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    seeds: Vec<String>,
+    /// Take over the TCP connections of the load balancer that has this address of its own.
+    #[arg(long, value_name = "ADDRESS")]
+    previous: Option<IpAddr>,
+    /// How members reach the previous load balancer [default: l2]
+    #[arg(long, value_name = "METHOD", requires = "previous", value_parser = ["l2", "ipip", "gue"])]
+    previous_method: Option<String>,
+    /// The packets that have a firewall mark: MARK=VIP:PORT, MARK=VIP:FIRST-LAST, or MARK=VIP for all ports. May be repeated.
+    #[arg(long, value_name = "MARK=VIP:PORT")]
+    fwmark: Vec<FirewallMark>,
+    /// The name for keepalived's @name conditions [default: this host's name]
+    #[arg(long, value_name = "NAME")]
+    config_id: Option<String>,
+    /// The interfaces that receive packets for the VIPs [default: those of the VRRP instances]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    interfaces: Vec<String>,
+    /// Advertise VIPs by ARP and NDP, even if no VRRP instance has them.
+    #[arg(long)]
+    answer_arp: bool,
+    /// Instead of ARP and NDP, keep routes to the VIPs in this kernel table, for BIRD or FRR to advertise.
+    #[arg(long, value_name = "TABLE")]
+    route_table: Option<u32>,
+    /// The cluster's name.
+    #[arg(long, default_value = "phalanx")]
+    name: String,
+    /// The cluster's key file, which is created if it does not exist.
+    #[arg(long, value_name = "FILE", default_value = "/etc/phalanx/cluster.key")]
+    key_file: PathBuf,
+    /// Print only the services, for `phalanx apply` on an existing cluster. No key is created.
+    #[arg(long)]
+    services_only: bool,
+}
+
+/// Prints the configuration to stdout and the notes to stderr. The exit status is 2 if there is no configuration.
+pub(crate) fn command(args: ImportArgs) -> ExitCode {
+    match import(args) {
+        Ok(toml) => print(&toml),
+        Err(message) => {
+            print_error(&message);
+            ExitCode::from(EXIT_USAGE)
+        }
+    }
+}
+
+fn import(args: ImportArgs) -> Result<String, String> {
+    let (path, bytes) = read(args.file)?;
+    let options = Options {
+        name: args.name,
+        key_file: std::path::absolute(&args.key_file).unwrap_or(args.key_file),
+        hash_seed: keys::hash_seed()
+            .map_err(|error| format!("phalanx: cannot generate a hash seed: {error}"))?,
+        seeds: args.seeds,
+        interfaces: args.interfaces,
+        answer_arp: args.answer_arp,
+        route_table: args.route_table,
+        previous: args
+            .previous
+            .map(|address| Previous { address: address.to_canonical(), method: args.previous_method }),
+        marks: args.fwmark,
+        config_id: args.config_id.unwrap_or_else(short_host_name),
+        services_only: args.services_only,
+    };
+    let outcome =
+        phalanx_import::import(Input { path: &path, bytes: &bytes }, &options, &Disk, &System::default());
+    for note in &outcome.notes {
+        print_error(&note.to_string());
+    }
+    let imported = outcome.result.map_err(|refusal| refusal.to_string())?;
+    let services = counted(imported.services, "service", "services");
+    print_error(&format!("imported {services}, with {}", counted(outcome.notes.len(), "note", "notes")));
+    if !options.services_only {
+        provide_key(&options.key_file);
+        print_error(
+            "the members will start without advertising: set advertise = true to switch the traffic to them",
+        );
+    }
+    Ok(imported.toml)
+}
+
+/// Returns the input's name and content.
+fn read(file: Option<PathBuf>) -> Result<(PathBuf, Vec<u8>), String> {
+    let (bytes, path) = match file {
+        None if io::stdin().is_terminal() => {
+            return Err(
+                "phalanx: name the file to import, or pipe the output of `ipvsadm-save -n` in".to_owned()
+            );
+        }
+        Some(path) if path != Path::new("-") => (Disk.read(&path), path),
+        _ => (read_limited(io::stdin()), PathBuf::from("<stdin>")),
+    };
+    match bytes {
+        Ok(bytes) => Ok((path, bytes)),
+        Err(error) => {
+            Err(format!("{}: error: cannot read the file ({error}).", printable(&path.to_string_lossy())))
+        }
+    }
+}
+
+/// Creates the key file unless it exists, because no configuration is valid without it.
+fn provide_key(path: &Path) {
+    if path.symlink_metadata().is_ok() {
+        return;
+    }
+    let shown = printable(&path.to_string_lossy());
+    print_error(
+        &match path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| keys::generate(path)) {
+            Ok(()) => {
+                format!("wrote {shown}: copy it to every member, and keep it readable only by its owner")
+            }
+            Err(error) => format!(
+                "cannot write {shown} ({error}): create it with `phalanx keygen` as root, or choose another path with \
+             --key-file"
+            ),
+        },
+    );
+}
+
+/// Returns the host's name without its domain, which is keepalived's default for `--config-id`.
+fn short_host_name() -> String {
+    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.trim().split('.').next().unwrap_or_default().to_owned()
+}

@@ -9,6 +9,10 @@
 mod counters;
 #[path = "abi/flows.rs"]
 mod flows;
+#[path = "abi/nat.rs"]
+mod nat;
+#[path = "abi/prefixes.rs"]
+mod prefixes;
 #[path = "abi/programs.rs"]
 mod programs;
 #[path = "abi/punted_packets.rs"]
@@ -16,6 +20,8 @@ mod punted_packets;
 
 pub use counters::*;
 pub use flows::*;
+pub use nat::*;
+pub use prefixes::*;
 pub use programs::*;
 pub use punted_packets::*;
 
@@ -55,6 +61,10 @@ pub const SITE_SHIFT: u32 = 24;
 pub const CACHE_FILL: u8 = 1;
 /// A bit of [`Header::flags`]: a member has only recently become suspected.
 pub const NEW_SUSPECT: u8 = 2;
+/// A bit of [`Header::flags`]: the forwarding plan has a service with several ports.
+pub const HAS_PORT_RANGES: u8 = 4;
+/// A bit of [`Header::flags`]: the forwarding plan has NAT backends whose replies must be translated.
+pub const HAS_NAT_REPLIES: u8 = 8;
 /// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other
 /// bits hold the backend's index, or are all set if the slot has none.
 pub const REMAPPED: u32 = 1 << 31;
@@ -105,7 +115,7 @@ pub struct Header {
     pub local_family: u8,
     /// 1 if the flow cache may have entries. Otherwise the program skips the lookup.
     pub caching: u8,
-    /// [`CACHE_FILL`] and [`NEW_SUSPECT`].
+    /// [`CACHE_FILL`], [`NEW_SUSPECT`], [`HAS_PORT_RANGES`] and [`HAS_NAT_REPLIES`].
     pub flags: u8,
     /// The microflow cache has `1 << microflow_bits` lines.
     pub microflow_bits: u8,
@@ -122,6 +132,28 @@ pub struct Header {
 }
 
 const _: () = assert!(size_of::<Header>() == 144);
+
+/// The settings for which the pinned [`Header`] has no room. They are read only if one of its flags calls for them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct HeaderExtension {
+    /// A Bloom filter of the VIPs that have a service with several ports: see [`vip_bit`].
+    pub range_vips: u64,
+    /// The interfaces to which the program can redirect NAT replies, padded with zeros.
+    pub egresses: [u32; MAX_MACS],
+}
+
+/// Returns a VIP's bit in [`HeaderExtension::range_vips`]. The argument is its two words, in memory order.
+#[inline(always)]
+pub const fn vip_bit([first, second]: [u64; 2]) -> u64 {
+    1 << (mix(first ^ second) >> 58)
+}
+
+/// Multiplicative hashing (Knuth, The Art of Computer Programming, volume 3, §6.4). Use the high bits of the result.
+#[inline(always)]
+pub const fn mix(word: u64) -> u64 {
+    word.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
 
 /// A resolved next hop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -217,13 +249,13 @@ pub struct NamedKey {
     pub plan: u32,
 }
 
-/// The key of a service. With port and protocol zero, it is the key of a VIP.
+/// The key of a service. With port and protocol zero, it is the key of a VIP or a NAT gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
 pub struct ServiceKey {
     /// The VIP. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
-    /// The port.
+    /// The port, or the first of a range.
     pub port_be: [u8; 2],
     /// The IP protocol number.
     pub protocol: u8,
@@ -233,7 +265,8 @@ pub struct ServiceKey {
 
 const _: () = assert!(size_of::<ServiceKey>() == 20);
 
-/// A service's settings: the value of the `SERVICES` map.
+/// A service's settings: the value of `SERVICES` and `PORT_RANGES`. Releases 0.1 and 0.2 leave `affinity`,
+/// `filters_sources` and `port_be` zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct ServiceValue {
@@ -249,9 +282,34 @@ pub struct ServiceValue {
     /// The service's position in the forwarding plan.
     pub index: u32,
     /// 1 if flows are replicated at their first packet.
-    pub replicate_syn: u32,
+    pub replicate_syn: u8,
+    /// An `Affinity` as a number.
+    pub affinity: u8,
+    /// 1 if only the clients in `SOURCES` are allowed.
+    pub filters_sources: u8,
+    /// Padding, always zero.
+    pub reserved: u8,
     /// 1 if the service has backends in `FAILED`, whose flows must be reset or moved.
-    pub resets: u32,
+    pub resets: u16,
+    /// The port of the service's [`ServiceKey`].
+    pub port_be: [u8; 2],
+}
+
+impl ServiceValue {
+    /// The value for the key of a VIP.
+    pub const ADDRESS_ONLY: Self = Self {
+        block: NO_BLOCK,
+        earlier: NO_BLOCK,
+        idle_ms: 0,
+        linger_ms: 0,
+        index: 0,
+        replicate_syn: 0,
+        affinity: 0,
+        filters_sources: 0,
+        reserved: 0,
+        resets: 0,
+        port_be: [0; 2],
+    };
 }
 
 /// An entry of the direct-mapped table in front of `SERVICES`, which saves the hash map lookup. [`front_index`] gives
@@ -271,19 +329,8 @@ const _: () = assert!(size_of::<FrontService>() == 48);
 
 impl FrontService {
     /// An entry that matches no service, because its forwarding plan number is invalid.
-    pub const EMPTY: Self = Self {
-        address: [0; 16],
-        rest: [0, 0, 0, u8::MAX],
-        value: ServiceValue {
-            block: 0,
-            earlier: 0,
-            idle_ms: 0,
-            linger_ms: 0,
-            index: 0,
-            replicate_syn: 0,
-            resets: 0,
-        },
-    };
+    pub const EMPTY: Self =
+        Self { address: [0; 16], rest: [0, 0, 0, u8::MAX], value: ServiceValue::ADDRESS_ONLY };
 }
 
 /// The number of entries per forwarding plan in `FRONT_SERVICES`.
@@ -293,8 +340,7 @@ pub const FRONT: u32 = 256;
 /// in memory order.
 #[inline(always)]
 pub fn front_index(first: u64, second: u64, port: u16) -> u32 {
-    let mixed = (first ^ second ^ port as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (mixed >> 56) as u32
+    (mix(first ^ second ^ port as u64) >> 56) as u32
 }
 
 /// The key of `FAILED`: a failed backend of a service.
@@ -348,3 +394,22 @@ pub struct FibLookup {
 }
 
 const _: () = assert!(size_of::<FibLookup>() == 64);
+
+impl FibLookup {
+    /// `AF_INET`.
+    pub const IPV4: u8 = 2;
+    /// `AF_INET6`.
+    pub const IPV6: u8 = 10;
+
+    /// Returns the next hop that a successful lookup found. `is_direct` says that XDP can transmit on its interface.
+    #[inline(always)]
+    pub const fn hop(&self, is_direct: bool) -> Hop {
+        Hop {
+            interface: if is_direct { self.interface } else { self.interface | BY_DAEMON },
+            mtu: self.length_mtu,
+            source_mac: self.source_mac,
+            destination_mac: self.destination_mac,
+            reserved: [0; 2],
+        }
+    }
+}

@@ -52,9 +52,13 @@ impl Egresses {
     /// Returns true if the program can send to this next hop. It always writes an Ethernet header, which rules out some
     /// interfaces.
     pub(crate) fn takes(&self, next_hop: &NextHop) -> bool {
-        let interface = next_hop.interface;
+        next_hop.is_ethernet() && self.takes_interface(next_hop.interface)
+    }
+
+    /// Returns true if the program can transmit on this Ethernet interface.
+    pub(crate) fn takes_interface(&self, interface: u32) -> bool {
         let takes = self.known.as_ref().and_then(|known| known.get(&interface)).copied();
-        next_hop.is_ethernet() && (self.any || self.only == Some(interface) || takes.unwrap_or(false))
+        self.any || self.only == Some(interface) || takes.unwrap_or(false)
     }
 
     /// Returns true if one of the next hops uses an interface that did not exist when the kernel was queried.
@@ -322,7 +326,7 @@ mod tests {
         let next_hops = |interface| NextHops {
             members: vec![None],
             backends: vec![Some(NextHop { interface, ..HOP })],
-            sources: Vec::new(),
+            ..NextHops::default()
         };
         assert!(!egresses.are_outdated(&next_hops(3)));
         assert!(egresses.are_outdated(&next_hops(4)));

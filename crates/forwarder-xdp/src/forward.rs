@@ -15,7 +15,7 @@ use crate::abi;
 use crate::event_ring::kind_of;
 use crate::map_syscalls::Map;
 use crate::maps::{Kind, now_ms};
-use crate::{XdpForwarder, check_limits, lock, read};
+use crate::{XdpForwarder, check_limits, lock, nat_replies, read};
 
 impl XdpForwarder {
     /// Queries on which interfaces the program can transmit. Returns true if the answer has changed.
@@ -100,8 +100,11 @@ impl Forwarder for XdpForwarder {
 
     fn slow_interfaces(&self) -> Vec<SlowInterface> {
         let (egresses, next_hops) = (lock(&self.egresses).clone(), self.engine.next_hops());
-        let mut attached = lock(&self.attached);
-        attached.as_mut().map_or_else(Vec::new, |attached| attached.interfaces.slow(&egresses, &next_hops))
+        let mut slow = nat_replies::slow_interfaces(&self.engine.plan().plan, &next_hops, &lock(&self.links));
+        if let Some(attached) = lock(&self.attached).as_mut() {
+            slow.extend(attached.interfaces.slow(&egresses, &next_hops));
+        }
+        slow
     }
 
     fn renew_lease(&self, term: Duration) {

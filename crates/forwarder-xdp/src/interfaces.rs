@@ -1,5 +1,7 @@
 //! The MAC addresses and MTUs of the receiving interfaces.
 
+use std::net::IpAddr;
+
 use phalanx_forwarder::{FaultCause, InterfaceFault};
 use phalanx_netlink::{Link, Netlink, stack};
 
@@ -38,17 +40,17 @@ impl Interfaces {
         Ok(Self { netlink, all })
     }
 
-    /// Reads the interfaces again, and returns true if their MAC addresses have changed. A missing interface keeps its
+    /// Reads the interfaces again, and returns true if their MAC addresses or indexes have changed. A missing interface keeps its
     /// last state.
     pub(crate) fn refresh(&mut self) -> bool {
-        let before = self.macs();
+        let before = (self.macs(), self.indexes());
         for link in &mut self.all {
             match read(&mut self.netlink, &link.name) {
                 Ok(now) => *link = now,
                 Err(error) => tracing::debug!(%error, "cannot query interface"),
             }
         }
-        self.macs() != before
+        (self.macs(), self.indexes()) != before
     }
 
     /// The MAC addresses that the program accepts as a frame's destination.
@@ -68,6 +70,29 @@ impl Interfaces {
     /// Returns a local MAC address, for building a frame that the program will accept.
     pub(crate) fn any_mac(&self) -> [u8; 6] {
         self.all.iter().find_map(|link| link.mac).unwrap_or_default()
+    }
+
+    /// Returns the interfaces' indexes, padded with zeros.
+    pub(crate) fn indexes(&self) -> [u32; MAX_MACS] {
+        std::array::from_fn(|position| self.all.get(position).map_or(0, |link| link.index))
+    }
+
+    /// Returns the name of a receiving interface, or `None` for any other interface.
+    pub(crate) fn name(&self, index: u32) -> Option<&str> {
+        self.all.iter().find(|link| link.index == index).map(|link| link.name.as_str())
+    }
+
+    /// Returns the smallest MTU.
+    pub(crate) fn least_mtu(&self) -> u16 {
+        self.all.iter().filter_map(|link| u16::try_from(link.mtu).ok()).min().unwrap_or(u16::MAX)
+    }
+
+    /// Has the kernel verify a stale neighbour entry, as it would if it sent a packet there itself.
+    pub(crate) fn verify_neighbour(&mut self, index: u32, address: IpAddr) -> phalanx_netlink::Result<()> {
+        match self.netlink.neighbour(index, address)? {
+            Some(neighbour) if !neighbour.is_fixed() => self.netlink.resolve_neighbour(index, address),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the MTU of a receiving interface, or `None` for any other interface.

@@ -13,6 +13,7 @@
 //! program reads.
 
 pub mod abi;
+mod allowed_sources;
 mod apply;
 mod array_mapping;
 mod attach;
@@ -36,9 +37,12 @@ mod map_syscalls;
 mod maps;
 mod migration;
 mod mirror;
+mod nat_replies;
 pub mod object;
 mod pass_all_program;
 mod pins;
+mod port_ranges;
+mod prefixes;
 mod punted_packets;
 mod reinject;
 mod running;
@@ -95,6 +99,7 @@ const _: () = assert!(
         && drops::FRAGMENT == Reason::Fragment as usize
         && drops::NO_SERVICE == Reason::NoService as usize
         && drops::NOT_JOINED == Reason::NotJoined as usize
+        && drops::SOURCE_NOT_ALLOWED == Reason::SourceNotAllowed as usize
         // The program takes these numbers from `flow`.
         && DropReason::NoService as usize == Reason::NoService as usize
         && DropReason::NoBackend as usize == Reason::NoBackend as usize
@@ -262,6 +267,7 @@ impl XdpForwarder {
         if adopted.is_none() {
             let host = HostState {
                 macs: links.macs(),
+                interfaces: links.indexes(),
                 caching: false,
                 keep_hops: false,
                 egresses: &Egresses::default(),
@@ -305,7 +311,8 @@ impl XdpForwarder {
             engine: Arc::clone(&engine),
             names: Arc::clone(&names),
             links: Arc::clone(&links),
-            sender: Sender::open(Arc::clone(&frames), Arc::clone(&engine)),
+            sender: Sender::open(Arc::clone(&frames), Arc::clone(&engine))
+                .map_err(|error| StartError::system("open raw sockets for sending", error))?,
             stop,
         };
         let punts = std::thread::Builder::new()
@@ -419,8 +426,10 @@ impl XdpForwarder {
         let keep_hops = now_ms() < self.adopted_hops.until_ms;
         let caching = self.caching.load(Ordering::Relaxed);
         let egresses = lock(&self.egresses).clone();
-        let macs = lock(&self.links).macs();
-        let host = HostState { macs, caching, keep_hops, egresses: &egresses };
+        let links = lock(&self.links);
+        let (macs, interfaces) = (links.macs(), links.indexes());
+        drop(links);
+        let host = HostState { macs, interfaces, caching, keep_hops, egresses: &egresses };
         writer.write(&self.maps, &mut names, plan, next_hops, host)
     }
 }

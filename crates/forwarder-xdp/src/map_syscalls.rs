@@ -13,8 +13,8 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    Backend, BackendName, CpuCounters, CpuSyns, FailedKey, FrontService, Header, Key4, Member, MemberKey,
-    NamedKey, Ports, ServiceKey, ServiceValue, Written,
+    Backend, BackendName, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header, HeaderExtension,
+    Key4, Member, MemberKey, NamedKey, Ports, Prefix, ReplySource, ServiceKey, ServiceValue, Written,
 };
 use crate::backend_stats::{BackendStats, Pair, RowStarts};
 
@@ -31,6 +31,7 @@ pub(crate) const MMAPABLE: u32 = 1 << 10;
 const LOOKUP: libc::c_int = 1;
 const UPDATE: libc::c_int = 2;
 const DELETE: libc::c_int = 3;
+const NEXT_KEY: libc::c_int = 4;
 const LOOKUP_BATCH: libc::c_int = 24;
 const UPDATE_BATCH: libc::c_int = 26;
 /// `BPF_EXIST`.
@@ -63,6 +64,7 @@ macro_rules! plain {
     };
 }
 plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats Pair);
+plain!(FrontReply HeaderExtension Prefix ReplySource);
 
 #[repr(C)]
 #[derive(Default)]
@@ -162,6 +164,7 @@ pub(crate) fn data(map: &AyaMap) -> io::Result<&MapData> {
     match map {
         AyaMap::Array(data)
         | AyaMap::HashMap(data)
+        | AyaMap::LpmTrie(data)
         | AyaMap::LruHashMap(data)
         | AyaMap::PerCpuArray(data)
         | AyaMap::PerCpuHashMap(data)
@@ -244,6 +247,26 @@ impl<K: Plain, V: Plain> Map<K, V> {
             Ok(()) => Ok(Some(unsafe { value.assume_init() })),
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Returns all keys, with a system call for each. Unlike [`Self::each`] it works for tries.
+    pub(crate) fn keys(&self) -> io::Result<Vec<K>> {
+        let mut keys = Vec::<K>::new();
+        loop {
+            let mut next = MaybeUninit::<K>::uninit();
+            let mut attribute = ElementAttr {
+                map: self.number(),
+                key: keys.last().map_or(0, |key| address(key)),
+                value: address(next.as_mut_ptr()),
+                ..ElementAttr::default()
+            };
+            match bpf(NEXT_KEY, &mut attribute) {
+                // SAFETY: the kernel wrote the whole key, whose size `new` has checked.
+                Ok(()) => keys.push(unsafe { next.assume_init() }),
+                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(keys),
+                Err(error) => return Err(error),
+            }
         }
     }
 

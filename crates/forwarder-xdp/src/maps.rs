@@ -9,8 +9,9 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, FlowState, Row};
 
 use crate::abi::{
-    Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontService, Header, Key4, Member,
-    MemberKey, NamedKey, Ports, ServiceKey, ServiceValue, change, written,
+    Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
+    HeaderExtension, Key4, Member, MemberKey, NamedKey, Ports, Prefix, ReplySource, ServiceKey, ServiceValue,
+    change, written,
 };
 use crate::apply::Apply;
 use crate::flow_tables::{AnyFlows, Flows, Writes};
@@ -47,6 +48,16 @@ pub(crate) const PINNED_MAPS: [&str; 19] = [
     COUNTERS,
 ];
 
+/// The pinned maps that earlier releases lack. They start empty then, and no forwarding plan of such a release refers to
+/// them.
+pub(crate) const ADDED_MAPS: [&str; 6] =
+    ["EXTENSIONS", "PORT_RANGES", "SOURCES", "NAT_REPLIES", "FRONT_REPLIES", "OWN_ADDRESSES"];
+
+/// Returns the names of all pinned maps.
+pub(crate) fn pinned_maps() -> impl Iterator<Item = &'static str> {
+    PINNED_MAPS.into_iter().chain(ADDED_MAPS)
+}
+
 // The sizes in layout 7 that are not asserted beside their types. If one changes, the maps of earlier releases cannot
 // be opened.
 const _: () = {
@@ -60,6 +71,7 @@ pub(crate) struct Maps {
     pub(crate) lease: Map<u32, u64>,
     pub(crate) lease_grace: Map<u32, u64>,
     pub(crate) headers: Map<u32, Header>,
+    pub(crate) extensions: Map<u32, HeaderExtension>,
     pub(crate) members: Map<u32, Member>,
     pub(crate) member_slots: Map<MemberKey, u32>,
     pub(crate) backends: Map<u32, Backend>,
@@ -67,6 +79,11 @@ pub(crate) struct Maps {
     pub(crate) named: Map<NamedKey, u32>,
     pub(crate) services: Map<ServiceKey, ServiceValue>,
     pub(crate) front_services: Map<u32, FrontService>,
+    pub(crate) port_ranges: Map<Prefix, ServiceValue>,
+    pub(crate) sources: Map<Prefix, u32>,
+    pub(crate) nat_replies: Map<Prefix, ReplySource>,
+    pub(crate) front_replies: Map<u32, FrontReply>,
+    pub(crate) own_addresses: Map<Prefix, u32>,
     pub(crate) failed: Map<FailedKey, u32>,
     pub(crate) rows: Map<u32, Row>,
     flows4: Flows<Map<Key4, FlowEntry>>,
@@ -110,6 +127,7 @@ impl Maps {
             lease: Map::new(map("LEASE")?)?,
             lease_grace: Map::new(map("STANDS_IN")?)?,
             headers: Map::new(map("HEADERS")?)?,
+            extensions: Map::new(map("EXTENSIONS")?)?,
             members: Map::new(map("MEMBERS")?)?,
             member_slots: Map::new(map("MEMBER_SLOTS")?)?,
             backends: Map::new(map("BACKENDS")?)?,
@@ -117,6 +135,11 @@ impl Maps {
             named: Map::new(map("NAMED")?)?,
             services: Map::new(map("SERVICES")?)?,
             front_services: Map::new(map("FRONT_SERVICES")?)?,
+            port_ranges: Map::new(map("PORT_RANGES")?)?,
+            sources: Map::new(map("SOURCES")?)?,
+            nat_replies: Map::new(map("NAT_REPLIES")?)?,
+            front_replies: Map::new(map("FRONT_REPLIES")?)?,
+            own_addresses: Map::new(map("OWN_ADDRESSES")?)?,
             failed: Map::new(map("FAILED")?)?,
             rows: Map::new(map("ROW_TABLE")?)?,
             flows4: Flows::new(Map::new(map("FLOWS4")?)?, &writes, written::FLOWS4),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::io;
 
-use crate::abi::backend_key;
+use crate::abi::Prefix;
 use crate::map_syscalls::{Map, Plain};
 
 /// One forwarding plan's entries in a hash map. The value is `None` if a failed write has left it unknown.
@@ -21,6 +21,11 @@ impl<K: Plain + Eq + Hash, V: Plain + PartialEq> HashMirror<K, V> {
     /// Records an entry that an earlier process wrote.
     pub(crate) fn adopt(&mut self, key: K, value: V) {
         self.0.insert(key, Some(value));
+    }
+
+    /// Records a key that an earlier process wrote. The next write replaces or deletes its entry.
+    pub(crate) fn adopt_key(&mut self, key: K) {
+        self.0.insert(key, None);
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
@@ -42,18 +47,38 @@ impl<K: Plain + Eq + Hash, V: Plain + PartialEq> HashMirror<K, V> {
     }
 }
 
-/// One forwarding plan's first entries in an array that [`backend_key`] indexes.
+/// Both forwarding plans' entries in a trie.
 #[derive(Debug, Default)]
-pub(crate) struct BackendMirror<V>(pub(crate) Vec<V>);
+pub(crate) struct TrieMirror<V>(pub(crate) [HashMirror<Prefix, V>; 2]);
 
-impl<V: Plain + PartialEq> BackendMirror<V> {
-    /// Replaces the first entries with `wanted`.
-    pub(crate) fn write(&mut self, map: &Map<u32, V>, plan: u32, wanted: Vec<V>) -> io::Result<()> {
+impl<V: Plain + PartialEq + Default> TrieMirror<V> {
+    /// Records the keys that an earlier process wrote.
+    pub(crate) fn adopt(map: &Map<Prefix, V>) -> io::Result<Self> {
+        let mut mirror = Self::default();
+        for key in map.keys()? {
+            mirror.0[usize::from(key.plan & 1)].adopt_key(key);
+        }
+        Ok(mirror)
+    }
+}
+
+/// One forwarding plan's first entries in an array.
+#[derive(Debug, Default)]
+pub(crate) struct ArrayMirror<V>(pub(crate) Vec<V>);
+
+impl<V: Plain + PartialEq> ArrayMirror<V> {
+    /// Replaces the first entries with `wanted`. `key_of` converts a position to a key of the map.
+    pub(crate) fn write(
+        &mut self,
+        map: &Map<u32, V>,
+        key_of: impl Fn(u32) -> u32,
+        wanted: Vec<V>,
+    ) -> io::Result<()> {
         // After an error nothing is known, and the next write is complete.
         let known = std::mem::take(&mut self.0);
         let changed = (0..).zip(&wanted).filter(|(index, value)| known.get(*index as usize) != Some(value));
         let (keys, values): (Vec<u32>, Vec<V>) =
-            changed.map(|(index, value)| (backend_key(plan, index), *value)).unzip();
+            changed.map(|(index, value)| (key_of(index), *value)).unzip();
         map.put_all(&keys, &values)?;
         self.0 = wanted;
         Ok(())

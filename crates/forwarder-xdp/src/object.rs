@@ -15,7 +15,7 @@ use phalanx_forwarder::engine::TableLimits;
 use crate::abi::{APPLY, BLOCK_WORDS, ENTRY, STAGES};
 use crate::half_open_set::SET_FLOWS;
 use crate::load_error::{chain, kernel_release, refused};
-use crate::maps::PINNED_MAPS;
+use crate::maps::pinned_maps;
 use crate::{Config, StartError, pins, slot_table, tuple_filter};
 
 /// The little-endian object file that `cargo xtask ebpf build` produces.
@@ -181,7 +181,7 @@ pub(crate) fn load(
     loader.map_max_entries("FILTER", tuple_filter::entries(&config.limits));
     loader.map_max_entries("TALLIES", stats_counters);
     if let Some(directory) = &directory {
-        for name in PINNED_MAPS {
+        for name in pinned_maps() {
             loader.map_pin_path(name, directory.join(name));
         }
     }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use aya::maps::{MapData, MapInfo};
 
 use crate::abi::{CpuCounters, VERSION};
-use crate::maps::{CACHE, COUNTERS, PINNED_MAPS};
+use crate::maps::{CACHE, COUNTERS, PINNED_MAPS, pinned_maps};
 use crate::migration::{WIDE_SLOT_TABLE, migrate};
 use crate::{StartError, checkpoint, slot_table};
 
@@ -148,8 +148,7 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         migrate(directory, wanted(SERVICES).unwrap_or(0)).map_err(failed)?;
         return Ok(true);
     }
-    let left: Vec<&str> = PINNED_MAPS
-        .into_iter()
+    let left: Vec<&str> = pinned_maps()
         .chain([checkpoint::NAME, WIDE_SLOT_TABLE])
         .filter(|name| directory.join(name).exists())
         .collect();

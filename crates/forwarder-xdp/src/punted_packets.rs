@@ -1,6 +1,6 @@
 //! Handles the packets that the XDP program punts to user space: packets that exceed the MTU or whose TTL has expired,
 //! handed-off pings, fragments that arrived before the first one, and packets whose next hop is unresolved or
-//! unreachable with XDP.
+//! unreachable with XDP. NAT adds ICMP errors, and packets with incomplete checksums.
 //!
 //! ```text
 //!  PUNTS, LARGE_PUNTS ──► PuntHandler ──► segment if merged ──► rewrite::carry_out ──► packet socket
@@ -9,7 +9,7 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
@@ -122,8 +122,10 @@ struct PuntHandler {
 impl PuntHandler {
     /// Processes or queues one packet.
     fn take(&mut self, head: PuntHeader, frame: &[u8]) {
-        if head.why == punt::HOLD {
-            return self.hold(&head, frame);
+        match head.why {
+            punt::HOLD => return self.hold(&head, frame),
+            punt::NEIGHBOUR_IN_USE => return self.verify_neighbour(head.ingress, frame),
+            _ => {}
         }
         let whole = self.reinjector.whole(frame);
         let frame = whole.as_deref().unwrap_or(frame);
@@ -190,6 +192,15 @@ impl PuntHandler {
         self.engine.counters.add_drops(Reason::Fragment, abandoned);
     }
 
+    fn verify_neighbour(&self, interface: u32, address: &[u8]) {
+        let v4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
+        if let Ok(address) = v4.or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from))
+            && let Err(error) = crate::lock(&self.links).verify_neighbour(interface, address)
+        {
+            tracing::debug!(%error, %address, "cannot verify neighbour");
+        }
+    }
+
     /// Translates the packet's backend from the kernel's index to that of the daemon's forwarding plan.
     fn backend_of(&self, head: &PuntHeader) -> Option<BackendIndex> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
@@ -212,9 +223,13 @@ impl PuntHandler {
     }
 
     fn execute(&mut self, head: &PuntHeader, frame: &[u8]) {
+        let ports = (head.has_ports != 0).then_some(head.ports);
+        let is_nat_reply = head.why == punt::NAT_REPLY;
         let verdict = match head.why {
             punt::ECHO => Verdict::EchoReply,
             punt::RESET => Verdict::Reset,
+            // Replies need no decision.
+            punt::NAT_REPLY => Verdict::Pass,
             _ if head.member != u16::MAX => Verdict::HandOff(HandOff {
                 to: MemberSlot(head.member),
                 hops: head.hops,
@@ -223,7 +238,7 @@ impl PuntHandler {
                 wire_version: WireVersion(head.wire_version),
                 meta: head.meta,
                 rows: head.rows_or_bypassed,
-                ports: (head.has_ports != 0).then_some(head.ports),
+                ports,
                 token: head.token,
             }),
             _ => match self.backend_of(head) {
@@ -236,17 +251,26 @@ impl PuntHandler {
         let (scratch, sender) = (&mut self.scratch, &mut self.sender);
         let mut process = |bytes: &mut [u8], link: Link| {
             let length = bytes.len().saturating_sub(HEADROOM);
-            if let Some(mut frame) = FrameBuf::new(bytes, HEADROOM, length) {
+            let Some(mut frame) = FrameBuf::new(bytes, HEADROOM, length) else { return };
+            if is_nat_reply {
+                rewrite::execute_nat_reply(&batch, scratch, &mut frame, link, ports, sender);
+            } else {
                 rewrite::execute(&batch, scratch, &mut frame, link, head.ingress, &decision, sender);
             }
         };
         let mtu = crate::lock(&self.links).mtu(head.ingress).unwrap_or(usize::MAX);
+        let max_packet_size = if is_nat_reply {
+            // The client's interface is normally among the receiving ones.
+            Some(crate::lock(&self.links).least_mtu())
+        } else {
+            segmentation_offload::max_packet_size(&batch, &decision)
+        };
         let mut bytes = vec![0; HEADROOM];
         bytes.extend_from_slice(frame);
         let (_, received) = bytes.split_at_mut(HEADROOM);
         segmentation_offload::finish_checksum(received, link(head));
         let segments =
-            segmentation_offload::segment_merged(&batch, &decision, received, link(head), mtu, |segment| {
+            segmentation_offload::segment_merged(received, link(head), mtu, max_packet_size, |segment| {
                 process(segment, Link::Ip)
             });
         match segments {

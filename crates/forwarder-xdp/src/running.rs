@@ -11,7 +11,7 @@ use aya::programs::Xdp;
 
 use crate::abi::ENTRY;
 use crate::attach::Attachments;
-use crate::maps::PINNED_MAPS;
+use crate::maps::pinned_maps;
 use crate::migration::WIDE_SLOT_TABLE;
 use crate::object::Loaded;
 use crate::pins::{self, Lock, info, link_pin, new_stages, pinned_links, tables};
@@ -133,8 +133,7 @@ pub(crate) fn attach(
         for old in linked.into_iter().filter(|link| !wanted.contains(link)) {
             std::fs::remove_file(&old).map_err(failed(old))?;
         }
-        let tables =
-            PINNED_MAPS.into_iter().chain([checkpoint::NAME]).map(|name| tables(directory).join(name));
+        let tables = pinned_maps().chain([checkpoint::NAME]).map(|name| tables(directory).join(name));
         let maps = tables.chain([path]).map(|path| {
             let id = MapData::from_pin(&path).ok().and_then(|map| map.info().ok()).map(|info| info.id());
             id.map(|id| (path.clone(), id)).ok_or_else(|| failed(path)(io::ErrorKind::NotFound.into()))

@@ -7,7 +7,7 @@
 use phalanx_flow::checksum;
 use phalanx_flow::encap::{hand_off_overhead, overhead};
 use phalanx_flow::key::{TCP, UDP, octets};
-use phalanx_flow::packet::{Fragment, HEADROOM, Link, Packet, parse};
+use phalanx_flow::packet::{Fragment, HEADROOM, Link, Packet, PacketKind, parse};
 use phalanx_flow::segmentation_offload::{self, OffloadError};
 use phalanx_flow::{Decision, Method, Verdict};
 use phalanx_forwarder::engine::Batch;
@@ -31,7 +31,8 @@ pub(crate) fn finish_checksum(frame: &mut [u8], link: Link) {
     let sum = checksum::pseudo_header(key.family, &key.source, &key.destination, key.protocol, length);
     let start = usize::from(packet.l4_offset);
     let end = usize::from(packet.l3_offset) + usize::from(packet.l3_length);
-    let is_whole = packet.fragment == Fragment::Whole;
+    // The key of an ICMP error has the protocol of the packet that it quotes.
+    let is_whole = packet.fragment == Fragment::Whole && packet.kind != PacketKind::IcmpError;
     if let Some(bytes) = frame.get_mut(..end).filter(|_| is_whole)
         && bytes.get(start + offset..start + offset + 2) == Some(&checksum::fold(sum).to_be_bytes())
     {
@@ -45,20 +46,19 @@ pub(crate) fn finish_checksum(frame: &mut [u8], link: Link) {
 /// merged.
 ///
 /// The segments are as large as the path allows. Their original size is lost, so there is no way to tell whether the
-/// client has already learned of a smaller path MTU.
+/// sender has already learned of a smaller path MTU.
 pub(crate) fn segment_merged(
-    batch: &Batch<'_>,
-    decision: &Decision,
     frame: &[u8],
     link: Link,
     mtu: usize,
+    max_packet_size: Option<u16>,
     visitor: impl FnMut(&mut [u8]),
 ) -> Result<usize, OffloadError> {
     let packet = parse(frame, link).map_err(OffloadError::Parse)?;
     if link == Link::Ip || usize::from(packet.l3_length) <= mtu {
         return Ok(0);
     }
-    let Some(max_packet_size) = max_packet_size(batch, decision) else { return Ok(0) };
+    let Some(max_packet_size) = max_packet_size else { return Ok(0) };
     // Merged UDP datagrams cannot be restored, because their boundaries are lost.
     let size = match packet.key.protocol {
         TCP => payload(&packet, mtu.min(usize::from(max_packet_size))),
@@ -75,7 +75,7 @@ fn payload(packet: &Packet, length: usize) -> u16 {
 }
 
 /// Returns the size of the largest packet that can be sent as decided, or `None` if there is no next hop.
-fn max_packet_size(batch: &Batch<'_>, decision: &Decision) -> Option<u16> {
+pub(crate) fn max_packet_size(batch: &Batch<'_>, decision: &Decision) -> Option<u16> {
     let (plan, next_hops) = (batch.plan(), batch.next_hops());
     let (hop, added) = match decision.verdict {
         Verdict::Forward(index) => {

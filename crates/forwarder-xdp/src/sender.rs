@@ -1,28 +1,24 @@
 //! Sends the packets that the daemon builds from punted ones.
 
-use std::net::{IpAddr, SocketAddr};
+use std::io;
 use std::sync::Arc;
 
 use phalanx_flow::packet::FrameBuf;
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Offload, Sink};
-use phalanx_netlink::FrameSender;
-use socket2::{Domain, Protocol, Socket, Type};
+use phalanx_netlink::{FrameSender, RoutedSender};
 
 /// Sends frames through a packet socket, and packets for clients through the kernel's routing.
 pub(crate) struct Sender {
     frames: Arc<FrameSender>,
     engine: Arc<Engine>,
-    v4: Option<Socket>,
-    v6: Option<Socket>,
+    routed: RoutedSender,
 }
 
 impl Sender {
-    pub(crate) fn open(frames: Arc<FrameSender>, engine: Arc<Engine>) -> Self {
-        // With IPPROTO_RAW the packet includes its IP header (raw(7)). A host may lack one of the families.
-        let open = |domain| Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW))).ok();
-        Self { frames, engine, v4: open(Domain::IPV4), v6: open(Domain::IPV6) }
+    pub(crate) fn open(frames: Arc<FrameSender>, engine: Arc<Engine>) -> io::Result<Self> {
+        Ok(Self { frames, engine, routed: RoutedSender::open()? })
     }
 }
 
@@ -38,20 +34,12 @@ impl Sink for Sender {
         }
     }
 
-    fn to_client(&mut self, packet: &[u8]) {
-        let (socket, destination) = match packet.first().map(|first| first >> 4) {
-            Some(4) => {
-                (&self.v4, packet.get(16..20).and_then(|a| <[u8; 4]>::try_from(a).ok()).map(IpAddr::from))
-            }
-            Some(6) => {
-                (&self.v6, packet.get(24..40).and_then(|a| <[u8; 16]>::try_from(a).ok()).map(IpAddr::from))
-            }
-            _ => return,
-        };
-        if let (Some(socket), Some(destination)) = (socket, destination) {
-            // This is best effort. If it fails, the client's next packet causes another attempt.
-            let _ = socket.send_to(packet, &SocketAddr::new(destination, 0).into());
-        }
+    fn to_client(&mut self, packet: &[u8]) -> io::Result<()> {
+        self.routed.send(packet)
+    }
+
+    fn path_mtu(&mut self, packet: &[u8]) -> io::Result<u16> {
+        RoutedSender::path_mtu(packet)
     }
 
     fn pass(&mut self) {}

@@ -15,6 +15,7 @@ use phalanx_forwarder::{PlanService, Route, Totals, Traffic};
 use crate::abi::ServiceKey;
 use crate::backend_stats::{BackendStats, NO_ROW, Pair, RowStarts, bucket_of};
 use crate::map_syscalls::Map;
+use crate::prefixes::words;
 
 /// The maximum number of counters. Each takes 24 bytes per CPU.
 const MAX_COUNTERS: usize = 1 << 16;
@@ -75,9 +76,7 @@ impl ServiceId {
     }
 
     fn bucket(&self, multiplier: u64) -> usize {
-        let (address, family) = octets(self.address);
-        let [first, second] =
-            [0, 8].map(|at| u64::from_ne_bytes(std::array::from_fn(|byte| address[at + byte])));
+        let ([first, second], (_, family)) = (words(self.address), octets(self.address));
         let [high, low] = self.port.to_be_bytes();
         bucket_of(
             multiplier,

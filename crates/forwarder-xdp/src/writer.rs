@@ -14,20 +14,23 @@ use phalanx_flow::key::octets;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, Row};
 use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
-use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan};
+use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
 
 use crate::abi::{
-    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop,
-    MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
-    ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, backend_key, front_index,
+    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_NAT_REPLIES,
+    HAS_PORT_RANGES, Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey,
+    NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey,
+    ServiceValue, backend_key, front_index,
 };
+use crate::allowed_sources::AllowedSources;
 use crate::attach::Egresses;
-use crate::lock;
 use crate::maps::{Maps, now_ms};
-use crate::mirror::{BackendMirror, HashMirror};
-use crate::slot_preparation;
+use crate::mirror::{ArrayMirror, HashMirror, TrieMirror};
+use crate::nat_replies::NatReplies;
+use crate::prefixes::words;
 use crate::slot_table::{Inventory, SlotMap, SlotTable, Wanted, replicates_every_syn};
 use crate::traffic_stats::ServiceId;
+use crate::{lock, port_ranges, slot_preparation};
 
 /// The pairs of a service and a failed backend that `FAILED` holds for each forwarding plan.
 const MAX_FAILED: usize = MAX_BACKENDS as usize;
@@ -107,6 +110,8 @@ enum Block<T> {
 pub(crate) struct HostState<'a> {
     /// The local MAC addresses.
     pub(crate) macs: [u64; MAX_MACS],
+    /// The indexes of the receiving interfaces, padded with zeros.
+    pub(crate) interfaces: [u32; MAX_MACS],
     /// The flow cache may have entries.
     pub(crate) caching: bool,
     /// Unresolved next hops keep their previous values.
@@ -129,10 +134,13 @@ pub(crate) struct Writer {
     /// The amount by which creation timestamps are ahead of the wall clock.
     ahead_ms: u64,
     /// What each of the two forwarding plans has in the maps.
-    backends: [BackendMirror<Backend>; 2],
-    backend_names: [BackendMirror<BackendName>; 2],
+    backends: [ArrayMirror<Backend>; 2],
+    backend_names: [ArrayMirror<BackendName>; 2],
     by_short_name: [HashMirror<NamedKey, u32>; 2],
     services: [HashMirror<ServiceKey, ServiceValue>; 2],
+    port_ranges: TrieMirror<ServiceValue>,
+    allowed_sources: AllowedSources,
+    nat_replies: NatReplies,
     failed: [HashMirror<FailedKey, u32>; 2],
     members: [Vec<MemberKey>; 2],
     /// The backends whose short names each forwarding plan has, in index order.
@@ -157,6 +165,9 @@ impl Writer {
             backend_names: Default::default(),
             by_short_name: Default::default(),
             services: Default::default(),
+            port_ranges: TrieMirror::default(),
+            allowed_sources: AllowedSources::default(),
+            nat_replies: NatReplies::default(),
             failed: Default::default(),
             members: [Vec::new(), Vec::new()],
             named: [Vec::new(), Vec::new()],
@@ -179,6 +190,9 @@ impl Writer {
                 writer.slots.adopt(value.earlier);
             }
         })?;
+        writer.port_ranges = TrieMirror::adopt(&maps.port_ranges)?;
+        writer.allowed_sources = AllowedSources::adopt(maps)?;
+        writer.nat_replies = NatReplies::adopt(maps)?;
         maps.failed.each(&mut |key, value| writer.failed[(key.plan & 1) as usize].adopt(*key, *value))?;
         maps.member_slots.each(&mut |key, _| writer.members[(key.plan & 1) as usize].push(*key))?;
         for block in &writer.active_rows {
@@ -276,6 +290,17 @@ impl Writer {
         self.write_names(maps, names, next).map_err(refused("BACKEND_NAMES"))?;
         self.write_members(maps, plan, next_hops, next, host)?;
         self.write_services(maps, plan, &numbers, next)?;
+        self.allowed_sources.write(maps, &plan.services, next).map_err(refused("SOURCES"))?;
+        self.nat_replies
+            .write(maps, plan, next_hops, next, host.keep_hops)
+            .map_err(refused("NAT_REPLIES"))?;
+        let extension = HeaderExtension {
+            range_vips: port_ranges::vip_filter(&plan.services),
+            egresses: host
+                .interfaces
+                .map(|index| if host.egresses.takes_interface(index) { index } else { 0 }),
+        };
+        maps.extensions.put(&next, &extension).map_err(refused("EXTENSIONS"))?;
         let services: Vec<ServiceId> = plan.services.iter().map(ServiceId::from).collect();
         // A failure of the statistics must not stop forwarding.
         if let Err(error) = read.and_then(|()| stats.write(next, &services, names.by_number.len())) {
@@ -303,7 +328,9 @@ impl Writer {
             local_family,
             caching: u8::from(caching || plan.handoff.uses_cache_fill),
             flags: if plan.handoff.uses_cache_fill { CACHE_FILL } else { 0 }
-                | if plan.has_new_suspect { NEW_SUSPECT } else { 0 },
+                | if plan.has_new_suspect { NEW_SUSPECT } else { 0 }
+                | if extension.range_vips == 0 { 0 } else { HAS_PORT_RANGES }
+                | if plan.nat_replies.is_empty() { 0 } else { HAS_NAT_REPLIES },
             microflow_bits: maps.microflow_bits,
             half_open_sets: maps.half_open.table.sets(),
             macs,
@@ -423,7 +450,9 @@ impl Writer {
             table[number as usize] = written;
             numbers.push(number);
         }
-        self.backends[next as usize].write(&maps.backends, next, table).map_err(refused("BACKENDS"))?;
+        self.backends[next as usize]
+            .write(&maps.backends, |index| backend_key(next, index), table)
+            .map_err(refused("BACKENDS"))?;
         Ok(numbers)
     }
 
@@ -455,7 +484,11 @@ impl Writer {
         for (rank, number) in (0..).zip(order) {
             written[number].rank = rank;
         }
-        self.backend_names[plan_index].write(&maps.backend_names, plan, written)?;
+        self.backend_names[plan_index].write(
+            &maps.backend_names,
+            |index| backend_key(plan, index),
+            written,
+        )?;
         self.named[plan_index].clone_from(&names.by_number);
         Ok(())
     }
@@ -520,12 +553,17 @@ impl Writer {
         next: u32,
     ) -> Result<(), InstallError> {
         slot_preparation::compute(slot_preparation::rankings(plan));
+        let mut place = |wanted| {
+            self.slots.place(wanted).map_err(refused("SLOT_BLOCKS"))?.ok_or_else(|| {
+                InstallError::Limit("the slot table is full; restart the member to enlarge it".to_owned())
+            })
+        };
         let mut blocks = Vec::with_capacity(plan.services.len());
         for service in &plan.services {
-            let block = self.slots.place(Wanted::new(&service.slots, service.remapped.as_deref(), numbers));
-            blocks.push(block.map_err(refused("SLOT_BLOCKS"))?.ok_or_else(|| {
-                InstallError::Limit("the slot table is full; restart the member to enlarge it".to_owned())
-            })?);
+            blocks.push(place(Wanted::new(&service.slots, service.remapped.as_deref(), numbers))?);
+            if let Some(previous) = service.earlier.as_ref().filter(|_| may_be_takeover(service)) {
+                place(Wanted::new(previous, None, numbers))?;
+            }
         }
         let failed: usize = plan.services.iter().map(|service| service.failed.len()).sum();
         if failed > MAX_FAILED {
@@ -537,6 +575,7 @@ impl Writer {
             );
         }
         let (mut services, mut failed) = (HashMap::new(), HashMap::new());
+        let mut values = Vec::with_capacity(plan.services.len());
         let mut front = vec![FrontService::EMPTY; FRONT as usize];
         for (index, service) in (0_u32..).zip(&plan.services) {
             let block = blocks[index as usize];
@@ -562,11 +601,16 @@ impl Writer {
                 idle_ms: u32::try_from(service.idle.as_millis()).unwrap_or(u32::MAX),
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 index,
-                replicate_syn: u32::from(replicates_every_syn(service)),
-                resets: u32::from(!service.failed.is_empty()),
+                replicate_syn: replicates_every_syn(service).into(),
+                affinity: service.slot_affinity().0,
+                filters_sources: (!service.allowed_sources.is_empty()).into(),
+                reserved: 0,
+                resets: (!service.failed.is_empty()).into(),
+                port_be: key.port_be,
             };
-            let word = |at: usize| address[at..].first_chunk().copied().map_or(0, u64::from_ne_bytes);
-            let entry = &mut front[front_index(word(0), word(8), u16::from_ne_bytes(key.port_be)) as usize];
+            values.push(value);
+            let [first, second] = words(service.address);
+            let entry = &mut front[front_index(first, second, u16::from_ne_bytes(key.port_be)) as usize];
             if *entry == FrontService::EMPTY {
                 let [port0, port1] = key.port_be;
                 *entry = FrontService { address, rest: [port0, port1, key.protocol, key.plan], value };
@@ -575,14 +619,28 @@ impl Writer {
             let keys =
                 backends.map(|backend| (FailedKey { service: index, backend: *backend, plan: next }, 1));
             failed.extend(keys.take(MAX_FAILED - failed.len()));
-            let vip_key = ServiceKey { port_be: [0; 2], protocol: 0, ..key };
-            services.extend([(key, value), (vip_key, ServiceValue { block: NO_BLOCK, ..value })]);
+            services.insert(key, value);
         }
+        services.extend(plan.addresses().map(|address| {
+            let key =
+                ServiceKey { address: octets(address).0, port_be: [0; 2], protocol: 0, plan: next as u8 };
+            (key, ServiceValue::ADDRESS_ONLY)
+        }));
+        let ranges = port_ranges::entries(&plan.services, &values, next);
+        self.port_ranges.0[next as usize]
+            .write(&maps.port_ranges, &ranges)
+            .map_err(refused("PORT_RANGES"))?;
         self.failed[next as usize].write(&maps.failed, &failed).map_err(refused("FAILED"))?;
         self.services[next as usize].write(&maps.services, &services).map_err(refused("SERVICES"))?;
         let keys: Vec<u32> = (next * FRONT..).take(front.len()).collect();
         maps.front_services.put_all(&keys, &front).map_err(refused("FRONT_SERVICES"))
     }
+}
+
+/// Returns true if the service looks as it does during a takeover, when its earlier slots name the previous load balancer.
+/// They must then be in the slot table, or that machine's connections would break.
+fn may_be_takeover(service: &PlanService) -> bool {
+    service.replicate_syn && service.earlier.as_ref().is_some_and(|slots| slots.uniform().is_some())
 }
 
 /// Returns the wall-clock time at which the program's clock was 0.

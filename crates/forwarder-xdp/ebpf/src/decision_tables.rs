@@ -9,23 +9,24 @@ use phalanx_flow::entry::low;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{
-    BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Row, TIMESTAMP_MS_BITS, flow_hash,
+    Affinity, BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Row, TIMESTAMP_MS_BITS,
+    flow_hash,
 };
 
 use crate::abi::{
-    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, MAX_BACKENDS,
+    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FailedKey, Header, MAX_BACKENDS,
     MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, ROWS, SITE_MASK_SHIFT, SITE_SHIFT,
-    SLOTS_PER_WORD, ServiceKey, ServiceValue, backend_key, front_index,
+    SLOTS_PER_WORD, ServiceValue, backend_key,
 };
-use crate::flow_keys::{Aligned, halves, in_map, of_words, opaque};
+use crate::flow_keys::{Aligned, in_map, of_words, opaque};
 use crate::flow_tables;
 use crate::half_open_table;
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::{
-    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, FRONT_SERVICES, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, ROW_TABLE,
-    SERVICES, SLOT_BLOCKS, STANDS_IN,
+    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, ROW_TABLE, SLOT_BLOCKS,
+    STANDS_IN,
 };
-use crate::packet_access::read;
+use crate::services::{self, is_service_address};
 use crate::tuple_filter;
 
 /// The maps as one packet sees them. `FAST` is for the fast paths, whose flow table leaves out half-open flows.
@@ -114,6 +115,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
             linger_ms: value.linger_ms,
             replicate_syn: value.replicate_syn != 0,
             evict_failed: value.resets != 0,
+            affinity: Affinity(value.affinity),
         })
     }
 
@@ -149,11 +151,12 @@ impl<'a, const FAST: bool> View<'a, FAST> {
     }
 }
 
-/// Returns true if the address is a VIP.
+/// Returns the ports that the first fragment of a packet has left.
 #[inline(always)]
-pub(crate) fn is_service_address(address: &[u8; 16], plan: u32) -> bool {
-    let key = ServiceKey { address: *address, port_be: [0; 2], protocol: 0, plan: plan as u8 };
-    SERVICES.get_ptr(&key).is_some()
+pub(crate) fn fragment_ports(key: &FlowKey, now_ms: u64) -> Option<[[u8; 2]; 2]> {
+    // SAFETY: the entry may be replaced concurrently, but a torn read only gives one fragment a wrong port.
+    let found = unsafe { FRAGMENTS.get(key) }?;
+    if now_ms < found.until_ms { Some(found.ports) } else { None }
 }
 
 impl<const FAST: bool> Tables for View<'_, FAST> {
@@ -185,22 +188,10 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn service(&self, key: &FlowKey) -> ServiceMatch {
-        let [_, _, a, b, tail] = if FAST { self.words } else { in_map(key) };
-        // Destination port, protocol and forwarding plan, as in a `ServiceKey`.
-        let rest = (tail >> 16) as u32 & 0xff_ffff | self.plan << 24;
-        let index = self.plan.wrapping_mul(FRONT).wrapping_add(front_index(a, b, (tail >> 16) as u16));
-        if let Some(front) = FRONT_SERVICES.get(index)
-            && halves(&read(&front.address)) == (a, b)
-            && u32::from_ne_bytes(read(&front.rest)) == rest
-        {
-            return self.found_service(&front.value);
-        }
-        let service = Aligned([a, b, u64::from(rest)]);
-        // SAFETY: the active plan's entries are never changed, and the words begin with the layout of a `ServiceKey`.
-        if let Some(value) = unsafe { SERVICES.get(&*(&raw const service).cast::<ServiceKey>()) }
-            && value.block != NO_BLOCK
-        {
-            return self.found_service(value);
+        let words = if FAST { self.words } else { in_map(key) };
+        if let Some(value) = services::find(self.header, self.plan, words) {
+            let is_allowed = services::allows(value, self.plan, words);
+            return if is_allowed { self.found_service(value) } else { ServiceMatch::Refused };
         }
         if !FAST && is_service_address(&key.destination, self.plan) {
             ServiceMatch::AddressOnly
@@ -331,9 +322,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]> {
-        // SAFETY: the entry may be replaced concurrently, but a torn read only gives one fragment a wrong port.
-        let found = unsafe { FRAGMENTS.get(key) }?;
-        if self.now_ms < found.until_ms { Some(found.ports) } else { None }
+        fragment_ports(key, self.now_ms)
     }
 
     #[inline(always)]

@@ -5,6 +5,7 @@
 //!                          └─► open a hand-off ─┘                └─► record ┼─► hand_off ─► XDP_TX, redirect
 //!                                  └─► reply (echo)                         ├─► reply (ping)
 //!                                                                           └─► punt: too big, TTL, a fragment before its first
+//!  a NAT backend's reply ─► nat, if its route is not cached ─► XDP_TX, redirect, punt
 //! ```
 //! Each stage is a separate program, reached by a tail call, because the stack is limited to 512 bytes. Stages pass
 //! data in the per-CPU [`Work`], which is safe because an XDP program runs to completion on one CPU.
@@ -28,6 +29,9 @@ mod half_open_table;
 mod lookup_results;
 mod maps;
 mod packet_access;
+mod prefix_tries;
+mod route_cache;
+mod services;
 mod stages;
 mod syn_flood_guard;
 mod tuple_filter;

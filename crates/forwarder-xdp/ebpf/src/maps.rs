@@ -10,13 +10,17 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, FRONT, FailedKey, FrontService,
-    Header, Key4, MAX_MEMBERS, Member, MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, ServiceKey,
-    ServiceValue, Written, stage,
+    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, FRONT, FRONT_REPLY_ENTRIES,
+    FailedKey, FrontReply, FrontService, Header, HeaderExtension, Key4, MAX_MEMBERS, MAX_PREFIXES, Member,
+    MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, Written,
+    stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::half_open_set::HalfOpenSet;
 use crate::lookup_results::Lookups;
+use crate::prefix_tries::Trie;
+use crate::route_cache;
+use crate::stages::NEIGHBOURS;
 use crate::syn_flood_guard::Word;
 
 /// The number of forwarding plans activated so far. Its lowest bit selects the active plan.
@@ -32,6 +36,9 @@ pub(crate) static STANDS_IN: Array<u64> = Array::with_max_entries(1, 0);
 /// The header of each forwarding plan.
 #[map]
 pub(crate) static HEADERS: Array<Header> = Array::with_max_entries(PLANS, 0);
+/// The rest of each header.
+#[map]
+pub(crate) static EXTENSIONS: Array<HeaderExtension> = Array::with_max_entries(PLANS, 0);
 /// The members, by forwarding plan and member slot.
 #[map]
 pub(crate) static MEMBERS: Array<Member> = Array::with_max_entries(PLANS * MAX_MEMBERS, 0);
@@ -53,6 +60,27 @@ pub(crate) static SERVICES: HashMap<ServiceKey, ServiceValue> = HashMap::with_ma
 /// A direct-mapped table in front of `SERVICES`, by forwarding plan and position.
 #[map]
 pub(crate) static FRONT_SERVICES: Array<FrontService> = Array::with_max_entries(PLANS * FRONT, 0);
+/// All services of the VIPs that have one with several ports. A range is stored as the prefixes that cover it.
+#[map]
+pub(crate) static PORT_RANGES: Trie<ServiceValue> = Trie::with_max_entries(MAX_PREFIXES, 0);
+/// The allowed sources, by service.
+#[map]
+pub(crate) static SOURCES: Trie<u32> = Trie::with_max_entries(MAX_PREFIXES, 0);
+/// The NAT backends, each with the source that its replies get.
+#[map]
+pub(crate) static NAT_REPLIES: Trie<ReplySource> = Trie::with_max_entries(MAX_PREFIXES, 0);
+/// A direct-mapped table in front of `NAT_REPLIES`, by forwarding plan and position.
+#[map]
+pub(crate) static FRONT_REPLIES: Array<FrontReply> = Array::with_max_entries(PLANS * FRONT_REPLY_ENTRIES, 0);
+/// The addresses of this host and of the members. A NAT backend's packets to them are not replies.
+#[map]
+pub(crate) static OWN_ADDRESSES: Trie<u32> = Trie::with_max_entries(MAX_PREFIXES, 0);
+/// The [`route_cache`]. It is mappable so that the kernel aligns it. Not pinned.
+#[map]
+pub(crate) static ROUTES: Array<route_cache::Set> = Array::with_max_entries(route_cache::SETS, MAPPABLE);
+/// The time at which the daemon is next told that a neighbour is in use, by a hash of its MAC address. Not pinned.
+#[map]
+pub(crate) static NEIGHBOUR_REPORTS: Array<u64> = Array::with_max_entries(NEIGHBOURS, 0);
 /// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
@@ -171,4 +199,6 @@ pub(crate) struct Work {
     pub(crate) echo: u32,
     /// The reason for a punt: see [`crate::abi::punt`].
     pub(crate) why: u8,
+    /// For the NAT stage: 1 if the decision has found that the packet is not for a VIP, and 0 if it has not run.
+    pub(crate) is_foreign: u8,
 }

@@ -2,6 +2,7 @@
 
 mod decide;
 mod entry_point;
+mod nat_reply;
 mod receive_hand_off;
 mod reply;
 mod send;
@@ -20,6 +21,8 @@ use crate::abi::{CpuCounters, DROP_REASONS, Header, OUTCOME_COUNTERS};
 use crate::backend_stats::{BackendStats, NO_ROW, Pair, bucket_of};
 use crate::flow_tables::NO_EXIST;
 use crate::maps::{COUNTERS, HEADERS, INDEX, PAIRS, STAGES, STARTS, TALLIES, WORK, Work};
+use crate::services::identifying_port;
+pub(crate) use nat_reply::NEIGHBOURS;
 
 /// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
 const NO_WAKEUP: u64 = 1;
@@ -90,13 +93,19 @@ fn count_hit(counters: &mut CpuCounters, is_from_cache: bool) {
 
 /// Returns the counters for a backend of the service in the flow key `words`.
 #[inline(always)]
-fn stats(plan: u32, words: [u64; 5], backend: BackendIndex) -> Option<&'static mut BackendStats> {
-    let starts = STARTS.get(plan)?;
+fn stats(
+    header: &Header,
+    plan: u32,
+    words: [u64; 5],
+    backend: BackendIndex,
+) -> Option<&'static mut BackendStats> {
     let [_, _, first, second, tail] = words;
-    let start = starts.starts.get(bucket_of(starts.multiplier, first, second, tail >> 16))?;
+    let rest = (tail >> 16) as u32 & !0xffff | u32::from(identifying_port(header, plan, words));
+    let starts = STARTS.get(plan)?;
+    let start = starts.starts.get(bucket_of(starts.multiplier, first, second, rest.into()))?;
     let stats = if *start == NO_ROW {
         core::hint::cold_path();
-        pair_stats(&Pair { address: [first, second], rest: (tail >> 16) as u32, backend: backend.0 })
+        pair_stats(&Pair { address: [first, second], rest, backend: backend.0 })
     } else {
         TALLIES.get_ptr_mut(start.wrapping_add(backend.0))
     };

@@ -92,6 +92,8 @@ pub mod drops {
     pub const NO_SERVICE: usize = 0;
     /// No member has the authority to decide in the flow's row (hash bucket).
     pub const NOT_JOINED: usize = 13;
+    /// The client is not among the service's allowed sources.
+    pub const SOURCE_NOT_ALLOWED: usize = 14;
     /// The frame has too little headroom for the outer headers.
     pub const TRANSMIT: usize = 10;
 }

@@ -26,8 +26,10 @@ pub mod stage {
     pub const SYN6: u32 = 10;
     /// Writes the decision to the flow tables.
     pub const RECORD: u32 = 11;
+    /// Translates and routes a NAT reply that the fast path could not.
+    pub const NAT_REPLY: u32 = 12;
     /// The number of stages.
-    pub const COUNT: u32 = 12;
+    pub const COUNT: u32 = 13;
 }
 
 /// The program names, indexed by stage. The attached program, [`ENTRY`], is not a stage.
@@ -45,6 +47,7 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_syn4",
     "phalanx_syn6",
     "phalanx_record",
+    "phalanx_nat",
 ];
 /// The program that is attached to the interfaces.
 #[cfg(not(target_arch = "bpf"))]

@@ -14,6 +14,13 @@ pub mod punt {
     pub const NO_NEXT_HOP: u8 = 5;
     /// The flow's backend has failed. The daemon answers the segment with a RST.
     pub const RESET: u8 = 6;
+    /// A NAT backend's reply that the program cannot translate or send. The daemon does both.
+    pub const NAT_REPLY: u8 = 7;
+    /// A packet for a NAT backend is an ICMP error, or has an incomplete checksum.
+    pub const NAT_REQUEST: u8 = 8;
+    /// Not a packet: the program sends NAT replies to a neighbour, which the kernel should therefore verify. The frame
+    /// is the neighbour's address, and [`PuntHeader::ingress`](super::PuntHeader::ingress) its interface.
+    pub const NEIGHBOUR_IN_USE: u8 = 9;
 }
 
 /// The largest frame that fits the `PUNTS` ring, in bytes.

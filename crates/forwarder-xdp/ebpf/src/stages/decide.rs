@@ -10,7 +10,7 @@ use phalanx_flow::rules::{gather, resolve};
 use phalanx_flow::{Verdict, syn_flood};
 
 use super::{count, counters, drop, header, tail_call, work};
-use crate::abi::{CpuCounters, Header, drops, punt, stage};
+use crate::abi::{CpuCounters, HAS_NAT_REPLIES, Header, drops, punt, stage};
 use crate::decision_tables::{View, coarse_ms};
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::Work;
@@ -28,6 +28,13 @@ pub fn phalanx_gather(ctx: XdpContext) -> u32 {
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     if gather(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view) {
         return tail_call(&ctx, stage::RESOLVE);
+    }
+    if header.flags & HAS_NAT_REPLIES != 0
+        && matches!(work.decision.verdict, Verdict::Pass)
+        && work.arrival.hops == 0
+    {
+        work.is_foreign = 1;
+        return tail_call(&ctx, stage::NAT_REPLY);
     }
     finish(&ctx, counters, work)
 }
@@ -109,6 +116,7 @@ pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut W
         // The sender of the hand-off has a service that this member's configuration lacks.
         Verdict::Pass => drop(counters, drops::NO_SERVICE),
         Verdict::Drop(DropReason::NotJoined) => drop(counters, drops::NOT_JOINED),
+        Verdict::Drop(DropReason::SourceNotAllowed) => drop(counters, drops::SOURCE_NOT_ALLOWED),
         Verdict::Drop(reason) => drop(counters, reason as usize),
     }
 }

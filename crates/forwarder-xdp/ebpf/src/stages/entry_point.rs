@@ -9,14 +9,15 @@ use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey, is_eligible};
 use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, parse, parse_plain};
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
-use super::send::{backend, link_in_words, transmit};
-use super::{count, count_hit, counters, drop, header, line, stats, tail_call, work};
+use super::send::{backend, is_translatable, link_in_words, transmit};
+use super::{count, count_hit, counters, drop, header, line, nat_reply, stats, tail_call, work};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
-use crate::decision_tables::{View, coarse_ms, is_service_address};
+use crate::decision_tables::{View, coarse_ms};
 use crate::flow_keys::{halves, in_words, of_words, opaque};
 use crate::lookup_results::Lookups;
 use crate::maps::{ACTIVE, Work};
 use crate::packet_access::{XdpFrame, read};
+use crate::services::is_service_address;
 
 /// The attached program, which includes the IPv4 fast path.
 #[xdp]
@@ -28,6 +29,9 @@ pub fn phalanx(ctx: XdpContext) -> u32 {
     let frame = XdpFrame { ctx: &ctx };
     if !has_local_mac(&frame, header, counters) {
         return XDP_PASS;
+    }
+    if let Some(action) = nat_reply::fast_path::<4>(&ctx, counters, header, plans) {
+        return action;
     }
     match parse_plain::<_, 4>(&frame) {
         Some(packet) => fast_path(&ctx, counters, header, plans, packet),
@@ -44,6 +48,9 @@ pub fn phalanx_v6(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
     let plans = work.plans;
     let Some(header) = header(plans & 1) else { return XDP_DROP };
+    if let Some(action) = nat_reply::fast_path::<6>(&ctx, counters, header, plans) {
+        return action;
+    }
     match parse_plain::<_, 6>(&XdpFrame { ctx: &ctx }) {
         Some(packet) => fast_path(&ctx, counters, header, plans, packet),
         None => tail_call(&ctx, stage::PARSE),
@@ -113,12 +120,13 @@ fn fast_path(
     if let Some(backend) = backend(plan, found.backend)
         && backend.hop.is_direct()
         && let Some(method) = Method::from_u8(backend.method)
+        && (method != Method::Nat || is_translatable(&XdpFrame { ctx }, packet, words))
     {
         let port = u16::from_be_bytes(backend.port_be);
         let (source, destination) = (read(&backend.source), read(&backend.address));
         let outer = Outer::new(method, backend.family, source, destination, port, hash);
         let hop = &backend.hop;
-        let stats = stats(plan, words, found.backend);
+        let stats = stats(header, plan, words, found.backend);
         match encapsulate(&mut XdpFrame { ctx }, packet, &outer, hop.mtu, &link_in_words(hop)) {
             Ok(()) => {
                 if !microflow_hit {

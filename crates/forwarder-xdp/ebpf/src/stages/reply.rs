@@ -11,7 +11,7 @@ use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{FlowKey, Method, Verdict};
 
 use super::{counters, drop, header, work};
-use crate::abi::{LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHeader, drops};
+use crate::abi::{FibLookup, LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHeader, drops, punt};
 use crate::maps::{LARGE_PUNTS, PUNTS, Work};
 use crate::packet_access::XdpFrame;
 
@@ -65,6 +65,22 @@ pub fn phalanx_punt(ctx: XdpContext) -> u32 {
         counters.punts_lost = counters.punts_lost.wrapping_add(1);
     }
     XDP_DROP
+}
+
+/// Tells the daemon that the program sends to the next hop that `lookup` found.
+#[inline(always)]
+pub(super) fn report_neighbour(lookup: &FibLookup) {
+    let Some(mut reserved) = PUNTS.reserve::<Punt<16>>(0) else { return };
+    let ptr = reserved.as_mut_ptr();
+    // SAFETY: the reservation has the size of the punt. The daemon reads only these fields.
+    unsafe {
+        (*ptr).head.why = punt::NEIGHBOUR_IN_USE;
+        (*ptr).head.ingress = lookup.interface;
+        // An IPv4 route may have an IPv6 next hop.
+        (*ptr).head.length = if lookup.family == FibLookup::IPV4 { 4 } else { 16 };
+        (*ptr).frame = lookup.destination;
+    }
+    reserved.submit(0);
 }
 
 /// Copies the frame to `PUNTS`. Returns false if that fails, for example because the ring buffer is full.

@@ -5,7 +5,9 @@ use aya_ebpf::helpers::bpf_redirect;
 use aya_ebpf::helpers::generated::bpf_fib_lookup;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
+use phalanx_flow::checksum::fold;
 use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, encapsulate, hand_off};
+use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdict};
 
 use super::{counters, drop, header, stats, tail_call, work};
@@ -23,7 +25,8 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
     let Verdict::Forward(index) = work.decision.verdict else { return XDP_DROP };
     let Some(backend) = backend(work.plan, index) else { return drop(counters, drops::NO_NEXT_HOP) };
-    let mut stats = stats(work.plan, in_map(&work.decision.key), index);
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let mut stats = stats(header, work.plan, in_map(&work.decision.key), index);
     if let Some(stats) = &mut stats
         && work.decision.begins_connection(&work.packet)
     {
@@ -37,6 +40,12 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     if is_unknown || !resolve_hop(&ctx, counters, backend.family, &backend.source, &backend.address, &mut hop)
     {
         work.why = punt::NO_NEXT_HOP;
+        return tail_call(&ctx, stage::PUNT);
+    }
+    if method == Method::Nat
+        && !is_translatable(&XdpFrame { ctx: &ctx }, &work.packet, in_map(&work.packet.key))
+    {
+        work.why = punt::NAT_REQUEST;
         return tail_call(&ctx, stage::PUNT);
     }
     let port = u16::from_be_bytes(backend.port_be);
@@ -101,10 +110,14 @@ fn resolve_hop(
     hop: &mut Hop,
 ) -> bool {
     let ingress = ctx.ingress_ifindex() as u32;
-    if ingress == LOOPBACK
-        || hop.interface == 0 && !fib_lookup(ctx, counters, family, source, destination, hop)
-    {
+    if ingress == LOOPBACK {
         return false;
+    }
+    if hop.interface == 0 {
+        counters.fib_lookups = counters.fib_lookups.wrapping_add(1);
+        let Some(lookup) = fib_lookup(ctx, family, source, destination) else { return false };
+        // Only the daemon knows whether another interface supports XDP transmission.
+        *hop = lookup.hop(false);
     }
     // A packet that leaves through its ingress interface uses `XDP_TX`, which every NIC driver supports.
     if hop.interface & !BY_DAEMON == ingress {
@@ -116,25 +129,20 @@ fn resolve_hop(
 /// `BPF_FIB_LKUP_RET_SUCCESS`.
 const FIB_SUCCESS: i64 = 0;
 
-/// Looks up a next hop that the forwarding plan lacks in the kernel's FIB, and returns true on success. This costs more
-/// than all other processing of a packet.
+/// Looks up a next hop in the kernel's FIB. This costs more than all other processing of a packet.
 #[inline(always)]
-fn fib_lookup(
+pub(super) fn fib_lookup(
     ctx: &XdpContext,
-    counters: &mut CpuCounters,
     family: u8,
     source: &[u8; 16],
     destination: &[u8; 16],
-    hop: &mut Hop,
-) -> bool {
-    counters.fib_lookups = counters.fib_lookups.wrapping_add(1);
-    let ingress = ctx.ingress_ifindex() as u32;
+) -> Option<FibLookup> {
     let mut lookup = FibLookup {
-        family: if family == 4 { 2 } else { 10 },
+        family: if family == 4 { FibLookup::IPV4 } else { FibLookup::IPV6 },
         protocol: 0,
         ports: [0; 2],
         length_mtu: 0,
-        interface: ingress,
+        interface: ctx.ingress_ifindex() as u32,
         tos_metric: 0,
         source: [0; 16],
         destination: [0; 16],
@@ -156,18 +164,31 @@ fn fib_lookup(
     // net/core/filter.c, Linux 6.18). User space then resolves the next hop.
     // SAFETY: the context comes from the kernel, and the structure outlives the call.
     let result = unsafe { bpf_fib_lookup(ctx.ctx.cast(), (&raw mut lookup).cast(), size, 0) };
-    if result != FIB_SUCCESS {
-        return false;
-    }
-    *hop = Hop {
-        // Only the daemon knows whether another interface supports XDP transmission.
-        interface: if lookup.interface == ingress { ingress } else { lookup.interface | BY_DAEMON },
-        mtu: lookup.length_mtu,
-        source_mac: lookup.source_mac,
-        destination_mac: lookup.destination_mac,
-        reserved: [0; 2],
+    (result == FIB_SUCCESS).then_some(lookup)
+}
+
+/// Returns true if the program can translate the packet, whose key is `words`. The daemon translates ICMP errors, and
+/// packets whose checksum is only the sum of the pseudo-header, as it is after GRO. XDP cannot tell those from the one
+/// complete checksum in 65,536 that has this value, but the daemon's treatment is right for both.
+#[inline(always)]
+pub(super) fn is_translatable(frame: &XdpFrame<'_>, packet: &Packet, words: [u64; 5]) -> bool {
+    let offset = match packet.kind {
+        PacketKind::TcpSyn | PacketKind::Tcp { .. } => 16,
+        PacketKind::Datagram => 6,
+        kind => return matches!(kind, PacketKind::LaterFragment),
     };
-    true
+    let Some(field) = frame.read(usize::from(packet.l4_offset).wrapping_add(offset)) else { return false };
+    // The sum does not depend on byte order or word size (RFC 1071 §2).
+    let [a, b, c, d, _] = words;
+    let mut sum = (b >> 32).wrapping_add(d >> 32);
+    if packet.key.family != 4 {
+        for half in [a, a >> 32, b, c, c >> 32, d] {
+            sum = sum.wrapping_add(half & 0xffff_ffff);
+        }
+    }
+    let rest = u64::from(packet.l4_length).wrapping_add(packet.key.protocol.into());
+    // Shifting by a byte equals swapping the bytes, modulo 65,535.
+    fold(sum.wrapping_add(rest << 8)) != u16::from_ne_bytes(field)
 }
 
 #[inline(always)]
@@ -204,11 +225,16 @@ pub(super) fn link_in_words(hop: &'static Hop) -> LinkHeader {
 /// Sends the frame on the hop's interface.
 #[inline(always)]
 pub(super) fn transmit(ctx: &XdpContext, hop: &Hop) -> u32 {
-    if hop.interface == ctx.ingress_ifindex() as u32 {
+    transmit_on(ctx, hop.interface)
+}
+
+#[inline(always)]
+pub(super) fn transmit_on(ctx: &XdpContext, interface: u32) -> u32 {
+    if interface == ctx.ingress_ifindex() as u32 {
         return XDP_TX;
     }
     // SAFETY: the helper takes no pointers.
-    let _ = unsafe { bpf_redirect(hop.interface, 0) };
+    let _ = unsafe { bpf_redirect(interface, 0) };
     XDP_REDIRECT
 }
 

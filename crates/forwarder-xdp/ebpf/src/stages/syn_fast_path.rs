@@ -10,7 +10,7 @@ use phalanx_flow::syn_flood::is_recoverable;
 use phalanx_flow::{FlowEventKind, FlowKey, Method, Requester};
 
 use super::entry_point::start_work;
-use super::send::{backend, link_in_words, transmit};
+use super::send::{backend, is_translatable, link_in_words, transmit};
 use super::write_flow_record::send_event;
 use super::{count, counters, drop, header, stats, tail_call};
 use crate::abi::{CpuCounters, Header, drops, stage};
@@ -70,11 +70,14 @@ fn record_and_send(
     if !hop.is_direct() || !is_forwardable(packet, method, backend.family, hop.mtu) {
         return None;
     }
+    if method == Method::Nat && !is_translatable(&XdpFrame { ctx }, packet, words) {
+        return None;
+    }
     // The fast view reads only the main flow table, so both branches must detect a half-open flow.
     let mut guard = Guard::of_this_cpu()?;
     if guard.is_active(view.now_ms)
         && !new.urgent
-        && is_recoverable(new.service, new.hash, new.entry.backend, &view)
+        && is_recoverable(new.service, new.slot, new.entry.backend, &view)
     {
         if half_open_table::may_contain(header, new.hash) {
             return None;
@@ -99,7 +102,7 @@ fn record_and_send(
     if wrapped.is_err() {
         return Some(drop(counters, drops::TRANSMIT));
     }
-    if let Some(stats) = stats(plan, words, new.entry.backend) {
+    if let Some(stats) = stats(header, plan, words, new.entry.backend) {
         stats.count(packet.l3_length);
         stats.connections = stats.connections.wrapping_add(1);
     }

@@ -39,9 +39,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
     if decision.store_fragment_ports
         && let Some(key) = work.packet.fragment_key()
     {
-        let ports = [decision.key.source_port, decision.key.destination_port];
-        let until_ms = coarse_ms(counters).wrapping_add(FRAGMENT_LIFE_MS);
-        let _ = FRAGMENTS.insert(&key, &Ports { until_ms, ports, reserved: [0; 4] }, ANY);
+        store_fragment_ports(counters, &key, [decision.key.source_port, decision.key.destination_port]);
     }
     if decision.erase_cache && header.caching != 0 {
         let _ = CACHE.remove(&decision.key);
@@ -88,6 +86,13 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
     if let Some(kind) = decision.event {
         send_event(counters, kind, decision.urgent, work.arrival.requester, &decision.key, &decision.entry);
     }
+}
+
+/// Stores the ports of a first fragment for the later ones, which share `key`.
+#[inline(always)]
+pub(super) fn store_fragment_ports(counters: &mut CpuCounters, key: &FlowKey, ports: [[u8; 2]; 2]) {
+    let until_ms = coarse_ms(counters).wrapping_add(FRAGMENT_LIFE_MS);
+    let _ = FRAGMENTS.insert(key, &Ports { until_ms, ports, reserved: [0; 4] }, ANY);
 }
 
 /// Updates the microflow cache.

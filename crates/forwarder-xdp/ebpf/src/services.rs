@@ -1,0 +1,86 @@
+//! Finds a packet's service, and checks that its client is allowed.
+
+use crate::abi::{FRONT, HAS_PORT_RANGES, Header, NO_BLOCK, ServiceKey, ServiceValue, front_index, vip_bit};
+use crate::flow_keys::{Aligned, halves};
+use crate::maps::{EXTENSIONS, FRONT_SERVICES, PORT_RANGES, SERVICES, SOURCES};
+use crate::packet_access::read;
+use crate::prefix_tries::Query;
+
+/// Returns the service of the flow key `words`.
+#[inline(always)]
+pub(crate) fn find(header: &Header, plan: u32, words: [u64; 5]) -> Option<&'static ServiceValue> {
+    if let Some(value) = find_in_front(plan, words) {
+        return Some(value);
+    }
+    if may_have_ranges(header, plan, words)
+        && let Some(value) = find_in_ranges(plan, words)
+    {
+        return Some(value);
+    }
+    let key = Aligned([words[2], words[3], u64::from(rest(plan, words))]);
+    // SAFETY: the active plan's entries are never changed, and the words begin with the layout of a `ServiceKey`.
+    unsafe { SERVICES.get(&*(&raw const key).cast::<ServiceKey>()) }.filter(|value| value.block != NO_BLOCK)
+}
+
+/// Returns the port that identifies the flow's service, in memory order. It is the first of a range.
+#[inline(always)]
+pub(crate) fn identifying_port(header: &Header, plan: u32, words: [u64; 5]) -> u16 {
+    if may_have_ranges(header, plan, words)
+        && find_in_front(plan, words).is_none()
+        && let Some(value) = find_in_ranges(plan, words)
+    {
+        return u16::from_ne_bytes(value.port_be);
+    }
+    port(words)
+}
+
+/// Returns true if the service accepts packets from the client of the flow key `words`.
+#[inline(always)]
+pub(crate) fn allows(service: &ServiceValue, plan: u32, words: [u64; 5]) -> bool {
+    service.filters_sources == 0
+        || Query { service: service.index as u16, ..Query::new(plan, [words[0], words[1]]) }
+            .find(&SOURCES)
+            .is_some()
+}
+
+/// Returns true if the address is a VIP or a NAT gateway.
+#[inline(always)]
+pub(crate) fn is_service_address(address: &[u8; 16], plan: u32) -> bool {
+    let key = ServiceKey { address: *address, port_be: [0; 2], protocol: 0, plan: plan as u8 };
+    SERVICES.get_ptr(&key).is_some()
+}
+
+#[inline(always)]
+fn find_in_front(plan: u32, words: [u64; 5]) -> Option<&'static ServiceValue> {
+    let [_, _, a, b, _] = words;
+    let front = FRONT_SERVICES.get(plan.wrapping_mul(FRONT).wrapping_add(front_index(a, b, port(words))))?;
+    (halves(&read(&front.address)) == (a, b) && u32::from_ne_bytes(read(&front.rest)) == rest(plan, words))
+        .then_some(&front.value)
+}
+
+#[inline(always)]
+fn may_have_ranges(header: &Header, plan: u32, [_, _, a, b, _]: [u64; 5]) -> bool {
+    if header.flags & HAS_PORT_RANGES == 0 {
+        return false;
+    }
+    core::hint::cold_path();
+    EXTENSIONS.get(plan).is_some_and(|extension| extension.range_vips & vip_bit([a, b]) != 0)
+}
+
+#[inline(always)]
+fn find_in_ranges(plan: u32, words: [u64; 5]) -> Option<&'static ServiceValue> {
+    let [_, _, a, b, tail] = words;
+    Query { protocol: (tail >> 32) as u8, port: port(words), ..Query::new(plan, [a, b]) }.find(&PORT_RANGES)
+}
+
+/// The destination port.
+#[inline(always)]
+const fn port(words: [u64; 5]) -> u16 {
+    (words[4] >> 16) as u16
+}
+
+/// The destination port, the protocol and the forwarding plan, as in a [`ServiceKey`].
+#[inline(always)]
+const fn rest(plan: u32, words: [u64; 5]) -> u32 {
+    (words[4] >> 16) as u32 & 0xff_ffff | plan << 24
+}

@@ -1,0 +1,254 @@
+//! Translates the replies of NAT backends, and routes them to their clients.
+//!
+//! ```text
+//!  source in FRONT_REPLIES ─► route cached ─► translate, send                        the fast path
+//!                               └─ no ─┐
+//!  the decision passes the packet ─────┴─► phalanx_nat ─► FIB lookup ─► translate, send, or punt
+//! ```
+//! Only `phalanx_nat` checks that the destination is a client. It caches a route for no other destination, and a new
+//! forwarding plan empties the cache, so the fast path need not check again.
+
+use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
+use aya_ebpf::macros::xdp;
+use aya_ebpf::programs::XdpContext;
+use phalanx_flow::decide::Outcome;
+use phalanx_flow::encap::EncapError;
+use phalanx_flow::key::mapped;
+use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
+use phalanx_flow::packet::{Fragment, Packet, PacketKind, Reader as _, parse_plain};
+
+use super::entry_point::start_work;
+use super::reply::report_neighbour;
+use super::send::{fib_lookup, is_translatable, transmit_on};
+use super::write_flow_record::store_fragment_ports;
+use super::{count, counters, drop, header, tail_call, work};
+use crate::abi::{
+    BY_DAEMON, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, LOOPBACK, ReplySource, drops,
+    front_reply_index, mix, punt, stage,
+};
+use crate::decision_tables::{coarse_ms, fragment_ports};
+use crate::flow_keys::{halves, in_map, in_words, of_words, opaque};
+use crate::maps::{EXTENSIONS, FRONT_REPLIES, NAT_REPLIES, NEIGHBOUR_REPORTS, OWN_ADDRESSES, Work};
+use crate::packet_access::{XdpFrame, read};
+use crate::prefix_tries::Query;
+use crate::route_cache::{Place, Route};
+use crate::services::is_service_address;
+
+/// The number of entries in `NEIGHBOUR_REPORTS`. Neighbours that share one take turns.
+pub(crate) const NEIGHBOURS: u32 = 1 << 10;
+/// The interval between reports of a neighbour. The kernel considers an entry stale after 15 to 45 s.
+const NEIGHBOUR_REPORT_MS: u64 = 10_000;
+
+/// Handles the frame if it is a plain packet from a NAT backend. Otherwise returns `None`, having changed nothing.
+#[inline(always)]
+pub(super) fn fast_path<const FAMILY: u8>(
+    ctx: &XdpContext,
+    counters: &mut CpuCounters,
+    header: &Header,
+    plans: u32,
+) -> Option<u32> {
+    if header.flags & HAS_NAT_REPLIES == 0 {
+        return None;
+    }
+    let frame = XdpFrame { ctx };
+    let (address, rest) = peek_source::<FAMILY>(&frame)?;
+    let source = find_in_front(plans & 1, address, rest)?;
+    let packet = parse_plain::<_, FAMILY>(&frame)?;
+    let words = in_words(&packet.key);
+    let packet = &Packet { key: of_words(words, FAMILY), ..packet };
+    let vip = endpoint(source);
+    if let Some(route) = place(header, plans, FAMILY, &vip, words)?.get(coarse_ms(counters))
+        && is_translatable(&frame, packet, words)
+        && let Some(action) = send(ctx, counters, packet, &vip, route)
+    {
+        count(counters, Outcome::NatReply);
+        return Some(action);
+    }
+    let Some(work) = start_work(plans) else { return Some(XDP_DROP) };
+    work.keep(packet, words);
+    work.is_foreign = 0;
+    Some(tail_call(ctx, stage::NAT_REPLY))
+}
+
+/// Handles a packet that may be a reply.
+#[xdp]
+#[inline(always)]
+pub fn phalanx_nat(ctx: XdpContext) -> u32 {
+    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let source = match classify(counters, work) {
+        Class::Reply(source) => source,
+        Class::Other if work.is_foreign == 0 => return tail_call(&ctx, stage::PARSE),
+        Class::Other => {
+            count(counters, Outcome::Passed);
+            return XDP_PASS;
+        }
+        Class::EarlyFragment => {
+            count(counters, Outcome::Held);
+            return punt(&ctx, work, punt::HOLD);
+        }
+    };
+    count(counters, Outcome::NatReply);
+    // The barrier lets the verifier merge the paths through the lookups.
+    let work = core::hint::black_box(work);
+    let words = in_map(&work.packet.key);
+    if ctx.ingress_ifindex() as u32 != LOOPBACK
+        && is_translatable(&XdpFrame { ctx: &ctx }, &work.packet, words)
+        && let Some(route) = find_route(&ctx, header, work, source, coarse_ms(counters))
+        && let Some(action) = send(&ctx, counters, &work.packet, &endpoint(source), route)
+    {
+        return action;
+    }
+    punt(&ctx, work, punt::NAT_REPLY)
+}
+
+/// What a packet from the wire is, as far as NAT is concerned.
+enum Class {
+    /// A reply, which gets this source.
+    Reply(&'static ReplySource),
+    /// A later fragment from a NAT backend's address, which has overtaken the first one.
+    EarlyFragment,
+    Other,
+}
+
+/// Classifies the packet. For a fragment it also stores or recalls the ports, and leaves them in `work.arrival`.
+#[inline(always)]
+fn classify(counters: &mut CpuCounters, work: &mut Work) -> Class {
+    let (plan, packet) = (work.plan, &work.packet);
+    let [a, b, c, d, tail] = in_map(&packet.key);
+    if matches!(packet.kind, PacketKind::EchoRequest | PacketKind::NeighbourDiscovery)
+        || Query::new(plan, [c, d]).find(&OWN_ADDRESSES).is_some()
+    {
+        return Class::Other;
+    }
+    let (mut port, protocol, family) = (tail as u16, packet.key.protocol, packet.key.family);
+    if let Some(key) = packet.fragment_key() {
+        if Query::new(plan, [a, b]).find(&NAT_REPLIES).is_none() {
+            return Class::Other;
+        }
+        // The ports of other packets are stored too, or their later fragments would be held.
+        let ports = if matches!(packet.fragment, Fragment::First { .. }) {
+            let ports = [packet.key.source_port, packet.key.destination_port];
+            store_fragment_ports(counters, &key, ports);
+            ports
+        } else {
+            let Some(ports) = fragment_ports(&key, coarse_ms(counters)) else { return Class::EarlyFragment };
+            ports
+        };
+        port = u16::from_ne_bytes(ports[0]);
+        work.arrival.ports = Some(ports);
+    }
+    let source = match find_in_front(plan, [a, b], rest_of(port, protocol, family)) {
+        Some(source) => Some(source),
+        None => Query { protocol, port, ..Query::new(plan, [a, b]) }.find(&NAT_REPLIES),
+    };
+    match source {
+        // Port zero would match the entry of the address. Only the decision has ruled out a VIP as the destination.
+        Some(source)
+            if source.family == family
+                && port != 0
+                && (work.is_foreign != 0 || !is_service_address(&work.packet.key.destination, plan)) =>
+        {
+            Class::Reply(source)
+        }
+        _ => Class::Other,
+    }
+}
+
+/// Reads the key of `FRONT_REPLIES` from where a plain packet has it, so that other packets are not parsed twice.
+#[inline(always)]
+fn peek_source<const FAMILY: u8>(frame: &XdpFrame<'_>) -> Option<([u64; 2], u32)> {
+    // The offsets include the Ethernet header. The port comes first, because its bounds check covers the others.
+    let (port, [protocol], address) = if FAMILY == 4 {
+        (frame.read(34)?, frame.read(23)?, mapped(frame.read(26)?))
+    } else {
+        (frame.read(54)?, frame.read(20)?, frame.read(22)?)
+    };
+    let (first, second) = halves(&address);
+    Some(([first, opaque(second)], rest_of(u16::from_ne_bytes(port), protocol, FAMILY)))
+}
+
+/// Builds a [`crate::abi::FrontReply::rest`].
+#[inline(always)]
+const fn rest_of(port: u16, protocol: u8, family: u8) -> u32 {
+    port as u32 | (protocol as u32) << 16 | (family as u32) << 24
+}
+
+#[inline(always)]
+fn find_in_front(plan: u32, address: [u64; 2], rest: u32) -> Option<&'static ReplySource> {
+    let index = plan.wrapping_mul(FRONT_REPLY_ENTRIES).wrapping_add(front_reply_index(address, rest));
+    let front = FRONT_REPLIES.get(index)?;
+    (front.rest == rest && front.address[1] == address[1] && front.address[0] == address[0])
+        .then_some(&front.source)
+}
+
+#[inline(always)]
+fn endpoint(source: &ReplySource) -> Endpoint {
+    Endpoint { address: read(&source.address), port: source.port_be }
+}
+
+/// Returns the place of the route for the reply whose key is `words`.
+#[inline(always)]
+fn place(header: &Header, plans: u32, family: u8, vip: &Endpoint, words: [u64; 5]) -> Option<Place> {
+    Place::of(header, plans, family, halves(&vip.address).into(), [words[2], words[3]])
+}
+
+/// Returns the next hop towards the client, from the cache or else from the kernel's FIB.
+#[inline(always)]
+fn find_route(
+    ctx: &XdpContext,
+    header: &Header,
+    work: &Work,
+    source: &ReplySource,
+    now_ms: u64,
+) -> Option<Route> {
+    let key = &work.packet.key;
+    let place = place(header, work.plans, key.family, &endpoint(source), in_map(key))?;
+    if let Some(route) = place.get(now_ms) {
+        return Some(route);
+    }
+    let lookup = fib_lookup(ctx, key.family, &read(&source.address), &read(&key.destination))?;
+    let is_egress = EXTENSIONS.get(work.plan)?.egresses.contains(&lookup.interface);
+    let route = Route::new(&lookup.hop(is_egress), now_ms);
+    place.put(route, now_ms);
+    // The kernel does not see these packets, so it would never notice that the neighbour has gone or changed.
+    let [_, _, a, b, c, d] = lookup.destination_mac;
+    let index = (mix(u32::from_ne_bytes([a, b, c, d]).into()) >> 32) as u32 % NEIGHBOURS;
+    // SAFETY: the pointer comes from a map lookup. A race between CPUs only repeats a report.
+    if let Some(due_ms) = NEIGHBOUR_REPORTS.get_ptr_mut(index).map(|due_ms| unsafe { &mut *due_ms })
+        && now_ms >= *due_ms
+    {
+        *due_ms = now_ms.wrapping_add(NEIGHBOUR_REPORT_MS);
+        report_neighbour(&lookup);
+    }
+    Some(route)
+}
+
+/// Translates and sends the reply. Returns `None`, with the frame unchanged, if the daemon must do that.
+#[inline(always)]
+fn send(
+    ctx: &XdpContext,
+    counters: &mut CpuCounters,
+    packet: &Packet,
+    vip: &Endpoint,
+    route: Route,
+) -> Option<u32> {
+    let interface = route.interface() & !BY_DAEMON;
+    if interface != route.interface() && interface != ctx.ingress_ifindex() as u32 {
+        return None;
+    }
+    let frame = &mut XdpFrame { ctx };
+    match nat::forward(frame, packet, Side::Source, vip, Checksum::Complete, route.mtu(), &route.link()) {
+        Ok(()) => Some(transmit_on(ctx, interface)),
+        Err(EncapError::NoRoom) => Some(drop(counters, drops::TRANSMIT)),
+        Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => None,
+    }
+}
+
+#[inline(always)]
+fn punt(ctx: &XdpContext, work: &mut Work, why: u8) -> u32 {
+    // After the fast path, the verdict is still that of an earlier packet.
+    work.decision.verdict = phalanx_flow::Verdict::Pass;
+    work.why = why;
+    tail_call(ctx, stage::PUNT)
+}

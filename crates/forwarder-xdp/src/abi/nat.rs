@@ -1,0 +1,42 @@
+//! The tables that translate the replies of NAT backends.
+
+/// The source that a NAT backend's replies get: the value of `NAT_REPLIES`.
+///
+/// The key is the backend's address, port and protocol. Each address also has an entry with port and protocol zero, for
+/// fragments without ports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct ReplySource {
+    /// The VIP. An IPv4 address is IPv4-mapped.
+    pub address: [u8; 16],
+    /// The service's port.
+    pub port_be: [u8; 2],
+    /// The address family: 4 or 6.
+    pub family: u8,
+    /// Padding, always zero.
+    pub reserved: u8,
+}
+
+/// An entry of the direct-mapped table in front of `NAT_REPLIES`. If two backends collide, the second is found only
+/// there. An all-zero entry matches no packet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct FrontReply {
+    /// The two words of the backend's address, in memory order.
+    pub address: [u64; 2],
+    /// The backend's port, the protocol and the address family, as in a flow key.
+    pub rest: u32,
+    /// The source that its replies get.
+    pub source: ReplySource,
+}
+
+const _: () = assert!(size_of::<FrontReply>() == 40);
+
+/// The number of entries per forwarding plan in `FRONT_REPLIES`.
+pub const FRONT_REPLY_ENTRIES: u32 = 1 << 12;
+
+/// Returns a backend's position among the [`FRONT_REPLY_ENTRIES`]. The arguments are those of a [`FrontReply`].
+#[inline(always)]
+pub const fn front_reply_index([first, second]: [u64; 2], rest: u32) -> u32 {
+    (super::mix(first ^ second ^ rest as u64) >> (u64::BITS - FRONT_REPLY_ENTRIES.ilog2())) as u32
+}

@@ -1,0 +1,103 @@
+//! Writes the tables by which the program recognises and translates the replies of NAT backends.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+
+use phalanx_flow::Method;
+use phalanx_flow::key::octets;
+use phalanx_forwarder::{NatReply, NextHops, Plan, SlowInterface};
+
+use crate::abi::{FRONT_REPLY_ENTRIES, FrontReply, Prefix, ReplySource, front_reply_index};
+use crate::interfaces::Interfaces;
+use crate::maps::Maps;
+use crate::mirror::{ArrayMirror, TrieMirror};
+use crate::prefixes::{host, words};
+
+/// What each of the two forwarding plans has in `NAT_REPLIES`, `FRONT_REPLIES` and `OWN_ADDRESSES`.
+#[derive(Debug, Default)]
+pub(crate) struct NatReplies {
+    trie: TrieMirror<ReplySource>,
+    front: [ArrayMirror<FrontReply>; 2],
+    own_addresses: TrieMirror<u32>,
+}
+
+impl NatReplies {
+    pub(crate) fn adopt(maps: &Maps) -> io::Result<Self> {
+        Ok(Self {
+            trie: TrieMirror::adopt(&maps.nat_replies)?,
+            own_addresses: TrieMirror::adopt(&maps.own_addresses)?,
+            ..Self::default()
+        })
+    }
+
+    /// Writes the tables of the forwarding plan `next`. With `keep_addresses`, the active plan's own addresses stay,
+    /// because a restarted daemon may not have read the host's yet.
+    pub(crate) fn write(
+        &mut self,
+        maps: &Maps,
+        plan: &Plan,
+        next_hops: &NextHops,
+        next: u32,
+        keep_addresses: bool,
+    ) -> io::Result<()> {
+        let index = next as usize;
+        let entries = plan.nat_replies.iter().flat_map(|reply| {
+            let address = Prefix { length: Prefix::WHOLE, ..host(next, reply.backend.ip()) };
+            let port_be = reply.backend.port().to_be_bytes();
+            [
+                (Prefix { protocol: reply.service.protocol, port_be, ..address }, source(reply)),
+                (address, ReplySource::default()),
+            ]
+        });
+        self.trie.0[index].write(&maps.nat_replies, &entries.collect())?;
+        // The program reads none of the tables then.
+        if plan.nat_replies.is_empty() {
+            return Ok(());
+        }
+        let mut own: HashMap<Prefix, u32> =
+            plan.cluster_addresses(next_hops).map(|address| (host(next, address), 1)).collect();
+        if keep_addresses {
+            own.extend(
+                self.own_addresses.0[index ^ 1].keys().map(|key| (Prefix { plan: next as u8, ..*key }, 1)),
+            );
+        }
+        self.own_addresses.0[index].write(&maps.own_addresses, &own)?;
+        let key_of = |position| next * FRONT_REPLY_ENTRIES + position;
+        self.front[index].write(&maps.front_replies, key_of, front(&plan.nat_replies))
+    }
+}
+
+/// Returns the interfaces of NAT backends on which IP forwarding is off. FIB lookups fail there (`bpf_ipv4_fib_lookup` in
+/// net/core/filter.c), so the program punts every reply.
+pub(crate) fn slow_interfaces(plan: &Plan, next_hops: &NextHops, links: &Interfaces) -> Vec<SlowInterface> {
+    let backends = plan.backends.iter().zip(&next_hops.backends);
+    let used: BTreeSet<(&str, u8)> = backends
+        .filter(|(backend, _)| backend.id.method == Method::Nat as u8)
+        .filter_map(|(backend, hop)| Some((links.name(hop.as_ref()?.interface)?, backend.id.family)))
+        .collect();
+    let slow = used.into_iter().filter_map(|(name, family)| {
+        let setting = format!("net/ipv{family}/conf/{name}/forwarding");
+        let is_off = std::fs::read_to_string(format!("/proc/sys/{setting}")).ok()?.trim() == "0";
+        let why = format!(
+            "XDP cannot route NAT replies that arrive on {name}, because IPv{family} forwarding is off; the daemon sends them instead, which is several times slower; turn it on (sysctl {setting}=1)"
+        );
+        is_off.then(|| SlowInterface { interface: name.to_owned(), why })
+    });
+    slow.collect()
+}
+
+fn source(reply: &NatReply) -> ReplySource {
+    let (address, family) = octets(reply.service.address);
+    ReplySource { address, port_be: reply.service.port.to_be_bytes(), family, reserved: 0 }
+}
+
+fn front(replies: &[NatReply]) -> Vec<FrontReply> {
+    let mut front = vec![FrontReply::default(); FRONT_REPLY_ENTRIES as usize];
+    for reply in replies {
+        let (address, source) = (words(reply.backend.ip()), source(reply));
+        let [high, low] = reply.backend.port().to_be_bytes();
+        let rest = u32::from_ne_bytes([high, low, reply.service.protocol, source.family]);
+        front[front_reply_index(address, rest) as usize] = FrontReply { address, rest, source };
+    }
+    front
+}

@@ -77,13 +77,13 @@ mod tests {
     #[test]
     fn slot_depends_on_exactly_the_bits_of_the_prefix() {
         for length in 0..=32 {
-            let of = |bits| slot(Some(length), &from(Ipv4Addr::from_bits(0x0a09_0001 ^ bits)));
+            let of = |bits: u32| slot(Some(length), &from(Ipv4Addr::from_bits(0x0a09_0001 ^ bits)));
             for bit in 0..32 {
                 assert_eq!(of(0) != of(1 << 31 >> bit), bit < length, "bit {bit} of /{length}");
             }
         }
         for length in 0..=128 {
-            let of = |bits| slot(Some(length), &from(Ipv6Addr::from_bits(0x2001_0db8 << 96 ^ 9 ^ bits)));
+            let of = |bits: u128| slot(Some(length), &from(Ipv6Addr::from_bits((0x2001_0db8 << 96) ^ bits)));
             for bit in 0..128 {
                 assert_eq!(of(0) != of(1 << 127 >> bit), bit < length, "bit {bit} of /{length}");
             }

@@ -31,7 +31,7 @@ pub fn install_drop_filter(config: &Config, l2_peers: Option<BTreeSet<[u8; 6]>>)
     let drop_by_sender = |peers: &BTreeSet<[u8; 6]>| -> anyhow::Result<()> {
         let seeds: Vec<IpAddr> = config.member.seeds.iter().map(|seed| seed.address.ip()).collect();
         let senders = possible_routers(&Netlink::open()?.neighbours()?, peers, &seeds);
-        Ok(drop_senders_after_leaving(interfaces, services(), hand_off, &senders, DROP_DURATION)?)
+        Ok(drop_senders_after_leaving(interfaces, services(), None, hand_off, &senders, DROP_DURATION)?)
     };
     let duration = match l2_peers.as_ref().map(drop_by_sender) {
         Some(Ok(())) => UNKNOWN_SENDER_DURATION,
@@ -47,6 +47,7 @@ pub fn install_drop_filter(config: &Config, l2_peers: Option<BTreeSet<[u8; 6]>>)
     match drop_after_leaving(
         interfaces,
         services(),
+        None,
         hand_off,
         l2_peers.into_iter().flatten().collect(),
         duration,

@@ -87,8 +87,9 @@ impl RoutedSender {
 /// A socket whose packets include their IP header (raw(7)), and may have any source.
 fn raw_socket(domain: Domain) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
+    // For IPv4, `IP_FREEBIND` would allow the `bind` in `path_mtu`, but not the `connect`.
     if domain == Domain::IPV4 {
-        socket.set_freebind_v4(true)?
+        socket.set_ip_transparent_v4(true)?
     } else {
         socket.set_freebind_v6(true)?
     }

@@ -13,10 +13,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_flow::key::octets;
+use phalanx_forwarder::{NextHops, Plan};
 use phalanx_netlink::{BpfFilter, BpfInstruction, Error, Filter, LoadedProgram, Netlink, Result, Tcx};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{RET, Selection, TC_NEXT, ins};
+use super::{NatReplies, RET, Selection, TC_NEXT, ins};
 
 /// "PHLX" and the next number. Updates alternate between them, so that the new filter exists before the old one is
 /// deleted.
@@ -286,17 +287,18 @@ impl Ingress {
 ///
 /// Routers send them here until they notice the departure. The kernel must neither route them nor reply with resets,
 /// because other members continue these connections. Frames from `peer_macs`, which use this host as a backend, still
-/// reach the kernel.
+/// reach the kernel. With `nat`, the member's last forwarding plan and next hops, NAT replies are dropped as well.
 ///
 /// Needs `CAP_BPF`, for a program that expires by itself.
 pub fn drop_after_leaving(
     interfaces: &[String],
     services: impl IntoIterator<Item = IpAddr>,
+    nat: Option<(&Plan, &NextHops)>,
     hand_off: (IpAddr, u16),
     peer_macs: Vec<[u8; 6]>,
     life: Duration,
 ) -> io::Result<()> {
-    let program = Selection::new(services, hand_off).with_peer_macs(peer_macs).drop_program();
+    let program = left_behind(services, nat, hand_off).with_peer_macs(peer_macs).drop_program();
     install_temporary(interfaces, hand_off, (DropKind::Left, LEFT_HANDLE), &program, life)
 }
 
@@ -304,6 +306,7 @@ pub fn drop_after_leaving(
 pub fn drop_senders_after_leaving(
     interfaces: &[String],
     services: impl IntoIterator<Item = IpAddr>,
+    nat: Option<(&Plan, &NextHops)>,
     hand_off: (IpAddr, u16),
     senders: &[[u8; 6]],
     life: Duration,
@@ -314,8 +317,18 @@ pub fn drop_senders_after_leaving(
     if senders.len() > MAX_SENDERS {
         return Err(io::Error::other(format!("there are more than {MAX_SENDERS} senders")));
     }
-    let program = Selection::new(services, hand_off).drop_program_for(senders);
+    let program = left_behind(services, nat, hand_off).drop_program_for(senders);
     install_temporary(interfaces, hand_off, (DropKind::LeftSenders, LEFT_SENDERS_HANDLE), &program, life)
+}
+
+/// The frames to drop after the member has left.
+fn left_behind(
+    services: impl IntoIterator<Item = IpAddr>,
+    nat: Option<(&Plan, &NextHops)>,
+    hand_off: (IpAddr, u16),
+) -> Selection {
+    let nat_replies = nat.map(|(plan, next_hops)| NatReplies::of(plan, next_hops)).unwrap_or_default();
+    Selection { nat_replies, ..Selection::new(services, hand_off) }
 }
 
 fn install_temporary(

@@ -1,5 +1,7 @@
 use super::*;
 
+mod nat_replies;
+
 /// Runs a program on a frame that is addressed to the interface's own MAC address.
 fn run(program: &[BpfInstruction], frame: &[u8]) -> u32 {
     run_on(program, frame, PACKET_HOST)

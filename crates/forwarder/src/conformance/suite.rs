@@ -12,11 +12,13 @@ use super::frames::{self, frame};
 use super::world::{World, backends, ip, key};
 use super::{Emitted, Harness, Start};
 use crate::engine::TableLimits;
-use crate::{Drop, Forwarder, InstallError, RowSet, SendError, Upserted};
+use crate::{Drop, Forwarder, InstallError, Plan, RowSet, SendError, Upserted};
 use phalanx_flow::decide::Outcome;
 
 mod batches;
 mod cache_fill;
+mod nat;
+mod service_options;
 mod syn_flood;
 mod traffic_counters;
 mod unknown_flows;
@@ -66,6 +68,18 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a probe takes the same path as client traffic", probes),
     ("every packet is counted once", counting),
     ("forwarded traffic is counted by service and backend", traffic_counters::by_service_and_backend),
+    ("with affinity, the client's prefix alone selects the backend", service_options::affinity),
+    ("a SYN flood goes unrecorded with affinity too", service_options::affinity_in_a_syn_flood),
+    ("a range takes its ports, and a service for all ports takes the rest", service_options::port_ranges),
+    ("packets from other sources than the allowed ones are dropped", service_options::allowed_sources),
+    ("a NAT request gets the backend's address and port", nat::requests),
+    ("a NAT reply gets the VIP and port on a member without a record", nat::replies),
+    ("other packets of a NAT backend are not translated", nat::other_traffic),
+    ("fragments are translated in both directions and in any order", nat::fragments),
+    ("ICMP errors have their quote translated in both directions", nat::icmp_errors),
+    ("errors about a NAT packet quote it untranslated", nat::mtu_and_ttl),
+    ("hand-offs and resets of NAT flows use the VIP", nat::hand_offs_and_resets),
+    ("a gateway answers pings, and a NAT backend takes no probe of the VIP", nat::gateways_and_probes),
 ];
 
 const FLOW: &str = "tcp 10.9.0.1 40000 192.0.2.1 80";
@@ -76,7 +90,12 @@ const FIN: &str = "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 FA";
 const LIMITS: TableLimits = TableLimits { flows: 4096, half_open: 4096, cached: 4096 };
 
 fn begin(start: &mut Start<'_>, world: &World) -> Box<dyn Harness> {
-    let harness = start(world.plan(), LIMITS);
+    begin_with(start, world, world.plan())
+}
+
+/// Starts a forwarder with a variation of the world's forwarding plan.
+fn begin_with(start: &mut Start<'_>, world: &World, plan: Plan) -> Box<dyn Harness> {
+    let harness = start(plan, LIMITS);
     harness.forwarder().set_next_hops(world.next_hops(harness.interface()));
     harness.forwarder().renew_lease(Duration::from_secs(60));
     harness

@@ -4,9 +4,10 @@
 //!  clients 10.9.0.0/16, 2001:db8:9::/48 ── router ── us, member 1, 10.0.0.1; members 2 to 4 at 10.0.0.2 to .4
 //!  services 192.0.2.1: tcp 80, tcp 443 (fragments), tcp 81 (no backend), udp 53;  2001:db8::1: tcp 80, udp 53
 //!  backends 0: l2 10.0.1.1   1: ipip 10.0.1.2   2: gue 10.0.1.3   3: ipip fd00:1::4   4: gue fd00:1::5   5: l2 10.0.1.6
+//!  with `nat`, all services use 6: 10.9.2.21:8080 or 7: [2001:db8:9:2::21]:8080, which are routed like the clients
 //! ```
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +17,84 @@ use phalanx_flow::{
 };
 
 use super::frames::{COOKIE, OUR_MAC, ROUTER_MAC};
-use crate::plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
+use crate::plan::{
+    Handoff, NatReply, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots,
+};
 
 /// The UDP port of the hand-off tunnel.
 pub const HANDOFF_PORT: u16 = 6081;
 /// The data address of the member under test.
 pub const OUR_ADDRESS: &str = "10.0.0.1";
+
+/// The port of the NAT backends.
+pub const NAT_PORT: u16 = 8080;
+
+/// The addresses of one family.
+#[derive(Clone, Copy, Debug)]
+pub struct Family {
+    /// `ip4` or `ip6`, as in a [frame's description](super::frames).
+    pub name: &'static str,
+    /// A client.
+    pub client: &'static str,
+    /// The VIP.
+    pub vip: &'static str,
+    /// The NAT backend.
+    pub backend: &'static str,
+    /// The NAT backend's gateway.
+    pub gateway: &'static str,
+    /// Another host that is routed like the clients.
+    pub other: &'static str,
+    /// The ICMP type and code of "packet too big".
+    pub too_big: &'static str,
+}
+
+/// IPv4 and IPv6.
+pub const FAMILIES: [Family; 2] = [
+    Family {
+        name: "ip4",
+        client: "10.9.0.1",
+        vip: "192.0.2.1",
+        backend: "10.9.2.21",
+        gateway: "192.0.2.254",
+        other: "10.9.7.7",
+        too_big: "3 4",
+    },
+    Family {
+        name: "ip6",
+        client: "2001:db8:9::1",
+        vip: "2001:db8::1",
+        backend: "2001:db8:9:2::21",
+        gateway: "2001:db8::fe",
+        other: "2001:db8:9:7::7",
+        too_big: "2 0",
+    },
+];
+
+impl Family {
+    /// Completes a frame's description. `template` lacks the first word, and has `CLIENT`, `VIP`, `BACKEND`, `GATEWAY`,
+    /// `OTHER` and `TOO_BIG` in place of the fields, `IP` for the first word of a nested packet, and `DF` for the
+    /// options of an IPv4 packet that must not be fragmented.
+    pub fn line(&self, template: &str) -> String {
+        // The kernel replaces an identification of 0 in the packets that it sends.
+        let dont_fragment = if self.name == "ip4" { "id=1 df " } else { "" };
+        let fields = [
+            ("CLIENT", self.client),
+            ("VIP", self.vip),
+            ("BACKEND", self.backend),
+            ("GATEWAY", self.gateway),
+            ("OTHER", self.other),
+            ("TOO_BIG", self.too_big),
+            ("IP", self.name),
+            ("DF ", dont_fragment),
+        ];
+        fields.iter().fold(format!("IP {template}"), |line, (name, value)| line.replace(name, value))
+    }
+
+    /// The ID of the NAT backend.
+    pub fn nat_backend_id(&self) -> BackendId {
+        BackendId::new(ip(self.backend), Method::Nat, NAT_PORT)
+    }
+}
 
 /// The settings that vary between test cases.
 #[derive(Clone, Debug)]
@@ -55,6 +128,8 @@ pub struct World {
     pub mtu: u16,
     /// Whether next hops are resolved.
     pub resolved: bool,
+    /// All services use the NAT backend of their address family.
+    pub nat: bool,
 }
 
 impl Default for World {
@@ -74,6 +149,7 @@ impl Default for World {
             has_new_suspect: false,
             mtu: 1500,
             resolved: true,
+            nat: false,
         }
     }
 }
@@ -146,7 +222,7 @@ impl World {
             replicate_syn: self.replicate_syn,
             fragment: false,
         };
-        Plan {
+        let plan = Plan {
             local: MemberSlot(0),
             site: 0,
             seed: FlowSeed([1, 2]),
@@ -186,7 +262,8 @@ impl World {
                 .collect(),
             nat_replies: Arc::default(),
             gateways: Vec::new(),
-        }
+        };
+        if self.nat { with_nat(plan) } else { plan }
     }
 
     /// Next hops that reach all members and backends through the router on `interface`.
@@ -197,6 +274,26 @@ impl World {
             destination_mac: ROUTER_MAC,
             mtu: self.mtu,
         });
-        NextHops { members: vec![hop; 4], backends: vec![hop; backends().len()], ..NextHops::default() }
+        let backends = backends().len() + if self.nat { FAMILIES.len() } else { 0 };
+        NextHops { members: vec![hop; 4], backends: vec![hop; backends], ..NextHops::default() }
     }
+}
+
+/// Adds the NAT backends and gateways, and gives every service the backend of its family.
+fn with_nat(mut plan: Plan) -> Plan {
+    let mut replies = Vec::new();
+    for family in FAMILIES {
+        let slots = Arc::new(Slots::all(BackendIndex(plan.backends.len() as u32)));
+        let id = family.nat_backend_id();
+        let source = if id.family == 4 { ip(OUR_ADDRESS) } else { ip("fd00::1") };
+        plan.backends.push(PlanBackend { id, source });
+        plan.gateways.push(ip(family.gateway));
+        plan.services.retain(|service| matches!(service.port, 53 | 80));
+        for service in plan.services.iter_mut().filter(|service| service.address == ip(family.vip)) {
+            service.slots = Arc::clone(&slots);
+            replies.push(NatReply { backend: SocketAddr::new(id.ip(), NAT_PORT), service: service.key() });
+        }
+    }
+    replies.sort_unstable();
+    Plan { nat_replies: replies.into(), ..plan }
 }

@@ -129,8 +129,9 @@ fn drop_filter_left_after_leaving_expires() {
     let wire = Wire::new();
     let hand_off = (ip("10.0.0.1"), 6081);
     let leave = |life| {
-        let leave =
-            || drop_after_leaving(&[INTERFACE.to_owned()], [ip("192.0.2.1")], hand_off, Vec::new(), life);
+        let leave = || {
+            drop_after_leaving(&[INTERFACE.to_owned()], [ip("192.0.2.1")], None, hand_off, Vec::new(), life)
+        };
         wire.host().enter(leave).expect("enter").expect("a drop");
     };
     let forwarded = || {

@@ -115,9 +115,9 @@ fn start(
         Some(NextHop { interface: host.index, source_mac: host.mac, destination_mac: other.mac, mtu: 1500 })
     };
     forwarder.set_next_hops(NextHops {
-        sources: Vec::new(),
         members: others.iter().map(|other| to(other)).chain([None, None]).collect(),
         backends: vec![to(backend)],
+        ..NextHops::default()
     });
     forwarder.renew_lease(Duration::from_secs(600));
     forwarder

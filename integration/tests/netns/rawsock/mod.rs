@@ -3,4 +3,5 @@
 mod bulk_transfer;
 mod conformance;
 mod drop_on_ingress;
+mod nat_replies;
 mod startup_errors;

@@ -127,6 +127,7 @@ fn new_flow_equals_the_full_decision() {
                             outcome: Outcome::New,
                             key: packet.key,
                             hash: found.hash,
+                            slot: found.slot,
                             service: decision.service,
                             action: Action::Insert,
                             entry: found.entry,

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::network_fixture::{Daemon, Host, MTU, NEIGHBOUR4, PORT, Site, cable, service, within};
 
 /// The VIP is in the LAN's subnet, so the router resolves it by ARP.
-const VIP: &str = "10.9.1.100";
+pub(crate) const VIP: &str = "10.9.1.100";
 const NEW_BACKEND: &str = "10.9.1.22";
 const CONNECTIONS: usize = 100;
 /// Members confirm a failure after 2 s. The survivor must advertise the VIP earlier, as soon as it suspects one.
@@ -119,7 +119,7 @@ fn broken_by_failover(forwarder: &str, link: Link, replication: bool) -> usize {
 }
 
 /// Closes the client's side and returns the server's byte count.
-fn finish(mut stream: TcpStream) -> io::Result<String> {
+pub(crate) fn finish(mut stream: TcpStream) -> io::Result<String> {
     stream.shutdown(Shutdown::Write)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut reply = String::new();
@@ -128,7 +128,7 @@ fn finish(mut stream: TcpStream) -> io::Result<String> {
 }
 
 /// The MAC address that the router has for the VIP.
-fn advertised_mac(site: &Site) -> Option<Mac> {
+pub(crate) fn advertised_mac(site: &Site) -> Option<Mac> {
     let entry = site.router.netlink().neighbour(site.router.index("br0"), ip(VIP));
     entry.expect("read the neighbour table").and_then(|entry| entry.mac)
 }

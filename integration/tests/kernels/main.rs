@@ -12,6 +12,7 @@ mod failover;
 mod interfaces;
 mod lab;
 mod many_vips;
+mod migration;
 mod network_fixture;
 mod reload;
 mod smoke;

@@ -1,8 +1,8 @@
 //! The types that the benchmark's BPF programs and its user-space program share. Both compile this file.
 
-/// The number of header bytes that the harness restores in a plain frame: everything up to the TCP header's sixteenth
-/// byte.
-pub(crate) const DIRECT: usize = 50;
+/// The number of header bytes that the harness restores in a plain frame: everything up to the TCP checksum, which
+/// NAT changes.
+pub(crate) const DIRECT: usize = 58;
 /// The number of header bytes that the harness restores in a hand-off, which adds the outer headers.
 pub(crate) const HANDED_OFF: usize = 122;
 

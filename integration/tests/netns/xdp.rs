@@ -94,6 +94,17 @@ impl Xdp {
             let route = Route::new(ip(clients), length, vec![NextHop::via(us, ip(gateway))]);
             netlink.add_route(&route).expect("route");
         }
+        if !plan.nat_replies.is_empty() {
+            // Without forwarding the program cannot look routes up, and would leave all NAT replies to user space.
+            for (setting, value) in [
+                ("ipv4/conf/us/forwarding", "1"),
+                ("ipv6/conf/us/forwarding", "1"),
+                ("ipv4/conf/us/send_redirects", "0"),
+                ("ipv4/conf/all/send_redirects", "0"),
+            ] {
+                std::fs::write(format!("/proc/sys/net/{setting}"), value).expect("sysctl");
+            }
+        }
         let pass = attach_pass(router).expect("a program on the router's end");
         let config = Config {
             interfaces: vec!["us".to_owned()],

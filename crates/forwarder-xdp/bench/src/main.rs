@@ -1,7 +1,7 @@
 //! The reference programs and the harness for the XDP benchmark (`cargo xtask bench xdp`).
 //!
 //! ```text
-//!  BPF_PROG_TEST_RUN ─► harness, harness_in ─► TARGETS: finish, reflect, minimal, or the program itself
+//!  BPF_PROG_TEST_RUN ─► harness, harness_in, harness_reply ─► TARGETS: finish, reflect, minimal, or the program itself
 //!  live frames       ─► generate ─► veth ─► one of them ─► veth ─► sink
 //! ```
 //! A test run passes the same frame to the program repeatedly, as the previous run left it. The harness restores it
@@ -71,7 +71,7 @@ fn at<T>(ctx: &XdpContext, offset: usize) -> Option<*mut T> {
     if ptr + size_of::<T>() > end { None } else { Some(ptr as *mut T) }
 }
 
-/// Restores the frame, with one of `mask + 1` pseudo-random sources. The headers have `8 * W + 2` bytes.
+/// Restores the frame, with one of `mask + 1` pseudo-random flows. The headers have `8 * W + 2` bytes.
 #[inline(always)]
 fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: usize) -> bool {
     let (data, end) = bounds(ctx);
@@ -97,7 +97,9 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
     }
     config.state = state;
     let flow = (state >> 16) as u32 & config.mask;
-    let source = (config.source + (flow >> 8)).to_be();
+    // The cost of a reply depends on the number of clients, so each flow has its own.
+    let is_reply = address_at == ADDRESS_OF_REPLY;
+    let source = (config.source + if is_reply { flow } else { flow >> 8 }).to_be();
     // SAFETY: `at` has checked the pointers against the frame's end.
     unsafe {
         let mut word = 0;
@@ -108,7 +110,9 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
         rest.write_unaligned(config.head[W] as u16);
         (&raw mut (*address)[0]).write_unaligned(source as u16);
         (&raw mut (*address)[1]).write_unaligned((source >> 16) as u16);
-        port.write_unaligned((0x4000 + (flow & 0xff) as u16).to_be());
+        if !is_reply {
+            port.write_unaligned((0x4000 + (flow & 0xff) as u16).to_be());
+        }
     }
     true
 }
@@ -119,9 +123,10 @@ fn config() -> Option<&'static mut Config> {
     CONFIG.get_ptr_mut(0).map(|config| unsafe { &mut *config })
 }
 
-/// The offset of the client's address in a plain frame and in a hand-off.
+/// The offset of the client's address in a plain frame, in a hand-off and in a NAT reply.
 const ADDRESS: usize = 26;
 const ADDRESS_INSIDE: usize = 94;
+const ADDRESS_OF_REPLY: usize = 30;
 
 /// Restores the frame, and then calls `rest`.
 #[inline(always)]
@@ -158,6 +163,12 @@ pub fn harness(ctx: XdpContext) -> u32 {
 #[xdp]
 pub fn harness_in(ctx: XdpContext) -> u32 {
     restored::<{ HANDED_OFF / 8 }>(&ctx, ADDRESS_INSIDE, run)
+}
+
+/// Restores a NAT backend's reply, and runs the program under test.
+#[xdp]
+pub fn harness_reply(ctx: XdpContext) -> u32 {
+    restored::<{ DIRECT / 8 }>(&ctx, ADDRESS_OF_REPLY, run)
 }
 
 /// Sends plain frames out of an interface.

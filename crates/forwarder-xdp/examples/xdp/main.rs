@@ -52,6 +52,8 @@ const BATCH: u32 = 64;
 /// The test frames have 64 bytes without the FCS, about Ethernet's minimum.
 const ACK: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10";
 const SYN: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 S len=10";
+/// The reply of the NAT backend.
+const REPLY: &str = "ip4 10.0.2.21>10.128.0.0 tcp 8080>16384 A len=10";
 /// The ACK inside a hand-off from another member.
 const HANDED: &str = "ip4 10.0.0.2>10.0.0.1 handoff 6081 {ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10}";
 const HANDED_SYN: &str =
@@ -59,12 +61,16 @@ const HANDED_SYN: &str =
 
 /// The numbers of flows in a case, as exponents of two.
 const ONE: u32 = 0;
+const K4: u32 = 12;
 const K64: u32 = 16;
 /// The most flows for which one CPU can send a packet each within a second.
 const K512: u32 = 19;
 const M1: u32 = 20;
 /// Enough flows that hardly any repeats while it is in the half-open table.
 const M16: u32 = 24;
+
+/// The most that a NAT packet should cost, relative to a tunnelled one.
+const NAT_TARGET: Option<f64> = Some(1.3);
 
 /// A benchmark case.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -144,6 +150,7 @@ const CASES: &[Case] = &[
     run("minimal", Subject::Minimal, ACK, K64),
     run("minimal", Subject::Minimal, ACK, M1),
     run("hit", Subject::Owner, ACK, ONE).beside("minimal", ONE, None),
+    run("hit", Subject::Owner, ACK, K4).in_use(K4),
     run("hit", Subject::Owner, ACK, K64).in_use(K64).beside("minimal", K64, None),
     run("hit", Subject::Owner, ACK, K512).in_use(K512).beside("minimal", M1, None),
     run("hit, half after idling", Subject::Owner, ACK, M1).in_use(K512).beside("minimal", M1, None),
@@ -160,6 +167,19 @@ const CASES: &[Case] = &[
         M16,
         None,
     ),
+    run("NAT request", Subject::Nat, ACK, ONE).beside("hit", ONE, NAT_TARGET),
+    run("NAT request", Subject::Nat, ACK, K64).in_use(K64).beside("hit", K64, NAT_TARGET),
+    run("NAT request, new flow", Subject::Nat, SYN, M16).beside(
+        "new flow, 65,536 half-open",
+        M16,
+        NAT_TARGET,
+    ),
+    run("NAT reply", Subject::Nat, REPLY, ONE).beside("hit", ONE, NAT_TARGET),
+    run("NAT reply", Subject::Nat, REPLY, K4).in_use(K4).beside("hit", K4, NAT_TARGET),
+    run("NAT reply", Subject::Nat, REPLY, K64).in_use(K64).beside("hit", K64, NAT_TARGET),
+    run("NAT reply", Subject::Nat, REPLY, K512).beside("hit", K512, NAT_TARGET),
+    run("NAT and ranges in other services", Subject::Mixed, ACK, ONE).beside("hit", ONE, None),
+    run("hit, port range", Subject::Range, ACK, ONE).beside("hit", ONE, None),
     run("hand-off out", Subject::Out, ACK, ONE).beside("minimal", ONE, None),
     run("hand-off out", Subject::Out, ACK, K64).beside("minimal", K64, None),
     run("hand-off out", Subject::Out, ACK, M1).beside("minimal", M1, None),
@@ -267,15 +287,15 @@ fn not_permitted(error: &(dyn Error + 'static)) -> bool {
 /// Returns the test run cases whose name starts with `name`, and their references.
 fn only(name: &str) -> Vec<Case> {
     let test_runs = || CASES.iter().copied().filter(|case| !case.live);
-    let mut needed = vec!["harness alone", "harness alone, handed off"];
+    let mut needed = vec![("harness alone", ONE), ("harness alone, handed off", ONE)];
     // A reference may have a reference of its own, which comes earlier in the list.
     for case in test_runs().rev() {
-        if case.name.starts_with(name) || needed.contains(&case.name) {
-            needed.push(case.name);
-            needed.extend(case.reference.map(|(reference, ..)| reference));
+        if case.name.starts_with(name) || needed.contains(&(case.name, case.flows)) {
+            needed.push((case.name, case.flows));
+            needed.extend(case.reference.map(|(reference, flows, _)| (reference, flows)));
         }
     }
-    test_runs().filter(|case| needed.contains(&case.name)).collect()
+    test_runs().filter(|case| needed.contains(&(case.name, case.flows))).collect()
 }
 
 /// The result of one case in one round, in nanoseconds per packet.
@@ -362,6 +382,7 @@ fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
     // The guard measures the rate in every case, as it does by default.
     testbed.set_syn_flood_rate(if case.flood { 1 } else { u32::MAX });
     let name = match (case.live, case.handed_off()) {
+        (false, false) if case.line == REPLY => "harness_reply",
         (false, false) => "harness",
         (false, true) => "harness_in",
         (true, false) => "generate",

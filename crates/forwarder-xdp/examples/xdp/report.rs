@@ -193,6 +193,7 @@ fn verdict(target: Option<f64>, met: impl Fn(f64) -> bool, word: &str) -> String
 fn count(power: u32) -> String {
     match power {
         0 => "1".to_owned(),
+        12 => "4 K".to_owned(),
         16 => "64 K".to_owned(),
         19 => "512 K".to_owned(),
         20 => "1 M".to_owned(),

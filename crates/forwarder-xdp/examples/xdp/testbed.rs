@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aya::maps::{Array, HashMap as BpfHashMap, MapData, MapInfo, PerCpuArray, PerCpuValues, ProgramArray};
@@ -12,13 +13,17 @@ use aya::programs::xdp::XdpMode;
 use aya::programs::{ProgramFd, ProgramInfo, Xdp};
 use aya::{Ebpf, Pod};
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, MemberSlot, Record, Row};
+use phalanx_flow::{
+    BackendId, BackendIndex, FlowFlags, FlowKey, FlowState, MemberId, MemberSlot, Method, Record, Row,
+};
 use phalanx_forwarder::conformance::frames::{OUR_MAC, ROUTER_MAC};
-use phalanx_forwarder::conformance::world::{World, backends};
+use phalanx_forwarder::conformance::world::{OUR_ADDRESS, World, backends, ip};
 use phalanx_forwarder::engine::TableLimits;
-use phalanx_forwarder::{FlowTable as _, Forwarder as _, Plan, PlanMember, Upserted};
+use phalanx_forwarder::{
+    FlowTable as _, Forwarder as _, NatReply, Plan, PlanBackend, PlanMember, Slots, Upserted,
+};
 use phalanx_forwarder_xdp::{Config as ForwarderConfig, XdpForwarder};
-use phalanx_netlink::{Mac, Netlink, Veth};
+use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth};
 
 use crate::Result;
 use crate::abi::{Config, Key, SinkStats, Value};
@@ -54,9 +59,15 @@ pub(crate) enum Subject {
     Members3 = 6,
     /// One of 64 members. The others own all flows.
     Members64 = 7,
+    /// Like `Owner` with fewer records, but the service uses NAT.
+    Nat = 8,
+    /// Like `Owner` with fewer records. Other services use NAT and a port range.
+    Mixed = 9,
+    /// Like `Owner` with fewer records, but the service has a port range.
+    Range = 10,
 }
 
-const SUBJECTS: [Subject; 8] = [
+const SUBJECTS: [Subject; 11] = [
     Subject::Finish,
     Subject::Reflect,
     Subject::Minimal,
@@ -65,6 +76,9 @@ const SUBJECTS: [Subject; 8] = [
     Subject::Out,
     Subject::Members3,
     Subject::Members64,
+    Subject::Nat,
+    Subject::Mixed,
+    Subject::Range,
 ];
 
 // SAFETY: this is a `#[repr(C)]` struct of integers without padding.
@@ -98,10 +112,19 @@ impl Testbed {
         }
         let namespace = File::open("/proc/thread-self/ns/net")?;
         let pairs = create_veth_pairs()?;
+        route_clients(pairs[Subject::Nat as usize].1)?;
         let mut ebpf = Ebpf::load(OBJECT)?;
-        for name in
-            ["harness", "harness_in", "generate", "generate_in", "sink", "finish", "reflect", "minimal"]
-        {
+        for name in [
+            "harness",
+            "harness_in",
+            "harness_reply",
+            "generate",
+            "generate_in",
+            "sink",
+            "finish",
+            "reflect",
+            "minimal",
+        ] {
             program_mut(&mut ebpf, name)?.load()?;
         }
         for (place, subject) in SUBJECTS.iter().enumerate() {
@@ -288,6 +311,16 @@ fn create_veth_pairs() -> Result<Vec<(u32, u32)>> {
     Ok(pairs)
 }
 
+/// Routes the clients through a gateway on this interface, for NAT replies.
+fn route_clients(interface: u32) -> Result<()> {
+    let mut netlink = Netlink::open()?;
+    let gateway = ip("10.0.0.254");
+    netlink.add_address(&Address { index: interface, address: ip(OUR_ADDRESS), prefix: 24 })?;
+    netlink.set_neighbour(interface, gateway, Mac(ROUTER_MAC))?;
+    netlink.add_route(&Route::new(IpAddr::V4(CLIENTS.into()), 9, vec![NextHop::via(interface, gateway)]))?;
+    Ok(std::fs::write(format!("/proc/sys/net/ipv4/conf/far{}/forwarding", Subject::Nat as u32), "1")?)
+}
+
 /// Returns the source address and port of a recorded flow, as the harness generates them.
 fn client(number: u32) -> (u32, u16) {
     (CLIENTS + (number >> 8), 0x4000 + (number & 0xff) as u16)
@@ -330,8 +363,20 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
         Subject::Small => (plan(4, true), few, 0),
         Subject::Out => (plan(4, false), few, 0),
         Subject::Members3 => (plan(3, false), few, FEW),
+        Subject::Nat | Subject::Mixed | Subject::Range => (plan(4, true), TableLimits::default(), FEW),
         _ => (plan(64, false), few, FEW),
     };
+    // This backend uses IPIP, like the minimal program.
+    let mut backend = backends()[1];
+    match subject {
+        Subject::Nat => backend = use_nat(&mut plan, 0),
+        Subject::Mixed => {
+            use_nat(&mut plan, 1);
+            plan.services[2].last_port = 100;
+        }
+        Subject::Range => (plan.services[0].port, plan.services[0].last_port) = (1, 80),
+        _ => {}
+    }
     // All forwarders share one address, so each needs its own port for fragmented hand-offs.
     plan.handoff.port += subject as u16 - Subject::Owner as u16;
     let config = ForwarderConfig {
@@ -343,12 +388,13 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
     };
     let mut hops = World::default().next_hops(interface);
     hops.members.resize(plan.members.len(), hops.members[0]);
+    hops.backends.resize(plan.backends.len(), hops.members[0]);
     let forwarder = XdpForwarder::start(&config, plan)?;
     forwarder.set_next_hops(hops);
     forwarder.renew_lease(Duration::from_secs(3_600));
     let numbers: Vec<u32> = (0..flows).collect();
     for numbers in numbers.chunks(4096) {
-        let records: Vec<Record> = numbers.iter().map(|number| record(*number)).collect();
+        let records: Vec<Record> = numbers.iter().map(|number| record(*number, backend)).collect();
         if forwarder.upsert(&records).iter().any(|answer| *answer != Upserted::Applied) {
             return Err("the flow table rejected some flows".into());
         }
@@ -356,13 +402,23 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
     Ok(forwarder)
 }
 
-fn record(number: u32) -> Record {
+/// Gives a service of the plan a NAT backend, and returns that.
+fn use_nat(plan: &mut Plan, service: usize) -> BackendId {
+    let address = SocketAddr::new(ip("10.0.2.21"), 8080);
+    let id = BackendId::new(address.ip(), Method::Nat, address.port());
+    let service = &mut plan.services[service];
+    service.slots = Arc::new(Slots::all(BackendIndex(plan.backends.len() as u32)));
+    plan.nat_replies = Arc::new([NatReply { backend: address, service: service.key() }]);
+    plan.backends.push(PlanBackend { id, source: ip(OUR_ADDRESS) });
+    id
+}
+
+fn record(number: u32, backend: BackendId) -> Record {
     let (address, port) = client(number);
     let key = FlowKey::new(6, (IpAddr::V4(address.into()), port), (IpAddr::V4(SERVICE.into()), 80));
     Record {
         key: key.expect("same address family"),
-        // This backend uses IPIP, like the minimal program.
-        backend: backends()[1],
+        backend,
         created_at: 1,
         update: 0,
         state: FlowState::Established,

@@ -28,6 +28,10 @@ fn pin_earlier_maps(tables: &Path) {
     }
     backends.pin(tables.join("BACKENDS")).expect("pin");
 
+    for added in ["EXTENSIONS", "PORT_RANGES", "SOURCES", "NAT_REPLIES", "FRONT_REPLIES", "OWN_ADDRESSES"] {
+        take(added);
+    }
+
     take("FAILED");
     let failed = BpfHashMap::<_, [u32; 3], u32>::create(BACKEND_ENTRIES, 0).expect("a hash map");
     failed.pin(tables.join("FAILED")).expect("pin");

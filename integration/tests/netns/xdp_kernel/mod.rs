@@ -4,7 +4,9 @@ mod cache;
 mod interfaces;
 mod many_backends;
 mod migration;
+mod nat;
 mod packets;
+mod service_options;
 mod slot_table;
 mod tuple_filter;
 
@@ -32,8 +34,10 @@ use phalanx_netlink::{Mac, Veth};
 use socket2::{Domain, Socket, Type};
 
 /// XDP actions (`include/uapi/linux/bpf.h`).
+const XDP_DROP: u32 = 1;
 const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
+const XDP_REDIRECT: u32 = 4;
 
 /// A forwarder on eth0, and the other end of its veth pair.
 struct Site {

@@ -80,6 +80,7 @@ const MODULES: &[&str] = &[
     "detach",
     "health",
     "http",
+    "import",
     "init",
     "keys",
     "lab",

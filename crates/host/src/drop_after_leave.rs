@@ -1,7 +1,8 @@
 //! Keeps dropping VIP traffic after the member has left, because routers go on sending for a while.
 //!
 //! Otherwise the kernel would route these packets back, or reset their connections if the host has the VIP. Other
-//! members now serve those connections. A client retransmits a dropped packet, but a reset is final.
+//! members now serve those connections. A client retransmits a dropped packet, but a reset is final. The same
+//! holds for the replies of NAT backends, which the kernel would route untranslated.
 //!
 //! A host that is an `l2` backend must go on receiving from members, including those that join later. Their frames look
 //! like a router's, and their addresses are unknown. The routers' addresses are known, however: a router has resolved
@@ -12,8 +13,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_config::Config;
+use phalanx_forwarder::{NextHops, Plan};
 use phalanx_forwarder_rawsock::{drop_after_leaving, drop_senders_after_leaving};
 use phalanx_netlink::{Neighbour, Netlink, Reachability};
+
+use crate::next_hops::local_addresses;
 
 /// The longest that routers may take to notice. The default BGP hold time is 90 to 240 seconds.
 const DROP_DURATION: Duration = Duration::from_secs(300);
@@ -24,14 +28,18 @@ const UNKNOWN_SENDER_DURATION: Duration = Duration::from_secs(3);
 
 /// Installs a filter that drops VIP traffic and expires by itself. If this host is an `l2` backend, `l2_peers` has the
 /// MAC addresses of the members that are known to send to it.
-pub fn install_drop_filter(config: &Config, l2_peers: Option<BTreeSet<[u8; 6]>>) {
-    let services = || config.services.iter().map(|service| service.address);
+pub fn install_drop_filter(config: &Config, plan: &Plan, l2_peers: Option<BTreeSet<[u8; 6]>>) {
+    let services = || plan.addresses();
+    let local_addresses =
+        Netlink::open().and_then(|mut netlink| local_addresses(&mut netlink)).unwrap_or_default();
+    let next_hops = NextHops { local_addresses, ..NextHops::default() };
+    let nat = Some((plan, &next_hops));
     let hand_off = (config.member.address, config.cluster.handoff_port);
     let interfaces = &config.forwarder.interfaces;
     let drop_by_sender = |peers: &BTreeSet<[u8; 6]>| -> anyhow::Result<()> {
         let seeds: Vec<IpAddr> = config.member.seeds.iter().map(|seed| seed.address.ip()).collect();
         let senders = possible_routers(&Netlink::open()?.neighbours()?, peers, &seeds);
-        Ok(drop_senders_after_leaving(interfaces, services(), None, hand_off, &senders, DROP_DURATION)?)
+        Ok(drop_senders_after_leaving(interfaces, services(), nat, hand_off, &senders, DROP_DURATION)?)
     };
     let duration = match l2_peers.as_ref().map(drop_by_sender) {
         Some(Ok(())) => UNKNOWN_SENDER_DURATION,
@@ -47,7 +55,7 @@ pub fn install_drop_filter(config: &Config, l2_peers: Option<BTreeSet<[u8; 6]>>)
     match drop_after_leaving(
         interfaces,
         services(),
-        None,
+        nat,
         hand_off,
         l2_peers.into_iter().flatten().collect(),
         duration,

@@ -66,6 +66,12 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Returns the value of [`phalanx_forwarder::NextHops::local_addresses`].
+pub(crate) fn local_addresses(netlink: &mut Netlink) -> phalanx_netlink::Result<Vec<IpAddr>> {
+    let addresses: BTreeSet<IpAddr> = netlink.addresses()?.iter().map(|own| own.address).collect();
+    Ok(addresses.into_iter().filter(|own| !own.is_loopback()).collect())
+}
+
 fn with_sources(destinations: &Destinations, sources: &[Option<IpAddr>]) -> Destinations {
     let mut destinations = destinations.clone();
     for (backend, source) in destinations.backends.iter_mut().zip(sources) {

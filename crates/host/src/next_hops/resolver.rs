@@ -13,6 +13,7 @@ use phalanx_flow::Method;
 use phalanx_forwarder::{NextHop, NextHops};
 use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, RouteKind};
 
+use super::local_addresses;
 use super::local_backend::LocalState;
 use super::nat_host_check::NatInterface;
 use super::obstacle::{Obstacle, Role, Unreachable};
@@ -256,11 +257,8 @@ impl Resolver {
             self.local_addresses = None;
             return;
         }
-        match self.netlink.addresses() {
-            Ok(all) => {
-                let addresses: BTreeSet<IpAddr> = all.iter().map(|own| own.address).collect();
-                self.local_addresses = Some(addresses.into_iter().filter(|own| !own.is_loopback()).collect());
-            }
+        match local_addresses(&mut self.netlink) {
+            Ok(addresses) => self.local_addresses = Some(addresses),
             Err(error) => tracing::debug!(%error, "cannot read this host's addresses"),
         }
     }

@@ -243,7 +243,11 @@ impl ControlDriver {
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
         if matches!(end, End::Left) {
-            phalanx_host::drop_after_leave::install_drop_filter(&self.config, self.next_hops.l2_peers());
+            phalanx_host::drop_after_leave::install_drop_filter(
+                &self.config,
+                &self.core.planner().plan(),
+                self.next_hops.l2_peers(),
+            );
             self.notify_leave_waiters(broken);
         }
         end

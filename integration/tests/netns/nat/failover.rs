@@ -2,13 +2,16 @@
 //!
 //! The client can reach the backends' own addresses, so it resets any connection whose reply leaks untranslated.
 
+use std::net::IpAddr;
 use std::process::Command;
+use std::thread;
+use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{program, until};
 
 use super::echo::Connection;
-use super::network::{FAMILIES, Family};
+use super::network::{FAMILIES, Family, ip};
 use super::{MEMBERS, Site, other, web, web_backends, web_services};
 
 /// The connections to each backend of each family. Both members own some.
@@ -83,4 +86,19 @@ fn connections_survive(forwarder: ForwarderKind) {
         !site.member(holder).has_process()
     });
     assert_alive("the gateway's member has left");
+
+    // A router may go on sending replies to the host of a member that has left.
+    let route = |via: &dyn Fn(Family) -> IpAddr| {
+        for family in FAMILIES {
+            ip(&site.network.near, &format!("route replace default via {}", via(family)));
+        }
+    };
+    route(&|family| family.address(2, 10 + holder as u8));
+    thread::scope(|scope| {
+        for connection in &connections {
+            scope.spawn(|| connection.assert_echoes(100, "replies reach the member that has left"));
+        }
+        thread::sleep(Duration::from_millis(500));
+        route(&Family::gateway);
+    });
 }

@@ -33,7 +33,7 @@ impl ControlDriver {
         match L2Announcer::start(&self.config, &self.shared.advertiser, notices) {
             Ok(None) => {}
             Ok(Some(l2_announcer)) => {
-                l2_announcer.set_view(Arc::new(self.core.view().clone()));
+                l2_announcer.set_view(Arc::clone(self.core.view()));
                 self.l2_announcer = Some(l2_announcer);
                 notices.clear(GATEWAY_TOPIC);
             }

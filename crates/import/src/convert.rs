@@ -69,6 +69,16 @@ pub(crate) fn services(
     Ok(services)
 }
 
+/// Returns the number of services that there would be if nothing were left out.
+pub(crate) fn expected(director: &Director, options: &Options) -> usize {
+    let count = |frontend: &At<Frontend>| match frontend.value {
+        Frontend::Socket(..) => 1,
+        Frontend::Mark(mark) => options.marks.iter().filter(|marked| marked.mark == mark).count().max(1),
+    };
+    director.unusable
+        + director.virtual_servers.iter().flat_map(|server| &server.frontends).map(count).sum::<usize>()
+}
+
 /// Returns the VIPs and ports of a virtual server.
 fn frontends(server: &VirtualServer, options: &Options, notes: &mut Notes) -> Vec<At<(IpAddr, Ports)>> {
     let mut out = Vec::new();

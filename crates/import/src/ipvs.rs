@@ -12,8 +12,8 @@ use crate::notes::{At, Location};
 #[derive(Default)]
 pub(crate) struct Director {
     pub(crate) virtual_servers: Vec<VirtualServer>,
-    /// True if a virtual server was left out while reading.
-    pub(crate) has_unusable_servers: bool,
+    /// The number of virtual servers that were left out while reading.
+    pub(crate) unusable: usize,
     /// The addresses that VRRP moves between the machines.
     pub(crate) floating: Vec<FloatingAddress>,
     /// The machines' own addresses, as far as VRRP names them.

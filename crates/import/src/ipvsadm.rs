@@ -53,6 +53,7 @@ pub(crate) fn read(
     let services = format!("{COMMON_PORTS}\n{}", String::from_utf8_lossy(&services));
     let mut reader =
         Reader { port_names: port_names(&services), servers: Vec::new(), indexes: HashMap::new() };
+    let mut unusable = 0;
     for (index, line) in text.lines().enumerate() {
         let (location, mut rule) = (file.at_line(index + 1), Rule::parse(line));
         if words(line).next().is_none() {
@@ -73,13 +74,15 @@ pub(crate) fn read(
         };
         match result {
             Ok(()) => rule.note_rest(&location, notes),
-            Err(why) => {
-                notes.left_out(&location, if is_service { "the service" } else { "the real server" }, why)
+            Err(why) if is_service => {
+                notes.left_out(&location, "the service", why);
+                unusable += 1;
             }
+            Err(why) => notes.left_out(&location, "the real server", why),
         }
     }
     notes.review(file, "IPVS rules have no health checks, so add [service.health] to each service");
-    Ok(Director { virtual_servers: reader.servers, has_unusable_servers: true, ..Director::default() })
+    Ok(Director { virtual_servers: reader.servers, unusable, ..Director::default() })
 }
 
 /// Returns the words of a line, without the comment and the program's name.

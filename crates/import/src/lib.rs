@@ -98,6 +98,8 @@ pub struct Imported {
     pub toml: String,
     /// The number of services in it.
     pub services: usize,
+    /// The number of services in the input that are not in it.
+    pub left_out: usize,
 }
 
 /// Converts `input` to a configuration that is valid on `host`. Included files come from `files`.
@@ -121,7 +123,7 @@ fn run(
     } else {
         keepalived::read(&text, input.path, options, files, notes)?
     };
-    if director.virtual_servers.is_empty() && !director.has_unusable_servers {
+    if director.virtual_servers.is_empty() && director.unusable == 0 {
         return Err(file.refuse(
             "found neither a virtual_server nor a rule of ipvsadm-save; a file with only VRRP has no services to import",
         ));
@@ -143,5 +145,6 @@ fn run(
     } else {
         whole
     };
-    Ok(Imported { toml, services: services.len() })
+    let left_out = convert::expected(&director, options) - services.len();
+    Ok(Imported { toml, services: services.len(), left_out })
 }

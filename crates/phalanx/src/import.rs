@@ -89,6 +89,10 @@ fn import(args: ImportArgs) -> Result<String, String> {
     let imported = outcome.result.map_err(|refusal| refusal.to_string())?;
     let services = counted(imported.services, "service", "services");
     print_error(&format!("imported {services}, with {}", counted(outcome.notes.len(), "note", "notes")));
+    if imported.left_out > 0 {
+        let services = counted(imported.left_out, "service is", "services are");
+        print_error(&format!("warning: {services} left out: see the notes before you switch the traffic"));
+    }
     if !options.services_only {
         provide_key(&options.key_file);
         print_error(

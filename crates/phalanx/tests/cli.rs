@@ -1,6 +1,7 @@
 //! Tests the binary's output and exit status as an operator sees them. Needs neither root nor a network.
 
 mod daemon_commands;
+mod import_command;
 mod surface;
 
 use std::path::{Path, PathBuf};

@@ -46,7 +46,7 @@ pub(super) fn read_all(
             }
             Err(why) => {
                 reader.leave_out(block, why);
-                director.has_unusable_servers = true;
+                director.unusable += 1;
             }
         }
         if total > MAX_FRONTENDS {

@@ -101,7 +101,7 @@ fn object_has_all_programs_and_maps() {
         "NAT_REPLIES",
         "FRONT_REPLIES",
         "OWN_ADDRESSES",
-        "ROUTES",
+        "NEXT_HOPS",
         "ROW_TABLE",
         "SLOT_BLOCKS",
         "FILTER",

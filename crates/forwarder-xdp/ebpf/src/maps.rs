@@ -20,7 +20,6 @@ use crate::half_open_set::HalfOpenSet;
 use crate::lookup_results::Lookups;
 use crate::prefix_tries::Trie;
 use crate::route_cache;
-use crate::stages::NEIGHBOURS;
 use crate::syn_flood_guard::Word;
 
 /// The number of forwarding plans activated so far. Its lowest bit selects the active plan.
@@ -75,12 +74,9 @@ pub(crate) static FRONT_REPLIES: Array<FrontReply> = Array::with_max_entries(PLA
 /// The addresses of this host and of the members. A NAT backend's packets to them are not replies.
 #[map]
 pub(crate) static OWN_ADDRESSES: Trie<u32> = Trie::with_max_entries(MAX_PREFIXES, 0);
-/// The [`route_cache`]. It is mappable so that the kernel aligns it. Not pinned.
+/// The next hops of the [`route_cache`]. Not pinned.
 #[map]
-pub(crate) static ROUTES: Array<route_cache::Set> = Array::with_max_entries(route_cache::SETS, MAPPABLE);
-/// The time at which the daemon is next told that a neighbour is in use, by a hash of its MAC address. Not pinned.
-#[map]
-pub(crate) static NEIGHBOUR_REPORTS: Array<u64> = Array::with_max_entries(NEIGHBOURS, 0);
+pub(crate) static NEXT_HOPS: Array<route_cache::Entry> = Array::with_max_entries(route_cache::ENTRIES, 0);
 /// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);

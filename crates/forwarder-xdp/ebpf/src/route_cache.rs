@@ -1,44 +1,60 @@
 //! The next hops towards NAT clients. A FIB lookup costs several times as much as the rest of a reply.
 //!
-//! All CPUs share the cache without a lock. An entry's first word is a keyed hash of the client, the VIP and the
-//! forwarding plan, XORed with the other words. One comparison thus rejects both another client's entry and one that is
-//! being overwritten.
+//! ```text
+//!  client and VIP ─► a word of the microflow cache ─► an entry of NEXT_HOPS, which clients share
+//! ```
+//! The word expires within a second and with its forwarding plan. An entry is reused for another next hop only after
+//! all words that refer to it have expired, so readers need no lock.
+
+use core::arch::asm;
 
 use phalanx_flow::encap::LinkHeader;
-use phalanx_flow::{FlowSeed, flow_hash};
+use phalanx_flow::microflow_cache::{Line, MicroflowEntry, MicroflowKey};
+use phalanx_flow::{BackendIndex, FlowSeed, flow_hash};
 
-use crate::abi::{Header, Hop};
+use crate::abi::{Header, Hop, mix};
 use crate::flow_keys::of_words;
-use crate::maps::ROUTES;
+use crate::maps::NEXT_HOPS;
+use crate::stages::line;
 
-/// The number of sets. With two entries each, they take 1 MiB.
-pub(crate) const SETS: u32 = 1 << 14;
-/// A change of a route or a neighbour takes effect within this time, as it does for backends.
-const LIFETIME_MS: u32 = 1_000;
+/// The number of entries in `NEXT_HOPS`. A next hop that collides with another one is not cached.
+pub(crate) const ENTRIES: u32 = 1 << 13;
+/// An entry is free this long after a word last began to refer to it. That is well beyond a word's lifetime.
+const REUSE_MS: u64 = 3_000;
+/// The [`Entry::used_ms`] of an entry that a CPU is changing.
+const BUSY: u64 = u64::MAX >> 1;
+/// The interval at which a next hop is reported as in use. The kernel considers a neighbour stale after 15 to 45 s.
+const REPORT_MS: u64 = 10_000;
 
-/// Two entries, in one CPU cache line. Each is a check word and the three words of a [`Route`].
+/// An entry of `NEXT_HOPS`.
 #[repr(C)]
-pub(crate) struct Set([[u64; 4]; 2]);
+pub(crate) struct Entry {
+    route: Route,
+    /// The time at which a word last began to refer to the entry.
+    used_ms: u64,
+    /// The time at which the next hop was last reported as in use.
+    reported_ms: u64,
+}
 
 /// A next hop, in words that stay in registers.
 #[derive(Clone, Copy)]
+#[repr(C)]
 pub(crate) struct Route {
     /// The first eight bytes of the Ethernet header.
     macs: u64,
     /// The next four, and in the high half the [`Hop::interface`].
     interface: u64,
-    /// The MTU, and in the high half the time of the FIB lookup.
     mtu: u64,
 }
 
 impl Route {
     #[inline(always)]
-    pub(crate) fn new(hop: &Hop, now_ms: u64) -> Self {
+    pub(crate) fn new(hop: &Hop) -> Self {
         let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (hop.destination_mac, hop.source_mac);
         Self {
             macs: u64::from_ne_bytes([a, b, c, d, e, f, g, h]),
             interface: u64::from(u32::from_ne_bytes([i, j, k, l])) | u64::from(hop.interface) << 32,
-            mtu: u64::from(hop.mtu) | now_ms << 32,
+            mtu: hop.mtu.into(),
         }
     }
 
@@ -59,16 +75,17 @@ impl Route {
         self.mtu as u16
     }
 
+    /// The route's position in `NEXT_HOPS`.
     #[inline(always)]
-    const fn checksum(self) -> u64 {
-        self.macs ^ self.interface ^ self.mtu
+    const fn index(self) -> u32 {
+        (mix(mix(self.macs ^ self.mtu) ^ self.interface) >> (u64::BITS - ENTRIES.ilog2())) as u32
     }
 }
 
-/// The place of one client's route in the cache.
+/// The place of one client's route in the cache, at one moment.
 pub(crate) struct Place {
-    set: *mut Set,
-    tag: u64,
+    line: &'static mut Line,
+    key: MicroflowKey,
 }
 
 impl Place {
@@ -77,50 +94,67 @@ impl Place {
     pub(crate) fn of(
         header: &Header,
         plans: u32,
+        now_ms: u64,
         family: u8,
-        vip: [u64; 2],
-        client: [u64; 2],
+        [vip, client]: [[u64; 2]; 2],
     ) -> Option<Self> {
+        // No flow has this key, because its protocol is zero.
         let hash =
             flow_hash(FlowSeed(header.seed), &of_words([vip[0], vip[1], client[0], client[1], 0], family));
-        Some(Self { set: ROUTES.get_ptr_mut((hash >> 32) as u32 % SETS)?, tag: hash ^ u64::from(plans) })
+        Some(Self { line: line(hash, header)?, key: MicroflowKey::new(hash, plans, now_ms) })
     }
 
     /// Returns the route, unless it is missing or has expired.
     #[inline(always)]
-    pub(crate) fn get(&self, now_ms: u64) -> Option<Route> {
-        let (check, mut route) = self.read(0);
-        if check ^ route.checksum() != self.tag {
-            let check;
-            (check, route) = self.read(1);
-            if check ^ route.checksum() != self.tag {
-                return None;
+    pub(crate) fn get(&self) -> Option<Route> {
+        // The index of a miss is out of range.
+        NEXT_HOPS.get(self.key.find(self.line).backend.0).map(|entry| entry.route)
+    }
+
+    /// Caches the route if there is room. Returns true if the caller should report its next hop as in use.
+    #[inline(always)]
+    pub(crate) fn put(&mut self, route: Route, now_ms: u64) -> bool {
+        let index = route.index();
+        let Some(entry) = NEXT_HOPS.get_ptr_mut(index) else { return false };
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks. Only the CPU that has made the entry
+        // busy writes to it.
+        let is_due = unsafe {
+            let used_ms = (&raw const (*entry).used_ms).read_volatile();
+            let Route { macs, interface, mtu } = (&raw const (*entry).route).read_volatile();
+            let is_same = macs ^ route.macs | interface ^ route.interface | mtu ^ route.mtu == 0;
+            if used_ms == BUSY || !is_same && now_ms < used_ms.wrapping_add(REUSE_MS) {
+                return false;
             }
-        }
-        (age_ms(route, now_ms) < LIFETIME_MS).then_some(route)
-    }
-
-    /// Stores a route over the client's earlier one, or else over the older of the two.
-    #[inline(always)]
-    pub(crate) fn put(&self, route: Route, now_ms: u64) {
-        let ((first_check, first), (second_check, second)) = (self.read(0), self.read(1));
-        let is_first = first_check ^ first.checksum() == self.tag
-            || second_check ^ second.checksum() != self.tag
-                && age_ms(first, now_ms) >= age_ms(second, now_ms);
-        let words = [self.tag ^ route.checksum(), route.macs, route.interface, route.mtu];
-        // SAFETY: the pointer comes from a map lookup, which the verifier checks.
-        unsafe { if is_first { (*self.set).0[0] = words } else { (*self.set).0[1] = words } }
-    }
-
-    #[inline(always)]
-    fn read(&self, way: usize) -> (u64, Route) {
-        // SAFETY: the pointer comes from a map lookup. Each word is read once, because other CPUs may change it.
-        let word = |index: usize| unsafe { (&raw const (*self.set).0[way][index]).read_volatile() };
-        (word(0), Route { macs: word(1), interface: word(2), mtu: word(3) })
+            // A router's entry is shared by all CPUs, so write it only once per clock tick.
+            let is_changing = now_ms > used_ms;
+            if is_changing && !replace(&raw mut (*entry).used_ms, used_ms, BUSY) {
+                return false;
+            }
+            let is_due = is_changing && (!is_same || now_ms >= (*entry).reported_ms.wrapping_add(REPORT_MS));
+            if is_due {
+                (&raw mut (*entry).route).write_volatile(route);
+                (*entry).reported_ms = now_ms;
+            }
+            if is_changing {
+                replace(&raw mut (*entry).used_ms, BUSY, now_ms);
+            }
+            is_due
+        };
+        self.key.insert(self.line, MicroflowEntry { backend: BackendIndex(index), is_from_cache: false });
+        is_due
     }
 }
 
+/// Atomically replaces the word with `new` if it is `old`, and returns true then. This is a full memory barrier.
+///
+/// # Safety
+/// The pointer must be valid for reads and writes.
 #[inline(always)]
-const fn age_ms(route: Route, now_ms: u64) -> u32 {
-    (now_ms as u32).wrapping_sub((route.mtu >> 32) as u32)
+unsafe fn replace(word: *mut u64, old: u64, new: u64) -> bool {
+    let found: u64;
+    // SAFETY: the caller guarantees that the word is writable.
+    unsafe {
+        asm!("r0 = cmpxchg_64({0} + 0, r0, {1})", in(reg) word, in(reg) new, inout("r0") old => found, options(nostack))
+    };
+    found == old
 }

@@ -22,7 +22,6 @@ use crate::backend_stats::{BackendStats, NO_ROW, Pair, bucket_of};
 use crate::flow_tables::NO_EXIST;
 use crate::maps::{COUNTERS, HEADERS, INDEX, PAIRS, STAGES, STARTS, TALLIES, WORK, Work};
 use crate::services::identifying_port;
-pub(crate) use nat_reply::NEIGHBOURS;
 
 /// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
 const NO_WAKEUP: u64 = 1;

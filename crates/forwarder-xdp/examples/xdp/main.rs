@@ -154,6 +154,7 @@ const CASES: &[Case] = &[
     run("hit", Subject::Owner, ACK, K64).in_use(K64).beside("minimal", K64, None),
     run("hit", Subject::Owner, ACK, K512).in_use(K512).beside("minimal", M1, None),
     run("hit, half after idling", Subject::Owner, ACK, M1).in_use(K512).beside("minimal", M1, None),
+    run("hit after idling", Subject::Owner, ACK, M1).in_use(ONE).beside("minimal", M1, None),
     run("hit, a second CPU writes", Subject::Owner, ACK, K64)
         .in_use(K64)
         .contested()
@@ -177,7 +178,12 @@ const CASES: &[Case] = &[
     run("NAT reply", Subject::Nat, REPLY, ONE).beside("hit", ONE, NAT_TARGET),
     run("NAT reply", Subject::Nat, REPLY, K4).in_use(K4).beside("hit", K4, NAT_TARGET),
     run("NAT reply", Subject::Nat, REPLY, K64).in_use(K64).beside("hit", K64, NAT_TARGET),
-    run("NAT reply", Subject::Nat, REPLY, K512).beside("hit", K512, NAT_TARGET),
+    run("NAT reply", Subject::Nat, REPLY, K512).in_use(K512).beside("hit", K512, NAT_TARGET),
+    run("NAT reply after idling", Subject::Nat, REPLY, M1).in_use(ONE).beside(
+        "hit after idling",
+        M1,
+        NAT_TARGET,
+    ),
     run("NAT and ranges in other services", Subject::Mixed, ACK, ONE).beside("hit", ONE, None),
     run("hit, port range", Subject::Range, ACK, ONE).beside("hit", ONE, None),
     run("hand-off out", Subject::Out, ACK, ONE).beside("minimal", ONE, None),

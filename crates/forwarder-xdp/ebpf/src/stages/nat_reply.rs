@@ -24,20 +24,15 @@ use super::write_flow_record::store_fragment_ports;
 use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{
     BY_DAEMON, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, LOOPBACK, ReplySource, drops,
-    front_reply_index, mix, punt, stage,
+    front_reply_index, punt, stage,
 };
 use crate::decision_tables::{coarse_ms, fragment_ports};
 use crate::flow_keys::{halves, in_map, in_words, of_words, opaque};
-use crate::maps::{EXTENSIONS, FRONT_REPLIES, NAT_REPLIES, NEIGHBOUR_REPORTS, OWN_ADDRESSES, Work};
+use crate::maps::{EXTENSIONS, FRONT_REPLIES, NAT_REPLIES, OWN_ADDRESSES, Work};
 use crate::packet_access::{XdpFrame, read};
 use crate::prefix_tries::Query;
 use crate::route_cache::{Place, Route};
 use crate::services::is_service_address;
-
-/// The number of entries in `NEIGHBOUR_REPORTS`. Neighbours that share one take turns.
-pub(crate) const NEIGHBOURS: u32 = 1 << 10;
-/// The interval between reports of a neighbour. The kernel considers an entry stale after 15 to 45 s.
-const NEIGHBOUR_REPORT_MS: u64 = 10_000;
 
 /// Handles the frame if it is a plain packet from a NAT backend. Otherwise returns `None`, having changed nothing.
 #[inline(always)]
@@ -57,7 +52,8 @@ pub(super) fn fast_path<const FAMILY: u8>(
     let words = in_words(&packet.key);
     let packet = &Packet { key: of_words(words, FAMILY), ..packet };
     let vip = endpoint(source);
-    if let Some(route) = place(header, plans, FAMILY, &vip, words)?.get(coarse_ms(counters))
+    let addresses = [halves(&vip.address).into(), [words[2], words[3]]];
+    if let Some(route) = Place::of(header, plans, coarse_ms(counters), FAMILY, addresses)?.get()
         && is_translatable(&frame, packet, words)
         && let Some(action) = send(ctx, counters, packet, &vip, route)
     {
@@ -187,12 +183,6 @@ fn endpoint(source: &ReplySource) -> Endpoint {
     Endpoint { address: read(&source.address), port: source.port_be }
 }
 
-/// Returns the place of the route for the reply whose key is `words`.
-#[inline(always)]
-fn place(header: &Header, plans: u32, family: u8, vip: &Endpoint, words: [u64; 5]) -> Option<Place> {
-    Place::of(header, plans, family, halves(&vip.address).into(), [words[2], words[3]])
-}
-
 /// Returns the next hop towards the client, from the cache or else from the kernel's FIB.
 #[inline(always)]
 fn find_route(
@@ -203,22 +193,20 @@ fn find_route(
     now_ms: u64,
 ) -> Option<Route> {
     let key = &work.packet.key;
-    let place = place(header, work.plans, key.family, &endpoint(source), in_map(key))?;
-    if let Some(route) = place.get(now_ms) {
+    let [_, _, c, d, _] = in_map(key);
+    let mut place =
+        Place::of(header, work.plans, now_ms, key.family, [halves(&read(&source.address)).into(), [c, d]])?;
+    // The fast path has just looked.
+    if work.is_foreign != 0
+        && let Some(route) = place.get()
+    {
         return Some(route);
     }
     let lookup = fib_lookup(ctx, key.family, &read(&source.address), &read(&key.destination))?;
     let is_egress = EXTENSIONS.get(work.plan)?.egresses.contains(&lookup.interface);
-    let route = Route::new(&lookup.hop(is_egress), now_ms);
-    place.put(route, now_ms);
-    // The kernel does not see these packets, so it would never notice that the neighbour has gone or changed.
-    let [_, _, a, b, c, d] = lookup.destination_mac;
-    let index = (mix(u32::from_ne_bytes([a, b, c, d]).into()) >> 32) as u32 % NEIGHBOURS;
-    // SAFETY: the pointer comes from a map lookup. A race between CPUs only repeats a report.
-    if let Some(due_ms) = NEIGHBOUR_REPORTS.get_ptr_mut(index).map(|due_ms| unsafe { &mut *due_ms })
-        && now_ms >= *due_ms
-    {
-        *due_ms = now_ms.wrapping_add(NEIGHBOUR_REPORT_MS);
+    let route = Route::new(&lookup.hop(is_egress));
+    if place.put(route, now_ms) {
+        // The kernel does not see these packets, so it would never notice that the neighbour has gone or changed.
         report_neighbour(&lookup);
     }
     Some(route)

@@ -7,6 +7,7 @@ use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::checksum::fold;
 use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, encapsulate, hand_off};
+use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdict};
 
@@ -172,11 +173,11 @@ pub(super) fn fib_lookup(
 /// complete checksum in 65,536 that has this value, but the daemon's treatment is right for both.
 #[inline(always)]
 pub(super) fn is_translatable(frame: &XdpFrame<'_>, packet: &Packet, words: [u64; 5]) -> bool {
-    let offset = match packet.kind {
-        PacketKind::TcpSyn | PacketKind::Tcp { .. } => 16,
-        PacketKind::Datagram => 6,
-        kind => return matches!(kind, PacketKind::LaterFragment),
-    };
+    if !matches!(packet.kind, PacketKind::TcpSyn | PacketKind::Tcp { .. } | PacketKind::Datagram) {
+        return matches!(packet.kind, PacketKind::LaterFragment);
+    }
+    // If this depended on the packet's kind, LLVM would compute it in the parser, for packets without NAT too.
+    let offset = if packet.key.protocol == TCP { 16 } else { 6 };
     let Some(field) = frame.read(usize::from(packet.l4_offset).wrapping_add(offset)) else { return false };
     // The sum does not depend on byte order or word size (RFC 1071 §2).
     let [a, b, c, d, _] = words;

@@ -1,7 +1,8 @@
 //! The `translates` checker: with NAT, any member translates the replies of a live connection that has a record.
 //!
-//! A member may still be learning the entry of a backend that others have just added, or that it missed during a fault.
-//! Such a reply is lost and retransmitted. That excuses no member that has translated a reply of the connection before.
+//! A member may still be learning an entry: it has just started, others have just added the backend, or it missed the entry
+//! during a fault. Such a reply is lost and retransmitted. That excuses no member that has translated a reply of the
+//! connection before.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,7 +44,7 @@ impl Checker for Translates {
     }
 
     fn after_change(&mut self, world: &World, change: &Change, _: &mut Findings) {
-        if matches!(change, Change::BackendAdd(_) | Change::BackendBack(_)) {
+        if matches!(change, Change::BackendAdd(_) | Change::BackendBack(_) | Change::Start(_)) {
             self.learning_until = world.now + LEARNED;
         }
     }

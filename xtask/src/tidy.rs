@@ -57,6 +57,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("phalanx-config", &["phalanx-flow", "phalanx-forwarder", "phalanx-membership", "phalanx-netlink"]),
     ("phalanx-import", &["phalanx-config"]),
+    ("phalanx-kubernetes", &["phalanx-config", "phalanx-flow"]),
     ("phalanx-commands", &["phalanx-admin", "phalanx-config"]),
     ("phalanx-status", &["phalanx-admin", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
     (
@@ -117,6 +118,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-health",
             "phalanx-host",
             "phalanx-import",
+            "phalanx-kubernetes",
             "phalanx-lab",
             "phalanx-membership",
             "phalanx-netlink",
@@ -153,10 +155,12 @@ const ONLY_IN: &[(&str, &[&str])] = &[
             "phalanx-services",
             "phalanx-admin-server",
             "phalanx-commands",
+            "phalanx-kubernetes",
             "phalanx-lab",
         ],
     ),
     ("quinn", &["phalanx"]),
+    ("kube", &["phalanx-kubernetes"]),
 ];
 
 /// The methods that the `clippy.toml` of a sans-io crate must ban.

@@ -37,6 +37,7 @@ pub mod init;
 mod json;
 mod keepalived_terms;
 pub mod keys;
+mod kubernetes;
 pub mod log_levels;
 mod lookalike_characters;
 mod member;
@@ -82,6 +83,7 @@ pub use phalanx_forwarder::ForwarderKind;
 pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 
 pub use keys::ClusterKey;
+pub use kubernetes::{AddressPool, AddressRange, KubernetesConfig};
 pub use lookalike_characters::{counted, printable, shown};
 pub use server_name::server_name;
 pub use service_spec::{

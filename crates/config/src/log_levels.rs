@@ -32,9 +32,11 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 31] = [
+const CRATES: [&str; 34] = [
     "aya",
     "aya_obj",
+    "kube_client",
+    "kube_runtime",
     "netlink_packet_route",
     "netlink_sys",
     "phalanx",
@@ -51,6 +53,7 @@ const CRATES: [&str; 31] = [
     "phalanx_health",
     "phalanx_host",
     "phalanx_integration",
+    "phalanx_kubernetes",
     "phalanx_membership",
     "phalanx_netlink",
     // The name of `phalanx_replication` in version 0.1. Filters that use it remain valid.

@@ -284,6 +284,32 @@ pub enum HealthKind {
 }
 
 impl ServiceSpec {
+    /// Returns a service on one port, without backends and with the default of every other field.
+    pub fn new(name: String, socket: SocketAddr, protocol: Protocol, method: Method) -> Self {
+        Self {
+            name,
+            address: socket.ip(),
+            port: socket.port(),
+            last_port: socket.port(),
+            protocol,
+            method,
+            gue_port: crate::GUE_PORT,
+            gateway: None,
+            affinity: None,
+            allowed_sources: Vec::new(),
+            previous: None,
+            idle_timeout: defaults::idle_timeout(protocol),
+            linger: defaults::LINGER,
+            reset_linger: defaults::RESET_LINGER,
+            half_open_timeout: defaults::HALF_OPEN_TIMEOUT,
+            fragment: false,
+            local_percent: defaults::LOCAL_PERCENT,
+            all_down: AllDown::Use,
+            health: None,
+            backends: Vec::new(),
+        }
+    }
+
     /// Returns the service's identity.
     pub const fn key(&self) -> ServiceKey {
         ServiceKey { address: self.address, port: self.port, protocol: self.protocol.number() }

@@ -1,0 +1,105 @@
+//! The settings of the Kubernetes controller.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
+use phalanx_flow::Method;
+
+/// `[kubernetes]`: serves Services of type LoadBalancer. Its presence switches the controller on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KubernetesConfig {
+    /// The `spec.loadBalancerClass` of the Services to serve, default [`Self::DEFAULT_CLASS`].
+    pub class: String,
+    /// If true, Services without a class are served too; default false.
+    pub default_class: bool,
+    /// The kubeconfig file. Without one (the default), the controller uses the pod's service account.
+    pub kubeconfig: Option<PathBuf>,
+    /// The namespace of the allocator's Lease, default that of the pod or of the kubeconfig's context.
+    pub namespace: Option<String>,
+    /// The Node on which this member runs, default `$NODE_NAME`. It is `None` outside the cluster.
+    pub node: Option<String>,
+    /// The method by which packets reach the nodes: l2 (the default), ipip or gue.
+    pub method: Method,
+    /// The address pools, in the order in which they are used.
+    pub pools: Vec<AddressPool>,
+}
+
+impl KubernetesConfig {
+    /// The default of `kubernetes.class`.
+    pub const DEFAULT_CLASS: &str = "phalanx";
+}
+
+impl Default for KubernetesConfig {
+    fn default() -> Self {
+        Self {
+            class: Self::DEFAULT_CLASS.to_owned(),
+            default_class: false,
+            kubeconfig: None,
+            namespace: None,
+            node: None,
+            method: Method::L2,
+            pools: Vec::new(),
+        }
+    }
+}
+
+/// `[[kubernetes.pool]]`: addresses that Services receive as their VIPs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressPool {
+    /// The name by which a Service selects the pool. Required and unique.
+    pub name: String,
+    /// The pool's addresses, in the order in which they are allocated. They overlap no other pool's.
+    pub addresses: Vec<AddressRange>,
+    /// If false, only Services that request the pool or one of its addresses use it; default true.
+    pub auto_assign: bool,
+}
+
+/// One of `kubernetes.pool.addresses`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressRange {
+    /// `192.0.2.0/28`, or a single address. The network and broadcast addresses are allocated only on request.
+    Prefix(IpNet),
+    /// `192.0.2.100-192.0.2.120`: the first and the last address, of one family and in ascending order.
+    Span(IpAddr, IpAddr),
+}
+
+impl AddressRange {
+    /// Returns the first and the last address.
+    pub fn bounds(&self) -> (IpAddr, IpAddr) {
+        match *self {
+            Self::Prefix(prefix) => (prefix.network(), prefix.broadcast()),
+            Self::Span(first, last) => (first, last),
+        }
+    }
+
+    /// Returns true if `address` is in the range.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        let (first, last) = self.bounds();
+        (first..=last).contains(&address)
+    }
+
+    /// Returns the fewest prefixes that cover exactly the range.
+    pub fn prefixes(&self) -> Vec<IpNet> {
+        match *self {
+            Self::Prefix(prefix) => vec![prefix.trunc()],
+            Self::Span(IpAddr::V4(first), IpAddr::V4(last)) => {
+                IpSubnets::from(Ipv4Subnets::new(first, last, 0)).collect()
+            }
+            Self::Span(IpAddr::V6(first), IpAddr::V6(last)) => {
+                IpSubnets::from(Ipv6Subnets::new(first, last, 0)).collect()
+            }
+            Self::Span(..) => Vec::new(),
+        }
+    }
+}
+
+impl fmt::Display for AddressRange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Prefix(prefix) => write!(formatter, "{prefix}"),
+            Self::Span(first, last) => write!(formatter, "{first}-{last}"),
+        }
+    }
+}

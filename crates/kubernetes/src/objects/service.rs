@@ -1,0 +1,134 @@
+//! A Service of type LoadBalancer.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1 as api;
+use phalanx_config::{KubernetesConfig, Protocol};
+
+use super::{Family, Key, Request, annotations, created, parse_address};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Service {
+    pub(crate) key: Key,
+    pub(crate) uid: String,
+    /// `metadata.resourceVersion`, on which a write of the status is conditional.
+    pub(crate) version: String,
+    pub(crate) created: i64,
+    /// False if another load balancer serves it. Then only its addresses matter.
+    pub(crate) is_ours: bool,
+    pub(crate) families: Vec<Family>,
+    /// True with `ipFamilyPolicy: PreferDualStack`, for which one address is enough.
+    pub(crate) is_one_family_enough: bool,
+    pub(crate) ports: Vec<NamedPort>,
+    /// True with `externalTrafficPolicy: Local`.
+    pub(crate) is_local: bool,
+    pub(crate) has_affinity: bool,
+    /// `None` admits all clients, and an empty list admits none.
+    pub(crate) source_ranges: Option<Vec<IpNet>>,
+    pub(crate) source_range_error: Option<String>,
+    pub(crate) request: Result<Request, String>,
+    pub(crate) sharing_key: Option<String>,
+    pub(crate) status: Status,
+}
+
+/// One of `spec.ports`. Its name selects the EndpointSlices.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NamedPort {
+    pub(crate) name: String,
+    pub(crate) port: Port,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Port {
+    pub(crate) number: u16,
+    /// As the API spells it.
+    pub(crate) protocol: String,
+}
+
+/// `status.loadBalancer.ingress`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Status {
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The ports for which the addresses were allocated. It is empty if another load balancer wrote the status.
+    pub(crate) ports: Vec<Port>,
+    /// True if an address has `ipMode: Proxy`, for which kube-proxy installs no rule.
+    pub(crate) has_proxy_mode: bool,
+}
+
+impl Service {
+    /// Returns `None` if the Service is of another type.
+    pub(crate) fn read(service: api::Service, config: &KubernetesConfig) -> Option<Self> {
+        let spec = service.spec.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
+        let (key, created) = (Key::of(&service.metadata), created(&service.metadata));
+        let annotations = service.metadata.annotations.unwrap_or_default();
+        let families: Vec<Family> =
+            spec.ip_families.iter().flatten().filter_map(|family| Family::parse(family)).collect();
+        let (source_ranges, source_range_error) =
+            annotations::source_ranges(&annotations, &spec.load_balancer_source_ranges.unwrap_or_default());
+        let ports = spec.ports.into_iter().flatten().filter_map(|port| {
+            Some(NamedPort { name: port.name.unwrap_or_default(), port: Port::read(port.port, port.protocol)? })
+        });
+        let ingress = service.status.and_then(|status| status.load_balancer?.ingress).unwrap_or_default();
+        Some(Self {
+            key,
+            uid: service.metadata.uid.unwrap_or_default(),
+            version: service.metadata.resource_version.unwrap_or_default(),
+            created,
+            is_ours: spec.load_balancer_class.map_or(config.default_class, |class| class == config.class),
+            is_one_family_enough: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
+            ports: ports.collect(),
+            is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+            has_affinity: spec.session_affinity.as_deref() == Some("ClientIP"),
+            source_ranges,
+            source_range_error,
+            request: annotations::request(&annotations, spec.load_balancer_ip.as_deref(), &families),
+            families,
+            sharing_key: annotations::sharing_key(&annotations),
+            status: Status::read(&ingress),
+        })
+    }
+
+    /// Returns the ports without their names.
+    pub(crate) fn port_numbers(&self) -> impl Iterator<Item = &Port> {
+        self.ports.iter().map(|named| &named.port)
+    }
+
+    /// Returns true if a port was added since the addresses were allocated.
+    pub(crate) fn has_new_port(&self) -> bool {
+        !self.status.ports.is_empty() && self.port_numbers().any(|port| !self.status.ports.contains(port))
+    }
+
+    /// Orders Services from the oldest to the youngest, in the same way on every member.
+    pub(crate) const fn seniority(&self) -> (i64, &Key) {
+        (self.created, &self.key)
+    }
+}
+
+impl Port {
+    /// Returns `None` if Phalanx cannot forward the port's protocol.
+    pub(crate) fn supported_protocol(&self) -> Option<Protocol> {
+        match self.protocol.as_str() {
+            "TCP" => Some(Protocol::Tcp),
+            "UDP" => Some(Protocol::Udp),
+            _ => None,
+        }
+    }
+
+    fn read(number: i32, protocol: Option<String>) -> Option<Self> {
+        // In a `ServiceSpec`, port 0 would stand for all ports.
+        let number = u16::try_from(number).ok().filter(|number| *number != 0)?;
+        Some(Self { number, protocol: protocol.unwrap_or_else(|| "TCP".to_owned()) })
+    }
+}
+
+impl Status {
+    fn read(ingress: &[api::LoadBalancerIngress]) -> Self {
+        let ports = ingress.first().into_iter().flat_map(|entry| entry.ports.iter().flatten());
+        Self {
+            addresses: ingress.iter().filter_map(|entry| parse_address(entry.ip.as_deref()?)).collect(),
+            ports: ports.filter_map(|port| Port::read(port.port, Some(port.protocol.clone()))).collect(),
+            has_proxy_mode: ingress.iter().any(|entry| entry.ip_mode.as_deref() == Some("Proxy")),
+        }
+    }
+}

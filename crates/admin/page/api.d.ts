@@ -560,7 +560,7 @@ export interface Reload {
 export type ReloadTrigger = "signal" | "api";
 
 /** Where a service is defined. */
-export type ServiceSource = "file" | "api";
+export type ServiceSource = "file" | "api" | "kubernetes";
 
 /** The result of a change to the catalog. */
 export interface EditResult {

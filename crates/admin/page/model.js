@@ -201,7 +201,7 @@ export function overridden(override, when, source = "file") {
   const parts = [`${override.says}, set by ${override.author} on member ${override.member} at ${when}`];
   if (override.resets_in_ms !== null) parts.push(`connections are reset ${override.resets_in_ms > 0 ? `in ${roughDuration(override.resets_in_ms)}` : "now"}`);
   parts.push(override.ends_in_ms === null ? "no expiry" : `expires in ${roughDuration(override.ends_in_ms)}`);
-  if (override.file !== null) parts.push(`${source === "api" ? "the catalog" : "this member's configuration file"} has ${override.file}`);
+  if (override.file !== null) parts.push(`${{ file: "this member's configuration file", api: "the catalog", kubernetes: "Kubernetes" }[source]} has ${override.file}`);
   return parts.join("; ");
 }
 

@@ -15,7 +15,7 @@ import { counted, short } from "./units.js";
 const HEALTHY_SHOWN = 8;
 
 /** @type {Record<model.ServiceStatus["source"], string>} */
-const SOURCES = { file: "Defined in this member's configuration file", api: "Defined in the cluster's catalog" };
+const SOURCES = { file: "Defined in this member's configuration file", api: "Defined in the cluster's catalog", kubernetes: "Defined by a Kubernetes Service" };
 
 /**
  * Renders one card per service.

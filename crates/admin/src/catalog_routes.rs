@@ -79,7 +79,7 @@ pub(crate) async fn apply<S: CatalogSource>(
     tag = "catalog",
     path = "/v1/services/-/export",
     params(
-        ("source" = Option<String>, Query, nullable = false, description = "`api` (default), `file` or `all`"),
+        ("source" = Option<String>, Query, nullable = false, description = "`api` (default), `file`, `kubernetes` or `all`"),
         ConditionalHeaders,
     ),
     responses(
@@ -97,12 +97,15 @@ pub(crate) async fn export<S: CatalogSource>(
     let sources: &[ServiceSource] = match Parameters::of(&uri, &["source"])?.get("source") {
         None | Some("api") => &[ServiceSource::Api],
         Some("file") => &[ServiceSource::File],
-        Some("all") => &[ServiceSource::File, ServiceSource::Api],
-        Some(_) => return Err(ApiError::bad_parameter("source", "unknown source: use api, file or all")),
+        Some("kubernetes") => &[ServiceSource::Kubernetes],
+        Some("all") => &[ServiceSource::File, ServiceSource::Api, ServiceSource::Kubernetes],
+        Some(_) => {
+            return Err(ApiError::bad_parameter("source", "unknown source: use api, file, kubernetes or all"));
+        }
     };
     let mut preconditions = Preconditions::of(&headers)?;
-    if sources.contains(&ServiceSource::File) {
-        // The configuration file can change while the catalog's tag stays the same.
+    if sources != [ServiceSource::Api] {
+        // The other sources can change while the catalog's tag stays the same.
         preconditions.if_none_match = None;
     }
     let Tagged { value, etag } = source.export(sources).await;

@@ -12,6 +12,8 @@ pub enum ServiceSource {
     File,
     /// The cluster's catalog, which `phalanx apply` and the REST API change.
     Api,
+    /// A Kubernetes Service of type LoadBalancer.
+    Kubernetes,
 }
 
 /// The result of a change to the catalog.

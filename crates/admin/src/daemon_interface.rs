@@ -86,6 +86,8 @@ pub trait AdminSource: Send + Sync + 'static {
     fn explain(self: Arc<Self>, flow: FlowQuery) -> impl Future<Output = Explain> + Send;
     /// Returns whether this member is ready, and whether it is safe to lose.
     fn health(&self) -> Health;
+    /// Returns the parts of the daemon that have stalled, without blocking.
+    fn stalled(&self) -> Vec<&'static str>;
     /// Performs an operator's action, which may take a long time.
     fn act(self: Arc<Self>, action: Action) -> impl Future<Output = Result<Done, Refusal>> + Send;
     /// Returns all metrics, in any order.

@@ -78,6 +78,10 @@ metrics! {
     TAKEOVER_CONNECTIONS = Gauge "phalanx_takeover_connections" ["service"] "Connections of the whole cluster that go to the service's previous load balancer";
     TAKEOVER_QUIET = Gauge "phalanx_takeover_quiet_seconds" ["service"] "Time for which the cluster has received the VIP's traffic and sent none to the previous load balancer";
     TAKEOVER_SAFE = Gauge "phalanx_takeover_safe" ["service"] "1 if the service no longer needs its previous load balancer, else 0";
+    KUBERNETES_SYNCED = Gauge "phalanx_kubernetes_synced" [] "1 once this process has read all Services, EndpointSlices and Nodes, else 0";
+    KUBERNETES_API_UP = Gauge "phalanx_kubernetes_api_up" [] "1 while this member receives changes from the Kubernetes API server, else 0";
+    KUBERNETES_ALLOCATOR = Gauge "phalanx_kubernetes_allocator" [] "1 while this member allocates the addresses of Kubernetes Services, else 0";
+    KUBERNETES_PROBLEMS = Gauge "phalanx_kubernetes_problems" [] "Problems that keep Kubernetes Services from being served as written";
     HEALTH_CHECKS = Counter "phalanx_health_checks" ["service", "backend", "result"] "Health checks run, by result (good or bad)";
     REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records replicated to (out) and from (in) other members as flows change";
     REPLICATION_BEHIND = Gauge "phalanx_replication_behind" [] "1 while connections open faster than they are replicated, and until the member has caught up";

@@ -28,6 +28,7 @@ use crate::{actions, catalog_routes, connection_route, routes};
         routes::changes,
         routes::explain,
         routes::health,
+        routes::liveness,
         routes::metrics_text,
         actions::taken,
         actions::drain,

@@ -28,7 +28,10 @@ use crate::{actions, catalog_routes, connection_route, page};
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
 pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLevel) -> Router {
     // Routers poll `/healthz`, and the page must load before it can ask for a token.
-    let public = Router::new().route("/", get(index)).route("/healthz", get(health::<S>));
+    let public = Router::new()
+        .route("/", get(index))
+        .route("/healthz", get(health::<S>))
+        .route("/livez", get(liveness::<S>));
     let public = page::FILES
         .iter()
         .fold(public, |router, file| router.route(file.path, get(move || std::future::ready(file.answer()))));
@@ -50,13 +53,14 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
         .with_state(source)
 }
 
-/// Returns the routes for plain HTTP on a listener that has TLS. Only `/healthz` is answered, so that routers and
+/// Returns the routes for plain HTTP on a listener that has TLS. Only the probes are answered, so that routers and
 /// supervisors need no change when TLS is turned on.
 pub fn health_only_router<S: AdminSource>(source: Arc<S>) -> Router {
-    let error = "this listener answers only /healthz without TLS: use https://, or the Unix socket on the \
+    let error = "this listener answers only /healthz and /livez without TLS: use https://, or the Unix socket on the \
                  member's host";
     Router::new()
         .route("/healthz", get(health::<S>).fallback(no_method))
+        .route("/livez", get(liveness::<S>).fallback(no_method))
         .fallback(async move || ApiError::new(StatusCode::FORBIDDEN, error))
         .layer(middleware::from_fn(negotiate_problem_type))
         .with_state(source)
@@ -147,6 +151,26 @@ pub(crate) async fn health<S: AdminSource>(State(source): State<Arc<S>>) -> (Sta
     (status, Json(health))
 }
 
+/// Reports whether the daemon's loops are running. A supervisor restarts a member that keeps failing this probe.
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/livez",
+    security(()),
+    responses(
+        (status = 204, description = "No part of the daemon has stalled, although the member may not be ready"),
+        (status = 503, description = "A part of the daemon has not run for 2 s", body = Problem),
+    )
+)]
+pub(crate) async fn liveness<S: AdminSource>(State(source): State<Arc<S>>) -> Result<StatusCode, ApiError> {
+    let stalled = source.stalled();
+    if stalled.is_empty() {
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    let error = format!("stalled: {}; restart this member if that lasts", stalled.join(", "));
+    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error))
+}
+
 /// Returns the metrics, in the Prometheus text format or as OpenMetrics.
 #[utoipa::path(get, tag = "member", path = "/metrics", responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
 pub(crate) async fn metrics_text<S: AdminSource>(
@@ -177,7 +201,7 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name} or /v1/services/{name}/backends/{address}";
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name} or /v1/services/{name}/backends/{address}";
     ApiError::new(StatusCode::NOT_FOUND, error)
 }
 

@@ -249,6 +249,10 @@ impl AdminSource for Fake {
         }
     }
 
+    fn stalled(&self) -> Vec<&'static str> {
+        if self.ready { vec![] } else { vec!["the forwarder"] }
+    }
+
     fn health(&self) -> Health {
         let reasons = if self.ready { vec![] } else { vec!["the forwarder is not responding".to_owned()] };
         Health { ready: self.ready, safe_to_lose: false, reasons, notes: Vec::new() }
@@ -360,6 +364,16 @@ async fn healthz_returns_503_when_not_ready() {
     let (status, body) = ask("GET", "/healthz", false).await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(serde_json::from_str::<Health>(&body).unwrap().reasons.len(), 1);
+}
+
+#[tokio::test]
+async fn livez_names_what_has_stalled() {
+    assert_eq!(ask("GET", "/livez", true).await.0, StatusCode::NO_CONTENT);
+    let (status, body) = ask("GET", "/livez", false).await;
+    assert!(
+        status == StatusCode::SERVICE_UNAVAILABLE && body.contains("stalled: the forwarder"),
+        "{status} {body}"
+    );
 }
 
 #[tokio::test]

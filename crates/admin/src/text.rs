@@ -127,6 +127,7 @@ pub fn services(answer: &Services) -> String {
             match service.source {
                 ServiceSource::File => "file",
                 ServiceSource::Api => "api",
+                ServiceSource::Kubernetes => "kubernetes",
             }
             .to_owned(),
         ];

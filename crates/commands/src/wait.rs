@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use phalanx_admin::Health;
+use phalanx_admin::{Health, Members};
 use phalanx_config::printable;
 
 use crate::Connection;
@@ -27,6 +27,9 @@ pub struct Wait {
     /// Also wait until the member is safe to lose.
     #[arg(long)]
     safe: bool,
+    /// With --safe: also succeed if the member is ready and has no peer, because waiting cannot make it safe.
+    #[arg(long, requires = "safe")]
+    or_alone: bool,
     /// Give up after this time, with exit status 1.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -45,6 +48,9 @@ pub(crate) async fn wait(args: &Wait) -> anyhow::Result<ExitCode> {
             Ok(health) if health.ready && (health.safe_to_lose || !args.safe) => {
                 return Ok(print(&format!("the member is {goal}\n")));
             }
+            Ok(health) if health.ready && args.or_alone && is_alone(&client).await => {
+                return Ok(print("the member is ready, and has no peer\n"));
+            }
             Ok(health) => printable(&health.reasons.join("; ")),
             // The daemon may still be starting.
             Err(error) => causes(&error),
@@ -58,6 +64,11 @@ pub(crate) async fn wait(args: &Wait) -> anyhow::Result<ExitCode> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn is_alone(client: &Client) -> bool {
+    let members = client.call::<Members>(Request::get("/v1/members").timeout(REQUEST_TIMEOUT)).await;
+    members.is_ok_and(|view| view.members.len() == 1)
 }
 
 /// Returns the response of `/healthz`, which has the same body with status 200 and 503.

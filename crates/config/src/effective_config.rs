@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::{BackupSite, CacheMode, Config, LogFormat, OwnerSite, PinDir, Replicate, ServiceSpec};
+use super::{
+    BackupSite, CacheMode, Config, KubernetesConfig, LogFormat, OwnerSite, PinDir, Replicate, ServiceSpec,
+};
 use crate::definition::ServiceDefinition;
 use crate::to_definition::duration_text;
 
@@ -18,6 +20,8 @@ struct Shown<'a> {
     forwarder: Forwarder<'a>,
     admin: Admin<'a>,
     log: Log<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kubernetes: Option<Kubernetes<'a>>,
     service: Vec<ServiceDefinition>,
 }
 
@@ -96,6 +100,45 @@ struct Admin<'a> {
 struct Log<'a> {
     format: &'static str,
     level: &'a str,
+}
+
+#[derive(Serialize)]
+struct Kubernetes<'a> {
+    class: &'a str,
+    default_class: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kubeconfig: Option<&'a Path>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<&'a str>,
+    node: &'a str,
+    method: &'static str,
+    pool: Vec<Pool<'a>>,
+}
+
+#[derive(Serialize)]
+struct Pool<'a> {
+    name: &'a str,
+    addresses: Vec<String>,
+    auto_assign: bool,
+}
+
+impl<'a> Kubernetes<'a> {
+    fn of(config: &'a KubernetesConfig) -> Self {
+        let pools = config.pools.iter().map(|pool| Pool {
+            name: &pool.name,
+            addresses: pool.addresses.iter().map(ToString::to_string).collect(),
+            auto_assign: pool.auto_assign,
+        });
+        Self {
+            class: &config.class,
+            default_class: config.default_class,
+            kubeconfig: config.kubeconfig.as_deref(),
+            namespace: config.namespace.as_deref(),
+            node: config.node.as_deref().unwrap_or_default(),
+            method: crate::method_name(config.method),
+            pool: pools.collect(),
+        }
+    }
 }
 
 fn time<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
@@ -198,6 +241,7 @@ impl Config {
                 },
                 level: &log.level,
             },
+            kubernetes: self.kubernetes.as_ref().map(Kubernetes::of),
             service: services.iter().map(ServiceSpec::effective_definition).collect(),
         }
     }

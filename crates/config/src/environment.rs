@@ -33,6 +33,14 @@ pub trait Environment {
     fn program_problem(&self, _path: &Path) -> Option<String> {
         None
     }
+    /// Returns true if the program has the Kubernetes controller.
+    fn has_kubernetes(&self) -> bool {
+        true
+    }
+    /// Returns the default of `kubernetes.node`.
+    fn node_name(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The host's current routes. They can change at any moment, so they only cause a file to be rejected if it would cut
@@ -98,6 +106,14 @@ impl Environment for System {
 
     fn program_problem(&self, path: &Path) -> Option<String> {
         crate::script_check::problem_on_this_host(path)
+    }
+
+    fn has_kubernetes(&self) -> bool {
+        cfg!(feature = "kubernetes")
+    }
+
+    fn node_name(&self) -> Option<String> {
+        std::env::var("NODE_NAME").ok()
     }
 }
 

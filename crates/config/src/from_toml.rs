@@ -1,16 +1,16 @@
 //! Builds a [`Config`] from a TOML document, field by field, and checks the constraints between fields.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use phalanx_flow::FlowSeed;
 use toml::de::DeTable;
 
 use super::admin::admin;
 use super::environment::{EmptyEnvironment, Environment};
 use super::error::{ConfigError, ConfigErrorKind as Kind};
+use super::hash_seed::hash_seed;
 use super::host_checks::HostChecks;
+use super::kubernetes::{NodeDefaults, NodeRole, kubernetes};
 use super::lookalike_characters::{describe_stray, shown};
 use super::member::{MemberContext, member};
 use super::service::services;
@@ -26,7 +26,7 @@ use crate::log_levels::{EXPECTED, Levels};
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
 pub(super) static SCHEMA: Schema = Schema::new(|| {
-    let all = "[[service]]\n[service.health]\n[[service.backend]]";
+    let all = "[[kubernetes.pool]]\n[[service]]\n[service.health]\n[[service.backend]]";
     build_with_known(Path::new(""), all, &EmptyEnvironment, Purpose::Start).1.known
 });
 
@@ -35,6 +35,8 @@ pub(super) static SCHEMA: Schema = Schema::new(|| {
 pub(super) enum Purpose<'a> {
     /// A member starts, so that is an error.
     Start,
+    /// A member starts, and has learned the settings of its Kubernetes Node.
+    OnNode(&'a NodeDefaults),
     /// The file may be for other hosts, so it is checked as the first seed's.
     Check,
     /// The member runs with this configuration, and keeps its values.
@@ -77,8 +79,16 @@ fn config(
     let mut cluster_section = required(&mut root, "cluster");
     let cluster = cluster(&mut cluster_section, file, environment);
     cluster_section.finish();
+    let kubernetes = kubernetes(&mut root, file, environment);
+    let is_on_node = kubernetes.as_ref().is_some_and(|kubernetes| kubernetes.node.is_some());
+    let node = match purpose {
+        _ if !is_on_node || member_section.skip("seeds").is_some() => NodeRole::Unused,
+        Purpose::OnNode(defaults) => NodeRole::Known(defaults.clone()),
+        Purpose::Reload(running) if running.node_defaults().is_some() => running.node.clone(),
+        _ => NodeRole::Awaited,
+    };
     let (member, MemberContext { host, site_line }) =
-        member(&mut member_section, file, cluster.gossip_port, environment, purpose);
+        member(&mut member_section, file, (cluster.gossip_port, &node), environment, purpose);
     member_section.finish();
     let mut forwarder_section = root.section_or_empty("forwarder");
     let forwarder = forwarder(&mut forwarder_section, &host, environment, purpose);
@@ -90,7 +100,7 @@ fn config(
     let log = log(&mut log_section);
     log_section.finish();
     let services = services(&mut root, &host);
-    if services.is_empty() && member.state_dir.is_none() {
+    if services.is_empty() && member.state_dir.is_none() && kubernetes.is_none() {
         let message = "no service is defined: add a [[service]], or use `phalanx apply` and set member.state_dir to \
             store what it applies";
         root.warn(0, "service", message);
@@ -104,11 +114,18 @@ fn config(
         forwarder,
         admin,
         log,
+        kubernetes,
+        node,
         services,
         warnings: Vec::new(),
     };
     let ClusterConfig { owner_site, sites, .. } = &config.cluster;
-    if *owner_site == OwnerSite::Entry && !sites.is_empty() && !sites.contains(&config.member.site) {
+    let has_site = config.node != NodeRole::Awaited;
+    if *owner_site == OwnerSite::Entry
+        && has_site
+        && !sites.is_empty()
+        && !sites.contains(&config.member.site)
+    {
         let message = format!(
             "{} is not in cluster.sites: set this member's site to one of those names",
             shown(&config.member.site)
@@ -144,29 +161,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
             Err(error) => Err((Kind::Environment, format!("{} {error}", shown(&path.to_string_lossy())))),
         }
     });
-    let hash_seed = section.require("hash_seed", "\"<32 hexadecimal digits>\"", |value| {
-        let text = values::string(value)?;
-        let plain = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = plain.then(|| u128::from_str_radix(text, 16).ok()).flatten();
-        number.map(|number| FlowSeed([(number >> 64) as u64, number as u64])).ok_or_else(|| {
-            // Do not quote the value: it is close to the secret seed, and errors are logged.
-            let non_hex = text.chars().filter(|character| !character.is_ascii_hexdigit()).count();
-            let (digits, lookalike) = (text.chars().count() - non_hex, describe_stray(text));
-            let lookalike = lookalike.map(|lookalike| format!("; it contains {lookalike}")).unwrap_or_default();
-            let message = format!(
-                "expected exactly 32 hexadecimal digits, the same on all members, but found {digits} digits and \
-                 {non_hex} other characters{lookalike}"
-            );
-            (Kind::Value, message)
-        })
-    });
-    if let Some(at) = &hash_seed
-        && is_guessable(at.value)
-    {
-        let message = "this seed is easy to guess, which lets an attacker direct flows at one member: generate one \
-            with `phalanx keygen` (all members must change it at once, and every flow is rehashed)";
-        section.warn(at.line, "hash_seed", message);
-    }
+    let hash_seed = hash_seed(section, file);
     if let Some(At { value: (_, keys), line }) = &key_file
         && keys.len() > HANDOFF_KEYS
     {
@@ -207,7 +202,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         name: name.map(|at| at.value).unwrap_or_default(),
         key_file,
         keys,
-        hash_seed: hash_seed.map_or(FlowSeed([0; 2]), |at| at.value),
+        hash_seed,
         scoring,
         profile: section.choice("profile", &[("lan", Profile::Lan), ("wan", Profile::Wan)]),
         gossip_port: gossip.value,
@@ -269,16 +264,6 @@ fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec
 /// The number of keys that a member accepts on hand-offs: the current one and the previous one
 /// (`phalanx_forwarder::Handoff`).
 const HANDOFF_KEYS: usize = 2;
-
-/// Returns true if a seed is clearly not random: its bytes rise in equal steps, as in the manual's example, or few are
-/// distinct.
-fn is_guessable(seed: FlowSeed) -> bool {
-    let bytes: Vec<u8> = seed.0.iter().flat_map(|half| half.to_be_bytes()).collect();
-    let steps: BTreeSet<u8> = bytes.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])).collect();
-    let different: BTreeSet<&u8> = bytes.iter().collect();
-    // 16 random bytes nearly always have 15 or 16 distinct values. The chance of 8 or fewer is one in 30 million.
-    steps.len() == 1 || different.len() <= 8
-}
 
 fn forwarder(
     section: &mut Section<'_, '_>,

@@ -6,6 +6,11 @@ use std::path::PathBuf;
 
 use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use phalanx_flow::Method;
+use serde::{Deserialize, Serialize};
+
+mod section;
+
+pub(crate) use section::kubernetes;
 
 /// `[kubernetes]`: serves Services of type LoadBalancer. Its presence switches the controller on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +46,37 @@ impl Default for KubernetesConfig {
             node: None,
             method: Method::L2,
             pools: Vec::new(),
+        }
+    }
+}
+
+/// The defaults of `member.address`, `member.seeds` and `member.site` that a member's Node supplies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeDefaults {
+    /// The Node's address.
+    pub address: IpAddr,
+    /// The addresses of Nodes in the same family.
+    pub seeds: Vec<IpAddr>,
+    /// The Node's zone, which may be empty.
+    pub site: String,
+}
+
+/// The part that the member's Node has in its configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeRole {
+    /// The member is on no Node, or its file has seeds.
+    Unused,
+    /// The Node has not been read yet, so `[member]` and the interfaces are incomplete.
+    Awaited,
+    /// The Node has supplied these defaults.
+    Known(NodeDefaults),
+}
+
+impl NodeRole {
+    pub(crate) const fn defaults(&self) -> Option<&NodeDefaults> {
+        match self {
+            Self::Known(defaults) => Some(defaults),
+            Self::Unused | Self::Awaited => None,
         }
     }
 }

@@ -30,6 +30,7 @@ pub mod fixtures;
 mod forwarder_limits;
 mod from_toml;
 mod gateway;
+mod hash_seed;
 mod health_check;
 mod host_checks;
 mod http_check;
@@ -83,7 +84,7 @@ pub use phalanx_forwarder::ForwarderKind;
 pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 
 pub use keys::ClusterKey;
-pub use kubernetes::{AddressPool, AddressRange, KubernetesConfig};
+pub use kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
 pub use lookalike_characters::{counted, printable, shown};
 pub use server_name::server_name;
 pub use service_spec::{
@@ -132,6 +133,10 @@ pub struct Config {
     pub admin: AdminConfig,
     /// Settings of the daemon's log.
     pub log: LogConfig,
+    /// Settings of the Kubernetes controller, if the file has the section.
+    pub kubernetes: Option<KubernetesConfig>,
+    /// What the member's Kubernetes Node contributes to `member`.
+    pub node: NodeRole,
     /// The services, in the order of the configuration file.
     pub services: Vec<ServiceSpec>,
     /// Settings that are valid but risky, or that cannot work in the host's current state, ordered by line.
@@ -154,6 +159,21 @@ impl Config {
     /// its value.
     pub fn reload(&self) -> Result<Self, Vec<ConfigError>> {
         Self::load_for(&self.file, Purpose::Reload(self))
+    }
+
+    /// Returns the Node whose settings this configuration still lacks. [`Self::on_node`] adds them.
+    pub fn awaited_node(&self) -> Option<&str> {
+        self.kubernetes.as_ref()?.node.as_deref().filter(|_| self.node == NodeRole::Awaited)
+    }
+
+    /// Reads the file again, with the settings of the member's Node.
+    pub fn on_node(&self, defaults: &NodeDefaults) -> Result<Self, Vec<ConfigError>> {
+        Self::load_for(&self.file, Purpose::OnNode(defaults))
+    }
+
+    /// Returns the settings that the member's Node has supplied.
+    pub const fn node_defaults(&self) -> Option<&NodeDefaults> {
+        self.node.defaults()
     }
 
     fn load_for(path: &Path, purpose: Purpose<'_>) -> Result<Self, Vec<ConfigError>> {
@@ -212,6 +232,7 @@ impl Config {
             (self.forwarder == new_forwarder, "[forwarder]"),
             (self.admin == new.admin, "[admin]"),
             (self.log == new.log, "[log]"),
+            (self.kubernetes == new.kubernetes, "[kubernetes]"),
         ] {
             if !same {
                 fields.push(field);

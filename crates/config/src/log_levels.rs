@@ -32,9 +32,14 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 34] = [
+const CRATES: [&str; 44] = [
     "aya",
     "aya_obj",
+    "hyper_rustls",
+    "hyper_util",
+    "jiff",
+    "jiff_core",
+    "jni",
     "kube_client",
     "kube_runtime",
     "netlink_packet_route",
@@ -65,6 +70,11 @@ const CRATES: [&str; 34] = [
     "quinn",
     "quinn_proto",
     "quinn_udp",
+    "rustls",
+    "rustls_platform_verifier",
+    "tower",
+    "tower_http",
+    "tracing",
     "tracing_log",
     "tracing_subscriber",
     "xtask",

@@ -9,6 +9,7 @@ use phalanx_flow::MemberId;
 use crate::error::ConfigErrorKind as Kind;
 use crate::from_toml::Purpose;
 use crate::host_checks::{HostChecks, Origin};
+use crate::kubernetes::NodeRole;
 use crate::lookalike_characters::{describe_stray, shown};
 use crate::member_identity::{self, Derived, Underived};
 use crate::toml_reader::{At, Section};
@@ -25,17 +26,26 @@ pub(super) struct MemberContext<'a> {
 pub(super) fn member<'a>(
     section: &mut Section<'_, '_>,
     file: &Path,
-    gossip_port: u16,
+    (gossip_port, node): (u16, &NodeRole),
     environment: &'a dyn Environment,
     purpose: Purpose<'_>,
 ) -> (MemberConfig, MemberContext<'a>) {
     let weight = section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT);
-    let site = section.take("site", values::site);
+    let (defaults, line) = (node.defaults(), section.line());
+    let site =
+        section.take("site", values::site).or_else(|| Some(At { value: defaults?.site.clone(), line }));
     let cache = section.choice(
         "cache",
         &[("learned", CacheMode::Learned), ("off", CacheMode::Off), ("all", CacheMode::All)],
     );
-    let seeds = section.list("seeds", |text| seed(text, gossip_port)).unwrap_or_default();
+    let seeds = section.list("seeds", |text| seed(text, gossip_port)).unwrap_or_else(|| {
+        let seed = |address: &IpAddr| Seed { id: None, address: SocketAddr::new(*address, gossip_port) };
+        defaults
+            .iter()
+            .flat_map(|node| &node.seeds)
+            .map(|address| At { value: seed(address), line })
+            .collect()
+    });
     if seeds.len() > MAX_SEEDS {
         let message = format!("too many seeds ({}): list at most {MAX_SEEDS}", seeds.len());
         section.fail(section.line(), "seeds", Kind::Range, message);
@@ -56,9 +66,11 @@ pub(super) fn member<'a>(
 
     let seed_list: Vec<Seed> = seeds.iter().map(|at| at.value).collect();
     let written_id = section.take("id", values::member_id).map(|at| at.value);
-    let (address, origin) = match section.skip("address") {
-        Some(_) => (section.take("address", values::unicast), Origin::Named),
-        None => derive_address(section, &seed_list, written_id, environment, purpose),
+    let (address, origin) = match (section.skip("address"), node) {
+        (Some(_), _) => (section.take("address", values::unicast), Origin::Named),
+        (None, NodeRole::Known(node)) => (Some(At { value: node.address, line }), Origin::Named),
+        (None, NodeRole::Awaited) => (None, Origin::Assumed),
+        (None, NodeRole::Unused) => derive_address(section, &seed_list, written_id, environment, purpose),
     };
     let socket = address.as_ref().map(|at| SocketAddr::new(at.value, gossip_port));
     let own_id = written_id.or_else(|| Some(member_identity::id(&seed_list, socket?)));

@@ -75,7 +75,8 @@ pub struct ClusterConfig {
     pub key_file: PathBuf,
     /// The keys in the key file, in order. The first one encrypts, and all are accepted for decryption.
     pub keys: Vec<ClusterKey>,
-    /// Seed of the flow hash: 32 hexadecimal digits; *equal*. Required. Changing it moves every flow.
+    /// Seed of the flow hash: 32 hexadecimal digits; *equal*. Required, as `hash_seed` or in the
+    /// `hash_seed_file`. Changing it moves every flow.
     pub hash_seed: FlowSeed,
     /// The function that ranks members and backends, default rendezvous; *equal*.
     pub scoring: ScoringKind,

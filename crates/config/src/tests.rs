@@ -11,6 +11,7 @@ use crate::fixtures::{FakeHost, SMALL, good, parse};
 
 mod definitions;
 mod health_checks;
+mod kubernetes;
 mod mistakes;
 mod service_options;
 mod shared_file;

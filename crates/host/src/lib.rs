@@ -8,6 +8,7 @@ mod local_delivery;
 mod next_hops;
 pub mod path_mtu;
 mod path_mtu_icmp_listener;
+pub mod pool_blackhole;
 pub mod tc_ingress_monitor;
 
 pub use interfaces::InterfaceDriver;

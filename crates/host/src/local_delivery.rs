@@ -36,6 +36,9 @@ use self::replies::ReplyRouter;
 /// net/ipv4/fib_frontend.c). With an address, loose mode on that device is enough, and `all.rp_filter` can stay as it is.
 pub const PLACEHOLDER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 80, 1);
 
+/// The usual interfaces through which a server on this host receives clients' packets, besides the NICs.
+pub(crate) const DELIVERY_INTERFACES: [&str; 4] = [own_backend::IN, "phx-decap", "tunl0", "ip6tnl0"];
+
 /// The MTU of a delivery device: the largest possible, so that every packet fits and no reply is fragmented.
 const MTU: u16 = u16::MAX;
 

@@ -17,6 +17,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use phalanx_config::Config;
 use phalanx_control::Destinations;
 use phalanx_forwarder::Forwarder;
 use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
@@ -81,10 +82,10 @@ fn with_sources(destinations: &Destinations, sources: &[Option<IpAddr>]) -> Dest
 }
 
 impl NextHopDriver {
-    /// Starts resolving next hops for `forwarder`, which receives on `interfaces`. Their MTUs are capped by `path_mtus`.
+    /// Starts resolving next hops for `forwarder`, as configured in `config`. Their MTUs are capped by `path_mtus`.
     pub fn start(
         forwarder: Arc<dyn Forwarder>,
-        interfaces: &[String],
+        config: &Config,
         path_mtus: Arc<PathMtus>,
         notices: Notices,
     ) -> anyhow::Result<Self> {
@@ -97,8 +98,8 @@ impl NextHopDriver {
         let waker = monitor.waker();
         let task = Task {
             monitor,
-            local_backend: LocalBackend::start(waker.clone(), notices.clone())?,
-            nat_host_check: NatHostCheck::new(interfaces.to_vec()),
+            local_backend: LocalBackend::start(config, waker.clone(), notices.clone())?,
+            nat_host_check: NatHostCheck::new(config.forwarder.interfaces.clone()),
             resolver: Resolver::new(netlink, Arc::clone(&path_mtus)),
             path_mtus,
             forwarder,

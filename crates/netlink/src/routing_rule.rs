@@ -1,5 +1,7 @@
 //! Policy routing rules.
 
+use std::net::IpAddr;
+
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
@@ -19,7 +21,45 @@ pub struct Rule {
     pub priority: u32,
 }
 
+/// Identifies a group of rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RuleTag {
+    /// See [`Rule::priority`].
+    pub priority: u32,
+    /// The number that identifies the rules' creator.
+    pub protocol: u8,
+}
+
+/// A rule that drops the packets for a network that arrive on one interface and would be forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlackholeRule<'a> {
+    /// The group that the rule belongs to.
+    pub tag: RuleTag,
+    /// The destination network's address.
+    pub destination: IpAddr,
+    /// The prefix length in bits.
+    pub prefix: u8,
+    /// The name of the ingress interface, which need not exist yet.
+    pub interface: &'a str,
+}
+
 impl Netlink {
+    /// Adds a blackhole rule.
+    pub fn add_blackhole_rule(&mut self, rule: &BlackholeRule<'_>) -> Result<()> {
+        let mut message = blackhole_message(Family::of(rule.destination), rule.tag);
+        message.header.dst_len = rule.prefix;
+        message.attributes.push(RuleAttribute::Destination(rule.destination));
+        message.attributes.push(RuleAttribute::Iifname(rule.interface.to_owned()));
+        let operation = || format!("add the blackhole rule for {}/{}", rule.destination, rule.prefix);
+        self.request(&operation, RouteNetlinkMessage::NewRule(message), NLM_F_CREATE).map(drop)
+    }
+
+    /// Deletes one of the blackhole rules with this tag. Fails if there is none.
+    pub fn delete_blackhole_rule(&mut self, family: Family, tag: RuleTag) -> Result<()> {
+        let message = RouteNetlinkMessage::DelRule(blackhole_message(family, tag));
+        self.request(&|| "delete a blackhole rule".to_owned(), message, 0).map(drop)
+    }
+
     /// Adds a rule.
     pub fn add_rule(&mut self, rule: &Rule) -> Result<()> {
         self.request(
@@ -39,6 +79,15 @@ impl Netlink {
         )
         .map(drop)
     }
+}
+
+fn blackhole_message(family: Family, tag: RuleTag) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = family.to_kernel();
+    message.header.action = RuleAction::Blackhole;
+    message.attributes.push(RuleAttribute::Priority(tag.priority));
+    message.attributes.push(RuleAttribute::Protocol(tag.protocol.into()));
+    message
 }
 
 fn rule_message(rule: &Rule) -> RuleMessage {

@@ -66,9 +66,10 @@ pub fn check(file: &Path, show: Show) -> ExitCode {
             }
         };
     }
+    let member =
+        config.awaited_node().map_or_else(|| config.member.id.to_string(), |node| format!("on Node {node}"));
     output_lines.push(format!(
-        "{shown}: OK: member {} of cluster {}, {} service{}",
-        config.member.id,
+        "{shown}: OK: member {member} of cluster {}, {} service{}",
         config.cluster.name,
         config.services.len(),
         if config.services.len() == 1 { "" } else { "s" },
@@ -79,7 +80,9 @@ pub fn check(file: &Path, show: Show) -> ExitCode {
 /// Returns warnings about settings that are valid but risky. Each is one sentence without the final full stop.
 pub fn warnings(config: &Config) -> Vec<String> {
     let mut out = Vec::new();
-    if config.member.seeds.iter().all(|seed| seed.address.ip() == config.member.address) {
+    if config.awaited_node().is_none()
+        && config.member.seeds.iter().all(|seed| seed.address.ip() == config.member.address)
+    {
         out.push(
             "member.seeds: lists no other member, so this member runs alone until another one contacts it"
                 .to_owned(),

@@ -11,7 +11,9 @@ use phalanx_netlink::{Family, Netlink, Rule};
 use crate::daemon;
 use crate::output::{EXIT_USAGE, report_config_errors};
 use crate::output::{print, print_error};
-use phalanx_config::{Config, printable};
+use phalanx_config::{Config, ConfigError, printable};
+use phalanx_services::StateDirectory;
+use phalanx_status::Notices;
 
 /// The policy routing rule that version 0.1 used for health checks. A killed 0.1 daemon leaves it behind.
 const LEGACY_RULE: Rule = Rule { family: Family::V4, mark: 0x5058_0001, table: 0x5058, priority: 1000 };
@@ -25,6 +27,11 @@ enum DetachError {
     /// The daemon is running and has pinned nothing. Version 0.1 exits with status 0 here, and so does this one.
     #[error("{0}: the daemon is still running, so nothing was changed")]
     NothingLeftOver(String),
+    /// The member's address comes from its Kubernetes Node, and is not stored.
+    #[error(
+        "the member's address is not stored in member.state_dir, or its daemon is running: stop it, or set member.seeds"
+    )]
+    UnknownNode,
     /// A system call failed.
     #[error("{0}: {1}")]
     System(String, io::Error),
@@ -43,7 +50,8 @@ impl DetachError {
 pub(crate) fn command(file: &Path, pin_dir: Option<PathBuf>) -> ExitCode {
     let removed = match pin_dir {
         Some(directory) => detach_pins(&directory).map(Vec::from_iter),
-        None => match Config::load(file) {
+        None => match Config::load(file).and_then(on_stored_node) {
+            Ok(config) if config.awaited_node().is_some() => Err(DetachError::UnknownNode),
             Ok(config) => detach_all(&config),
             Err(errors) => return report_config_errors(&errors),
         },
@@ -56,6 +64,15 @@ pub(crate) fn command(file: &Path, pin_dir: Option<PathBuf>) -> ExitCode {
             print_error(&format!("phalanx: {error}"));
             ExitCode::from(EXIT_USAGE)
         }
+    }
+}
+
+/// Completes a configuration with the settings that its Kubernetes Node supplied to the daemon's last run.
+fn on_stored_node(config: Config) -> Result<Config, Vec<ConfigError>> {
+    let stored = |node| StateDirectory::open(&config, &Notices::default())?.node_defaults(node);
+    match config.awaited_node().and_then(stored) {
+        Some(defaults) => config.on_node(&defaults),
+        None => Ok(config),
     }
 }
 
@@ -102,6 +119,9 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
     }
     if phalanx_host::own_backend::remove() {
         removed.push("removed the interfaces for the local backend".to_owned());
+    }
+    if config.kubernetes.is_some() && phalanx_host::pool_blackhole::remove() {
+        removed.push("removed the blackhole rules of the address pools".to_owned());
     }
     if delete_legacy_rules() {
         removed.push("removed the ip rule for health checks".to_owned());

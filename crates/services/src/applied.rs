@@ -109,7 +109,7 @@ pub(crate) fn make_names_unique(services: &mut [ServiceSpec]) -> Vec<String> {
         if !taken.insert(service.name.clone()) {
             let shown = distinct_name(service);
             renamed.push(format!(
-                "two services are named {}, so the applied one on {} is shown as {shown}: rename or remove one",
+                "two services are named {}, so the one on {} is shown as {shown}: rename or remove one",
                 service.name,
                 describe(service)
             ));

@@ -1,5 +1,6 @@
-//! The union of the file's services and the applied ones, and the effect of overrides on it.
+//! The union of the file's, the applied and the Kubernetes services, and the effect of overrides on it.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -9,40 +10,50 @@ use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
 use phalanx_flow::MemberId;
 
 use crate::applied::make_names_unique;
-use crate::resolution::resolve;
+use crate::kubernetes::KubernetesServices;
+use crate::resolution::{resolve, resolve_kubernetes};
 
 /// The configured values of the settings that overrides can change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Configured {
-    /// The file's services, followed by the applied ones that are in force.
+    /// The file's services, followed by the applied and then the Kubernetes ones that are in force.
     pub services: Vec<ServiceSpec>,
     /// The member's weight in the configuration file.
     pub weight: u32,
     /// All applied services, including those that are not in force here.
     pub applied: Arc<Vec<ServiceSpec>>,
-    /// One sentence for each applied service that is not in force as written.
+    /// All services from Kubernetes, including those that are not in force here.
+    pub kubernetes: Arc<KubernetesServices>,
+    /// One sentence for each applied or Kubernetes service that is not in force as written.
     pub conflicts: Vec<String>,
     /// The digest of `services`, which the member gossips. It ignores overrides, so that members with equal services
     /// report no mismatch while one spreads.
     pub backends_digest: u64,
     /// The number of services that are from the file.
     from_file: usize,
+    /// The index of the first service from Kubernetes.
+    first_of_kubernetes: usize,
 }
 
 impl Configured {
     /// Combines a configuration, as read from its file, with the applied services. The file wins a conflict, so a
     /// service can move to the catalog without an outage: it is applied first, and then deleted from the files.
-    pub fn new(file: &Config, applied: Arc<Vec<ServiceSpec>>) -> Self {
+    /// Kubernetes comes last.
+    pub fn new(file: &Config, applied: Arc<Vec<ServiceSpec>>, kubernetes: Arc<KubernetesServices>) -> Self {
         let (in_force, mut conflicts) = resolve(file, &applied);
         let mut services = file.services.clone();
         services.extend(in_force);
+        let first_of_kubernetes = services.len();
+        conflicts.extend(resolve_kubernetes(file, &mut services, &kubernetes.services));
         conflicts.extend(make_names_unique(&mut services));
         Self {
             backends_digest: backends_digest(&services),
             services,
             weight: file.member.weight,
             applied,
+            kubernetes,
             conflicts,
+            first_of_kubernetes,
             from_file: file.services.len(),
         }
     }
@@ -52,9 +63,33 @@ impl Configured {
         &self.services[..self.from_file]
     }
 
+    /// The services in force that are from the file or applied.
+    pub fn outside_kubernetes(&self) -> &[ServiceSpec] {
+        &self.services[..self.first_of_kubernetes]
+    }
+
+    /// The services in force that are from Kubernetes.
+    pub fn kubernetes_services(&self) -> &[ServiceSpec] {
+        &self.services[self.first_of_kubernetes..]
+    }
+
+    /// Returns the services with the active overrides applied. Kubernetes services also drain the nodes of the members
+    /// with the addresses `lost`.
+    pub fn effective(&self, overrides: &Overrides, now: Instant, lost: &[IpAddr]) -> Vec<ServiceSpec> {
+        let mut services = with_overrides(overrides, now, &self.services);
+        self.kubernetes.drain_lost_nodes(&mut services[self.first_of_kubernetes..], lost);
+        services
+    }
+
     /// The source of the service at this index of `services`.
     pub const fn source(&self, index: usize) -> ServiceSource {
-        if index < self.from_file { ServiceSource::File } else { ServiceSource::Api }
+        if index < self.from_file {
+            ServiceSource::File
+        } else if index < self.first_of_kubernetes {
+            ServiceSource::Api
+        } else {
+            ServiceSource::Kubernetes
+        }
     }
 
     /// Formats the configured value for `subject` like an override's value. Returns `None` if there is no such subject.
@@ -75,7 +110,7 @@ impl Configured {
 }
 
 /// Returns the configured services with the active overrides applied.
-pub fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec]) -> Vec<ServiceSpec> {
+fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec]) -> Vec<ServiceSpec> {
     let mut services = configured.to_vec();
     for (subject, record) in overrides.active(now) {
         let Subject::Backend(key, backend_key) = subject else { continue };
@@ -131,11 +166,68 @@ mod tests {
         let same_identity = ServiceSpec { name: "moved".to_owned(), ..web.clone() };
         let same_name = web.clone().with_port(9);
         let own_address = ServiceSpec { name: "own".to_owned(), address: file.member.address, ..web.clone() };
-        let configured = Configured::new(&file, Arc::new(vec![same_identity, same_name, own_address]));
+        let configured =
+            Configured::new(&file, Arc::new(vec![same_identity, same_name, own_address]), Arc::default());
         assert_eq!(configured.file_services(), file.services);
         let [applied] = &configured.services[file.services.len()..] else { panic!("{configured:?}") };
         assert!(applied.port == 9 && applied.name.starts_with(&format!("{}-", web.name)), "{applied:?}");
         assert_eq!(configured.source(file.services.len()), ServiceSource::Api);
         assert_eq!(configured.conflicts.len(), 3);
+    }
+
+    /// Combines the minimal file, an applied service on port 81 and these Kubernetes services.
+    fn with_kubernetes(services: Vec<ServiceSpec>, nodes: Vec<Vec<IpAddr>>) -> Configured {
+        let file = small("");
+        let applied = ServiceSpec { name: "applied".to_owned(), ..file.services[0].clone().with_port(81) };
+        let kubernetes = KubernetesServices { services: Arc::new(services), nodes, is_provisional: false };
+        Configured::new(&file, Arc::new(vec![applied]), Arc::new(kubernetes))
+    }
+
+    fn of_kubernetes(port: u16) -> ServiceSpec {
+        ServiceSpec { name: format!("default.web.{port}"), ..small("").services.remove(0).with_port(port) }
+    }
+
+    #[test]
+    fn kubernetes_loses_only_its_conflicting_services() {
+        let own = ServiceSpec { address: small("").member.address, ..of_kubernetes(83) };
+        let configured =
+            with_kubernetes(vec![of_kubernetes(80), of_kubernetes(81), of_kubernetes(82), own], Vec::new());
+        assert_eq!(configured.kubernetes_services(), [of_kubernetes(82)]);
+        assert_eq!(
+            [0, 1, 2].map(|index| configured.source(index)),
+            [ServiceSource::File, ServiceSource::Api, ServiceSource::Kubernetes]
+        );
+        let [file, applied, _own] = &configured.conflicts[..] else { panic!("{:?}", configured.conflicts) };
+        assert!(file.contains("default.web.80") && applied.contains("service applied"), "{file} {applied}");
+    }
+
+    #[test]
+    fn kubernetes_services_beyond_the_limits_are_left_out() {
+        let template = of_kubernetes(80);
+        let on = |number: u32| ServiceSpec {
+            name: number.to_string(),
+            address: std::net::Ipv4Addr::from_bits(0x0b00_0000 + number).into(),
+            ..template.clone()
+        };
+        let configured =
+            with_kubernetes((0..).map(on).take(phalanx_forwarder::MAX_VIPS).collect(), Vec::new());
+        assert_eq!(
+            (configured.kubernetes_services().len(), configured.conflicts.len()),
+            (phalanx_forwarder::MAX_VIPS - 1, 1)
+        );
+    }
+
+    #[test]
+    fn lost_member_drains_its_node_only_in_kubernetes_services() {
+        let mut service = of_kubernetes(82);
+        let node = service.backends[0].address;
+        service.backends.push(phalanx_config::BackendSpec {
+            address: [10, 0, 2, 22].into(),
+            ..service.backends[0].clone()
+        });
+        let mut configured = with_kubernetes(vec![service.clone()], vec![vec![node]]);
+        configured.services[0].backends = service.backends;
+        let effective = configured.effective(&Overrides::default(), Instant::now(), &[node]);
+        assert_eq!([0, 2].map(|index| effective[index].backends[0].drain), [false, true]);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, FieldError, Refusal, Tags};
 use phalanx_catalog::Author;
 use phalanx_config::{
-    BackendSpec, ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceSpec, Validated,
+    BackendSpec, Claims, ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceSpec, Validated,
     Validator, check_limits, first, nearest, parse_socket, shown,
 };
 use phalanx_forwarder::BackendKey;
@@ -20,6 +20,8 @@ pub(crate) struct Editor<'a> {
     pub(crate) applied: &'a Applied,
     /// The services of this member's configuration file.
     pub(crate) file: &'a [ServiceSpec],
+    /// The services in force that are from Kubernetes.
+    pub(crate) kubernetes: &'a [ServiceSpec],
     pub(crate) validator: Validator<'a>,
     pub(crate) forwarder: ForwarderKind,
     pub(crate) member: u32,
@@ -176,6 +178,11 @@ impl Editor<'_> {
                     "service {name} is defined in the configuration file: edit the file on each member, or move the \
                      service to the catalog with `phalanx apply`"
                 ))
+            } else if self.kubernetes.iter().any(|service| service.name == name) {
+                Refusal::Conflict(format!(
+                    "service {name} is defined in Kubernetes: change its Service with kubectl, or use `phalanx drain` for \
+                     one of its nodes"
+                ))
             } else {
                 unknown_service(name, self.applied.services.iter().chain(self.file))
             })
@@ -206,6 +213,7 @@ impl Editor<'_> {
                     format!("the configuration file has a service {name} on {other}: choose another name");
                 return Err(invalid("service.name", message));
             }
+            self.check_against_kubernetes(service, warnings)?;
         }
         let in_force = |applied: &Applied| -> Vec<ServiceSpec> {
             let applied = applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
@@ -233,6 +241,32 @@ impl Editor<'_> {
                 if !errors.is_empty() && !only_removes {
                     return Err(refusal(errors));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses the name of a Kubernetes service, and warns about each one that `service` would displace.
+    fn check_against_kubernetes(
+        &self,
+        service: &ServiceSpec,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), EditRefusal> {
+        let mut claims = Claims::default();
+        let _ = claims.claim_ports(service, 0);
+        for other @ ServiceSpec { name, .. } in self.kubernetes {
+            if *name == service.name {
+                let message = format!(
+                    "service {name} is defined in Kubernetes: change its Service with kubectl, or choose another name"
+                );
+                return Err(invalid("service.name", message));
+            }
+            if other.address == service.address && claims.claim_ports(other, 1).is_err() {
+                warnings.push(format!(
+                    "applied service {} takes {} from Kubernetes service {name}",
+                    service.name,
+                    describe(other)
+                ));
             }
         }
         Ok(())

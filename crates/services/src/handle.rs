@@ -41,8 +41,16 @@ pub struct CatalogHandle {
 }
 
 impl CatalogHandle {
-    /// The summary that this member gossips.
-    pub fn summary(&self) -> CatalogSummary {
+    /// The summary that this member gossips. A member joins only once it has caught up with Kubernetes too.
+    pub fn summary_with(&self, configured: &Configured) -> CatalogSummary {
+        let summary = self.summary();
+        CatalogSummary {
+            has_caught_up: summary.has_caught_up && !configured.kubernetes.is_provisional,
+            ..summary
+        }
+    }
+
+    fn summary(&self) -> CatalogSummary {
         self.published.borrow().summary
     }
 
@@ -95,7 +103,8 @@ impl CatalogHandle {
         let of = |source, services| if sources.contains(&source) { services } else { &[][..] };
         let all = of(ServiceSource::File, configured.file_services())
             .iter()
-            .chain(of(ServiceSource::Api, &applied.services));
+            .chain(of(ServiceSource::Api, &applied.services))
+            .chain(of(ServiceSource::Kubernetes, configured.kubernetes_services()));
         let mut keys = HashSet::new();
         let mut services: Vec<ServiceSpec> =
             all.filter(|service| keys.insert(service.key())).cloned().collect();
@@ -115,7 +124,12 @@ impl CatalogHandle {
         if let Some(service) = applied.find(name) {
             return Ok(Tagged { value: service.definition(), etag: applied.etag_of(&identity(service)) });
         }
-        match configured.file_services().iter().find(|service| service.name == name) {
+        match configured
+            .file_services()
+            .iter()
+            .chain(configured.kubernetes_services())
+            .find(|service| service.name == name)
+        {
             Some(service) => Ok(Tagged { value: service.definition(), etag: None }),
             None => Err(unknown_service(name, configured.services.iter())),
         }

@@ -4,7 +4,8 @@
 //!   admin API ─► CatalogHandle ─► CatalogDriver ◄─► the peers' drivers
 //!                                   │        │
 //!                      state directory       applied services ─┐
-//!                                            file's services ──┴─► Configured ─► overrides ─► control task
+//!                                            file's services ──┼─► Configured ─► overrides ─► control task
+//!                                        Kubernetes services ──┘
 //! ```
 //! [`CatalogDriver`] owns the member's replica of the catalog (`phalanx-catalog`), and sees the rest of the daemon only
 //! through [`Daemon`]. `docs/design/catalog.md` describes the design.
@@ -15,15 +16,17 @@ mod difference;
 mod driver;
 mod edit;
 mod handle;
+mod kubernetes;
 mod lag;
 mod override_store;
 mod protocol;
 mod resolution;
 mod store;
 
-pub use configured::{Configured, format_value, with_overrides};
+pub use configured::{Configured, format_value};
 pub use driver::{CatalogDriver, Daemon};
 pub use handle::CatalogHandle;
+pub use kubernetes::KubernetesServices;
 pub use override_store::OverrideStore;
 pub use protocol::CatalogRequest;
 pub use store::StateDirectory;

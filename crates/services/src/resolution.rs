@@ -1,11 +1,11 @@
-//! Decides which applied services and backends can be in force beside the file's.
+//! Decides which applied services, their backends and Kubernetes services can be in force beside the file's.
 //!
 //! An edit that causes a conflict is refused, but a reload of the file or a concurrent write on another member can
 //! still cause one. The result depends only on the file and the services' content, so all members agree on it.
 
 use std::collections::HashMap;
 
-use phalanx_config::{Claims, Config, ServiceSpec};
+use phalanx_config::{Claims, Config, ServiceSpec, check_limits};
 
 use crate::applied::describe;
 
@@ -29,6 +29,51 @@ pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpe
     let mut admitted: HashMap<usize, ServiceSpec> =
         by_priority.into_iter().filter_map(|holder| Some((holder, resolver.admit(holder)?))).collect();
     (holders.filter_map(|holder| admitted.remove(&holder)).collect(), resolver.conflicts)
+}
+
+/// Appends to `services` those from Kubernetes that can be in force beside them. Returns a sentence for each conflict.
+pub(crate) fn resolve_kubernetes(
+    file: &Config,
+    services: &mut Vec<ServiceSpec>,
+    kubernetes: &[ServiceSpec],
+) -> Vec<String> {
+    let (mut claims, mut conflicts, others) = (Claims::default(), Vec::new(), services.len());
+    if kubernetes.is_empty() {
+        return conflicts;
+    }
+    for (holder, service) in services.iter().enumerate() {
+        let _ = claims.claim_ports(service, holder);
+    }
+    for service in kubernetes {
+        let reason = if service.address == file.member.address {
+            "its VIP is this member's address: give it another".to_owned()
+        } else if let Err(earlier) = claims.claim_ports(service, services.len()) {
+            format!(
+                "service {} has {}: change or remove one",
+                services[earlier].name,
+                describe(&services[earlier])
+            )
+        } else {
+            services.push(service.clone());
+            continue;
+        };
+        conflicts.push(format!("Kubernetes service {} is not in force, because {reason}", service.name));
+    }
+    // The forwarder would refuse all changes, also those of the services that fit.
+    if let Err(error) = check_limits(file.forwarder.kind, services) {
+        // All members must leave out the same ones. Pools are used from the bottom, so the highest VIPs are mostly new.
+        services[others..].sort_by_key(ServiceSpec::socket);
+        let lengths: Vec<usize> = (others + 1..=services.len()).collect();
+        let fitting =
+            lengths.partition_point(|length| check_limits(file.forwarder.kind, &services[..*length]).is_ok());
+        if let Some(first) = services.drain(others + fitting..).next() {
+            conflicts.push(format!(
+                "Kubernetes service {} and those with higher VIPs are not in force: {error}",
+                first.name
+            ));
+        }
+    }
+    conflicts
 }
 
 struct Resolver<'a> {

@@ -16,12 +16,15 @@ fn tokens() -> Tokens {
     Tokens::parse("ci read-write secret-of-the-writer\ngrafana read-only secret-of-the-reader").unwrap()
 }
 
-/// Returns a request for every operation in the OpenAPI document except `/healthz`, so that no new route is missed.
+/// Returns a request for every operation in the OpenAPI document except the probes, so that no new route is missed.
 async fn documented_requests() -> Vec<String> {
     let description = send(&AccessLevel::ReadWrite, "GET /openapi.json", &[], "").await.json();
     let mut lines = vec!["GET /openapi.json".to_owned()];
-    for (path, item) in
-        description["paths"].as_object().unwrap().iter().filter(|(path, _)| *path != "/healthz")
+    for (path, item) in description["paths"]
+        .as_object()
+        .unwrap()
+        .iter()
+        .filter(|(path, _)| !["/healthz", "/livez"].contains(&path.as_str()))
     {
         let target = path.replace("{name}", "web").replace("{address}", "10.0.2.21");
         lines.extend(
@@ -64,9 +67,10 @@ async fn healthz_and_the_page_need_no_token() {
 }
 
 #[tokio::test]
-async fn plain_http_beside_tls_answers_only_healthz() {
+async fn plain_http_beside_tls_answers_only_the_probes() {
     let plain = health_only_router(Arc::new(Fake { ready: true }));
     assert_eq!(send_to(plain.clone(), "GET /healthz", &[], "").await.status, 200);
+    assert_eq!(send_to(plain.clone(), "GET /livez", &[], "").await.status, 204);
     for line in documented_requests().await {
         let reply = send_to(plain.clone(), &line, &[WRITER], "").await;
         assert!(reply.status == 403 && reply.text.contains("https://"), "{line}: {}", reply.text);

@@ -14,8 +14,8 @@ use crate::output::{print, print_json};
 /// The arguments of `phalanx export`.
 #[derive(Debug, clap::Args)]
 pub struct Export {
-    /// The services to print: the applied ones (api), those of the daemon's configuration file, or all that are in force.
-    #[arg(long, default_value = "api", value_parser = ["api", "file", "all"])]
+    /// The services to print: the applied ones (api), those of the daemon's configuration file or of Kubernetes, or all that are in force.
+    #[arg(long, default_value = "api", value_parser = ["api", "file", "kubernetes", "all"])]
     source: String,
     /// Write the catalog's entity tag to this file, for `phalanx apply --if-match`.
     #[arg(long, value_name = "FILE")]

@@ -21,7 +21,7 @@ use super::{DeliveryDevice, MTU, PLACEHOLDER_ADDRESS, second_mac};
 
 /// The two ends of the veth pair.
 const OUT: &str = "phx-out";
-const IN: &str = "phx-in";
+pub(super) const IN: &str = "phx-in";
 
 /// The kernel's devices that decapsulate IPv4 packets from any sender.
 const FALLBACK_TUNNELS: [&str; 2] = ["tunl0", "ip6tnl0"];

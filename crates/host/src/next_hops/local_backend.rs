@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::Context as _;
+use phalanx_config::Config;
 use phalanx_control::{Destination, Destinations};
+use phalanx_flow::Method;
 use phalanx_forwarder::{Forwarder, NextHops};
 use phalanx_netlink::{Mac, Netlink, Waker};
 use phalanx_status::{Notices, Severity, notice};
@@ -30,14 +32,20 @@ pub(super) struct LocalBackend {
     netlink: Netlink,
     notices: Notices,
     second_macs: SecondMacs,
+    /// The member's address, if its host is a Kubernetes node that is reached by `l2`. A node counts as a backend even
+    /// without pods, because other members may learn of a pod first, or while this member is away.
+    node: Option<IpAddr>,
     l2_peers: Option<BTreeSet<[u8; 6]>>,
 }
 
 impl LocalBackend {
     /// Starts the delivery to backends on this host. `waker` is woken when [`Self::take_change`] has a change to return.
-    pub(super) fn start(waker: Waker, notices: Notices) -> anyhow::Result<Self> {
+    pub(super) fn start(config: &Config, waker: Waker, notices: Notices) -> anyhow::Result<Self> {
         let second_macs = SecondMacs::start(waker).context("cannot open a packet socket")?;
-        Ok(Self { netlink: Netlink::open()?, notices, second_macs, l2_peers: None })
+        let is_node =
+            config.kubernetes.as_ref().is_some_and(|own| own.node.is_some() && own.method == Method::L2);
+        let node = is_node.then_some(config.member.address);
+        Ok(Self { netlink: Netlink::open()?, notices, second_macs, node, l2_peers: None })
     }
 
     /// Returns true once after the effect of [`Self::use_second_macs`] has changed.
@@ -68,6 +76,7 @@ impl LocalBackend {
     ) {
         let (l2, tunnelled): (Vec<Destination>, Vec<Destination>) =
             local.backends.iter().partition(|backend| backend.is_on_link());
+        let l2: Vec<IpAddr> = l2.iter().map(|backend| backend.address).chain(self.node).collect();
         let peer_macs = if l2.is_empty() { &[][..] } else { &local.member_macs };
         let mut known = self.l2_peers.take().filter(|known| known.len() < MAX_REMEMBERED).unwrap_or_default();
         known.extend(peer_macs);
@@ -99,16 +108,16 @@ impl LocalBackend {
     }
 
     /// Gives a second MAC address to exactly the interfaces that have the addresses of `backends`.
-    fn accept_second_macs(&mut self, backends: &[Destination]) -> anyhow::Result<()> {
+    fn accept_second_macs(&mut self, backends: &[IpAddr]) -> anyhow::Result<()> {
         let addresses = if backends.is_empty() { Vec::new() } else { self.netlink.addresses()? };
         let mut ports = BTreeSet::new();
         for backend in backends {
             let mut own = Vec::new();
-            for address in addresses.iter().filter(|address| address.address == backend.address) {
+            for address in addresses.iter().filter(|address| address.address == *backend) {
                 let link = self.netlink.link_by_index(address.index)?;
                 own.extend(link.mac.filter(|_| link.ethernet && !link.loopback).map(|mac| (link.index, mac)));
             }
-            anyhow::ensure!(!own.is_empty(), "no Ethernet interface has the address {}", backend.address);
+            anyhow::ensure!(!own.is_empty(), "no Ethernet interface has the address {backend}");
             ports.extend(own);
         }
         self.second_macs.set_own(&mut self.netlink, &ports)

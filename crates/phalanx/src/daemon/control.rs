@@ -117,6 +117,8 @@ pub struct State {
     warnings: BTreeMap<String, Instant>,
     /// Problems that the view currently shows, by notice topic, and when each began.
     view_problems: BTreeMap<String, Instant>,
+    /// When the services from Kubernetes last changed.
+    kubernetes_changed_at: Option<Instant>,
     /// The restart checkpoint that was last stored with the forwarder's flow table.
     checkpoint: Vec<u8>,
     counters: DriverCounters,
@@ -370,6 +372,7 @@ impl ControlDriver {
         match request {
             Request::Reload(config, reply) => self.reload(NewSource::File(config), reply),
             Request::Install(applied, reply) => self.reload(NewSource::Applied(applied), reply),
+            Request::Kubernetes(services, reply) => self.reload(NewSource::Kubernetes(services), reply),
             Request::ReloadRefused(error) => {
                 self.state.counters.reloads_refused += 1;
                 self.add_to_history(phalanx_admin::ChangeLevel::Error, &format!("reload refused: {error}"));

@@ -7,6 +7,8 @@ mod clock_steps;
 mod compatibility;
 pub mod control;
 mod forwarder;
+#[cfg_attr(not(feature = "kubernetes"), path = "without_kubernetes.rs")]
+mod kubernetes;
 pub mod membership;
 mod operator_request;
 mod panics;
@@ -39,9 +41,11 @@ use tokio::sync::mpsc;
 
 use self::control::{ControlDriver, End, Inboxes, State};
 pub use self::forwarder::{detach, pin_directory};
+use self::kubernetes::Kubernetes;
 use self::membership::{MembershipDriver, XDP_LEASE};
 use self::peers::{Identity, Peers};
 use self::restart_checkpoint::Resumed;
+use self::signals::Termination;
 pub use self::signals::hold_reloads;
 use self::state_snapshot::{DaemonState, DriverCounters, Status};
 use self::status::Source;
@@ -50,9 +54,10 @@ use crate::limits;
 use phalanx_advertise::{Advertiser, L2Announcer, Routes};
 use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
 use phalanx_health::{HealthDriver, HealthTable, ProbeSender};
+use phalanx_host::pool_blackhole::PoolBlackhole;
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, drop_after_leave, tc_ingress_monitor};
-use phalanx_services::Configured;
-use phalanx_status::{Lease, Readiness};
+use phalanx_services::{Configured, KubernetesServices, StateDirectory};
+use phalanx_status::{Lease, Notices, Readiness};
 
 /// The reason why the daemon exited.
 #[derive(Debug)]
@@ -87,21 +92,57 @@ pub fn run(config: Config) -> anyhow::Result<Ended> {
 }
 
 async fn run_in_runtime(file: Config, clock: &Handle) -> anyhow::Result<Ended> {
+    let mut termination = Termination::listen()?;
+    let (file, stored, kubernetes) = tokio::select! {
+        loaded = load(file) => loaded?,
+        () = termination.recv() => return Ok(Ended::Left),
+    };
+    let ended = run_forwarder(&file, stored, (termination, kubernetes.as_ref()), clock).await;
+    if let Some(kubernetes) = kubernetes {
+        kubernetes.shutdown().await;
+    }
+    ended
+}
+
+/// Collects what the first forwarding plan needs. With Kubernetes, this may wait for the API server.
+async fn load(file: Config) -> anyhow::Result<(Config, StoredState, Option<Kubernetes>)> {
+    let notices = Notices::default();
+    let directory = StateDirectory::open(&file, &notices);
+    let file = kubernetes::complete(file, directory.as_deref()).await?;
+    let mut stored = StoredState::load(&file, directory.clone(), notices);
+    let kubernetes = Kubernetes::start(&file, &mut stored, directory).await?;
+    Ok((file, stored, kubernetes))
+}
+
+/// The sources of requests that exist before the member does.
+type Requesters<'a> = (Termination, Option<&'a Kubernetes>);
+
+/// Starts the forwarder, runs the member, and then removes the forwarder or leaves it pinned.
+async fn run_forwarder(
+    file: &Config,
+    stored: StoredState,
+    requesters: Requesters<'_>,
+    clock: &Handle,
+) -> anyhow::Result<Ended> {
     let keys = KeyRing::new(file.cluster.keys.iter().map(|key| key.0).collect())
         .with_context(|| format!("cluster.key_file {}", file.cluster.key_file.display()))?;
-    let stored = StoredState::load(&file);
-    let start = |applied| {
-        let (config, configured) = stored.effective(&file, applied);
+    let start = |applied, kubernetes| {
+        let (config, configured) = stored.effective(file, applied, kubernetes);
         let planner = first_planner(&config, &keys)?;
         let started = forwarder::start(&config, planner.plan())?;
         anyhow::Ok((config, configured, planner, started))
     };
     let applied = stored.catalog_driver.services();
-    let (config, configured, mut planner, started) = match start(Arc::clone(&applied)) {
-        // Stored services must not keep the member from starting. The catalog's driver tries again, and reports why.
-        Err(_) if !applied.is_empty() => start(Arc::default())?,
-        result => result?,
-    };
+    let (config, configured, mut planner, started) =
+        match start(Arc::clone(&applied), Arc::clone(&stored.kubernetes)) {
+            // Stored services must not keep the member from starting. Their drivers try again, and report why.
+            Err(_) if !applied.is_empty() || !stored.kubernetes.services.is_empty() => {
+                let none =
+                    KubernetesServices { is_provisional: file.kubernetes.is_some(), ..Default::default() };
+                start(Arc::default(), Arc::new(none))?
+            }
+            result => result?,
+        };
     drop_after_leave::remove_drop_filter(&config);
     let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
@@ -118,7 +159,7 @@ async fn run_in_runtime(file: Config, clock: &Handle) -> anyhow::Result<Ended> {
     }
     let ended = run_member(
         (config, configured),
-        stored,
+        (stored, requesters),
         keys,
         planner,
         Arc::clone(&started.forwarder),
@@ -152,14 +193,15 @@ fn first_planner(config: &Config, keys: &KeyRing) -> anyhow::Result<Planner> {
 
 async fn run_member(
     (config, configured): (Config, Arc<Configured>),
-    stored: StoredState,
+    (stored, (termination, kubernetes)): (StoredState, Requesters<'_>),
     keys: KeyRing,
     planner: Planner,
     forwarder: Arc<dyn Forwarder>,
     resumed: Option<Resumed>,
     clock: &Handle,
 ) -> anyhow::Result<Ended> {
-    let StoredState { notices, catalog, catalog_driver, overrides, override_store } = stored;
+    let StoredState { notices, catalog, catalog_driver, overrides, override_store, .. } = stored;
+    let _blackhole = PoolBlackhole::install(&config, &notices);
     let routes = Routes::open(&config, notices.clone()).context("member.route_table")?;
     tc_ingress_monitor::watch(&forwarder, notices.clone());
     let _interfaces = InterfaceDriver::start(
@@ -170,19 +212,18 @@ async fn run_member(
     )?;
     forwarder.set_syn_flood_rate(config.forwarder.syn_flood_rate);
     let path_mtus = Arc::default();
-    let next_hops = NextHopDriver::start(
-        Arc::clone(&forwarder),
-        &config.forwarder.interfaces,
-        Arc::clone(&path_mtus),
-        notices.clone(),
-    )?;
+    let next_hops =
+        NextHopDriver::start(Arc::clone(&forwarder), &config, Arc::clone(&path_mtus), notices.clone())?;
     let _path_mtus = PathMtuDriver::start(&config, &next_hops, &path_mtus, &notices);
 
     let (peer_events, peers_inbox) = mpsc::unbounded_channel();
     let identity = Identity::generate()?;
     let peers = Peers::start(config.member.id, &identity, config.transfer_address(), peer_events)?;
 
-    let metadata = Metadata { catalog: Some(catalog.summary()), ..metadata(&config, &configured, &identity) };
+    let metadata = Metadata {
+        catalog: Some(catalog.summary_with(&configured)),
+        ..metadata(&config, &configured, &identity)
+    };
     let (member_events, membership_inbox) = mpsc::unbounded_channel();
     let settings = membership_config(&config, keys.clone(), metadata.clone(), resumed);
     let longest_lease = match config.forwarder.kind {
@@ -230,6 +271,7 @@ async fn run_member(
         checks: health.board(),
         routes: routes.clone(),
         advertiser: Arc::clone(&advertiser),
+        kubernetes: arc_swap::ArcSwapOption::empty(),
     });
     let reloader = reloader::Reloader::new(&config, requests.clone())?;
     let source = Source::new(
@@ -245,7 +287,10 @@ async fn run_member(
     Source::spawn_meter(&source);
     tokio::spawn(catalog_driver.run(Arc::clone(&source)));
     let _admin = AdminServer::start(&config.admin, reloader.credentials(), &source)?;
-    signals::spawn(reloader, requests)?;
+    if let Some(kubernetes) = kubernetes {
+        kubernetes.spawn(&config, Arc::clone(&shared), requests.clone());
+    }
+    signals::spawn(reloader, termination, requests)?;
     if let Some(routes) = &routes {
         routes.clone().spawn(Arc::clone(&advertiser));
     }

@@ -7,6 +7,7 @@ use phalanx_config::{Config, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::BackendKey;
+use phalanx_services::KubernetesServices;
 use tokio::sync::oneshot;
 
 /// The channel for the result of an operator's action, such as a drain.
@@ -19,6 +20,9 @@ pub enum Request {
     Reload(Box<Config>, oneshot::Sender<Result<(), String>>),
     /// Put these applied services in force, and reply with the reason if they are refused.
     Install(Arc<Vec<ServiceSpec>>, oneshot::Sender<Result<(), String>>),
+    /// Put these Kubernetes services in force, and reply with the reason if they are refused.
+    #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
+    Kubernetes(Arc<KubernetesServices>, oneshot::Sender<Result<(), String>>),
     /// The configuration file is invalid, so nothing changes. Holds the first error. All have already been logged.
     ReloadRefused(String),
     /// Leave the cluster, then exit (SIGTERM).

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use phalanx_admin::ReloadTrigger;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::operator_request::Request;
@@ -28,22 +28,38 @@ fn mask_hangup(how: i32) {
     }
 }
 
+/// Receives SIGTERM and SIGINT. Without a handler, the first process of a container would ignore them.
+pub(super) struct Termination(Signal, Signal);
+
+impl Termination {
+    pub(super) fn listen() -> std::io::Result<Self> {
+        Ok(Self(signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?))
+    }
+
+    /// Completes at the next signal. It is cancel-safe.
+    pub(super) async fn recv(&mut self) {
+        tokio::select! {
+            _ = self.0.recv() => {}
+            _ = self.1.recv() => {}
+        }
+    }
+}
+
 /// Spawns the signal handlers: SIGHUP reloads, and SIGTERM and SIGINT leave. Parsing a large configuration does not
 /// delay a leave.
-pub(super) fn spawn(reloader: Arc<Reloader>, requests: mpsc::UnboundedSender<Request>) -> anyhow::Result<()> {
+pub(super) fn spawn(
+    reloader: Arc<Reloader>,
+    mut termination: Termination,
+    requests: mpsc::UnboundedSender<Request>,
+) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
     mask_hangup(libc::SIG_UNBLOCK);
     tokio::spawn(async move {
         while hangup.recv().await.is_some() && reloader.reload(ReloadTrigger::Signal).await.is_some() {}
     });
     tokio::spawn(async move {
         loop {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
+            termination.recv().await;
             if requests.send(Request::Leave).is_err() {
                 return;
             }
@@ -67,7 +83,12 @@ mod tests {
             let (requests, mut received) = mpsc::unbounded_channel();
             let config =
                 phalanx_config::Config { file: "no such file".into(), ..phalanx_config::fixtures::small("") };
-            spawn(Reloader::new(&config, requests.clone()).expect("a reloader"), requests).expect("signals");
+            spawn(
+                Reloader::new(&config, requests.clone()).expect("a reloader"),
+                Termination::listen().expect("signals"),
+                requests,
+            )
+            .expect("signals");
             assert!(matches!(received.recv().await, Some(Request::ReloadRefused(_))));
         });
     }

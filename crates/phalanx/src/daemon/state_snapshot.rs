@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_advertise::{Advertiser, Routes};
 use phalanx_config::{ServiceSpec, counted};
 use phalanx_control::TableRanking;
@@ -112,6 +112,21 @@ pub struct DaemonState {
     pub routes: Option<Routes>,
     /// Decides which VIPs this member advertises.
     pub advertiser: Arc<Advertiser>,
+    /// The state of the Kubernetes controller, if it runs.
+    pub kubernetes: ArcSwapOption<KubernetesStatus>,
+}
+
+/// The state of the Kubernetes controller.
+#[derive(Clone, Copy, Debug)]
+pub struct KubernetesStatus {
+    /// It has read all objects once.
+    pub is_synced: bool,
+    /// It receives their changes.
+    pub is_api_up: bool,
+    /// It holds the Lease.
+    pub is_allocator: bool,
+    /// The number of problems that keep Services from being served as written.
+    pub problems: u64,
 }
 
 /// Lists the reasons why connections could break if the member died now.

@@ -164,6 +164,10 @@ impl AdminSource for Source {
         }
     }
 
+    fn stalled(&self) -> Vec<&'static str> {
+        self.shared.readiness.condition().stalled
+    }
+
     async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.

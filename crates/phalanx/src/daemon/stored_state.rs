@@ -6,7 +6,7 @@ use std::time::Instant;
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_services::{
-    CatalogDriver, CatalogHandle, Configured, OverrideStore, StateDirectory, with_overrides,
+    CatalogDriver, CatalogHandle, Configured, KubernetesServices, OverrideStore, StateDirectory,
 };
 use phalanx_status::Notices;
 
@@ -17,26 +17,28 @@ pub(super) struct StoredState {
     pub(super) catalog_driver: CatalogDriver,
     pub(super) overrides: Overrides,
     pub(super) override_store: OverrideStore,
+    /// The Kubernetes services that the member starts with.
+    pub(super) kubernetes: Arc<KubernetesServices>,
 }
 
 impl StoredState {
-    pub(super) fn load(file: &Config) -> Self {
-        let notices = Notices::default();
-        let directory = StateDirectory::open(file, &notices);
+    pub(super) fn load(file: &Config, directory: Option<Arc<StateDirectory>>, notices: Notices) -> Self {
         let (catalog_driver, catalog) = CatalogDriver::load(file, directory.clone(), notices.clone());
         let (override_store, overrides) = OverrideStore::start(directory);
-        Self { notices, catalog, catalog_driver, overrides, override_store }
+        Self { notices, catalog, catalog_driver, overrides, override_store, kubernetes: Arc::default() }
     }
 
-    /// Combines the file with `applied` and the overrides. Returns the effective configuration, and its values without
+    /// Combines the file with the other sources and the overrides. Returns the effective configuration, and its values without
     /// the overrides.
     pub(super) fn effective(
         &self,
         file: &Config,
         applied: Arc<Vec<ServiceSpec>>,
+        kubernetes: Arc<KubernetesServices>,
     ) -> (Config, Arc<Configured>) {
-        let (now, configured, mut config) = (Instant::now(), Configured::new(file, applied), file.clone());
-        config.services = with_overrides(&self.overrides, now, &configured.services);
+        let (now, configured, mut config) =
+            (Instant::now(), Configured::new(file, applied, kubernetes), file.clone());
+        config.services = configured.effective(&self.overrides, now, &[]);
         config.member.weight = self.overrides.weight_of(now, file.member.id, file.member.weight);
         (config, Arc::new(configured))
     }

@@ -204,6 +204,10 @@ impl AdminSource for Stub {
         }))
     }
 
+    fn stalled(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
+
     fn health(&self) -> Health {
         released(json!({"ready": self.ready, "safe_to_lose": self.ready, "reasons": []}))
     }

@@ -82,6 +82,7 @@ impl CatalogDriver {
         let editor = Editor {
             applied: &self.applied,
             file: configured.file_services(),
+            kubernetes: configured.kubernetes_services(),
             validator: Validator { member: Some(self.address), others, environment: Some(&host) },
             forwarder: self.forwarder,
             member: self.local.0,

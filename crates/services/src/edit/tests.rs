@@ -29,6 +29,10 @@ impl Member {
         Editor {
             applied: &self.0,
             file: &file,
+            kubernetes: &[ServiceSpec {
+                name: "default.web.8443".to_owned(),
+                ..file[0].clone().with_port(8443)
+            }],
             validator: Validator::default(),
             forwarder: ForwarderKind::Xdp,
             member: 1,
@@ -291,4 +295,22 @@ fn script_check_in_a_record_is_not_in_force() {
     assert_eq!(write(&mail)[0].backends, []);
     mail.health = Some(script);
     assert_eq!(*write(&mail), []);
+}
+
+#[test]
+fn kubernetes_service_cannot_be_edited_and_its_displacement_is_reported() {
+    let member = Member::new(1);
+    let refusal =
+        member.try_edit(Edit::RemoveService { service: "default.web.8443".to_owned() }).unwrap_err();
+    assert!(
+        matches!(&refusal, EditRefusal::Other(Refusal::Conflict(text)) if text.contains("kubectl")),
+        "{refusal:?}"
+    );
+    assert_eq!(member.invalid_field(apply(&MAIL.replace("mail", "default.web.8443"), false)), "service.name");
+    let warnings = |port: &str| {
+        let text = MAIL.replace("192.0.2.2", "192.0.2.1").replace("25", port);
+        member.try_edit(apply(&text, false)).unwrap().warnings.concat()
+    };
+    assert!(warnings("\"8000-9000\"").contains("from Kubernetes service default.web.8443"));
+    assert_eq!(warnings("8444"), "");
 }

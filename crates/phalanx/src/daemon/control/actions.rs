@@ -170,7 +170,7 @@ impl ControlDriver {
             let is_set = overrides.get(now, subject).is_some();
             if !is_set && file.as_deref() == Some("drain") {
                 return Err(Refusal::Conflict(format!(
-                    "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it"
+                    "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
                 )));
             }
             let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();

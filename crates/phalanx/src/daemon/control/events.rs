@@ -95,7 +95,9 @@ impl ControlDriver {
 
     fn handle_member_up(&mut self, id: MemberId) {
         let name = self.name_of(id);
-        self.state.lost.remove(&id);
+        if self.state.lost.remove(&id).is_some() {
+            self.update_lost_nodes();
+        }
         let rejoined = self.shared.notices.resolve(&topic_of(id), &format!("{name} is up again"));
         if !rejoined {
             self.add_to_history(Info, &format!("{name} is up"));
@@ -119,6 +121,7 @@ impl ControlDriver {
             }
             DownReason::Confirmed => {
                 self.state.lost.insert(id, Instant::now());
+                self.update_lost_nodes();
                 let detail = format!(
                     "{name} is down, and its connections failed over to its backups; check its host and its daemon"
                 );
@@ -168,7 +171,7 @@ impl ControlDriver {
 
     /// Forgets members that have been dead for [`LOST_KEPT`]. One that was replaced under a new ID never returns.
     pub(super) fn forget_lost(&mut self, now: Instant) {
-        let notices = &self.shared.notices;
+        let (notices, before) = (&self.shared.notices, self.state.lost.len());
         self.state.lost.retain(|id, at| {
             let kept = now.duration_since(*at) < LOST_KEPT;
             if !kept
@@ -181,6 +184,23 @@ impl ControlDriver {
             }
             kept
         });
+        if self.state.lost.len() != before {
+            self.update_lost_nodes();
+        }
+    }
+
+    /// The addresses of the members that are confirmed dead. Suspected ones do not count: their backups first recover
+    /// the unreplicated flows, which needs the hashed backends to stay as they were.
+    pub(super) fn lost_addresses(&self) -> Vec<IpAddr> {
+        self.state.lost.keys().filter_map(|id| self.state.addresses.get(id).copied()).collect()
+    }
+
+    /// Drains the Kubernetes nodes of the lost members, and restores the others.
+    fn update_lost_nodes(&mut self) {
+        if !self.configured.kubernetes.nodes.is_empty() {
+            self.apply_to_config(Instant::now());
+            self.update_backends();
+        }
     }
 
     pub(super) fn handle_core(&mut self, event: ControlEvent) {

@@ -25,7 +25,7 @@ use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::overrides::{
     Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, WireOverrides,
 };
-use phalanx_services::{format_value, with_overrides};
+use phalanx_services::format_value;
 
 /// The interval of the periodic exchange, which goes to one peer at a time.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
@@ -289,7 +289,7 @@ impl ControlDriver {
 
     pub(super) fn apply_to_config(&mut self, now: Instant) {
         let overrides = &self.state.exchange.overrides;
-        self.config.services = with_overrides(overrides, now, &self.configured.services);
+        self.config.services = self.configured.effective(overrides, now, &self.lost_addresses());
         self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.configured.weight);
         self.state.shared_services = None;
     }

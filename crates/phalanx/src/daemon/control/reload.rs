@@ -1,4 +1,4 @@
-//! Reloads the configuration of a running member, after its file or the catalog has changed. A reload applies
+//! Reloads the configuration of a running member, after one of its sources has changed. A reload applies
 //! completely or not at all.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::daemon::membership::Command;
 use phalanx_config::{
     ClusterConfig, Config, ForwarderConfig, MemberConfig, ServiceSpec, unsupported_setting,
 };
-use phalanx_services::with_overrides;
+use phalanx_services::KubernetesServices;
 
 /// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
@@ -35,6 +35,7 @@ fn reloaded(old: &Config, new: Config) -> Config {
 pub(super) enum NewSource {
     File(Box<Config>),
     Applied(Arc<Vec<ServiceSpec>>),
+    Kubernetes(Arc<KubernetesServices>),
 }
 
 /// A reload that only the forwarder can still refuse.
@@ -51,19 +52,17 @@ impl ControlDriver {
     /// Runs the steps of a reload that can fail before its tables are built, and selects its backends. Changes nothing.
     pub(super) fn begin_reload(&mut self, new: NewSource) -> anyhow::Result<(Reload, Selection)> {
         let is_of_file = matches!(new, NewSource::File(_));
-        let (file, applied) = match new {
-            NewSource::File(file) => (*file, Arc::clone(&self.configured.applied)),
-            NewSource::Applied(applied) => {
-                let member = MemberConfig { weight: self.configured.weight, ..self.config.member.clone() };
-                (
-                    Config {
-                        member,
-                        services: self.configured.file_services().to_vec(),
-                        ..self.config.clone()
-                    },
-                    applied,
-                )
-            }
+        let unchanged_file = || Config {
+            member: MemberConfig { weight: self.configured.weight, ..self.config.member.clone() },
+            services: self.configured.file_services().to_vec(),
+            ..self.config.clone()
+        };
+        let (applied, kubernetes) =
+            (Arc::clone(&self.configured.applied), Arc::clone(&self.configured.kubernetes));
+        let (file, applied, kubernetes) = match new {
+            NewSource::File(file) => (*file, applied, kubernetes),
+            NewSource::Applied(applied) => (unchanged_file(), applied, kubernetes),
+            NewSource::Kubernetes(kubernetes) => (unchanged_file(), applied, kubernetes),
         };
         // The catalog refuses all changes while an old member is present.
         let members = self.core.view().members.iter();
@@ -73,14 +72,15 @@ impl ControlDriver {
         }
         let waiting = self.config.needs_restart(&file);
         let mut config = reloaded(&self.config, file);
-        let configured = Configured::new(&config, applied);
+        let configured = Configured::new(&config, applied, kubernetes);
         config.services.clone_from(&configured.services);
         let keys = KeyRing::new(config.cluster.keys.iter().map(|key| key.0).collect())
             .context("cluster.key_file")?;
         self.checks.prepare(&config)?;
         let own = self.core.view().get(config.member.id);
         self.checks.set_joining(own.is_none_or(|own| own.state == MemberState::Joining));
-        let services = with_overrides(&self.state.exchange.overrides, Instant::now(), &config.services);
+        let services =
+            configured.effective(&self.state.exchange.overrides, Instant::now(), &self.lost_addresses());
         let effective = Config { services, ..config.clone() };
         let health = self.health.next(&effective.services, self.checks.health_after_reload(&effective));
         Ok((Reload { config, configured, is_of_file, keys, waiting }, Selection::new(&effective, health)))
@@ -119,6 +119,9 @@ impl ControlDriver {
         self.warn_left_behind(&old.services);
         if let Err(error) = self.checks.reload(&self.config) {
             tracing::error!(%error, "cannot reload health checks");
+        }
+        if !Arc::ptr_eq(&self.configured.kubernetes, &configured.kubernetes) {
+            self.state.kubernetes_changed_at = Some(now);
         }
         self.configured = Arc::new(configured);
         self.apply_to_config(now);

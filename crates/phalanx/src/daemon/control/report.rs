@@ -33,7 +33,7 @@ impl ControlDriver {
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
         self.metadata.backends = Digest(self.configured.backends_digest);
-        self.metadata.catalog = Some(self.catalog.summary());
+        self.metadata.catalog = Some(self.catalog.summary_with(&self.configured));
         self.membership.command(Command::Metadata(self.metadata.clone()));
     }
 
@@ -94,8 +94,12 @@ impl ControlDriver {
             still
         });
         for (topic, warning) in view_problems {
-            let since = self.state.view_problems.entry(topic.clone()).or_insert(now);
-            if now.duration_since(*since) >= REPORT_AFTER {
+            let mut since = *self.state.view_problems.entry(topic.clone()).or_insert(now);
+            if matches!(warning, Warning::BackendsDiffer(_) | Warning::ServicesDiffer { .. }) {
+                // During a rollout of pods, each comparison may catch another change on its way.
+                since = since.max(self.state.kubernetes_changed_at.unwrap_or(since));
+            }
+            if now.duration_since(since) >= REPORT_AFTER {
                 let (summary, member) = summarize(&warning);
                 let member = member.map(tracing::field::display);
                 notice!(notices, &topic, Severity::Warning, summary, &warning.to_string(), member);

@@ -88,6 +88,12 @@ impl Source {
                 push(&metrics::TAKEOVER_QUIET, &labels, takeover.quiet_ms.unwrap_or_default() / 1000);
             }
         }
+        if let Some(kubernetes) = self.shared.kubernetes.load().as_deref() {
+            push(&metrics::KUBERNETES_SYNCED, &[], u64::from(kubernetes.is_synced));
+            push(&metrics::KUBERNETES_API_UP, &[], u64::from(kubernetes.is_api_up));
+            push(&metrics::KUBERNETES_ALLOCATOR, &[], u64::from(kubernetes.is_allocator));
+            push(&metrics::KUBERNETES_PROBLEMS, &[], kubernetes.problems);
+        }
         samples.extend(self.backend_samples(&status, &traffic));
         samples
     }

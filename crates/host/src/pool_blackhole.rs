@@ -1,0 +1,70 @@
+//! Keeps the kernel from forwarding packets for Kubernetes address pools.
+//!
+//! A SYN can reach a node before kube-proxy has the Service's rule. If the kernel forwarded it, conntrack would confirm
+//! an entry without NAT, and the client's retransmissions would miss the rule too. A dropped packet leaves no entry.
+//!
+//! A blackhole route would also stop this host's own connections to a VIP, which are routed before they are translated.
+//! The rules therefore match only packets that have arrived on certain interfaces.
+
+use phalanx_config::{AddressRange, Config};
+use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
+use phalanx_status::{Notices, Severity, notice};
+
+use crate::local_delivery::DELIVERY_INTERFACES;
+
+/// The rules come before the main table's. The protocol number is that of the VIP routes.
+const TAG: RuleTag = RuleTag { priority: 1080, protocol: 80 };
+
+/// Owns the rules, and removes them on drop.
+#[derive(Debug)]
+pub struct PoolBlackhole(());
+
+impl PoolBlackhole {
+    /// Adds the rules, in place of those of a killed daemon. Returns `None` without `[kubernetes]`.
+    pub fn install(config: &Config, notices: &Notices) -> Option<Self> {
+        let pools = &config.kubernetes.as_ref()?.pools;
+        remove();
+        let add = |mut netlink: Netlink| {
+            for prefix in pools.iter().flat_map(|pool| &pool.addresses).flat_map(AddressRange::prefixes) {
+                for interface in
+                    config.forwarder.interfaces.iter().map(String::as_str).chain(DELIVERY_INTERFACES)
+                {
+                    let rule = BlackholeRule {
+                        tag: TAG,
+                        destination: prefix.addr(),
+                        prefix: prefix.prefix_len(),
+                        interface,
+                    };
+                    netlink.add_blackhole_rule(&rule)?;
+                }
+            }
+            Ok(())
+        };
+        if let Err(error) = Netlink::open().and_then(add) {
+            let detail = format!(
+                "the Kubernetes address pools are not blackholed, so a connection that arrives before kube-proxy has its \
+                 Service can fail: {error}"
+            );
+            notice!(notices, "address pools", Severity::Warning, "cannot add blackhole rules", &detail);
+        }
+        Some(Self(()))
+    }
+}
+
+impl Drop for PoolBlackhole {
+    fn drop(&mut self) {
+        remove();
+    }
+}
+
+/// Removes the rules. Returns true if there were any.
+pub fn remove() -> bool {
+    let Ok(mut netlink) = Netlink::open() else { return false };
+    let mut removed = false;
+    for family in [Family::V4, Family::V6] {
+        while netlink.delete_blackhole_rule(family, TAG).is_ok() {
+            removed = true;
+        }
+    }
+    removed
+}

@@ -1,0 +1,268 @@
+//! Connects the Kubernetes controller to the daemon.
+//!
+//! ```text
+//!   Controller ─► Desired ─► Driver ─► Request::Kubernetes ─► control task
+//!       ▲                      │
+//!       └────── Reserved ──────┴─► notices, metrics, state directory
+//! ```
+//! A member must not own flows of services that it lacks. If it has nothing to serve, it therefore waits for the API
+//! server before it starts. Otherwise it starts at once, because it may be what leads to that server, and only its join
+//! waits.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_config::{Config, first};
+use phalanx_kubernetes::{Controller, Desired, Reserved};
+use phalanx_services::{KubernetesServices, StateDirectory};
+use phalanx_status::{Notices, Severity, notice};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::operator_request::Request;
+use super::state_snapshot::{DaemonState, KubernetesStatus};
+use super::stored_state::StoredState;
+
+mod identity;
+mod store;
+
+pub(super) use identity::complete;
+
+/// The longest that a member with stored services delays its join for an API server that reports no error.
+const SYNC_WAIT: Duration = Duration::from_secs(5);
+
+/// The interval at which the reserved addresses are updated.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The interval at which services that the forwarder has refused are offered again.
+const RETRY_EVERY: Duration = Duration::from_secs(5);
+
+/// The running controller.
+pub(super) struct Kubernetes {
+    controller: Arc<Controller>,
+    /// The member has services from the API server, now or from an earlier run.
+    has_services: bool,
+    directory: Option<Arc<StateDirectory>>,
+}
+
+impl Kubernetes {
+    /// Starts the controller if the file has `[kubernetes]`, and sets the services that the member starts with.
+    pub(super) async fn start(
+        file: &Config,
+        stored: &mut StoredState,
+        directory: Option<Arc<StateDirectory>>,
+    ) -> anyhow::Result<Option<Self>> {
+        let Some(settings) = file.kubernetes.clone() else { return Ok(None) };
+        let others = [&file.services[..], &stored.catalog_driver.services()].concat();
+        let identity = settings.node.clone().unwrap_or_else(|| file.gossip_address().to_string());
+        let controller = Controller::spawn(settings, identity, Reserved::new(&others, addresses_in(file)))?;
+        let mut services = directory.as_ref().and_then(|directory| directory.kubernetes_services());
+        if services.is_none() && others.is_empty() {
+            tracing::info!("waiting for the Kubernetes Services");
+            let mut desired = controller.desired();
+            let synced = desired.wait_for(|desired| {
+                report_api_error(&stored.notices, desired);
+                desired.is_synced
+            });
+            services = Some(services_of(&*synced.await?));
+        }
+        let has_services = services.is_some();
+        stored.kubernetes =
+            Arc::new(services.unwrap_or(KubernetesServices { is_provisional: true, ..Default::default() }));
+        Ok(Some(Self { controller: Arc::new(controller), has_services, directory }))
+    }
+
+    /// Spawns the tasks that put each change in force and store it. They end with the runtime.
+    pub(super) fn spawn(
+        &self,
+        config: &Config,
+        shared: Arc<DaemonState>,
+        requests: mpsc::UnboundedSender<Request>,
+    ) {
+        if let Some(directory) = &self.directory {
+            store::spawn(Arc::clone(directory), config, self.controller.desired());
+        }
+        let driver = Driver {
+            controller: Arc::clone(&self.controller),
+            members: addresses_in(config).collect(),
+            has_services: self.has_services,
+            started: Instant::now(),
+            refused: None,
+            shared,
+            requests,
+        };
+        tokio::spawn(driver.run(self.controller.desired()));
+    }
+
+    /// Lets another member become the allocator at once.
+    pub(super) async fn shutdown(&self) {
+        self.controller.shutdown().await;
+    }
+}
+
+struct Driver {
+    controller: Arc<Controller>,
+    /// The addresses of this member and its seeds.
+    members: Vec<std::net::IpAddr>,
+    has_services: bool,
+    started: Instant,
+    /// The services that the control task last refused, and when.
+    refused: Option<(KubernetesServices, Instant)>,
+    shared: Arc<DaemonState>,
+    requests: mpsc::UnboundedSender<Request>,
+}
+
+impl Driver {
+    async fn run(mut self, mut receiver: watch::Receiver<Arc<Desired>>) {
+        let mut reserved_for = None;
+        loop {
+            let (desired, status) =
+                (Arc::clone(&receiver.borrow_and_update()), self.shared.status.load_full());
+            let inputs = (Arc::clone(&status.configured), status.view.digest);
+            if reserved_for
+                .as_ref()
+                .is_none_or(|(configured, view)| !Arc::ptr_eq(configured, &inputs.0) || *view != inputs.1)
+            {
+                let members = status.view.members.iter().map(|member| member.address.ip());
+                let members = members.chain(self.members.iter().copied());
+                self.controller.set_reserved(Reserved::new(status.configured.outside_kubernetes(), members));
+                reserved_for = Some(inputs);
+            }
+            let may_use_stored =
+                self.has_services && (desired.api_error.is_some() || self.started.elapsed() >= SYNC_WAIT);
+            if let Some(services) = next_services(&status.configured.kubernetes, &desired, may_use_stored) {
+                self.install(services).await;
+            } else {
+                self.shared.notices.clear(INSTALL_TOPIC);
+            }
+            self.report(&desired);
+            // The controller lives as long as this task, unless its thread has panicked, which ends the process.
+            if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, receiver.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn install(&mut self, services: KubernetesServices) {
+        if self
+            .refused
+            .as_ref()
+            .is_some_and(|(refused, at)| at.elapsed() < RETRY_EVERY && *refused == services)
+        {
+            return;
+        }
+        let (reply, result) = oneshot::channel();
+        let _ = self.requests.send(Request::Kubernetes(Arc::new(services.clone()), reply));
+        match result.await {
+            Ok(Ok(())) => tracing::info!(services = services.services.len(), "Kubernetes services updated"),
+            Ok(Err(error)) => {
+                let detail = format!(
+                    "the Kubernetes services cannot be put in force, so the previous ones stay: {error}"
+                );
+                notice!(
+                    self.shared.notices,
+                    INSTALL_TOPIC,
+                    Severity::Warning,
+                    "cannot install the Kubernetes services",
+                    &detail
+                );
+                self.refused = Some((services, Instant::now()));
+            }
+            // The member has left.
+            Err(_) => {}
+        }
+    }
+
+    fn report(&self, desired: &Desired) {
+        const TOPIC: &str = "Kubernetes Services";
+        let notices = &self.shared.notices;
+        report_api_error(notices, desired);
+        if desired.problems.is_empty() {
+            notices.clear(TOPIC);
+        } else {
+            let detail = first(desired.problems.iter().cloned()).join("; ");
+            notice!(
+                notices,
+                TOPIC,
+                Severity::Warning,
+                "Kubernetes Services are not served as written",
+                &detail
+            );
+        }
+        self.shared.kubernetes.store(Some(Arc::new(KubernetesStatus {
+            is_synced: desired.is_synced,
+            is_api_up: desired.is_synced && desired.api_error.is_none(),
+            is_allocator: desired.is_allocator,
+            problems: desired.problems.len() as u64,
+        })));
+    }
+}
+
+const INSTALL_TOPIC: &str = "installation of Kubernetes services";
+
+/// Returns the services that must replace those in force, if any.
+fn next_services(
+    in_force: &KubernetesServices,
+    desired: &Desired,
+    may_use_stored: bool,
+) -> Option<KubernetesServices> {
+    if !desired.is_synced {
+        return (in_force.is_provisional && may_use_stored)
+            .then(|| KubernetesServices { is_provisional: false, ..in_force.clone() });
+    }
+    // The controller keeps the `Arc` while the services are unchanged.
+    let is_same = !in_force.is_provisional
+        && (Arc::ptr_eq(&in_force.services, &desired.services) || in_force.services == desired.services)
+        && desired.nodes.iter().map(|node| &node.addresses).eq(&in_force.nodes);
+    (!is_same).then(|| services_of(desired))
+}
+
+fn services_of(desired: &Desired) -> KubernetesServices {
+    let nodes = desired.nodes.iter().map(|node| node.addresses.clone()).collect();
+    KubernetesServices { services: Arc::clone(&desired.services), nodes, is_provisional: false }
+}
+
+fn addresses_in(config: &Config) -> impl Iterator<Item = std::net::IpAddr> {
+    config.member.seeds.iter().map(|seed| seed.address.ip()).chain([config.member.address])
+}
+
+fn report_api_error(notices: &Notices, desired: &Desired) {
+    const TOPIC: &str = "Kubernetes API server";
+    match &desired.api_error {
+        Some(error) => {
+            let detail = format!("changes of Kubernetes Services do not take effect on this member: {error}");
+            notice!(notices, TOPIC, Severity::Warning, "Kubernetes API server unavailable", &detail);
+        }
+        None => notices.clear(TOPIC),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_config::fixtures::small;
+    use phalanx_kubernetes::NodeAddresses;
+
+    use super::*;
+
+    #[test]
+    fn stored_services_stay_until_the_api_server_has_answered() {
+        let stored = KubernetesServices {
+            services: Arc::new(small("").services),
+            nodes: Vec::new(),
+            is_provisional: true,
+        };
+        let confirmed = KubernetesServices { is_provisional: false, ..stored.clone() };
+        let unsynced = Desired::default();
+        assert_eq!(next_services(&stored, &unsynced, false), None);
+        assert_eq!(next_services(&stored, &unsynced, true).as_ref(), Some(&confirmed));
+        assert_eq!(next_services(&confirmed, &unsynced, true), None);
+
+        let empty = Desired { is_synced: true, ..unsynced };
+        assert_eq!(next_services(&confirmed, &empty, true), Some(KubernetesServices::default()));
+        let same = Desired { services: Arc::new(small("").services), ..empty };
+        assert_eq!(next_services(&stored, &same, false).as_ref(), Some(&confirmed));
+        assert_eq!(next_services(&confirmed, &same, false), None);
+        let node = NodeAddresses { name: "node1".to_owned(), addresses: vec![[10, 0, 1, 1].into()] };
+        let grown = Desired { nodes: Arc::new(vec![node]), ..same };
+        assert_eq!(next_services(&confirmed, &grown, false).map(|next| next.nodes.len()), Some(1));
+    }
+}

@@ -101,7 +101,10 @@ mod tests {
         let mut site = Site::new(&["192.0.2.0/28"]);
         let heartbeat = |time: &str, status: &str| {
             let condition = json!({"type": "Ready", "status": status, "lastHeartbeatTime": time});
-            with(node(1), json!({"metadata": {"resourceVersion": time}, "status": {"conditions": [condition]}}))
+            with(
+                node(4),
+                json!({"metadata": {"resourceVersion": time}, "status": {"conditions": [condition]}}),
+            )
         };
         assert!(site.put(heartbeat("2026-01-01T00:00:00Z", "True")));
         assert!(!site.put(heartbeat("2026-01-01T00:00:10Z", "True")));

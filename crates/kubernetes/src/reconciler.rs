@@ -60,6 +60,11 @@ impl Reconciler {
         }
         Some(outcome)
     }
+
+    /// Makes the next reconciliation request an Event for every present problem.
+    pub(crate) fn repeat_events(&mut self) {
+        self.reported.clear();
+    }
 }
 
 #[cfg(test)]
@@ -128,5 +133,7 @@ mod tests {
         assert_eq!(events_after(with(bad.clone(), json!({"metadata": {"uid": "recreated"}}))), 1);
         assert_eq!(events_after(service("web")), 0);
         assert_eq!(events_after(bad), 1);
+        site.reconciler.repeat_events();
+        assert_eq!(site.reconcile(Some(1)).events.len(), 1);
     }
 }

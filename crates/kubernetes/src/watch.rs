@@ -25,7 +25,10 @@ const PAGE_SIZE: u32 = 200;
 const RECOVERY: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(1));
 
 /// A kind of object that can be watched.
-pub(crate) trait Kind: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static {}
+pub(crate) trait Kind:
+    Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static
+{
+}
 
 impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static> Kind for K {}
 
@@ -53,10 +56,13 @@ pub(crate) async fn follow<K: Kind, T>(
             }
             Ok(Some(Ok(Event::InitDone))) => {
                 update(Update::List(std::mem::take(&mut list)));
+                report(None);
                 // If only the watch is refused, the backoff must keep growing.
                 continue;
             }
-            Ok(Some(Ok(Event::Apply(object)))) => update(Update::Object(Key::of(object.meta()), read(object))),
+            Ok(Some(Ok(Event::Apply(object)))) => {
+                update(Update::Object(Key::of(object.meta()), read(object)))
+            }
             Ok(Some(Ok(Event::Delete(object)))) => update(Update::Object(Key::of(object.meta()), None)),
             Ok(Some(Err(error))) => {
                 let error = convert(error);
@@ -66,8 +72,8 @@ pub(crate) async fn follow<K: Kind, T>(
                     events = start();
                 }
                 failures += 1;
-                // One failure is routine, for example when an API server restarts behind a load balancer.
-                if failures > 1 {
+                // An expired version is routine. So is one failure, for example when an API server restarts.
+                if failures > 1 && !matches!(error, Error::Refused { code: 410, .. }) {
                     report(Some(error));
                 }
                 // An expired version after an outage shows that the API server is back.

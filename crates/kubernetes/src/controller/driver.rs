@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 use kube::{Api, Client};
 use phalanx_config::KubernetesConfig;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{interval_at, sleep};
 
 use super::{Candidacy, Desired, NodeAddresses, replace_if_changed};
 use crate::allocation::StatusWrite;
@@ -27,6 +27,8 @@ use crate::{Error, Reserved, discovery};
 /// The least time between two reconciliations. The first change after a pause is handled at once, and the rest of a
 /// burst together.
 const COALESCING: Duration = Duration::from_millis(100);
+/// The time after which a lasting problem gets another Event. By default, the API server deletes Events after an hour.
+const EVENT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 /// The parts of the controller that can fail independently. The first one's error is published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +76,12 @@ impl Driver {
     async fn serve(&self) {
         let client = self.connect().await;
         let (events, send_events) = EventQueue::new(client.clone(), &self.identity);
-        let writer = StatusWriter::new(client.clone(), self.cluster.subscribe(), self.tenure.subscribe(), events.clone());
+        let writer = StatusWriter::new(
+            client.clone(),
+            self.cluster.subscribe(),
+            self.tenure.subscribe(),
+            events.clone(),
+        );
         let (writes, mut queued) = mpsc::unbounded_channel();
         let queued = stream::poll_fn(|context| queued.poll_recv(context));
         tokio::join!(
@@ -156,7 +163,8 @@ impl Driver {
     }
 
     fn set_tenure(&self, tenure: Tenure) {
-        self.tenure.send_if_modified(|old| std::mem::replace(old, tenure).current_term() != tenure.current_term());
+        self.tenure
+            .send_if_modified(|old| std::mem::replace(old, tenure).current_term() != tenure.current_term());
         let is_allocator = tenure.may_write(Instant::now());
         if self.publish(|desired| replace_if_changed(&mut desired.is_allocator, is_allocator)) {
             tracing::info!(is_allocator, "allocator role changed");
@@ -166,6 +174,7 @@ impl Driver {
     async fn reconcile(&self, writes: &mpsc::UnboundedSender<(u64, StatusWrite)>, events: &EventQueue) {
         let (mut cluster, mut tenure) = (self.cluster.subscribe(), self.tenure.subscribe());
         let (mut reserved, mut reconciler) = (self.reserved.clone(), Reconciler::default());
+        let mut repetition = interval_at((Instant::now() + EVENT_INTERVAL).into(), EVENT_INTERVAL);
         loop {
             let term = tenure.borrow_and_update().current_term();
             // The copy keeps `Controller::set_reserved` from waiting for a reconciliation.
@@ -184,6 +193,7 @@ impl Driver {
                 _ = cluster.changed() => {}
                 _ = tenure.changed() => {}
                 Ok(()) = reserved.changed() => {}
+                _ = repetition.tick() => reconciler.repeat_events(),
             }
         }
     }
@@ -192,14 +202,18 @@ impl Driver {
         let cluster = self.cluster.borrow();
         let nodes = &cluster.nodes.objects;
         let identity = self.config.node.as_deref().and_then(|name| discovery::identity(nodes, name));
-        let nodes =
-            nodes.iter().map(|(key, node)| NodeAddresses { name: key.name.clone(), addresses: node.addresses.clone() });
+        let nodes = nodes
+            .iter()
+            .map(|(key, node)| NodeAddresses { name: key.name.clone(), addresses: node.addresses.clone() });
         self.publish(|desired| {
             replace_if_changed(&mut desired.is_synced, true)
                 | replace_if_changed(&mut desired.services, Arc::new(outcome.services))
                 | replace_if_changed(&mut desired.nodes, Arc::new(nodes.collect()))
                 | replace_if_changed(&mut desired.seeds, identity.map(|own| own.seeds).unwrap_or_default())
-                | replace_if_changed(&mut desired.problems, outcome.problems.iter().map(ToString::to_string).collect())
+                | replace_if_changed(
+                    &mut desired.problems,
+                    outcome.problems.iter().map(ToString::to_string).collect(),
+                )
         });
     }
 

@@ -187,6 +187,7 @@ fn features(root: &Path) -> Result<()> {
         &["-p", "phalanx", "--no-default-features"],
         &["-p", "phalanx", "--no-default-features", "--features", "rawsock"],
         &["-p", "phalanx", "--no-default-features", "--features", "rawsock,lab"],
+        &["-p", "phalanx", "--no-default-features", "--features", "rawsock,kubernetes"],
         &["-p", "phalanx", "--all-features"],
     ];
     for combination in COMBINATIONS {

@@ -44,6 +44,9 @@ const FILES: &[(&str, &str, u32)] = &[
     ("LICENSE", "/usr/share/doc/phalanx/copyright", 0o644),
 ];
 
+/// The cargo arguments for the features that packages have beyond the default ones.
+const FEATURES: [&str; 2] = ["--features", "phalanx/kubernetes"];
+
 const PROGRAM: &str = "/usr/bin/phalanx";
 const MAN: &str = "/usr/share/man/man1";
 /// The path of each shell's completions. Debian's zsh uses a different directory from other distributions.
@@ -75,7 +78,7 @@ pub(crate) fn run(root: &Path, program: Option<&Path>) -> Result<()> {
     let program = match program {
         Some(program) => program.to_owned(),
         None => {
-            execute(&mut cargo(root, &["build", "--release", "--locked", "--bin", "phalanx"]))?;
+            execute(cargo(root, &["build", "--release", "--locked", "--bin", "phalanx"]).args(FEATURES))?;
             target(root).join("release/phalanx")
         }
     };

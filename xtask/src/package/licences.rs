@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-use super::{manifest, text};
+use super::{FEATURES, manifest, text};
 
 /// The prefixes of licence file names, compared case-insensitively.
 const NAMES: [&str; 6] = ["license", "licence", "copying", "copyright", "notice", "unlicense"];
@@ -21,7 +21,7 @@ pub(super) fn collect(root: &Path) -> Result<String> {
         .lines()
         .find_map(|line| line.strip_prefix("host: "))
         .context("rustc did not report its host target")?;
-    let metadata = manifest::metadata(root, &["--filter-platform", host])?;
+    let metadata = manifest::metadata(root, &[["--filter-platform", host], FEATURES].concat())?;
     let linked = linked(&metadata).context("cargo metadata returned no dependency graph")?;
     let mut list = String::new();
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();

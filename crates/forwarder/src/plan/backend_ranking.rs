@@ -3,6 +3,7 @@
 //! Slots are computed lazily, so an unused service costs almost nothing and a lookup costs at most one hash per backend.
 //! A forwarder that needs every slot computes the whole table, from that of a related ranking where it can.
 
+mod packed_table;
 #[cfg(target_arch = "x86_64")]
 mod x86;
 
@@ -15,6 +16,7 @@ use phalanx_flow::backend_slots::{WholeTable, Winners};
 use phalanx_flow::{BackendId, BackendList, RankedBackend};
 
 use super::SLOTS;
+use packed_table::PackedTable;
 
 /// With fewer backends, hashing them again is cheaper than a CPU cache miss on the stored result.
 const MIN_BACKENDS_TO_CACHE: usize = 16;
@@ -28,8 +30,8 @@ pub struct BackendRanking {
     id: u64,
     list: BackendList,
     cache: Option<Box<SlotCache>>,
-    /// Set by [`Self::compute`]. It takes 128 KiB.
-    table: OnceLock<Option<WholeTable>>,
+    /// Set by [`Self::compute`].
+    table: OnceLock<Option<PackedTable>>,
     /// The service's other rankings when this one was created.
     related: Vec<Weak<Self>>,
 }
@@ -75,7 +77,7 @@ impl BackendRanking {
     #[inline]
     pub fn position(&self, slot: u16) -> Option<usize> {
         if let Some(table) = self.table() {
-            return Some(table[usize::from(slot)].into());
+            return Some(table.get(slot).into());
         }
         let Some(cache) = &self.cache else { return self.list.best(slot) };
         let cache = cache.of(slot);
@@ -99,8 +101,11 @@ impl BackendRanking {
         if self.is_pending() {
             self.table.get_or_init(|| {
                 let base = self.nearest_computed();
-                let base = base.as_ref().and_then(|base| Some((&base.list, base.table()?)));
-                whole_table(&self.list, base).inspect(|table| hashes = table.hashes)
+                let base =
+                    base.as_ref().and_then(|base| Some((&base.list, Vec::from_iter(base.table()?.iter()))));
+                let table = whole_table(&self.list, base.as_ref().map(|(list, table)| (*list, &table[..])))?;
+                hashes = table.hashes;
+                Some(PackedTable::new(&table.positions, self.backends().len()))
             });
         }
         hashes
@@ -108,8 +113,8 @@ impl BackendRanking {
 
     /// The position of every hash slot's backend, if the whole table has been computed.
     #[inline]
-    pub(super) fn table(&self) -> Option<&[u16]> {
-        Some(&self.table.get()?.as_ref()?.positions)
+    pub(super) fn table(&self) -> Option<&PackedTable> {
+        self.table.get()?.as_ref()
     }
 
     /// The related ranking whose table saves the most hashes, if any saves some.

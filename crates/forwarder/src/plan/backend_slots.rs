@@ -55,7 +55,7 @@ impl Slots {
         self.ranking.compute();
         let Some(table) = self.ranking.table() else { return self.iter().map(value_of).collect() };
         let values: Vec<u32> = self.indexes.iter().copied().map(value_of).collect();
-        table.iter().map(|position| values[usize::from(*position)]).collect()
+        table.iter().map(|position| values[usize::from(position)]).collect()
     }
 
     /// The backends of all hash slots, in slot order.

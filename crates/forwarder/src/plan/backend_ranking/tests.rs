@@ -44,8 +44,9 @@ proptest! {
             prop_assert!(equals_plain_table(&ranking, key, &listed));
             // The difference is exact also where it saves nothing, and without vector instructions.
             if let Some(previous) = &previous && let Some((base, table)) = previous.table().zip(ranking.table()) {
-                let portable = ranking.list.whole_table(Some((&previous.list, base)), &Winners::among);
-                prop_assert!(portable.is_some_and(|portable| portable.positions == table));
+                let base = Vec::from_iter(base.iter());
+                let portable = ranking.list.whole_table(Some((&previous.list, &base)), &Winners::among);
+                prop_assert!(portable.is_some_and(|portable| table.iter().eq(portable.positions)));
             }
             previous = Some(ranking);
         }

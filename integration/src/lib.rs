@@ -4,6 +4,7 @@
 //! ones apart, or with `--test-threads=1`; `docs/testing.md` has the commands. A failing test prints the end of the members' logs,
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
+pub mod kubernetes;
 pub mod manual_cluster;
 pub mod many_services;
 pub mod synthetic;
@@ -12,10 +13,11 @@ pub mod veth_fixture;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use phalanx::lab::netns::Netns;
 use phalanx::lab::network::Host;
 use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
@@ -27,12 +29,36 @@ pub const SOON: Duration = Duration::from_secs(30);
 ///
 /// # Panics
 /// If that takes longer than [`SOON`]. The message includes `what`.
-pub fn until(what: &str, mut done: impl FnMut() -> bool) {
+pub fn until(what: &str, done: impl FnMut() -> bool) {
+    within(SOON, Duration::from_millis(10), what, done);
+}
+
+/// Polls every `period` until `done` returns true.
+///
+/// # Panics
+/// If that takes longer than `limit`. The message includes `what`.
+pub fn within(limit: Duration, period: Duration, what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < SOON, "not within {SOON:?}: {what}");
-        sleep(Duration::from_millis(10));
+        assert!(start.elapsed() < limit, "not within {limit:?}: {what}");
+        sleep(period);
     }
+}
+
+/// Runs `ip` in a namespace, and returns its output.
+///
+/// # Panics
+/// If the command fails.
+pub fn ip(netns: &Netns, arguments: &str) -> String {
+    let output = netns.enter(|| Command::new("ip").args(arguments.split(' ')).output()).unwrap().expect("ip");
+    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Returns the directory in which `PHALANX_KEEP` asks the current test to keep its files.
+fn kept_directory() -> Option<PathBuf> {
+    let test = std::thread::current().name().unwrap_or("main").replace("::", "-");
+    std::env::var_os("PHALANX_KEEP").map(|directory| PathBuf::from(directory).join(test))
 }
 
 /// Returns the binary under test: `PHALANX_PROGRAM`, or the output of `cargo build --bin phalanx`.
@@ -59,16 +85,12 @@ pub fn site(connections: u32, events: &[Event]) -> LabOptions {
     /// Long enough to suspect a member (0.8 s), confirm it down (2 s) and transfer its flows on a busy machine.
     const AFTER_LAST: Duration = Duration::from_secs(4);
     let last = events.iter().map(|event| event.at).max().unwrap_or_default();
-    let keep = std::env::var_os("PHALANX_KEEP").map(|directory| {
-        let test = std::thread::current().name().unwrap_or("main").replace("::", "-");
-        PathBuf::from(directory).join(test)
-    });
     LabOptions {
         connections,
         duration: Some(last + AFTER_LAST),
         events: events.to_vec(),
         program: Some(program()),
-        keep,
+        keep: kept_directory(),
         ..LabOptions::default()
     }
 }

@@ -9,11 +9,11 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::process::Command;
 use std::sync::Arc;
 
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
+pub(super) use phalanx_integration::ip;
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer, switch_offloads_off};
 
 /// The MTU between the members leaves room for hand-offs.
@@ -160,13 +160,6 @@ impl Network {
         let mac = |member: &Netns| member.netlink().unwrap().link("eth1").unwrap().mac.unwrap().to_string();
         self.members.iter().zip(1..).find(|(member, _)| entry.contains(&mac(member))).map(|(_, id)| id)
     }
-}
-
-/// Runs `ip` in a namespace, and returns its output.
-pub(super) fn ip(netns: &Netns, arguments: &str) -> String {
-    let output = netns.enter(|| Command::new("ip").args(arguments.split(' ')).output()).unwrap().expect("ip");
-    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 fn host(name: &str, forwards: bool) -> Netns {

@@ -1,0 +1,164 @@
+//! The cluster's hosts. Every interface has an IPv4 and an IPv6 address, and an MTU of 1,500.
+//!
+//! ```text
+//!          203.0.113.0/24         192.0.2.0/24
+//!   client ────────────── router ──┬── control .5
+//!                                  ├── node1 .11 … node4 .14 ── pods, 10.244.NODE.0/24
+//!                                  └── outside .21
+//! ```
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+
+use phalanx::lab::netns::Netns;
+use phalanx_netlink::{Address, NextHop, Route, Veth, switch_offloads_off};
+
+use super::INITIAL_NODES;
+use crate::ip;
+
+/// The router's bridge, to which all hosts but the client are attached.
+pub(super) const LAN: &str = "lan";
+/// The addresses of all pods, as kube-proxy's `--cluster-cidr`.
+pub(super) const POD_NETWORKS: &str = "10.244.0.0/16,fd00:244::/32";
+
+/// A host or pod, whose interface is `eth0`. Its peer is the interface with the host's name on the router or node.
+#[derive(Debug)]
+pub struct Host {
+    /// The name of the host, and of its Node.
+    pub name: String,
+    /// The host's namespace.
+    pub netns: Netns,
+    /// The IPv4 address.
+    pub v4: IpAddr,
+    /// The IPv6 address.
+    pub v6: IpAddr,
+}
+
+/// All hosts.
+#[derive(Debug)]
+pub struct Network {
+    /// The client of the Services.
+    pub client: Host,
+    /// The router between the client and the LAN. It hashes on addresses and ports.
+    pub router: Host,
+    /// The host of the control plane, which is no Node.
+    pub control: Arc<Host>,
+    /// The hosts that are Nodes, or can become one.
+    pub nodes: Vec<Arc<Host>>,
+    /// A host on the LAN that is not part of Kubernetes.
+    pub outside: Host,
+}
+
+impl Network {
+    pub(super) fn build() -> Self {
+        let router = Host::new("router", Self::lan_addresses(1), true);
+        let hash_policy = ["net/ipv4/fib_multipath_hash_policy", "net/ipv6/fib_multipath_hash_policy"];
+        router.netns.sysctl(&hash_policy.map(|path| (path, "1"))).unwrap();
+        ip(
+            &router.netns,
+            &format!("link add {LAN} address 02:00:00:00:00:01 up type bridge mcast_snooping 0"),
+        );
+        add_addresses(&router.netns, LAN, router.addresses());
+
+        let uplink = |host| pair([203, 0, 113], [0x2001, 0xdb8, 0x113], host);
+        let client = Host::new("client", uplink(2), false);
+        client.connect(&router, uplink(1));
+        add_addresses(&router.netns, &client.name, uplink(1));
+        // An XDP member needs packets as a wire carries them: with checksums, and no larger than the MTU.
+        client.netns.enter(|| switch_offloads_off("eth0")).unwrap().unwrap();
+
+        let on_lan = |name: &str, number, forwards| {
+            let host = Host::new(name, Self::lan_addresses(number), forwards);
+            host.connect(&router, router.addresses());
+            ip(&router.netns, &format!("link set {name} master {LAN}"));
+            host
+        };
+        let numbers = 1..=INITIAL_NODES as u8 + 1;
+        let nodes: Vec<_> =
+            numbers.clone().map(|n| Arc::new(on_lan(&format!("node{n}"), 10 + n, true))).collect();
+        for (number, node) in numbers.zip(&nodes) {
+            for other in nodes.iter().filter(|other| other.name != node.name) {
+                for (subnet, via) in pod_addresses(number, 0).into_iter().zip(node.addresses()) {
+                    ip(&other.netns, &format!("route add {subnet}/{} via {via}", prefix(subnet)));
+                }
+            }
+        }
+        let (control, outside) = (Arc::new(on_lan("control", 5, false)), on_lan("outside", 21, false));
+        Self { client, router, control, nodes, outside }
+    }
+
+    /// Returns the IPv4 and IPv6 address with this host number on the LAN.
+    pub fn lan_addresses(host: u8) -> [IpAddr; 2] {
+        pair([192, 0, 2], [0x2001, 0xdb8, 0], host)
+    }
+
+    /// Creates the namespace of a pod on the node with this index, and routes its addresses to it.
+    pub(super) fn add_pod(&self, index: usize, number: u8) -> Host {
+        let (node, subnet) = (&self.nodes[index], index as u8 + 1);
+        let pod = Host::new(&format!("pod{number}"), pod_addresses(subnet, number), false);
+        let gateways = pod_addresses(subnet, u8::MAX - 1);
+        pod.connect(node, gateways);
+        let mut netlink = node.netns.netlink().unwrap();
+        let index = netlink.link(&pod.name).unwrap().index;
+        for ((address, gateway), prefix) in pod.addresses().into_iter().zip(gateways).zip([32, 128]) {
+            netlink.add_address(&Address { index, address: gateway, prefix }).unwrap();
+            netlink.add_route(&Route::new(address, prefix, vec![NextHop::direct(index)])).unwrap();
+        }
+        pod
+    }
+}
+
+impl Host {
+    /// Returns the IPv4 and the IPv6 address.
+    pub const fn addresses(&self) -> [IpAddr; 2] {
+        [self.v4, self.v6]
+    }
+
+    /// Returns the address in the family of `other`.
+    pub const fn address_like(&self, other: IpAddr) -> IpAddr {
+        if other.is_ipv4() { self.v4 } else { self.v6 }
+    }
+
+    fn new(name: &str, [v4, v6]: [IpAddr; 2], forwards: bool) -> Self {
+        let netns = Netns::new(name).expect("a namespace: these tests need root");
+        let forwards = if forwards { "1" } else { "0" };
+        let forwarding = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
+        netns.sysctl(&forwarding.map(|path| (path, forwards))).unwrap();
+        netns.sysctl(&[("net/ipv6/conf/default/accept_dad", "0")]).unwrap();
+        Self { name: name.to_owned(), netns, v4, v6 }
+    }
+
+    /// Creates `eth0` with its addresses and default routes, and its peer on `upstream`.
+    fn connect(&self, upstream: &Self, gateways: [IpAddr; 2]) {
+        let peer_netns = Some(upstream.netns.as_fd());
+        let veth = Veth { name: "eth0", peer: &self.name, peer_netns, mtu: None, mac: None, peer_mac: None };
+        let mut netlink = self.netns.netlink().unwrap();
+        netlink.create_veth(&veth).unwrap();
+        let index = netlink.link("eth0").unwrap().index;
+        netlink.set_up(index).unwrap();
+        ip(&upstream.netns, &format!("link set {} up", self.name));
+        add_addresses(&self.netns, "eth0", self.addresses());
+        for gateway in gateways {
+            netlink.add_route(&Route::default_via(index, gateway)).unwrap();
+        }
+    }
+}
+
+fn pod_addresses(node: u8, host: u8) -> [IpAddr; 2] {
+    pair([10, 244, node], [0xfd00, 0x244, node.into()], host)
+}
+
+fn pair([a, b, c]: [u8; 3], [d, e, f]: [u16; 3], host: u8) -> [IpAddr; 2] {
+    [[a, b, c, host].into(), Ipv6Addr::new(d, e, f, 0, 0, 0, 0, host.into()).into()]
+}
+
+const fn prefix(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 24 } else { 64 }
+}
+
+fn add_addresses(netns: &Netns, interface: &str, addresses: [IpAddr; 2]) {
+    for address in addresses {
+        ip(netns, &format!("address add {address}/{} dev {interface}", prefix(address)));
+    }
+}

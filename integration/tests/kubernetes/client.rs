@@ -1,0 +1,100 @@
+//! Asks the pods' echo servers which pod a request reaches, and which client address it sees.
+
+use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use phalanx_integration::kubernetes::{Host, eventually};
+use phalanx_integration::{SOON, until, within};
+use socket2::{Domain, Socket, Type};
+
+use crate::workloads::ECHO;
+
+/// The timeout of a request that may fail, and is repeated.
+const BRIEFLY: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Reply {
+    pub(crate) pod: u32,
+    pub(crate) client: IpAddr,
+}
+
+impl Reply {
+    fn parse(text: &[u8]) -> Option<Self> {
+        let (pod, client) = str::from_utf8(text).ok()?.split_once(' ')?;
+        Some(Self { pod: pod.parse().ok()?, client: client.parse().ok()? })
+    }
+}
+
+/// Sends one request over TCP.
+pub(crate) fn ask(from: &Host, to: SocketAddr, timeout: Duration) -> Option<Reply> {
+    read_reply(&from.netns.connect(to, timeout).ok()?)
+}
+
+/// Sends one request from an IPv4 source port, and makes the server reset the connection. The client then sends neither
+/// FIN nor RST, so the members do not see the connection end.
+pub(crate) fn ask_until_reset(from: &Host, port: u16, to: SocketAddr) -> Option<Reply> {
+    let socket = from.netns.enter(|| Socket::new(Domain::IPV4, Type::STREAM, None)).unwrap().unwrap();
+    socket.bind(&SocketAddr::new(from.v4, port).into()).unwrap();
+    socket.connect_timeout(&to.into(), SOON).ok()?;
+    let mut stream = TcpStream::from(socket);
+    let reply = read_reply(&stream);
+    until("the server resets the connection", || stream.write_all(b"?").is_err());
+    reply
+}
+
+fn read_reply(mut stream: &TcpStream) -> Option<Reply> {
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply).ok()?;
+    Reply::parse(&reply)
+}
+
+/// Repeats a request over TCP until it is answered.
+pub(crate) fn await_tcp(from: &Host, vip: IpAddr, port: u16) -> Reply {
+    await_reply(&format!("{vip} answers {} on TCP port {port}", from.name), || {
+        ask(from, (vip, port).into(), BRIEFLY)
+    })
+}
+
+/// Repeats a request over UDP until it is answered.
+pub(crate) fn await_udp(from: &Host, vip: IpAddr) -> Reply {
+    await_reply(&format!("{vip} answers over UDP"), || {
+        let socket = from.netns.enter(|| UdpSocket::bind((from.address_like(vip), 0))).unwrap().unwrap();
+        socket.set_read_timeout(Some(BRIEFLY)).unwrap();
+        socket.connect((vip, ECHO)).and_then(|()| socket.send(b"?")).ok()?;
+        let mut reply = [0; 64];
+        let length = socket.recv(&mut reply).ok()?;
+        Reply::parse(&reply[..length])
+    })
+}
+
+/// Waits until many requests in a row get no answer.
+pub(crate) fn await_silence(from: &Host, vip: IpAddr) {
+    eventually(&format!("{vip} no longer answers {}", from.name), || {
+        (0..10).all(|_| ask(from, (vip, ECHO).into(), BRIEFLY).is_none())
+    });
+}
+
+/// Opens `count` connections, which must all succeed, and returns how many reached each pod.
+pub(crate) fn spread(from: &Host, vip: IpAddr, count: usize) -> BTreeMap<u32, usize> {
+    // Every member and kube-proxy must know the Service first.
+    eventually(&format!("{vip} answers reliably"), || {
+        (0..20).all(|_| ask(from, (vip, ECHO).into(), BRIEFLY).is_some())
+    });
+    let mut pods = BTreeMap::new();
+    for _ in 0..count {
+        *pods.entry(ask(from, (vip, ECHO).into(), SOON).expect("a reply").pod).or_default() += 1;
+    }
+    pods
+}
+
+fn await_reply(what: &str, mut request: impl FnMut() -> Option<Reply>) -> Reply {
+    let mut reply = None;
+    within(2 * SOON, Duration::from_millis(20), what, || {
+        reply = request();
+        reply.is_some()
+    });
+    reply.unwrap()
+}

@@ -1,0 +1,253 @@
+//! The changes of a cluster's life, each under its own long connections and a stream of new ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use phalanx::lab::traffic::{Broken, Traffic, TrafficOptions};
+use phalanx_integration::ip;
+use phalanx_integration::kubernetes::{
+    Advertising, Cluster, Host, INITIAL_NODES, NAMESPACE, Pod, Pods, ProxyMode, Routes, Routing, eventually,
+};
+use serde_json::json;
+
+use crate::client::spread;
+use crate::workloads::{self, GRACE_SECONDS, TRAFFIC, assert_members_had_no_faults, deploy};
+
+/// The Services, with their `externalTrafficPolicy`, long connections, and new connections per second.
+const LOADS: [(&str, &str, u32, u32); 2] = [("local", "Local", 500, 20), ("cluster", "Cluster", 100, 5)];
+
+/// There are fewer pods than nodes, so that a replaced pod moves to another node.
+const REPLICAS: usize = INITIAL_NODES - 1;
+
+/// The changes, in the order in which they happen.
+const STEPS: [(&str, Change); 7] = [
+    ("rolling update of the pods", update_pods),
+    ("node drained", drain_node),
+    ("node added", add_node),
+    ("member killed", kill_member),
+    ("rolling update of the members", update_members),
+    ("API server down for a minute", stop_api_server),
+    ("member killed while the API server is down", kill_member_without_api_server),
+];
+
+type Change = fn(&mut Site);
+
+#[test]
+fn no_connection_breaks_with_nftables_and_routes() {
+    assert_no_connection_breaks(ProxyMode::Nftables, Advertising::Routes);
+}
+
+#[test]
+fn no_connection_breaks_with_iptables_and_arp() {
+    assert_no_connection_breaks(ProxyMode::Iptables, Advertising::Arp);
+}
+
+/// The negative control. Each node with a running speaker advertises a VIP, and with policy `Local` only if it has a
+/// ready pod. That is how MetalLB's BGP mode works without graceful restart.
+#[test]
+fn plain_ecmp_breaks_connections() {
+    let cluster = Cluster::start(ProxyMode::Nftables);
+    let mut spec = workloads::workload_spec("speaker", "speaker");
+    spec["template"]["spec"]["terminationGracePeriodSeconds"] = json!(2);
+    let speakers = json!({"metadata": {"name": "speaker"}, "spec": spec});
+    cluster.api.create("/apis/apps/v1/namespaces/default/daemonsets", &speakers);
+    let vips = [[198, 51, 100, 1], [198, 51, 100, 2]].map(IpAddr::from);
+    create_workload(&cluster);
+    for ((name, ..), vip) in LOADS.into_iter().zip(vips) {
+        workloads::assign(&cluster, name, vip);
+    }
+    let pods = cluster.pods().clone();
+    let _routing = Routing::new(&cluster.network, move || {
+        let speakers = nodes_with_ready(&pods, "speaker");
+        Routes::from([(vips[0], &speakers & &nodes_with_ready(&pods, "web")), (vips[1], speakers)])
+    });
+    let broken = Site::new(cluster, "default", "speaker").run();
+    let [changes @ .., outage, _] = broken;
+    assert!(changes.iter().all(|count| *count >= 25), "{broken:?}");
+    assert_eq!(outage, 0, "nothing breaks while the routes stay the same");
+}
+
+fn nodes_with_ready(pods: &Pods, app: &str) -> BTreeSet<IpAddr> {
+    let is_ready = |pod: &Arc<Pod>| pod.state().is_ready && pod.state().deadline.is_none();
+    pods.living(app).into_iter().filter(is_ready).map(|pod| pod.node.v4).collect()
+}
+
+fn assert_no_connection_breaks(mode: ProxyMode, advertising: Advertising) {
+    let mut cluster = Cluster::start(mode);
+    cluster.install(advertising, "");
+    create_workload(&cluster);
+    let mut site = Site::new(cluster, NAMESPACE, "phalanx");
+    assert_eq!(site.run(), [0; STEPS.len()], "broken connections in each step");
+    assert_members_had_no_faults(&site.cluster);
+}
+
+fn create_workload(cluster: &Cluster) {
+    deploy(cluster, "web", "web", REPLICAS, None);
+    for (name, policy, ..) in LOADS {
+        workloads::create_service(cluster, name, &json!({}), &json!({"externalTrafficPolicy": policy}));
+    }
+}
+
+struct Site {
+    cluster: Cluster,
+    /// The namespace and name of the load balancer's DaemonSet.
+    namespace: &'static str,
+    balancer: &'static str,
+    /// The addresses of [`LOADS`].
+    vips: [IpAddr; 2],
+}
+
+impl Site {
+    fn new(cluster: Cluster, namespace: &'static str, balancer: &'static str) -> Self {
+        let vips = LOADS.map(|(name, ..)| workloads::await_address(&cluster, name));
+        Self { cluster, namespace, balancer, vips }
+    }
+
+    /// Runs all steps, prints their results, and returns how many connections to living pods broke in each.
+    fn run(&mut self) -> [usize; STEPS.len()] {
+        self.await_balancer();
+        let network = self.cluster.network.clone();
+        STEPS.map(|(step, change)| {
+            let loads = LOADS.into_iter().zip(self.vips).map(|((_, _, connections, short_rate), vip)| {
+                let pods = self.cluster.pods().living("web").len();
+                eventually("all pods get connections", || spread(&network.client, vip, 30).len() == pods);
+                start_traffic(&self.cluster, vip, connections, short_rate)
+            });
+            let loads: Vec<_> = loads.collect();
+            change(self);
+            sleep(Duration::from_secs(3));
+            loads.iter().for_each(Traffic::stop);
+            let results = LOADS.into_iter().zip(loads);
+            results
+                .map(|((_, policy, ..), load)| {
+                    finish(load, self.cluster.pods(), &format!("{step}, {policy}"))
+                })
+                .sum()
+        })
+    }
+
+    fn daemon_set(&self) -> String {
+        format!("-n {} daemonset/{}", self.namespace, self.balancer)
+    }
+
+    fn await_balancer(&self) {
+        self.cluster.await_rollout(&self.daemon_set());
+    }
+}
+
+/// Returns once the long connections are open. One of them uploads full-size segments.
+pub(crate) fn start_traffic(cluster: &Cluster, vip: IpAddr, connections: u32, short_rate: u32) -> Traffic {
+    let mut traffic = Traffic::new(Vec::new()).unwrap();
+    let options = TrafficOptions {
+        target: (vip, TRAFFIC).into(),
+        connections: connections - 1,
+        uploads: 1,
+        idle: 0,
+        half_closed: 0,
+        short_rate,
+        interval: Duration::from_secs(1),
+        ramp: 250,
+        addresses: 0,
+    };
+    traffic.start_clients(&cluster.network.client.netns, options).unwrap();
+    eventually("the connections are open", || {
+        assert_eq!(traffic.ledger().counts().broken, 0, "before the change: {:?}", traffic.ledger().broken());
+        traffic.ledger().counts().long_live == u64::from(connections)
+    });
+    // The last ones are replicated by then.
+    sleep(Duration::from_secs(1));
+    traffic
+}
+
+/// Closes the connections, prints what became of them, and returns how many broke while their pod was alive.
+pub(crate) fn finish(traffic: Traffic, pods: &Pods, what: &str) -> usize {
+    /// A request may be under way for this long when its pod ends. A failure at the pod's deletion is earlier.
+    const IN_FLIGHT: Duration = Duration::from_secs(GRACE_SECONDS / 3);
+    let ledger = traffic.join().unwrap();
+    let pods = pods.all();
+    let ended_with_its_pod = |connection: &Broken| {
+        let ended =
+            pods.iter().find(|pod| connection.backend == Some(pod.number)).and_then(|pod| pod.state().ended);
+        ended.zip(connection.since).is_some_and(|(ended, failed)| failed + IN_FLIGHT >= ended)
+    };
+    let (ended, broken): (Vec<_>, Vec<_>) = ledger.broken().into_iter().partition(ended_with_its_pod);
+    let long = broken.iter().filter(|one| one.live.is_some_and(|live| live.kind.is_long_lived())).count();
+    let mut causes = BTreeMap::<_, usize>::new();
+    for connection in &broken {
+        *causes.entry(&connection.cause).or_default() += 1;
+    }
+    println!(
+        "{what}: {} of {} connections broke, {long} of them long; {} ended with their pod; longest stall {:.2?} {causes:?}",
+        broken.len(),
+        ledger.counts().attempted,
+        ended.len(),
+        ledger.windows()[0].stalls.last().expect("requests"),
+    );
+    broken.len()
+}
+
+fn update_pods(site: &mut Site) {
+    site.cluster.kubectl("rollout restart deployment/web");
+    site.cluster.await_rollout("deployment/web");
+}
+
+fn drain_node(site: &mut Site) {
+    let node = site.cluster.pods().living("web")[0].node.clone();
+    site.cluster.kubectl(&format!("drain {} --ignore-daemonsets --timeout 2m", node.name));
+    site.cluster.await_rollout("deployment/web");
+}
+
+/// The node gets a member, and the Deployment's next pod.
+fn add_node(site: &mut Site) {
+    site.cluster.add_node(INITIAL_NODES);
+    let node = site.cluster.network.nodes[INITIAL_NODES].clone();
+    let runs = |site: &Site, app| nodes_with_ready(site.cluster.pods(), app).contains(&node.v4);
+    eventually("the new node has a member", || runs(site, site.balancer));
+    site.cluster.kubectl(&format!("scale deployment/web --replicas {}", REPLICAS + 1));
+    site.cluster.await_rollout("deployment/web");
+    assert!(runs(site, "web"));
+}
+
+fn kill_member(site: &mut Site) {
+    let member = kill_busy_member(site);
+    eventually("the member is back", || member.state().is_ready);
+}
+
+fn update_members(site: &mut Site) {
+    let old = site.cluster.pods().living(site.balancer);
+    site.cluster.kubectl(&format!("rollout restart {}", site.daemon_set()));
+    site.await_balancer();
+    assert!(old.iter().all(|pod| pod.state().ended.is_some()));
+}
+
+fn stop_api_server(site: &mut Site) {
+    site.cluster.control_plane.kill_api_server();
+    sleep(Duration::from_secs(60));
+    site.cluster.control_plane.restart_api_server();
+}
+
+fn kill_member_without_api_server(site: &mut Site) {
+    site.cluster.control_plane.kill_api_server();
+    let member = kill_busy_member(site);
+    // The member restarts meanwhile.
+    sleep(Duration::from_secs(15));
+    site.cluster.control_plane.restart_api_server();
+    eventually("the member is back", || member.state().is_ready);
+}
+
+/// Kills the member that answers ARP for the first VIP, or with routes one that shares its node with a pod.
+fn kill_busy_member(site: &Site) -> Arc<Pod> {
+    let Site { cluster, balancer, .. } = site;
+    let neighbours = ip(&cluster.network.router.netns, &format!("neighbour show {}", site.vips[0]));
+    let answers_arp = |node: &&Arc<Host>| {
+        neighbours.contains(&node.netns.netlink().unwrap().link("eth0").unwrap().mac.unwrap().to_string())
+    };
+    let beside_a_pod = cluster.pods().living("web")[0].node.clone();
+    let node = cluster.network.nodes.iter().find(answers_arp).unwrap_or(&beside_a_pod);
+    let member = cluster.pods().living(balancer).into_iter().find(|pod| pod.node.name == node.name).unwrap();
+    member.kill();
+    member
+}

@@ -1,0 +1,175 @@
+//! The features of a Service. The checks share one cluster, because a control plane is slow to start.
+
+use std::net::IpAddr;
+use std::time::Instant;
+
+use phalanx::lab::metrics;
+use phalanx_integration::kubernetes::{
+    API_PORT, Advertising, Cluster, NAMESPACE, Network, ProxyMode, eventually,
+};
+use phalanx_integration::{SOON, ip};
+use serde_json::json;
+
+use crate::addresses;
+use crate::client::{ask, ask_until_reset, await_silence, await_tcp, await_udp, spread};
+use crate::workloads::{self, ECHO, assert_members_had_no_faults, deploy, expose, service_path};
+
+#[test]
+fn services_work_with_nftables_and_arp() {
+    services_work(ProxyMode::Nftables, Advertising::Arp, Network::lan_addresses(50)[0]);
+}
+
+#[test]
+fn services_work_with_iptables_and_routes() {
+    services_work(ProxyMode::Iptables, Advertising::Routes, [198, 18, 0, 1].into());
+}
+
+fn services_work(mode: ProxyMode, advertising: Advertising, api_vip: IpAddr) {
+    let mut cluster = Cluster::start(mode);
+    let api_service = format!(
+        "[[service]]\nname = \"api\"\naddress = \"{api_vip}\"\nport = {API_PORT}\nmethod = \"l2\"\n\
+         [[service.backend]]\naddress = \"{}\"\n",
+        cluster.network.control.v4
+    );
+    cluster.install(advertising, &(addresses::reserve_pool() + &api_service));
+    // Node 3 has no pod.
+    deploy(&cluster, "three", "web", 3, Some("node1"));
+    deploy(&cluster, "one", "web", 1, Some("node2"));
+
+    new_services_answer(&cluster);
+    let vip = expose(&cluster, "web", &json!({"ipFamilyPolicy": "RequireDualStack"}));
+    both_families_and_protocols_keep_the_client_address(&cluster);
+    traffic_spreads_by_pods(&cluster, vip);
+    nodes_reach_the_service(&cluster, vip);
+    policy_cluster_reaches_all_pods(&cluster);
+    affinity_keeps_a_client_on_one_pod(&cluster);
+    source_ranges_exclude_other_clients(&cluster);
+    excluded_node_gets_no_connections(&cluster, vip);
+    file_service_fronts_the_api_server(&cluster, api_vip);
+    service_account_has_no_other_rights(&cluster);
+    addresses::check(&cluster);
+    port_of_a_reset_connection_reaches_another_node(&cluster, vip);
+    assert_members_had_no_faults(&cluster);
+}
+
+/// Also prints the time from each Service's creation to its first reply.
+fn new_services_answer(cluster: &Cluster) {
+    let names = ["new1", "new2", "new3", "new4", "new5"];
+    let answered = names.map(|name| {
+        // kube-proxy limits the rate of its updates.
+        std::thread::sleep(SOON / 15);
+        let start = Instant::now();
+        let vip = expose(cluster, name, &json!({}));
+        await_tcp(&cluster.network.client, vip, ECHO);
+        (vip, start.elapsed())
+    });
+    println!("new Services answered after {:.2?}", answered.map(|(_, time)| time));
+    for name in names {
+        workloads::await_event(cluster, name, "AddressAssigned");
+        cluster.api.delete(&service_path(name));
+    }
+    await_silence(&cluster.network.client, answered[4].0);
+}
+
+fn both_families_and_protocols_keep_the_client_address(cluster: &Cluster) {
+    let (client, vips) = (&cluster.network.client, workloads::addresses(cluster, "web"));
+    assert!(matches!(vips[..], [IpAddr::V4(_), IpAddr::V6(_)]), "{vips:?}");
+    for vip in vips {
+        for _ in 0..10 {
+            assert_eq!(await_tcp(client, vip, ECHO).client, client.address_like(vip));
+            assert_eq!(await_udp(client, vip).client, client.address_like(vip));
+        }
+    }
+}
+
+fn traffic_spreads_by_pods(cluster: &Cluster, vip: IpAddr) {
+    let pods = spread(&cluster.network.client, vip, 400);
+    println!("400 connections to three pods on one node and one on another: {:?}", pods.values());
+    // The mean is 100, with a standard deviation of 9. A spread by nodes would give one pod 200.
+    assert!(pods.len() == 4 && pods.values().all(|count| (55..=145).contains(count)), "{pods:?}");
+}
+
+fn nodes_reach_the_service(cluster: &Cluster, vip: IpAddr) {
+    for node in &cluster.network.nodes[..3] {
+        await_tcp(node, vip, ECHO);
+    }
+}
+
+fn policy_cluster_reaches_all_pods(cluster: &Cluster) {
+    let client = &cluster.network.client;
+    let vip = expose(cluster, "cluster", &json!({"externalTrafficPolicy": "Cluster"}));
+    assert_eq!(spread(client, vip, 60).len(), 4);
+    assert_ne!(await_udp(client, vip).client, client.v4, "kube-proxy masquerades");
+}
+
+fn affinity_keeps_a_client_on_one_pod(cluster: &Cluster) {
+    let vip = expose(cluster, "sticky", &json!({"sessionAffinity": "ClientIP"}));
+    let pods = spread(&cluster.network.client, vip, 40);
+    assert_eq!(pods.len(), 1, "{pods:?}");
+}
+
+fn source_ranges_exclude_other_clients(cluster: &Cluster) {
+    let Network { client, outside, nodes, .. } = &*cluster.network;
+    let only = |address: IpAddr| json!({"loadBalancerSourceRanges": [format!("{address}/32")]});
+    let vip = expose(cluster, "private", &only(client.v4));
+    await_tcp(client, vip, ECHO);
+    assert_eq!(ask(outside, (vip, ECHO).into(), SOON / 15), None);
+    // kube-proxy would drop these packets too.
+    eventually("a member has dropped the packets", || {
+        nodes.iter().filter_map(|node| metrics::get(&node.netns, "/metrics").ok()).any(|(_, text)| {
+            metrics::samples(&text).any(|(name, value)| name.contains("source_not_allowed") && value > 0.0)
+        })
+    });
+    cluster.api.patch(&service_path("private"), &json!({"spec": only(outside.v4)}));
+    await_tcp(outside, vip, ECHO);
+    await_silence(client, vip);
+}
+
+fn excluded_node_gets_no_connections(cluster: &Cluster, vip: IpAddr) {
+    const LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+    let pods = || spread(&cluster.network.client, vip, 40).len();
+    cluster.kubectl(&format!("label node node1 {LABEL}="));
+    eventually("only the pod on node2 gets connections", || pods() == 1);
+    cluster.kubectl(&format!("label node node1 {LABEL}-"));
+    eventually("all pods get connections", || pods() == 4);
+}
+
+/// A pod that exits resets its connections, whose records then still name its node.
+fn port_of_a_reset_connection_reaches_another_node(cluster: &Cluster, vip: IpAddr) {
+    let pod = cluster.pods().living("web").into_iter().find(|pod| pod.node.name == "node2").unwrap();
+    let ask_from =
+        |port| ask_until_reset(&cluster.network.client, port, (vip, ECHO).into()).map(|reply| reply.pod);
+    let port =
+        (20_000..20_200).find(|port| ask_from(*port) == Some(pod.number)).expect("a connection to node2");
+    cluster.kubectl("scale deployment/one --replicas 0");
+    eventually("the pod has ended", || pod.state().ended.is_some());
+    cluster.await_rollout("deployment/one");
+    assert!(ask_from(port).is_some(), "the new connection went to the node without a pod");
+}
+
+fn file_service_fronts_the_api_server(cluster: &Cluster, vip: IpAddr) {
+    let Network { client, control, .. } = &*cluster.network;
+    control
+        .netns
+        .sysctl(&[("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")])
+        .unwrap();
+    ip(&control.netns, &format!("address add {vip}/32 dev lo"));
+    let nodes = cluster
+        .kubectl_on(client, &format!("get nodes -s https://{vip}:{API_PORT} --tls-server-name kubernetes"));
+    assert!(nodes.contains("node1"), "{nodes}");
+}
+
+fn service_account_has_no_other_rights(cluster: &Cluster) {
+    let is_allowed = |verb: &str, resource: &str| {
+        let attributes = json!({"verb": verb, "resource": resource, "namespace": NAMESPACE});
+        let user = format!("system:serviceaccount:{NAMESPACE}:phalanx");
+        let review = json!({"spec": {"user": user, "resourceAttributes": attributes}});
+        cluster.api.create("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review)["status"]["allowed"]
+            == true
+    };
+    assert!(is_allowed("list", "services"));
+    for (verb, resource) in [("get", "secrets"), ("list", "pods"), ("patch", "services"), ("patch", "nodes")]
+    {
+        assert!(!is_allowed(verb, resource), "{verb} {resource}");
+    }
+}

@@ -19,7 +19,7 @@ use phalanx::lab::network::{World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
 use phalanx_integration::many_services;
-use phalanx_integration::synthetic::cpu;
+use phalanx_integration::synthetic::{cpu, memory};
 
 /// The interval between requests to the control task. A stall can be this much longer than reported.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
@@ -180,9 +180,7 @@ impl Daemon<'_> {
         stall: Option<Duration>,
     ) -> Result<()> {
         let cpu = (cpu::of_process(self.pid)? - cpu_before).as_secs_f64();
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid))?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        let megabytes = resident.context("no VmRSS")?.parse::<u64>()? * 1024 / 1_000_000;
+        let megabytes = memory::resident(self.pid)? / 1_000_000;
         let stall = stall.map(|stall| stall.as_millis().to_string()).unwrap_or_default();
         println!("{what:<44}{cpu:>8.2}{:>12.2}{stall:>11}{megabytes:>9}", elapsed.as_secs_f64());
         Ok(())

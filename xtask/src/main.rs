@@ -109,6 +109,9 @@ enum Bench {
     Services,
     /// Time, CPU time and bytes to apply 1,000 services to ten members, and to change one backend. Needs root and nft.
     Catalog,
+    /// Time until a change in Kubernetes is in force, and a member's memory, with 500 Services. Needs root and the
+    /// programs that `.ci/full kubernetes` installs.
+    Kubernetes,
     /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
     Ranking,
     /// Transfer of a million flows to a joining daemon, compared with a plain QUIC stream, and the packet rate
@@ -199,14 +202,18 @@ fn features(root: &Path) -> Result<()> {
 
 fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     match which {
-        Bench::Cluster | Bench::Services | Bench::Catalog => {
+        Bench::Cluster | Bench::Services | Bench::Catalog | Bench::Kubernetes => {
             let example = match which {
                 Bench::Cluster => "cluster",
                 Bench::Services => "services",
+                Bench::Kubernetes => "kubernetes_scale",
                 _ => "catalog",
             };
+            let features = if matches!(which, Bench::Kubernetes) { &package::FEATURES[..] } else { &[] };
             if !arguments.iter().any(|argument| argument.starts_with("--program")) {
-                execute(&mut cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]))?;
+                execute(
+                    cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features),
+                )?;
             }
             let run = ["run", "--release", "-p", "phalanx-integration", "--example", example, "--"];
             execute(

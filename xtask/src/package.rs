@@ -45,7 +45,7 @@ const FILES: &[(&str, &str, u32)] = &[
 ];
 
 /// The cargo arguments for the features that packages have beyond the default ones.
-const FEATURES: [&str; 2] = ["--features", "phalanx/kubernetes"];
+pub(crate) const FEATURES: [&str; 2] = ["--features", "phalanx/kubernetes"];
 
 const PROGRAM: &str = "/usr/bin/phalanx";
 const MAN: &str = "/usr/share/man/man1";

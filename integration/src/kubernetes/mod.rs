@@ -9,6 +9,7 @@ mod container;
 mod control_plane;
 mod kubelet;
 mod network;
+mod outside;
 mod pod;
 mod routing;
 mod volumes;

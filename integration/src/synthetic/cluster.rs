@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use toml::Table;
 
 use super::generator::{Generator, backends, network};
-use super::{cpu, throttle};
+use super::{cpu, memory, throttle};
 use crate::manual_cluster::{cluster_file, directory};
 use crate::{PrintLogsOnPanic, SOON};
 
@@ -179,11 +179,7 @@ impl Cluster {
 
     /// The highest resident set size that any member has had, in bytes.
     pub fn peak_rss(&self) -> Result<u64> {
-        self.pids().into_iter().try_fold(0, |peak, pid| {
-            let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-            let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-            Ok(peak.max(field.context("the kernel reports no peak RSS")?.trim().parse::<u64>()? * 1024))
-        })
+        self.pids().into_iter().try_fold(0, |peak, pid| Ok(peak.max(memory::peak_resident(pid)?)))
     }
 
     /// Scrapes all running members. That costs them CPU time, so keep it out of measurements.

@@ -13,6 +13,7 @@ mod cluster;
 pub mod cpu;
 mod frames;
 mod generator;
+pub mod memory;
 mod overload;
 mod references;
 mod sockets;

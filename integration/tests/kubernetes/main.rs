@@ -5,6 +5,7 @@
 mod addresses;
 mod client;
 mod disruption;
+mod members;
 mod outside;
 mod services;
 mod workloads;

@@ -9,6 +9,8 @@ unset CARGO_TARGET_DIR PHALANX_PROGRAM
 
 # Copies of the built programs. Running them takes no cargo lock, so a step does not wait for a build in the background.
 readonly programs=$PWD/target/ci/bin
+# The controller's dependencies would change the features of others, which `cargo test` has built.
+readonly workspace=(--workspace --exclude phalanx-kubernetes)
 # cargo never deletes outdated artifacts. A complete target directory is a fraction of this.
 readonly MAX_TARGET_GIB=25
 
@@ -55,7 +57,7 @@ step_build() {
     install_packages build-essential jq
     rm -rf "$programs"
     mkdir -p "$programs"
-    cargo build --workspace --locked --bins --test netns --test kernels --example transfer --example trials \
+    cargo build "${workspace[@]}" --locked --bins --test netns --test kernels --example transfer --example trials \
         --message-format=json-render-diagnostics |
         jq --raw-output 'select(.executable) | "\(.target.name) \(.executable)"' |
         while read -r name executable; do cp "$executable" "$programs/$name"; done

@@ -34,7 +34,8 @@ pub fn start(config: &LogConfig) -> Logging {
     let builder = tracing_subscriber::fmt()
         // The log level was validated when the configuration was read.
         .with_env_filter(
-            EnvFilter::try_new(with_moved_targets(&filter)).unwrap_or_else(|_| EnvFilter::new("info")),
+            EnvFilter::try_new(with_moved_targets(&without_kube_client(&filter)))
+                .unwrap_or_else(|_| EnvFilter::new("info")),
         )
         .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal());
@@ -53,6 +54,12 @@ pub fn start(config: &LogConfig) -> Logging {
         tracing::warn!(detail = %env_warning, "problem with PHALANX_LOG");
     }
     Logging { _writer: guard }
+}
+
+/// Silences the Kubernetes client unless `filter` names it. It logs each failed request as an error, several times per
+/// second during an outage that the member reports once.
+fn without_kube_client(filter: &str) -> String {
+    if filter.contains("kube_client") { filter.to_owned() } else { format!("{filter},kube_client=off") }
 }
 
 /// Returns the effective filter, and any warnings about the one in `PHALANX_LOG`.
@@ -78,6 +85,12 @@ pub fn dropped_lines() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn kube_client_logs_only_on_request() {
+        assert_eq!(without_kube_client("debug"), "debug,kube_client=off");
+        assert_eq!(without_kube_client("info,kube_client=debug"), "info,kube_client=debug");
+    }
 
     #[test]
     fn environment_overrides_level_unless_invalid() {

@@ -35,6 +35,7 @@ mod row_table_switch;
 mod slot_tables;
 mod stale_records;
 mod table_scan;
+mod terminated_backends;
 mod timers;
 mod udp_eviction;
 mod young_flows;
@@ -52,6 +53,7 @@ use interval_timer::Interval;
 use nat_retention::NatRetention;
 pub use stale_records::mark_all_stale;
 pub use table_scan::SCAN_SLICE;
+use terminated_backends::TerminatedBackends;
 use young_flows::YoungFlows;
 
 /// Maximum number of forwarder events per call, so that a burst does not delay views and frames.
@@ -179,6 +181,7 @@ pub struct Control {
     lost_list_until: Option<Instant>,
     forget_backends: Interval,
     nat: NatRetention,
+    terminated: TerminatedBackends,
     view_changes: u64,
     /// Counts calls of [`Self::run_timers`].
     turn: usize,
@@ -229,6 +232,7 @@ impl Control {
             lost_list_until: None,
             forget_backends: Interval::default(),
             nat: NatRetention::default(),
+            terminated: TerminatedBackends::default(),
             view_changes: 0,
             turn: 0,
             events: VecDeque::new(),
@@ -476,6 +480,7 @@ impl Control {
     }
 
     fn note_new_services(&mut self) {
+        self.forget_returned_backends();
         self.linger = longest_linger(&self.planner);
         self.eviction_scan_at = self.ran;
     }

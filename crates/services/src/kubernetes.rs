@@ -1,10 +1,12 @@
 //! The catalog's third source: the services that Kubernetes asks for, and what a member stores of them.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_config::{BackendSpec, DocumentFormat, NodeDefaults, ServiceSpec, Validator};
+use phalanx_config::{BackendSpec, DocumentFormat, NodeDefaults, Protocol, ServiceSpec, Validator};
+use phalanx_flow::BackendId;
+use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
 
 use crate::store::StateDirectory;
@@ -33,6 +35,24 @@ struct Stored {
 }
 
 impl KubernetesServices {
+    /// Returns the nodes whose pods have terminated since `before`: they drained then, and are no backends now. A node
+    /// that was active may have lost its endpoints to a change of the selector, which leaves the pods running.
+    pub fn terminated_since(&self, before: &Self) -> Vec<(ServiceKey, BackendId)> {
+        let present: HashMap<ServiceKey, &ServiceSpec> =
+            self.services.iter().map(|service| (service.key(), service)).collect();
+        let mut terminated = Vec::new();
+        for old in before.services.iter().filter(|old| old.protocol == Protocol::Tcp) {
+            let Some(new) = present.get(&old.key()) else { continue };
+            let is_gone = |backend: &&BackendSpec| {
+                backend.drain && new.backends.iter().all(|one| one.address != backend.address)
+            };
+            terminated.extend(
+                old.backends.iter().filter(is_gone).map(|backend| (old.key(), old.backend_id(backend))),
+            );
+        }
+        terminated
+    }
+
     /// Drains the nodes of `lost` members in `services`. A service keeps them if no other node takes new connections,
     /// because the pods may have outlived the member.
     pub(crate) fn drain_lost_nodes(&self, services: &mut [ServiceSpec], lost: &[IpAddr]) {
@@ -122,6 +142,14 @@ mod tests {
         assert_eq!(drained(&[("fd00::1", false), ("fd00::2", false)], "10.0.1.2"), [false, true]);
         assert_eq!(drained(&[("10.0.1.1", false), ("10.0.1.2", true)], "10.0.1.1"), [false, true]);
         assert_eq!(drained(&[("10.0.1.1", false), ("10.0.1.2", false)], "10.0.9.9"), [false, false]);
+    }
+
+    #[test]
+    fn only_a_node_that_drained_before_it_went_has_terminated() {
+        let before = service(&[("10.0.1.1", true), ("10.0.1.2", false), ("10.0.1.3", true)]);
+        let expected = (before.key(), before.backend_id(&before.backends[0]));
+        let after = on_two_nodes(vec![service(&[("10.0.1.3", true)])]);
+        assert_eq!(after.terminated_since(&on_two_nodes(vec![before])), [expected]);
     }
 
     #[test]

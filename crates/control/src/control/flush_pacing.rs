@@ -88,6 +88,7 @@ impl Control {
         } else if self.catch_up.is_active()
             || self.repair.is_scanning()
             || self.nat.is_scanning()
+            || self.terminated.is_scanning()
             || self.ended.is_late
         {
             Some(URGENT_POLL_INTERVAL)

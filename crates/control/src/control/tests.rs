@@ -36,6 +36,7 @@ mod service_changes;
 mod short_connections;
 mod stale_records;
 mod takeover;
+mod terminated_backends;
 mod udp_eviction;
 mod unknown_flow_floods;
 

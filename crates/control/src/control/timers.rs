@@ -12,7 +12,10 @@ const TASKS: [fn(&mut Control, Instant); 14] = [
     Control::catch_up_if_due,
     Control::repair_if_due,
     Control::retransmit_if_due,
-    Control::scan_for_eviction_if_due,
+    |control, now| {
+        control.scan_for_eviction_if_due(now);
+        control.end_terminated_flows_if_due(now);
+    },
     Control::end_handover_if_due,
     Control::clear_stale_if_due,
     Control::sweep_if_due,

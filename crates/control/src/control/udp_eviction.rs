@@ -28,6 +28,12 @@ fn lists(view: &View) -> impl Iterator<Item = Digest> + '_ {
     view.members.iter().filter(|member| member.known).map(|member| member.metadata.backends)
 }
 
+/// Whether all members have the same backend lists.
+pub(super) fn lists_agree(view: &View) -> bool {
+    let first = lists(view).next();
+    lists(view).all(|list| Some(list) == first)
+}
+
 impl Control {
     /// Schedules a scan if the members' backend lists differ from those in `before`.
     pub(super) fn note_backend_lists(&mut self, now: Instant, before: &View) {
@@ -46,8 +52,7 @@ impl Control {
             return;
         }
         self.eviction_scan_at = self.lost_list_until.filter(|until| now < *until);
-        let first = lists(&self.view).next();
-        let agreed = self.eviction_scan_at.is_none() && lists(&self.view).all(|list| Some(list) == first);
+        let agreed = self.eviction_scan_at.is_none() && lists_agree(&self.view);
         let found = if agreed { self.removed_backends() } else { HashMap::new() };
         if !found.is_empty() {
             self.eviction_scan_at = Some(now + RESCAN_EVERY);

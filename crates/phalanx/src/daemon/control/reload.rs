@@ -122,6 +122,7 @@ impl ControlDriver {
         }
         if !Arc::ptr_eq(&self.configured.kubernetes, &configured.kubernetes) {
             self.state.kubernetes_changed_at = Some(now);
+            self.core.end_flows_of(configured.kubernetes.terminated_since(&self.configured.kubernetes));
         }
         self.configured = Arc::new(configured);
         self.apply_to_config(now);

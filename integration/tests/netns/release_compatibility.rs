@@ -24,6 +24,9 @@ use serde_json::Value;
 const HEALTH_CHECK: &str =
     "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"\ntimeout = \"2s\"\nfall = 2";
 
+/// The file that the commands apply.
+const SERVICES: &str = "[[service]]\nname = \"api\"\naddress = \"203.0.113.99\"\nport = 80\nmethod = \"l2\"";
+
 /// Two members serve one connection. Then a backend fails, member 2 dies, and member 1 reloads and leaves.
 #[test]
 fn running_cluster_keeps_the_released_interface() {
@@ -55,6 +58,8 @@ fn running_cluster_keeps_the_released_interface() {
     // The names of the JSON documents that were received, and their contents.
     let mut documents = vec![("/v1/explain".to_owned(), get(&explain))];
     documents.push(("/v1/explain:400".to_owned(), get("/v1/explain")));
+    documents.push(("/v1/services/{name}".to_owned(), get("/v1/services/web")));
+    documents.push(("/v1/services/{name}:404".to_owned(), get("/v1/services/unknown")));
 
     assert_hosts(netns);
 
@@ -68,6 +73,7 @@ fn running_cluster_keeps_the_released_interface() {
 
     // Entries are `STATUS DOCUMENT ARGUMENTS`, and run in order. `DOCUMENT` names the JSON on stdout, or is `-`.
     let backend = world.backends[1].v4.to_string();
+    std::fs::write(directory.join("services.toml"), SERVICES).expect("write");
     assert_kept("cluster-commands", &["1 - members", "0 /v1/members members"], |entry| {
         let [status, document, arguments] = columns(entry);
         let arguments = arguments.replace("CLIENT", &client.to_string()).replace("VIP", &vip.to_string());
@@ -96,13 +102,15 @@ fn running_cluster_keeps_the_released_interface() {
         log().iter().any(|line| line["member"] == "2" && line["reason"] == "Confirmed")
     });
     until("the API lists the lost member", || get("/v1/members")["lost"][0].is_object());
-    for route in ["/v1/members", "/v1/services", "/v1/changes", "/v1/actions", "/healthz"] {
+    for route in ["/v1/status", "/v1/members", "/v1/services", "/v1/changes", "/v1/actions", "/healthz"] {
         documents.push((route.to_owned(), get(route)));
     }
 
+    let reloads = || log().iter().filter(|line| line["message"] == "configuration reloaded").count();
+    let earlier = reloads();
     // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID has not been reused.
     assert_eq!(unsafe { libc::kill(first.0.id().cast_signed(), libc::SIGHUP) }, 0);
-    until("the reload is logged", || log().iter().any(|line| line["message"] == "configuration reloaded"));
+    until("the reload is logged", || reloads() > earlier);
     let left = run(netns, directory, "leave --force --json");
     assert_eq!(left.status.code(), Some(0), "{left:?}");
     documents.push(("/v1/leave".to_owned(), serde_json::from_slice(&left.stdout).expect("JSON")));
@@ -167,7 +175,11 @@ fn assert_log(log: &[Value]) {
         for line in lines {
             event.check_level(line["level"].as_str().expect("a level"))?;
             for (name, kind) in &event.fields {
-                ensure(json_type(&line[name]) == *kind, format!("{name} is not of type {kind} in {line}"))?;
+                let found = line.get(name).map_or("absent", json_type);
+                ensure(
+                    kind.split('|').any(|kind| kind == found),
+                    format!("{name} is not of type {kind} in {line}"),
+                )?;
             }
         }
         Ok(())

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use phalanx_admin::metrics::{self, Format};
 use phalanx_admin::{
-    AccessLevel, Action, AdminSource, CatalogSource, Changes, ConnectionQuery, Connections, Done,
+    AccessLevel, Action, AdminSource, CatalogSource, Changes, ConnectionQuery, Connections, Done, Edit,
     EditRefusal, EditRequest, EditResult, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal,
-    Reload, Sample, ServiceSource, Services, Tagged, local_names_only, router,
+    Reload, Sample, ServiceSource, Services, Tagged, Tokens, local_names_only, router,
 };
 use phalanx_config::{ServiceDefinition, ServiceDefinitions};
 use serde::de::DeserializeOwned;
@@ -19,6 +19,7 @@ use tokio::runtime::Runtime;
 use super::inventory::{Checked, JsonField, assert_kept, check_metric, columns, ensure};
 
 /// Entries are `LISTENER METHOD TARGET STATUS MEDIA-TYPE [HEADER or JSON BODY]`. [`Api::start`] names the listeners.
+/// The media type of a response without a body is `-`.
 #[test]
 fn released_routes_respond_as_before() {
     let api = Api::start();
@@ -32,7 +33,8 @@ fn released_routes_respond_as_before() {
     assert_kept("routes", &controls, |entry| {
         let [listener, method, target, status, media_type, extra] = columns(entry);
         let (head, _) = api.request(listener, method, target, extra);
-        let has_type = head.to_ascii_lowercase().contains(&format!("\r\ncontent-type: {media_type}"));
+        let has_type = media_type == "-"
+            || head.to_ascii_lowercase().contains(&format!("\r\ncontent-type: {media_type}"));
         ensure(head.starts_with(&format!("HTTP/1.1 {status} ")) && has_type, head)
     });
 }
@@ -56,20 +58,29 @@ fn released_json_fields_are_in_the_openapi_document() {
 }
 
 /// See [`check_metric`] for the format. Only a running daemon has label values, so the cluster test checks those.
+/// It skips `conditional-metrics.txt`, whose metrics exist only with a takeover or with Kubernetes.
 #[test]
 fn released_metrics_keep_their_types_and_labels() {
     let samples = metrics::ALL.iter().map(|metric| Sample::new(metric, &vec!["any"; metric.labels.len()], 1));
     let exposition = metrics::text(samples.collect(), Format::Prometheus).expect("the metrics");
     let controls = ["gauge phalanx_other", "counter phalanx_flows state", "gauge phalanx_flows other"];
-    assert_kept("metrics", &controls, |entry| {
-        let without_values: Vec<&str> = entry.split(' ').filter_map(|word| word.split('=').next()).collect();
-        check_metric(&exposition, &without_values.join(" "))
-    });
+    for kind in ["metrics", "conditional-metrics"] {
+        assert_kept(kind, &controls, |entry| {
+            let without_values: Vec<&str> =
+                entry.split(' ').filter_map(|word| word.split('=').next()).collect();
+            check_metric(&exposition, &without_values.join(" "))
+        });
+    }
 }
 
 fn check_schema(openapi: &Value, source: &str, field: &JsonField<'_>) -> Checked {
-    let (route, status) = field.document.split_once(':').unwrap_or((field.document, "200"));
-    let operation = openapi["paths"][route].get("get").unwrap_or(&openapi["paths"][route]["post"]);
+    let (method, route) = field.document.split_at(field.document.find('/').ok_or("no route")?);
+    let (route, status) = route.split_once(':').unwrap_or((route, "200"));
+    let operations = &openapi["paths"][route];
+    let operation = match method.strip_suffix(':') {
+        Some(method) => &operations[method],
+        None => operations.get("get").unwrap_or(&operations["post"]),
+    };
     let content = operation["responses"][status]["content"].as_object().ok_or("no such response")?;
     let mut schema = &content.values().next().ok_or("no media type")?["schema"];
     for step in field.path.split('.') {
@@ -89,7 +100,8 @@ fn check_schema(openapi: &Value, source: &str, field: &JsonField<'_>) -> Checked
         items.filter_map(Value::as_str).collect()
     };
     // The document declares fields that may be absent as nullable too.
-    let is_allowed = |found: &&str| *found == field.types[0] || (*found == "null" && field.types.len() > 1);
+    let is_allowed =
+        |found: &&str| field.types.contains(found) || (*found == "null" && field.types.contains(&"absent"));
     let types = listed("type");
     ensure(
         types.contains(&field.types[0]) && types.iter().all(is_allowed),
@@ -115,20 +127,23 @@ fn parts<'a>(openapi: &'a Value, schema: &'a Value) -> Vec<&'a Value> {
     std::iter::once(schema).chain(nested).collect()
 }
 
+const TOKENS: &str = "reader read-only secret-of-the-reader\nwriter read-write secret-of-the-writer";
+
 struct Api {
     directory: TempDir,
     _runtime: Runtime,
 }
 
 impl Api {
-    /// Starts three listeners: `tcp` has the rights of `admin.listen`, `socket` has those of `admin.socket`, and
-    /// `unready` is the socket of a member that is not ready and refuses all actions.
+    /// Starts four listeners: `tcp` has the rights of `admin.listen`, `socket` has those of `admin.socket`, `token`
+    /// requires one of [`TOKENS`], and `unready` is the socket of a member that is not ready and refuses all actions.
     fn start() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let runtime = Runtime::new().expect("a runtime");
         for (name, ready, access) in [
             ("tcp", true, AccessLevel::ReadOnly { socket: None }),
             ("socket", true, AccessLevel::ReadWrite),
+            ("token", true, AccessLevel::ByToken(Tokens::parse(TOKENS).expect("a token file"))),
             ("unready", false, AccessLevel::ReadWrite),
         ] {
             let _context = runtime.enter();
@@ -160,13 +175,18 @@ impl Api {
     }
 }
 
-/// A daemon without members or services. Its responses are built from JSON that a released daemon could have sent.
+/// A daemon without members, whose catalog has the service `web`. Its responses are built from JSON that a released
+/// daemon could have sent.
 struct Stub {
     ready: bool,
 }
 
 /// The only member that the stub's actions do not find.
 const UNKNOWN_MEMBER: u32 = 99;
+
+fn tagged<T: DeserializeOwned>(response: Value) -> Tagged<T> {
+    Tagged { value: released(response), etag: Some("current".to_owned()) }
+}
 
 fn released<T: DeserializeOwned>(response: Value) -> T {
     serde_json::from_value(response).expect("today's client can read a released daemon's response")
@@ -178,15 +198,23 @@ impl AdminSource for Stub {
     }
 
     async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
-        unreachable!("no release has this route")
+        released(json!({
+            "cluster": "", "local": 1, "version": "", "forwarder": "", "uptime_ms": 0, "health": self.health(),
+            "warnings": [], "members": [], "lost": [], "vips": [], "services": 0, "backends": 0, "unhealthy": [],
+            "overrides": [], "history": [],
+        }))
     }
 
     async fn connections(self: Arc<Self>, _: ConnectionQuery) -> Result<Connections, Refusal> {
-        unreachable!("no release has this route")
+        let coverage = json!({"age_ms": 0, "complete": true, "missing": [], "warnings": []});
+        Ok(released(json!({"connections": [], "matched": 0, "coverage": coverage})))
     }
 
     async fn reload(self: Arc<Self>) -> Result<Reload, Refusal> {
-        unreachable!("no release has this route")
+        Ok(released(json!({
+            "applied": self.ready, "file": "", "at_ms": 0, "trigger": "api", "errors": [], "warnings": [],
+            "needs_restart": [],
+        })))
     }
 
     async fn services(self: Arc<Self>, _: Freshness) -> Services {
@@ -228,15 +256,27 @@ impl AdminSource for Stub {
 }
 
 impl CatalogSource for Stub {
-    async fn edit(&self, _: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
-        unreachable!("no release has this route")
+    async fn edit(&self, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
+        match request.edit {
+            _ if !self.ready => Err(EditRefusal::Other(Refusal::Conflict(String::new()))),
+            _ if request.if_match.is_some() => Err(EditRefusal::Precondition(String::new())),
+            Edit::Apply { document, .. } if document.text.contains("no_such_field") => {
+                Err(EditRefusal::Invalid(released(json!([{"field": "", "line": 1, "message": ""}]))))
+            }
+            _ => {
+                Ok(tagged(json!({"dry_run": request.dry_run, "changes": [], "lagging": [], "warnings": []})))
+            }
+        }
     }
 
     async fn export(&self, _: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
-        unreachable!("no release has this route")
+        tagged(json!({"service": []}))
     }
 
-    fn definition(&self, _: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
-        unreachable!("no release has this route")
+    fn definition(&self, name: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
+        if name != "web" {
+            return Err(Refusal::Unknown("service", String::new()));
+        }
+        Ok(tagged(json!({"name": name, "address": "192.0.2.1", "port": 80, "method": "l2"})))
     }
 }

@@ -25,14 +25,16 @@ fn released_commands_and_flags_are_accepted() {
     });
 }
 
-/// The releases' inventories list `COMMAND FLAG default VALUE` or `COMMAND FLAG env VARIABLE`.
+/// The releases' inventories list `COMMAND FLAG default VALUE` or `COMMAND FLAG env VARIABLE`. A nested
+/// command is written as `service/add`.
 #[test]
 fn released_flags_keep_their_defaults_and_environment_variables() {
     let cli = Cli::command();
     let controls = ["run --config default /other", "members --admin env OTHER", "run --other default 1"];
     assert_kept("options", &controls, |entry| {
         let [command, flag, property, value] = columns(entry);
-        let mut arguments = cli.find_subcommand(command).ok_or("no such command")?.get_arguments();
+        let command = command.split('/').try_fold(&cli, clap::Command::find_subcommand);
+        let mut arguments = command.ok_or("no such command")?.get_arguments();
         let argument = arguments
             .find(|argument| argument.get_long() == flag.strip_prefix("--"))
             .ok_or("no such flag")?;

@@ -1,6 +1,9 @@
 //! Tests that the configuration fields, values and defaults of earlier releases still work.
 
-use phalanx_config::Config;
+use std::path::Path;
+
+use phalanx_config::keys::{self, KeyFileError};
+use phalanx_config::{ClusterKey, Config, Environment};
 use serde_json::Value;
 use tempfile::TempDir;
 use toml::Table;
@@ -10,22 +13,35 @@ use crate::{phalanx, show};
 
 const MINIMAL: &str = include_str!("minimal.toml");
 
-/// Entries are assignments, as in a TOML inline table. They override the fields of `minimal.toml`.
+/// Entries are assignments, as in a TOML inline table. They override the fields of `minimal.toml`, and the value
+/// `{}` removes one.
 #[test]
 fn released_fields_and_values_are_accepted() {
     let directory = directory();
     let file = directory.path().join("entry.toml");
-    let controls = ["member.no_such_field = 1", "member.cache = \"some\"", "service.backend.weight = 65536"];
+    let controls = [
+        "member.no_such_field = 1",
+        "member.cache = \"some\"",
+        "service.backend.weight = 65536",
+        "kubernetes.no_such_field = 1",
+    ];
     assert_kept("config", &controls, |entry| {
         if !cfg!(all(feature = "rawsock", feature = "xdp")) && entry.contains("forwarder.kind") {
             return Ok(());
         }
-        std::fs::write(&file, minimal_with(entry)).expect("write");
-        Config::load(&file).map(drop).map_err(|errors| errors.iter().map(ToString::to_string).collect())
+        let text = minimal_with(entry);
+        std::fs::write(&file, &text).expect("write");
+        let config = if entry.starts_with("kubernetes.") {
+            Config::parse(&file, &text, &WithKubernetes)
+        } else {
+            Config::load(&file)
+        };
+        config.map(drop).map_err(|errors| errors.iter().map(ToString::to_string).collect())
     });
 }
 
-/// Entries are `PATH VALUE` in the output of `check --show --json`, for `minimal.toml` with an HTTP health check.
+/// Entries are `PATH VALUE` in the output of `check --show --json`, for `minimal.toml` with an HTTP health check
+/// and a Kubernetes pool.
 #[test]
 fn released_defaults_are_unchanged() {
     let directory = directory();
@@ -33,7 +49,10 @@ fn released_defaults_are_unchanged() {
     std::fs::write(&file, minimal_with("service.health.kind = \"http\"")).expect("write");
     let output = phalanx(&["check", "--show", "--json", show(&file)]);
     assert!(output.status.success(), "{output:?}");
-    let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let mut shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let text = minimal_with(r#"kubernetes.pool = [{ name = "lan", addresses = ["203.0.113.0/28"] }]"#);
+    let json = Config::parse(&file, &text, &WithKubernetes).expect("valid").to_json().expect("JSON");
+    shown["kubernetes"] = serde_json::from_str::<Value>(&json).expect("JSON")["kubernetes"].take();
     assert_kept("defaults", &["member.weight 99", "member.no_such_field 1"], |entry| {
         let [path, value] = columns(entry);
         let value: Value = serde_json::from_str(value).expect("a JSON value");
@@ -42,11 +61,29 @@ fn released_defaults_are_unchanged() {
     });
 }
 
-/// Creates a directory with `cluster.key`, `valid.toml` and `invalid.toml`.
+/// A host that accepts `[kubernetes]`, even if this build lacks the Cargo feature of that name.
+struct WithKubernetes;
+
+impl Environment for WithKubernetes {
+    fn interface_exists(&self, _: &str) -> bool {
+        true
+    }
+
+    fn read_keys(&self, path: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
+        keys::read(path)
+    }
+
+    fn has_kubernetes(&self) -> bool {
+        true
+    }
+}
+
+/// Creates a directory with `cluster.key`, `hash-seed`, `valid.toml` and `invalid.toml`.
 pub(super) fn directory() -> TempDir {
     let directory = tempfile::tempdir().expect("a directory");
     let path = |name| directory.path().join(name);
     assert!(phalanx(&["keygen", show(&path("cluster.key"))]).status.success());
+    std::fs::write(path("hash-seed"), keys::hash_seed().expect("a seed")).expect("write");
     std::fs::write(path("valid.toml"), MINIMAL).expect("write");
     std::fs::write(path("invalid.toml"), minimal_with("member.id = 0")).expect("write");
     directory
@@ -63,6 +100,7 @@ fn minimal_with(assignments: &str) -> String {
 fn merge(table: &mut Table, changes: &Table) {
     for (key, change) in changes {
         match (table.get_mut(key), change.as_table()) {
+            (_, Some(change)) if change.is_empty() => drop(table.remove(key)),
             (Some(toml::Value::Table(inner)), Some(change)) => merge(inner, change),
             (Some(toml::Value::Array(array)), Some(change)) => {
                 merge(array[0].as_table_mut().expect("a table"), change);

@@ -72,11 +72,12 @@ pub(crate) fn json_type(value: &Value) -> &'static str {
 
 /// A field of a JSON document: `DOCUMENT PATH TYPE[|null|absent] [= VALUE, ...]`.
 pub(crate) struct JsonField<'a> {
-    /// The route that returns the document, followed by `:STATUS` unless the status is 200.
+    /// The route that returns the document, followed by `:STATUS` unless the status is 200. If the route has several
+    /// methods, any but GET precedes it, as in `put:/v1/services/{name}`.
     pub(crate) document: &'a str,
     /// Field names joined by dots. `[]` after a name selects the elements of an array.
     pub(crate) path: &'a str,
-    /// The field's type, and then `null` or `absent` if the release allowed that.
+    /// The field's types, and then `null` or `absent` if the release allowed that.
     pub(crate) types: Vec<&'a str>,
     /// The values of an enumeration. Empty for other fields.
     pub(crate) values: Vec<&'a str>,
@@ -149,7 +150,7 @@ pub(crate) fn check_metric(exposition: &str, entry: &str) -> Checked {
 pub(crate) struct LogEvent<'a> {
     /// The log event's level in the release.
     level: &'a str,
-    /// The names and JSON types of the log event's fields.
+    /// The names and JSON types of the log event's fields. The type of an optional one ends with `|absent`.
     pub(crate) fields: Vec<(&'a str, &'a str)>,
     /// Today's message. It only locates the event, so it is updated when the message is reworded.
     pub(crate) message: &'a str,

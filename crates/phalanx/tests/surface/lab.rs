@@ -1,5 +1,6 @@
 //! The report and the scenario files of `phalanx lab`.
 
+use phalanx::lab::affinity::AffinityReport;
 use phalanx::lab::chaos_report::{BrokenReport, ChaosReport};
 use phalanx::lab::{Report, scenario};
 
@@ -26,6 +27,10 @@ fn released_report_fields_are_serialised() {
     let report = Report {
         crossed: Some(0),
         events: vec![Default::default()],
+        affinity: Some(AffinityReport {
+            split_clients: [[192, 0, 2, 1].into()].into(),
+            ..Default::default()
+        }),
         chaos: Some(chaos),
         ..Report::default()
     };

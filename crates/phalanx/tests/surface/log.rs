@@ -26,7 +26,16 @@ fn fields_are_found_in_every_form_of_call() {
     }
 }
 
-/// A call of a `tracing` macro.
+#[test]
+fn fields_of_notices_are_found() {
+    let calls = calls(r#"notice!(notices, TOPIC, Severity::Warning, "one", &text, %a);"#);
+    let check = |entry| check(&calls, &LogEvent::parse(entry));
+    assert_eq!(check("warn a:string,detail:string source one"), Ok(()));
+    assert!(check("error a:string source one").is_err());
+    assert!(check("warn ready:boolean source one").is_err());
+}
+
+/// A call of a `tracing` macro, or of `notice!`.
 struct Call<'a> {
     level: &'static str,
     /// The log macro's arguments before the message: the event's fields.
@@ -50,7 +59,7 @@ fn check(calls: &[Call<'_>], event: &LogEvent<'_>) -> Checked {
             let value = value.ok_or(format!("the field {name} is missing"))?;
             // The sigils format a value as a string. The type of a value without one is only known at run time.
             ensure(
-                *kind == "string" || !value.starts_with(['%', '?']),
+                kind.starts_with("string") || !value.starts_with(['%', '?']),
                 format!("{name} has become a string"),
             )?;
         }
@@ -69,6 +78,18 @@ fn calls(source: &str) -> Vec<Call<'_>> {
                 fields.truncate(index);
                 calls.push(Call { level, fields, message });
             }
+        }
+    }
+    for (start, name) in source.match_indices("notice!(") {
+        if let [_, _, severity, summary, _, fields @ ..] = &arguments(&source[start + name.len()..])[..]
+            && summary.starts_with('"')
+        {
+            let (level, added): (_, &[&str]) = if severity.ends_with("NotReady") {
+                ("error", &["ready", "detail"])
+            } else {
+                ("warn", &["detail"])
+            };
+            calls.push(Call { level, fields: [fields, added].concat(), message: unquote(summary) });
         }
     }
     calls

@@ -94,3 +94,27 @@ fn format_1_is_read() {
     let stored_ms = applied.catalog.latest_ms();
     assert_eq!([active(stored_ms + 1_800_000), active(stored_ms + 7_200_000)], [2, 1]);
 }
+
+/// As above, for the files of a member on a Kubernetes node.
+#[test]
+fn format_1_of_kubernetes_is_read() {
+    let directory = TempDir::new().unwrap();
+    let write = |name, bytes: &[u8]| fs::write(directory.path().join(name), bytes).unwrap();
+    write("kubernetes-services", include_bytes!("../../tests/fixtures/format-1/kubernetes-services"));
+    write("kubernetes-node", include_bytes!("../../tests/fixtures/format-1/kubernetes-node"));
+    let store = open(&directory, "kubernetes");
+    let ip = |text: &str| text.parse::<std::net::IpAddr>().unwrap();
+    let nodes = ["192.0.2.11", "192.0.2.12", "192.0.2.13"].map(ip);
+
+    let node = store.node_defaults("node1").unwrap();
+    assert_eq!((node.address, node.seeds, node.site), (nodes[0], nodes.to_vec(), String::new()));
+
+    let stored = store.kubernetes_services().unwrap();
+    assert_eq!((stored.services.len(), stored.nodes.len()), (6, 3));
+    assert_eq!(stored.nodes[1], [nodes[1], ip("2001:db8::c")]);
+    let service = &stored.services[4];
+    assert_eq!((&*service.name, service.address), ("default.local.7.udp", ip("192.0.2.240")));
+    assert_eq!(service.protocol, phalanx_config::Protocol::Udp);
+    let backends: Vec<_> = service.backends.iter().map(|one| (one.address, one.weight, one.drain)).collect();
+    assert_eq!(backends, [(nodes[0], 1, false), (nodes[1], 1, true), (nodes[2], 1, false)]);
+}

@@ -100,7 +100,10 @@ pub(crate) async fn export<S: CatalogSource>(
         Some("kubernetes") => &[ServiceSource::Kubernetes],
         Some("all") => &[ServiceSource::File, ServiceSource::Api, ServiceSource::Kubernetes],
         Some(_) => {
-            return Err(ApiError::bad_parameter("source", "unknown source: use api, file, kubernetes or all"));
+            return Err(ApiError::bad_parameter(
+                "source",
+                "unknown source: use api, file, kubernetes or all",
+            ));
         }
     };
     let mut preconditions = Preconditions::of(&headers)?;

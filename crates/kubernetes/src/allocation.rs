@@ -46,10 +46,12 @@ pub(crate) fn allocate<'a>(
     reserved: &'a Reserved,
     pending: &Pending,
 ) -> Allocation<'a> {
-    let mut allocator = Allocator { pools, ledger: Ledger::new(cluster, reserved), result: Allocation::default() };
+    let mut allocator =
+        Allocator { pools, ledger: Ledger::new(cluster, reserved), result: Allocation::default() };
     let mut services: Vec<&Service> = cluster.own_services().collect();
     // A Service that causes a conflict, by adding a port or by dropping its sharing key, must be the one that loses.
-    services.sort_by_key(|&service| (service.has_new_port(), service.sharing_key.is_none(), service.seniority()));
+    services
+        .sort_by_key(|&service| (service.has_new_port(), service.sharing_key.is_none(), service.seniority()));
     for service in &services {
         allocator.confirm_status(service);
     }
@@ -78,13 +80,22 @@ struct Allocator<'a> {
 impl<'a> Allocator<'a> {
     /// Lets a Service keep the addresses in its status, unless a node or an earlier Service has them.
     fn confirm_status(&mut self, service: &'a Service) {
-        for address in service.families.iter().filter_map(|family| family.first_in(&service.status.addresses)) {
+        for address in service.families.iter().filter_map(|family| family.first_in(&service.status.addresses))
+        {
             if let Some(obstacle) = self.ledger.obstacle_to_keeping(address, service) {
-                self.report(service, Reason::AddressConflict, format!("{address} is withdrawn, because {obstacle}"));
+                self.report(
+                    service,
+                    Reason::AddressConflict,
+                    format!("{address} is withdrawn, because {obstacle}"),
+                );
                 continue;
             }
             if let Some(obstacle) = self.ledger.lesser_obstacle(address, service) {
-                self.report(service, Reason::AddressConflict, format!("{address} is kept, although {obstacle}"));
+                self.report(
+                    service,
+                    Reason::AddressConflict,
+                    format!("{address} is kept, although {obstacle}"),
+                );
             }
             if !self.pools.iter().any(|pool| pools::contains(pool, address)) {
                 let message = format!(
@@ -110,7 +121,9 @@ impl<'a> Allocator<'a> {
             match &service.request {
                 Err(message) => self.report(service, Reason::InvalidAnnotation, message.clone()),
                 Ok(_) if service.port_numbers().all(|port| port.supported_protocol().is_none()) => {}
-                Ok(request) => wanted.extend(service.families.iter().map(|family| (service, request, *family))),
+                Ok(request) => {
+                    wanted.extend(service.families.iter().map(|family| (service, request, *family)))
+                }
             }
         }
         // Requests come first, so that no requested address goes to a Service that would take any.
@@ -134,7 +147,9 @@ impl<'a> Allocator<'a> {
             }
         }
         for (service, is_optional, message) in failures {
-            if !is_optional || service.families.iter().all(|family| !targets.contains_key(&(&service.key, *family))) {
+            if !is_optional
+                || service.families.iter().all(|family| !targets.contains_key(&(&service.key, *family)))
+            {
                 self.report(service, Reason::AllocationFailed, message);
             }
         }
@@ -155,32 +170,46 @@ impl<'a> Allocator<'a> {
         if let Some(address) = held.filter(|held| named.is_none_or(|pool| pools::contains(pool, *held))) {
             return Ok(address);
         }
-        let usable = || self.pools.iter().filter(|pool| named.map_or(pool.auto_assign, |named| named.name == pool.name));
-        let shared = service.sharing_key.iter().flat_map(|key| self.ledger.shared_under(key)).filter(|address| {
-            Family::of(*address) == family
-                && usable().any(|pool| pools::contains(pool, *address))
-                && self.ledger.obstacle_to_receiving(*address, service).is_none()
-        });
+        let usable = || {
+            self.pools.iter().filter(|pool| named.map_or(pool.auto_assign, |named| named.name == pool.name))
+        };
+        let shared =
+            service.sharing_key.iter().flat_map(|key| self.ledger.shared_under(key)).filter(|address| {
+                Family::of(*address) == family
+                    && usable().any(|pool| pools::contains(pool, *address))
+                    && self.ledger.obstacle_to_receiving(*address, service).is_none()
+            });
         let unused = usable().flat_map(|pool| pools::assignable(pool, family));
         let unused = unused.filter(|address| self.ledger.is_unused(*address));
         shared.chain(unused).next().ok_or_else(|| {
-            let place = named.map_or("any pool with auto_assign".to_owned(), |pool| format!("pool {}", pool.name));
+            let place =
+                named.map_or("any pool with auto_assign".to_owned(), |pool| format!("pool {}", pool.name));
             format!("no {family} address is free in {place}: add addresses to [[kubernetes.pool]]")
         })
     }
 
-    fn requested(&self, service: &Service, address: IpAddr, named: Option<&AddressPool>) -> Result<IpAddr, String> {
+    fn requested(
+        &self,
+        service: &Service,
+        address: IpAddr,
+        named: Option<&AddressPool>,
+    ) -> Result<IpAddr, String> {
         let obstacle = match (self.pools.iter().find(|pool| pools::contains(pool, address)), named) {
             (None, _) => Some("it is in no pool".to_owned()),
-            (Some(pool), Some(named)) if pool.name != named.name => Some(format!("it is not in pool {}", named.name)),
+            (Some(pool), Some(named)) if pool.name != named.name => {
+                Some(format!("it is not in pool {}", named.name))
+            }
             _ => self.ledger.obstacle_to_receiving(address, service),
         };
-        obstacle.map_or(Ok(address), |obstacle| Err(format!("{address} cannot be assigned, because {obstacle}")))
+        obstacle
+            .map_or(Ok(address), |obstacle| Err(format!("{address} cannot be assigned, because {obstacle}")))
     }
 
     fn pool(&self, name: &str) -> Result<&'a AddressPool, String> {
         let pool = self.pools.iter().find(|pool| pool.name == name);
-        pool.ok_or_else(|| format!("no pool is named \"{}\": correct the annotation, or add the pool", shown(name)))
+        pool.ok_or_else(|| {
+            format!("no pool is named \"{}\": correct the annotation, or add the pool", shown(name))
+        })
     }
 
     fn report(&mut self, service: &Service, reason: Reason, message: String) {
@@ -195,8 +224,10 @@ fn status_write(service: &Service, addresses: Vec<IpAddr>) -> Option<StatusWrite
     let is_assignment = addresses.iter().any(|address| !status.addresses.contains(address));
     // A status without ports stays as it is. During a migration, its author would otherwise undo each of our writes.
     let has_other_ports = !status.ports.is_empty() && status.ports != ports;
-    let is_needed =
-        is_assignment || addresses.len() != status.addresses.len() || status.has_proxy_mode || has_other_ports;
+    let is_needed = is_assignment
+        || addresses.len() != status.addresses.len()
+        || status.has_proxy_mode
+        || has_other_ports;
     is_needed.then(|| StatusWrite {
         service: service.key.clone(),
         uid: service.uid.clone(),

@@ -63,7 +63,12 @@ pub(crate) fn local_endpoints<'a>(
 
 /// Returns the backends in the order of their addresses. A candidate that takes no new connections drains. For UDP it
 /// is left out if it cannot deliver, because only that moves its flows to another backend.
-pub(crate) fn select(candidates: &[Candidate<'_>], family: Family, protocol: Protocol, method: Method) -> Vec<BackendSpec> {
+pub(crate) fn select(
+    candidates: &[Candidate<'_>],
+    family: Family,
+    protocol: Protocol,
+    method: Method,
+) -> Vec<BackendSpec> {
     let reachable = || candidates.iter().filter_map(|one| Some((one, address(one.node, family, method)?)));
     let best = reachable().filter_map(|(candidate, _)| candidate.rank()).min();
     let backends = reachable().filter_map(|(candidate, address)| {
@@ -80,7 +85,9 @@ pub(crate) fn select(candidates: &[Candidate<'_>], family: Family, protocol: Pro
     });
     let mut backends: Vec<BackendSpec> = backends.collect();
     // The Node of a replaced machine may still exist, with the address of its successor.
-    backends.sort_by(|a, b| (a.address, a.drain, a.weight, &a.site).cmp(&(b.address, b.drain, b.weight, &b.site)));
+    backends.sort_by(|a, b| {
+        (a.address, a.drain, a.weight, &a.site).cmp(&(b.address, b.drain, b.weight, &b.site))
+    });
     backends.dedup_by_key(|backend| backend.address);
     backends
 }

@@ -18,7 +18,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The kubeconfig or the service account cannot be loaded.
-    #[error("cannot load the Kubernetes credentials ({0}): run in a pod with a service account, or correct kubernetes.kubeconfig")]
+    #[error(
+        "cannot load the Kubernetes credentials ({0}): run in a pod with a service account, or correct kubernetes.kubeconfig"
+    )]
     Credentials(String),
     /// The API server did not reply.
     #[error("cannot reach the Kubernetes API server: {0}")]
@@ -65,7 +67,9 @@ impl From<kube::Error> for Error {
 pub(crate) fn connect(settings: &KubernetesConfig) -> Result<Client, Error> {
     let invalid = |error: &dyn std::error::Error| Error::Credentials(error.to_string());
     let mut config = match &settings.kubeconfig {
-        Some(path) => Kubeconfig::read_from(path).and_then(Config::try_from).map_err(|error| invalid(&error))?,
+        Some(path) => {
+            Kubeconfig::read_from(path).and_then(Config::try_from).map_err(|error| invalid(&error))?
+        }
         None => Config::incluster().map_err(|error| invalid(&error))?,
     };
     config.connect_timeout = Some(REQUEST_TIMEOUT);

@@ -92,7 +92,8 @@ impl Controller {
     pub async fn shutdown(&self) {
         self.candidacy.send_modify(|candidacy| *candidacy = Candidacy::Resigning.max(*candidacy));
         let mut candidacy = self.candidacy.subscribe();
-        let resigned = async { candidacy.wait_for(|candidacy| *candidacy == Candidacy::Resigned).await.is_ok() };
+        let resigned =
+            async { candidacy.wait_for(|candidacy| *candidacy == Candidacy::Resigned).await.is_ok() };
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, resigned).await.is_err() {
             tracing::debug!("allocator Lease not released in time");
         }

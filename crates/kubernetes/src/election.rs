@@ -91,8 +91,14 @@ mod tests {
         let (start, mut election) = (Instant::now(), Election::default());
         assert!(election.handle_read(start, &Holder::Nobody));
         assert!(election.handle_read(start, &Holder::ThisMember));
-        for (seconds, version, expected) in [(0, "1", false), (14, "1", false), (15, "2", false), (30, "2", true)] {
-            assert_eq!(election.handle_read(start + seconds * SECOND, &another(version)), expected, "{seconds}");
+        for (seconds, version, expected) in
+            [(0, "1", false), (14, "1", false), (15, "2", false), (30, "2", true)]
+        {
+            assert_eq!(
+                election.handle_read(start + seconds * SECOND, &another(version)),
+                expected,
+                "{seconds}"
+            );
         }
     }
 
@@ -117,7 +123,9 @@ mod tests {
     #[test]
     fn term_ends_only_if_another_member_may_have_held_the_lease() {
         let (start, mut election) = (Instant::now(), Election::default());
-        for (holder, term) in [(Holder::ThisMember, 1), (Holder::ThisMember, 1), (another("7"), 2), (Holder::Nobody, 3)] {
+        for (holder, term) in
+            [(Holder::ThisMember, 1), (Holder::ThisMember, 1), (another("7"), 2), (Holder::Nobody, 3)]
+        {
             election.handle_read(start, &holder);
             election.handle_written(start);
             assert_eq!(election.tenure().current_term(), Some(term));

@@ -50,7 +50,9 @@ async fn send(client: &Client, report: &Report, identity: &str) -> Result<(), Er
     let (event, mut failures) = (event(report, identity, Timestamp::now()), 0);
     loop {
         match request(api.create(&PostParams::default(), &event)).await {
-            Err(Error::Unreachable(_) | Error::Refused { code: 429 | 500.., .. }) if failures + 1 < ATTEMPTS => {
+            Err(Error::Unreachable(_) | Error::Refused { code: 429 | 500.., .. })
+                if failures + 1 < ATTEMPTS =>
+            {
                 failures += 1;
                 tokio::time::sleep(backoff(failures)).await;
             }

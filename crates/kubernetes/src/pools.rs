@@ -51,7 +51,8 @@ mod tests {
             (&["2001:db8::/32"], Family::V4, ""),
         ] {
             let pool = pool("lan", ranges);
-            let addresses: Vec<String> = assignable(&pool, family).take(4).map(|one| one.to_string()).collect();
+            let addresses: Vec<String> =
+                assignable(&pool, family).take(4).map(|one| one.to_string()).collect();
             assert_eq!(addresses.join(" "), expected);
         }
     }

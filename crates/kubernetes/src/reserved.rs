@@ -39,6 +39,8 @@ impl Reserved {
 
     pub(crate) fn has_port(&self, address: IpAddr, port: &Port) -> bool {
         let mut taken = self.vips.get(&address).into_iter().flatten();
-        taken.any(|(protocol, ports)| port.supported_protocol() == Some(*protocol) && ports.contains(&port.number))
+        taken.any(|(protocol, ports)| {
+            port.supported_protocol() == Some(*protocol) && ports.contains(&port.number)
+        })
     }
 }

@@ -45,7 +45,9 @@ impl StatusWriter {
         loop {
             let permit = self.in_flight.acquire().await;
             let tenure = *self.tenure.borrow();
-            if tenure.current_term() != Some(term) || !self.cluster.borrow().has_version(&write.service, &write.version) {
+            if tenure.current_term() != Some(term)
+                || !self.cluster.borrow().has_version(&write.service, &write.version)
+            {
                 return;
             }
             if tenure.may_write(Instant::now()) {
@@ -56,7 +58,11 @@ impl StatusWriter {
                         failures += 1;
                         if failures == FAILURES_TO_REPORT {
                             tracing::warn!(service = %write.service, %error, "cannot write Service status");
-                            self.report(&write, Reason::AllocationFailed, format!("cannot write the status: {error}"));
+                            self.report(
+                                &write,
+                                Reason::AllocationFailed,
+                                format!("cannot write the status: {error}"),
+                            );
                         }
                     }
                 }
@@ -94,7 +100,10 @@ impl StatusWriter {
 pub(crate) fn patch(write: &StatusWrite) -> Value {
     let ports: Vec<Value> =
         write.ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
-    let ingress: Vec<Value> =
-        write.addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports})).collect();
+    let ingress: Vec<Value> = write
+        .addresses
+        .iter()
+        .map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}))
+        .collect();
     json!({"metadata": {"resourceVersion": write.version}, "status": {"loadBalancer": {"ingress": ingress}}})
 }

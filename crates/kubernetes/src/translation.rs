@@ -39,7 +39,8 @@ pub(crate) fn translate(
         for named in &service.ports {
             let (number, protocol_name) = (named.port.number, &named.port.protocol);
             let Some(protocol) = named.port.supported_protocol() else {
-                let message = format!("port {number}/{protocol_name} is not served: only TCP and UDP are supported");
+                let message =
+                    format!("port {number}/{protocol_name} is not served: only TCP and UDP are supported");
                 translator.problems.push(Report::new(service, Reason::UnsupportedProtocol, message));
                 continue;
             };
@@ -61,7 +62,13 @@ struct Translator<'a> {
 }
 
 impl<'a> Translator<'a> {
-    fn spec(&mut self, service: &Service, socket: SocketAddr, protocol: Protocol, port_name: &str) -> ServiceSpec {
+    fn spec(
+        &mut self,
+        service: &Service,
+        socket: SocketAddr,
+        protocol: Protocol,
+        port_name: &str,
+    ) -> ServiceSpec {
         let family = Family::of(socket.ip());
         let candidates = self.candidates(service, family, port_name);
         let backends = backends::select(&candidates, family, protocol, self.method);
@@ -91,14 +98,17 @@ impl<'a> Translator<'a> {
         let slices = self.slices.get(&service.key).map_or(&[][..], Vec::as_slice);
         let endpoints = backends::local_endpoints(slices, family, port_name).into_iter();
         endpoints
-            .filter_map(|(node, (state, weight))| Some(Candidate { node: self.nodes.get(node)?, state, weight }))
+            .filter_map(|(node, (state, weight))| {
+                Some(Candidate { node: self.nodes.get(node)?, state, weight })
+            })
             .collect()
     }
 }
 
 fn allowed_sources(service: &Service, family: Family) -> Vec<IpNet> {
     let Some(ranges) = &service.source_ranges else { return Vec::new() };
-    let ranges: Vec<IpNet> = ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect();
+    let ranges: Vec<IpNet> =
+        ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect();
     // An empty list would admit everyone. No client has the unspecified address.
     let nobody: IpAddr = match family {
         Family::V4 => Ipv4Addr::UNSPECIFIED.into(),

@@ -52,7 +52,8 @@ impl<'a> Ledger<'a> {
             if other.sharing_key.is_none() || service.sharing_key.is_none() {
                 return Some(format!("Service {} has it, and the two have no common sharing key", other.key));
             }
-            let port = service.port_numbers().find(|port| other.port_numbers().any(|theirs| theirs == *port))?;
+            let port =
+                service.port_numbers().find(|port| other.port_numbers().any(|theirs| theirs == *port))?;
             Some(format!("Service {} has its port {}/{}", other.key, port.number, port.protocol))
         })
     }
@@ -65,7 +66,9 @@ impl<'a> Ledger<'a> {
     /// Returns a reason against a new allocation that does not justify taking the address away: sharing keys are
     /// renamed one Service at a time, and the members' files may differ.
     pub(super) fn lesser_obstacle(&self, address: IpAddr, service: &Service) -> Option<String> {
-        if let Some(other) = self.others(address, service).find(|other| other.sharing_key != service.sharing_key) {
+        if let Some(other) =
+            self.others(address, service).find(|other| other.sharing_key != service.sharing_key)
+        {
             return Some(format!("Service {} has it under another sharing key", other.key));
         }
         if self.reserved.is_host(address) {

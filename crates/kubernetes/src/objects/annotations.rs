@@ -35,10 +35,13 @@ pub(super) fn request(
     families: &[Family],
 ) -> Result<Request, String> {
     let annotated = first(annotations, &ADDRESSES).map(|(name, text)| addresses(name, text, families));
-    let field = field.filter(|text| !text.is_empty()).map(|text| addresses("spec.loadBalancerIP", text, families));
+    let field =
+        field.filter(|text| !text.is_empty()).map(|text| addresses("spec.loadBalancerIP", text, families));
     let addresses = match (annotated.transpose()?, field.transpose()?) {
         (Some(annotated), Some(field)) if field.iter().any(|address| !annotated.contains(address)) => {
-            return Err("spec.loadBalancerIP and the annotation request different addresses: remove one".to_owned());
+            return Err(
+                "spec.loadBalancerIP and the annotation request different addresses: remove one".to_owned()
+            );
         }
         (annotated, field) => annotated.or(field).unwrap_or_default(),
     };
@@ -51,7 +54,10 @@ pub(super) fn sharing_key(annotations: &Annotations) -> Option<String> {
 
 /// Returns the valid source ranges, or `None` if the Service sets none, and a message if any is invalid. `field` is
 /// `spec.loadBalancerSourceRanges`.
-pub(super) fn source_ranges(annotations: &Annotations, field: &[String]) -> (Option<Vec<IpNet>>, Option<String>) {
+pub(super) fn source_ranges(
+    annotations: &Annotations,
+    field: &[String],
+) -> (Option<Vec<IpNet>>, Option<String>) {
     let texts: Vec<&str> = match first(annotations, &[SOURCE_RANGES]) {
         _ if !field.is_empty() => field.iter().map(String::as_str).collect(),
         Some((_, list)) => list.split(',').collect(),
@@ -106,7 +112,8 @@ mod tests {
             ("phalanx/sharing-key", ""),
             ("metallb.io/allow-shared-ip", "dns"),
         ]);
-        let expected = Request { addresses: vec![ip("192.0.2.1"), ip("2001:db8::1")], pool: Some("new".into()) };
+        let expected =
+            Request { addresses: vec![ip("192.0.2.1"), ip("2001:db8::1")], pool: Some("new".into()) };
         assert_eq!(request(&both, Some("192.0.2.1"), &[Family::V4, Family::V6]), Ok(expected));
         assert_eq!(sharing_key(&both).as_deref(), Some("dns"));
     }
@@ -121,7 +128,8 @@ mod tests {
             ("192.0.2.1", Some("192.0.2.2"), "different addresses"),
             ("", Some("web"), "spec.loadBalancerIP has \"web\""),
         ] {
-            let error = request(&annotations(&[("phalanx/addresses", list)]), field, &[Family::V4]).unwrap_err();
+            let error =
+                request(&annotations(&[("phalanx/addresses", list)]), field, &[Family::V4]).unwrap_err();
             assert!(error.contains(words), "{error}");
         }
     }

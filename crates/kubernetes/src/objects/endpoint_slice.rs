@@ -65,6 +65,10 @@ impl Endpoint {
         } else {
             EndpointState::NotServing
         };
-        Some(Self { address: parse_address(endpoint.addresses.first()?)?, node: endpoint.node_name?.into(), state })
+        Some(Self {
+            address: parse_address(endpoint.addresses.first()?)?,
+            node: endpoint.node_name?.into(),
+            state,
+        })
     }
 }

@@ -44,7 +44,9 @@ impl Node {
         let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
         let state = if !conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True") {
             NodeState::NotReady
-        } else if node.metadata.deletion_timestamp.is_some() || taints.any(|taint| taint.key == DELETION_TAINT) {
+        } else if node.metadata.deletion_timestamp.is_some()
+            || taints.any(|taint| taint.key == DELETION_TAINT)
+        {
             NodeState::Leaving
         } else {
             NodeState::Ready

@@ -67,7 +67,10 @@ impl Service {
         let (source_ranges, source_range_error) =
             annotations::source_ranges(&annotations, &spec.load_balancer_source_ranges.unwrap_or_default());
         let ports = spec.ports.into_iter().flatten().filter_map(|port| {
-            Some(NamedPort { name: port.name.unwrap_or_default(), port: Port::read(port.port, port.protocol)? })
+            Some(NamedPort {
+                name: port.name.unwrap_or_default(),
+                port: Port::read(port.port, port.protocol)?,
+            })
         });
         let ingress = service.status.and_then(|status| status.load_balancer?.ingress).unwrap_or_default();
         Some(Self {

@@ -166,6 +166,9 @@ pub(crate) fn start_traffic(cluster: &Cluster, vip: IpAddr, connections: u32, sh
 pub(crate) fn finish(traffic: Traffic, pods: &Pods, what: &str) -> usize {
     /// A request may be under way for this long when its pod ends. A failure at the pod's deletion is earlier.
     const IN_FLIGHT: Duration = Duration::from_secs(GRACE_SECONDS / 3);
+    /// Until an exited pod's endpoint is removed, a SYN that reuses the tuple of one of its connections still reaches
+    /// it (docs/design/kubernetes.md). If its node took all new connections as before, about ten would be refused.
+    const MAX_REFUSED: usize = 4;
     let ledger = traffic.join().unwrap();
     let pods = pods.all();
     let ended_with_its_pod = |connection: &Broken| {
@@ -174,16 +177,25 @@ pub(crate) fn finish(traffic: Traffic, pods: &Pods, what: &str) -> usize {
         ended.zip(connection.since).is_some_and(|(ended, failed)| failed + IN_FLIGHT >= ended)
     };
     let (ended, broken): (Vec<_>, Vec<_>) = ledger.broken().into_iter().partition(ended_with_its_pod);
+    let reached_an_exited_pod = |connection: &Broken| {
+        let mut exits = pods.iter().filter_map(|pod| pod.state().ended);
+        let is_soon_after = |exit| connection.since.is_some_and(|at| (exit..exit + IN_FLIGHT).contains(&at));
+        connection.cause == "connect: connection refused" && exits.any(is_soon_after)
+    };
+    let (refused, broken): (Vec<_>, Vec<_>) = broken.into_iter().partition(reached_an_exited_pod);
+    assert!(refused.len() <= MAX_REFUSED, "{what}: {refused:?}");
     let long = broken.iter().filter(|one| one.live.is_some_and(|live| live.kind.is_long_lived())).count();
     let mut causes = BTreeMap::<_, usize>::new();
     for connection in &broken {
         *causes.entry(&connection.cause).or_default() += 1;
     }
     println!(
-        "{what}: {} of {} connections broke, {long} of them long; {} ended with their pod; longest stall {:.2?} {causes:?}",
+        "{what}: {} of {} connections broke, {long} of them long; {} ended with their pod; \
+         {} were refused by an exited pod; longest stall {:.2?} {causes:?}",
         broken.len(),
         ledger.counts().attempted,
         ended.len(),
+        refused.len(),
         ledger.windows()[0].stalls.last().expect("requests"),
     );
     broken.len()

@@ -18,6 +18,8 @@ tests:
       - { series: 'phalanx_table_full_total{instance="a"}', values: "0x40" }
       - { series: 'phalanx_reloads_total{instance="a", result="refused"}', values: "0x40" }
       - { series: 'phalanx_reloads_total{instance="a", result="done"}', values: "0x20 1x20" }
+      - { series: 'phalanx_kubernetes_api_up{instance="a"}', values: "1x32 0x7" }
+      - { series: 'phalanx_kubernetes_problems{instance="a"}', values: "0x32 1x7" }
     promql_expr_test:
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 9m, exp_samples: [] }
   - name: each alert fires on its condition
@@ -33,7 +35,9 @@ tests:
       - { series: 'phalanx_backend_healthy{instance="a", service="web", backend="10.0.2.21"}', values: "0x40" }
       - { series: 'phalanx_table_full_total{instance="a"}', values: "0+1x40" }
       - { series: 'phalanx_reloads_total{instance="a", result="refused"}', values: "0+1x40" }
+      - { series: 'phalanx_kubernetes_api_up{instance="a"}', values: "0x40" }
+      - { series: 'phalanx_kubernetes_problems{instance="a"}', values: "2x40" }
     promql_expr_test:
       - expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
         eval_time: 9m
-        exp_samples: [{ labels: "{}", value: 9 }]
+        exp_samples: [{ labels: "{}", value: 11 }]

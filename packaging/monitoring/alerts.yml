@@ -64,3 +64,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refused a reload and still uses its previous configuration"
           description: "See its log or run `phalanx check` for the error."
+      - alert: PhalanxKubernetesApiUnreachable
+        expr: phalanx_kubernetes_api_up == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} receives no changes from the Kubernetes API server"
+          description: "It forwards by the last state, and does not learn of new Services or pods. See its log for the cause."
+      - alert: PhalanxKubernetesServiceNotServed
+        expr: max(phalanx_kubernetes_problems) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Kubernetes Services are not served as written, for {{ $value }} reasons"
+          description: "`phalanx status` lists them, and each is an Event on its Service."

@@ -102,7 +102,8 @@ fn dashboard_has_data_and_faults_raise_their_alerts() {
     assert!(queries.len() >= 9, "{queries:?}");
     // Prometheus needs two scrapes to compute a rate.
     until("the dashboard has data", || queries.iter().all(|expression| query(&site, expression).is_ok()));
-    for name in metrics(ALERTS) {
+    // Only members with `[kubernetes]` export those metrics.
+    for name in metrics(ALERTS).filter(|name| !name.starts_with("phalanx_kubernetes_")) {
         query(&site, name).expect("a metric that an alert is about");
     }
     // Negative controls: an unknown metric and an invalid query must both fail.

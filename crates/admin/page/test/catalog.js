@@ -51,8 +51,10 @@ export function start(program, directory) {
     printf 'ops read-write ${WRITER}\\nwall read-only ${READER}\\n' > tokens &&
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -keyout admin.key -out admin.crt 2>&1`;
   execFileSync("sh", ["-c", prepare, program, directory], { encoding: "utf8", env: process.env });
+  // A link-local address would appear a second later, and Chromium aborts its requests when an address changes.
   const network = `ip link add eth0 type veth peer name eth1 && ip address add 10.0.1.11/24 dev eth0 &&
-    for link in lo eth0 eth1; do ip link set $link up; done && exec "$0" run --config "$1"`;
+    for link in lo eth0 eth1; do ip link set $link addrgenmode none && ip link set $link up; done &&
+    exec "$0" run --config "$1"`;
   return spawn("unshare", ["--net", "sh", "-c", network, program, `${directory}/member1.toml`], { stdio: ["ignore", "ignore", "inherit"] });
 }
 

@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use phalanx::lab::privilege::raise_file_limit;
 use phalanx_integration::veth_fixture::ip;
 
 use crate::failover::{VIP, advertised_mac, finish};
@@ -122,6 +123,8 @@ struct Migration {
 impl Migration {
     /// Builds the site, and waits until keepalived serves the VIP.
     fn new(method: Method) -> Self {
+        // A test has up to three sets of connections, and both ends of each.
+        raise_file_limit(8 * CONNECTIONS as u64).expect("enough files");
         let site = Site::new();
         let host = |number: u8| {
             let name = format!("host{number}");

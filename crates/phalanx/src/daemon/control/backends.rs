@@ -94,21 +94,23 @@ impl ControlDriver {
             return;
         }
         let service = self.service_name(service);
-        let name = format!("backend {} of service {service}", BackendKey::of(&backend));
+        // The log field `backend` keeps the form that it was released with, so `address` has the usual name.
+        let address = BackendKey::of(&backend);
+        let name = format!("backend {address} of service {service}");
         let (level, state) = match (healthy, before) {
             (true, _) => {
-                tracing::info!(%service, ?backend, healthy, reason, "backend healthy");
+                tracing::info!(%service, %address, ?backend, healthy, reason, "backend healthy");
                 (ChangeLevel::Info, "is healthy".to_owned())
             }
             (false, Health::Unknown { in_use: false }) => {
-                tracing::warn!(%service, ?backend, healthy, reason, "new backend not healthy yet");
+                tracing::warn!(%service, %address, ?backend, healthy, reason, "new backend not healthy yet");
                 (
                     ChangeLevel::Warning,
                     format!("is new and gets no connections until it passes a health check: {reason}"),
                 )
             }
             (false, _) => {
-                tracing::warn!(%service, ?backend, healthy, reason, "backend unhealthy");
+                tracing::warn!(%service, %address, ?backend, healthy, reason, "backend unhealthy");
                 (ChangeLevel::Warning, format!("is unhealthy and gets no new connections: {reason}"))
             }
         };

@@ -70,11 +70,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} receives no changes from the Kubernetes API server"
-          description: "It forwards by the last state, and does not learn of new Services or pods. See its log for the cause."
+          description: "The member forwards with the last known Services, and does not learn of new Services or pods. See its log for the cause."
       - alert: PhalanxKubernetesServiceNotServed
         expr: max(phalanx_kubernetes_problems) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Kubernetes Services are not served as written, for {{ $value }} reasons"
+          summary: "Phalanx cannot fully serve some Kubernetes Services ({{ $value }} problems)"
           description: "`phalanx status` lists them, and each is an Event on its Service."

@@ -94,7 +94,7 @@ impl ControlDriver {
             return;
         }
         let service = self.service_name(service);
-        // The log field `backend` keeps the form that it was released with, so `address` has the usual name.
+        // Log queries may match the `Debug` output in `backend`, so it must not change. `address` is the plain form.
         let address = BackendKey::of(&backend);
         let name = format!("backend {address} of service {service}");
         let (level, state) = match (healthy, before) {

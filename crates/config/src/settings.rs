@@ -124,12 +124,12 @@ pub struct ClusterConfig {
 /// The values of `cluster.scoring`: the function that ranks the members for a flow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ScoringKind {
-    /// Members are ranked by keyed SipHash-2-4, weighted logarithmically, in 65,536 rows (hash buckets).
+    /// Members are ranked by keyed SipHash-2-4, weighted logarithmically, in 65,536 rows.
     #[default]
     Rendezvous,
     /// The patent application's CRC-8, where the highest score wins; 256 rows. It distributes flows unevenly.
     Crc8Highest,
-    /// Members are ranked by CRC-8, where the lowest score wins, in 256 rows (hash buckets).
+    /// Members are ranked by CRC-8, where the lowest score wins, in 256 rows.
     Crc8Lowest,
 }
 

@@ -118,7 +118,7 @@ pub enum Event {
     /// At least half of the members were lost, so this member may be the partitioned one. `true` while it hands unknown
     /// flows to the lost members.
     PartitionSuspected(bool),
-    /// The handover has ended, and this many records were dropped because their rows (hash buckets) now belong to other
+    /// The handover has ended, and this many records were dropped because their rows now belong to other
     /// members.
     HandoverEnded(usize),
     /// This member's records are handed over, so the membership layer may announce its departure.
@@ -379,7 +379,7 @@ impl Control {
     }
 
     /// Handles the loss of contact with all peers for half of the lease, after which they may take over this member's
-    /// rows (hash buckets).
+    /// rows.
     pub fn handle_isolation(&mut self, now: Instant) {
         // With two members, it is more likely that the other one is down.
         if self.view.members.len() > 2 {

@@ -28,7 +28,7 @@ pub(crate) const GUARD_TIME: Duration = Duration::from_secs(2);
 /// intervals of a connection that waits for its holder (owner or backup).
 pub(crate) const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Members that owned rows (hash buckets) and disappeared from the membership view without a graceful leave.
+/// Members that owned rows and disappeared from the membership view without a graceful leave.
 #[derive(Default)]
 pub(crate) struct LostMembers {
     members: BTreeSet<MemberId>,
@@ -40,7 +40,7 @@ pub(crate) struct LostMembers {
 }
 
 impl LostMembers {
-    /// Adds lost members. `table` has the rows (hash buckets) and the member count of the row table that included them.
+    /// Adds lost members. `table` has the rows and the member count of the row table that included them.
     pub(crate) fn add(&mut self, gone: impl Iterator<Item = MemberId>, table: (Arc<[Row]>, usize)) {
         let gone: Vec<MemberId> = gone.filter(|member| !self.members.contains(member)).collect();
         if gone.is_empty() {
@@ -83,7 +83,7 @@ impl LostMembers {
         std::mem::replace(&mut self.suspected, suspected) != suspected
     }
 
-    /// The lost members to treat as suspected, and the rows (hash buckets) by which to ask them, with `ranked` members
+    /// The lost members to treat as suspected, and the rows by which to ask them, with `ranked` members
     /// left.
     pub(crate) fn suspected(&self, ranked: usize) -> Option<(&BTreeSet<MemberId>, &Arc<[Row]>)> {
         let (rows, _) = self.table.as_ref()?;

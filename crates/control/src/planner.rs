@@ -53,7 +53,7 @@ pub struct PlannerSettings {
     pub seed: FlowSeed,
     /// The scoring function that ranks members.
     pub scoring: Scoring,
-    /// Number of rows (hash buckets).
+    /// Number of rows.
     pub rows: usize,
     /// The rule for placing holders (owner and backups) in sites.
     pub site_rule: SiteRule,
@@ -61,7 +61,7 @@ pub struct PlannerSettings {
     pub sites: Arc<[String]>,
     /// Our site.
     pub site: String,
-    /// Backups of every row (hash bucket): 1 or 2.
+    /// Backups of every row: 1 or 2.
     pub backups: usize,
     /// The settings for hand-offs (packets passed between members).
     pub handoff: Handoff,
@@ -106,7 +106,7 @@ impl Destination {
     }
 }
 
-/// Keeps the rows (hash buckets), services and backends from which each [`Plan`] is built.
+/// Keeps the rows, services and backends from which each [`Plan`] is built.
 pub struct Planner {
     fixed: PlannerSettings,
     /// The row tables, which assign flows to holders (owner and backups).

@@ -88,7 +88,7 @@ Shares are percentages of the rows, which the flow hash (or the CRC of the tuple
     }
 }
 
-/// The fraction of the rows (hash buckets) that each member owns, in the order of `members`.
+/// The fraction of the rows that each member owns, in the order of `members`.
 fn shares(scoring: Scoring, rows: usize, members: &[RankedMember]) -> Vec<f64> {
     let table = RowTable::new(scoring, rows, SiteRule::Any, members).expect("the member ids are distinct");
     members

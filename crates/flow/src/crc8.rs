@@ -32,7 +32,7 @@ pub fn crc8<const N: usize>(bytes: [u8; N]) -> u8 {
 /// source address.
 ///
 /// The patent covers only IPv4. Phalanx folds an IPv6 address to four bytes by XORing its four 32-bit words. That keeps
-/// the 256 rows (hash buckets), and addresses that differ in any one bit still differ.
+/// the 256 rows, and addresses that differ in any one bit still differ.
 #[inline(always)]
 pub const fn tuple(key: &FlowKey) -> [u8; TUPLE_LEN] {
     let (source, destination) = if key.family == 4 {
@@ -47,8 +47,8 @@ pub const fn tuple(key: &FlowKey) -> [u8; TUPLE_LEN] {
     [d0, d1, da, db, dc, dd, s0, s1, sa, sb, sc, sd]
 }
 
-/// The member's part of its scores: the CRC of its big-endian id followed by twelve zero bytes. Its score in row (hash
-/// bucket) `r` is this value XOR `r`.
+/// The member's part of its scores: the CRC of its big-endian id followed by twelve zero bytes. Its score in row
+/// `r` is this value XOR `r`.
 pub fn member_part(id: MemberId) -> u8 {
     let mut crc = crc8(id.0.to_be_bytes());
     for _ in 0..TUPLE_LEN {

@@ -149,7 +149,7 @@ const fn ip_length(family: u8) -> usize {
 }
 
 /// The outer UDP source port for a flow with this hash, 49,152 to 65,535 (RFC 6335 §6). It uses bits that do not select
-/// the row (hash bucket).
+/// the row.
 #[inline(always)]
 pub const fn source_port(flow_hash: u64) -> u16 {
     0xc000 | (flow_hash >> 32) as u16 & 0x3fff

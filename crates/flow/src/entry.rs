@@ -114,7 +114,7 @@ pub const fn long_ago(now_ms: u64) -> u32 {
 }
 
 /// A value of the flow table, which the patent calls LTOC (claims 12 and 13). The member's role and the backup follow
-/// from the row (hash bucket).
+/// from the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct FlowEntry {

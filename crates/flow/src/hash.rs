@@ -1,4 +1,4 @@
-//! The keyed flow hash, and the mapping from flows to rows (hash buckets).
+//! The keyed flow hash, and the mapping from flows to rows.
 
 use crate::crc8;
 use crate::key::{FlowKey, unmapped};
@@ -75,12 +75,12 @@ pub(crate) const fn halves(octets: [u8; 16]) -> (u64, u64) {
     (u64::from_le_bytes([a, b, c, d, e, f, g, h]), u64::from_le_bytes([i, j, k, l, m, n, o, p]))
 }
 
-/// Maps a flow to its row (hash bucket). This is the only part of the scoring that a forwarder needs.
+/// Maps a flow to its row. This is the only part of the scoring that a forwarder needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowFunction {
     /// The low bits of the flow hash.
     Rendezvous {
-        /// The number of rows (hash buckets) minus one. That number is a power of two of at most 65,536.
+        /// The number of rows minus one. That number is a power of two of at most 65,536.
         mask: u32,
         /// The bits of `mask` that hold the entry site: [`SITES`](crate::entry::SITES) with `owner_site = "entry"`, or
         /// else none.
@@ -91,7 +91,7 @@ pub enum RowFunction {
 }
 
 impl RowFunction {
-    /// The row (hash bucket) of the flow `key`, whose [`flow_hash`] is `hash`. It is always below
+    /// The row of the flow `key`, whose [`flow_hash`] is `hash`. It is always below
     /// [`RowFunction::row_count`]. `site` is the flow's entry site, or the low byte of its creation timestamp.
     #[inline(always)]
     pub fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {
@@ -102,7 +102,7 @@ impl RowFunction {
         }
     }
 
-    /// The number of rows (hash buckets), 1 to 65,536.
+    /// The number of rows, 1 to 65,536.
     #[inline(always)]
     pub const fn row_count(&self) -> u32 {
         match *self {

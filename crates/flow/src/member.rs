@@ -20,7 +20,7 @@ impl fmt::Display for MemberId {
 pub struct MemberSlot(pub u16);
 
 impl MemberSlot {
-    /// No member, as in a row (hash bucket) that has more positions than the cluster has members.
+    /// No member, as in a row that has more positions than the cluster has members.
     pub const NONE: Self = Self(u16::MAX);
 
     /// Whether this slot refers to a member, unlike [`Self::NONE`].
@@ -36,7 +36,7 @@ impl MemberSlot {
 pub enum Liveness {
     /// The member responds, or is not suspected yet.
     Alive = 0,
-    /// SWIM suspects the member. It keeps its rows (hash buckets), but their traffic goes to the next member in the
+    /// SWIM suspects the member. It keeps its rows, but their traffic goes to the next member in the
     /// ranking.
     Suspect = 1,
     /// The member is confirmed down, has left, or is unknown.

@@ -19,7 +19,7 @@ pub(crate) struct Candidate {
     pub(crate) site: u32,
 }
 
-/// A candidate and its score at one position of a row (hash bucket).
+/// A candidate and its score at one position of a row.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ranked {
     value: u64,
@@ -38,7 +38,7 @@ impl Ranked {
     }
 }
 
-/// The candidates and the means to compare them. They are kept apart from the rows (hash buckets), so that the rows can
+/// The candidates and the means to compare them. They are kept apart from the rows, so that the rows can
 /// be borrowed mutably meanwhile.
 #[derive(Clone, Debug)]
 pub(crate) struct CandidateSet<I> {
@@ -46,7 +46,7 @@ pub(crate) struct CandidateSet<I> {
     candidates: Vec<Candidate>,
     /// Parallel to `candidates`, so that a scan of the candidates reads few bytes. `None` marks a vacant position.
     ids: Vec<Option<I>>,
-    /// The bits of a row number that name its home site, whose candidates rank first. 0: rows (hash buckets) have no
+    /// The bits of a row number that name its home site, whose candidates rank first. 0: rows have no
     /// home site.
     home_mask: u32,
 }
@@ -110,7 +110,7 @@ impl<I: Copy + Ord> CandidateSet<I> {
         }
     }
 
-    /// Inserts `ranked` at its rank in a row (hash bucket) that does not contain it yet.
+    /// Inserts `ranked` at its rank in a row that does not contain it yet.
     #[inline(always)]
     fn offer<const K: usize>(
         &self,
@@ -144,7 +144,7 @@ impl<I: Copy + Ord> CandidateSet<I> {
         }
     }
 
-    /// Recomputes a row (hash bucket) from all candidates.
+    /// Recomputes a row from all candidates.
     fn scan<const K: usize>(&self, row: u32, best: &mut [Ranked; K], mut other: Option<&mut Ranked>) {
         *best = [Ranked::EMPTY; K];
         if let Some(other) = other.as_deref_mut() {
@@ -170,19 +170,19 @@ impl<I: Copy + Ord> CandidateSet<I> {
     }
 }
 
-/// The best `K` candidates of every row (hash bucket).
+/// The best `K` candidates of every row.
 #[derive(Clone, Debug)]
 pub(crate) struct Ranking<I, const K: usize> {
     candidate_set: CandidateSet<I>,
     /// The positions of removed candidates, for reuse.
     vacant: Vec<u32>,
     rows: Vec<[Ranked; K]>,
-    /// For each row (hash bucket), the best candidate outside the winner's site. Empty without a site rule.
+    /// For each row, the best candidate outside the winner's site. Empty without a site rule.
     others: Vec<Ranked>,
 }
 
 impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
-    /// Ranks `candidates`, whose ids must be distinct, in `rows` rows (hash buckets). With `other_site` each row also
+    /// Ranks `candidates`, whose ids must be distinct, in `rows` rows. With `other_site` each row also
     /// keeps the best candidate outside the winner's site. `home_mask` selects the bits of a row number that name the
     /// site whose candidates rank first.
     pub(crate) fn new(
@@ -330,7 +330,7 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
         self.refresh(index, &candidate, previous);
     }
 
-    /// Updates every row (hash bucket) after the weight of the candidate at `index` changed from `previous`, which is 0
+    /// Updates every row after the weight of the candidate at `index` changed from `previous`, which is 0
     /// if it was not ranked.
     fn refresh(&mut self, index: u32, candidate: &Candidate, previous: u32) {
         let mut others = self.others.iter_mut();
@@ -353,7 +353,7 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
     }
 }
 
-/// Removes the candidate at `index` from a row (hash bucket), if it is there, and closes the gap.
+/// Removes the candidate at `index` from a row, if it is there, and closes the gap.
 fn remove_candidate<const K: usize>(best: &mut [Ranked; K], index: u32) {
     if !best.iter().any(|ranked| ranked.index == index) {
         return;

@@ -2,10 +2,10 @@
 
 use crate::member::{MemberId, MemberSlot};
 
-/// The number of ranked positions in a row (hash bucket): the owner, the backup and a third member.
+/// The number of ranked positions in a row: the owner, the backup and a third member.
 pub const RANKS: usize = 3;
 
-/// A row (hash bucket) as a forwarder reads it: its three best-ranked members.
+/// A row as a forwarder reads it: its three best-ranked members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Row {
@@ -27,12 +27,12 @@ impl Row {
     /// The bit position of the name in `flags`.
     const NAME_SHIFT: u32 = 4;
 
-    /// A row (hash bucket) of a row table without members.
+    /// A row of a row table without members.
     pub const EMPTY: Self = Self { ranks: [MemberSlot::NONE; RANKS], flags: 0 };
 
     /// Adds the row's name, a 12-bit hash of its members' ids that is equal on all members. 0 means no name.
     ///
-    /// A hand-off refers to members by rank. The name lets its receiver find the matching row (hash bucket) even if it
+    /// A hand-off refers to members by rank. The name lets its receiver find the matching row even if it
     /// uses another table.
     #[must_use]
     pub const fn with_names(self, [owner, backup, third]: [MemberId; RANKS]) -> Self {
@@ -54,7 +54,7 @@ impl Row {
         self.flags >> Self::NAME_SHIFT
     }
 
-    /// The positions that the member `slot` has in this row (hash bucket), as bits 0 to 2.
+    /// The positions that the member `slot` has in this row, as bits 0 to 2.
     ///
     /// It compares the three 16-bit lanes of one word without branching. BPF has no instruction that turns a comparison
     /// into a bit, and with a branch for each rank the verifier would follow every possible result separately.

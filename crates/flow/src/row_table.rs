@@ -37,7 +37,7 @@ pub enum SiteRule {
 pub struct RankedMember {
     /// The member's id.
     pub id: MemberId,
-    /// The member's share of the rows (hash buckets), relative to the other members. 0 makes it a director, which never
+    /// The member's share of the rows, relative to the other members. 0 makes it a director, which never
     /// owns a row.
     pub weight: u32,
     /// The member's site. Sites are only compared for equality, except that [`SiteRule::Entry`] requires numbers from 1
@@ -48,7 +48,7 @@ pub struct RankedMember {
 /// The reason why a row table could not be built or changed. The table is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RankingError {
-    /// The scoring does not support this number of rows (hash buckets), which is a configuration error.
+    /// The scoring does not support this number of rows, which is a configuration error.
     Rows(usize),
     /// Two members have this id. The code that builds the membership view must reject one of them.
     Duplicate(MemberId),
@@ -71,7 +71,7 @@ impl fmt::Display for RankingError {
 
 impl core::error::Error for RankingError {}
 
-/// The ranking of the members in every row (hash bucket). Members with the same view have the same row table, whatever
+/// The ranking of the members in every row. Members with the same view have the same row table, whatever
 /// the order of the changes.
 ///
 /// `add`, `remove` and `reweight` cost a few hashes per row, independent of the number of members. That takes
@@ -165,7 +165,7 @@ impl RowTable {
         new.into_iter().try_for_each(|member| self.add(member))
     }
 
-    /// The number of rows (hash buckets), 1 to 65,536.
+    /// The number of rows, 1 to 65,536.
     pub fn row_count(&self) -> usize {
         self.ranking.row_count()
     }
@@ -180,7 +180,7 @@ impl RowTable {
         self.site_rule
     }
 
-    /// The function that maps a flow to its row (hash bucket).
+    /// The function that maps a flow to its row.
     pub const fn row_function(&self) -> RowFunction {
         self.function
     }
@@ -196,13 +196,13 @@ impl RowTable {
         members
     }
 
-    /// A row's owner, backup and third member. Ranks are `None` if there are too few members or the row (hash bucket)
+    /// A row's owner, backup and third member. Ranks are `None` if there are too few members or the row
     /// does not exist.
     pub fn ranking(&self, row: u32) -> [Option<MemberId>; RANKS] {
         self.ranking.best(row as usize)
     }
 
-    /// Every member that can own the row (hash bucket), best first and with its score, for display to operators. With
+    /// Every member that can own the row, best first and with its score, for display to operators. With
     /// [`SiteRule::Other`] the backup comes second whatever its score.
     pub fn full_ranking(&self, row: u32) -> Vec<(MemberId, Score)> {
         let mut ranked: Vec<(MemberId, Score)> = self
@@ -228,7 +228,7 @@ impl RowTable {
         ranked
     }
 
-    /// The rows (hash buckets) whose owner, backup or third member differ between the two row tables. If their row
+    /// The rows whose owner, backup or third member differ between the two row tables. If their row
     /// functions differ, that is all rows.
     pub fn changed_rows<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u32> + 'a {
         let alike = self.function == other.function;
@@ -236,7 +236,7 @@ impl RowTable {
         (0..rows).filter(move |row| !alike || self.ranking(*row) != other.ranking(*row))
     }
 
-    /// The rows (hash buckets) as a forwarder reads them. `slot_of` returns a member's index in the forwarding plan,
+    /// The rows as a forwarder reads them. `slot_of` returns a member's index in the forwarding plan,
     /// and is called once per member.
     pub fn to_rows(&self, slot_of: impl Fn(MemberId) -> MemberSlot) -> Vec<Row> {
         let slots = self.ranking.map_positions(slot_of, || MemberSlot::NONE);

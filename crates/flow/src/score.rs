@@ -18,7 +18,7 @@ use crate::hash::RowFunction;
 use crate::member::MemberId;
 use crate::siphash::{siphash_8, siphash_12};
 
-/// The maximum number of rows (hash buckets), and the default for [`Scoring::Rendezvous`].
+/// The maximum number of rows, and the default for [`Scoring::Rendezvous`].
 pub const MAX_ROWS: usize = 65_536;
 
 /// Rows of [`Scoring::Crc8`]: one for each value of the tuple's CRC.
@@ -29,8 +29,7 @@ pub const CRC8_ROWS: usize = 256;
 pub enum Best {
     /// The highest value wins (claim 8). Weights multiply scores.
     Highest,
-    /// The lowest value wins (claim 9). Weights divide scores, so that a higher weight still wins more rows (hash
-    /// buckets).
+    /// The lowest value wins (claim 9). Weights divide scores, so that a higher weight still wins more rows.
     Lowest,
 }
 
@@ -53,7 +52,7 @@ pub enum Scoring {
 }
 
 impl Scoring {
-    /// The row function for a table of `rows` rows (hash buckets), or `None` if the scoring does not support that
+    /// The row function for a table of `rows` rows, or `None` if the scoring does not support that
     /// number. Rendezvous takes a power of two of at most 65,536, and `crc8` exactly 256.
     pub const fn row_function(&self, rows: usize) -> Option<RowFunction> {
         match self {
@@ -75,7 +74,7 @@ impl Scoring {
     }
 }
 
-/// A member's score for one row (hash bucket). A greater score is better.
+/// A member's score for one row. A greater score is better.
 ///
 /// Scores of different scorings are not comparable.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +124,7 @@ impl fmt::Display for Score {
     }
 }
 
-/// A scoring as the ranking uses it: it computes a value from a row (hash bucket) and a name, and compares weighted
+/// A scoring as the ranking uses it: it computes a value from a row and a name, and compares weighted
 /// values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scorer {

@@ -39,7 +39,7 @@ pub const MAX_BACKENDS: u32 = NO_BACKEND as u32;
 pub const BACKEND_RUN: u32 = 8192;
 /// The number of entries in the maps that [`backend_key`] indexes.
 pub const BACKEND_KEYS: u32 = PLANS * MAX_BACKENDS.next_multiple_of(BACKEND_RUN);
-/// The number of rows (hash buckets) in a block of `ROW_TABLE`.
+/// The number of rows in a block of `ROW_TABLE`.
 pub const ROWS: u32 = 65_536;
 /// The number of blocks in `ROW_TABLE`: a current and a previous table for each of the two forwarding plans.
 pub const ROW_BLOCKS: u32 = 4;
@@ -51,7 +51,7 @@ pub const SLOTS_PER_WORD: u32 = 4;
 pub const BLOCK_WORDS: u32 = SLOTS / SLOTS_PER_WORD;
 /// A block number that means "none".
 pub const NO_BLOCK: u32 = u32::MAX;
-/// The value of [`Header::row_mask`] that selects rows (hash buckets) by the CRC of the tuple.
+/// The value of [`Header::row_mask`] that selects rows by the CRC of the tuple.
 pub const CRC8_ROWS: u32 = u32::MAX;
 /// The bit offset in [`Header::row_mask`] of the mask that selects a row number's site bits.
 pub const SITE_MASK_SHIFT: u32 = 16;
@@ -104,7 +104,7 @@ pub struct Header {
     pub rows: u32,
     /// The block of `ROW_TABLE` that holds the previous row table, or [`NO_BLOCK`].
     pub previous: u32,
-    /// The number of rows (hash buckets) minus one, combined with the fields at [`SITE_MASK_SHIFT`] and [`SITE_SHIFT`];
+    /// The number of rows minus one, combined with the fields at [`SITE_MASK_SHIFT`] and [`SITE_SHIFT`];
     /// or [`CRC8_ROWS`].
     pub row_mask: u32,
     /// This member's slot: its index among the forwarding plan's members.

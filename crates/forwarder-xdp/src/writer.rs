@@ -370,7 +370,7 @@ impl Writer {
         }
     }
 
-    /// Returns the block that holds these rows (hash buckets), and writes them to a free block if none does.
+    /// Returns the block that holds these rows, and writes them to a free block if none does.
     fn rows_block(&mut self, maps: &Maps, rows: &Arc<[Row]>, taken: &[u32]) -> Result<u32, InstallError> {
         let held = |block: &Block<Arc<[Row]>>| matches!(block, Block::Holds(held) if Arc::ptr_eq(held, rows));
         if let Some(at) = self.rows.iter().position(held) {

@@ -28,9 +28,9 @@ pub fn eviction_threshold(capacity: usize) -> usize {
 /// Rows of the current table, for [`FlowTable::visit`].
 #[derive(Clone, Debug)]
 pub enum RowSet {
-    /// Every row (hash bucket).
+    /// Every row.
     All,
-    /// A bitmap with one bit per row (hash bucket), starting with row 0.
+    /// A bitmap with one bit per row, starting with row 0.
     Some(Vec<u64>),
 }
 
@@ -138,7 +138,7 @@ pub trait FlowTable: Send + Sync {
     /// others.
     fn referenced_backends(&self) -> HashSet<BackendId>;
 
-    /// Calls `visitor` for every flow of the given rows (hash buckets), including half-open ones, in no particular order.
+    /// Calls `visitor` for every flow of the given rows, including half-open ones, in no particular order.
     fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record));
 
     /// Calls `visitor` for the next few thousand flows at most, and returns the cursor for the next call, or `None` at

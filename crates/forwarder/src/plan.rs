@@ -31,7 +31,7 @@ pub struct Plan {
     pub site: u8,
     /// Seed of the flow hash.
     pub seed: FlowSeed,
-    /// How a flow maps to a row (hash bucket).
+    /// How a flow maps to a row.
     pub row_function: RowFunction,
     /// The members that any row table of this forwarding plan refers to, indexed by [`MemberSlot`].
     pub members: Vec<PlanMember>,

@@ -247,7 +247,7 @@ pub struct SharedSettings {
     pub hash_seed: Digest,
     /// The scoring function and its parameters.
     pub scoring: Digest,
-    /// The number of rows (hash buckets).
+    /// The number of rows.
     pub rows: Digest,
     /// The rule for the backup's site, which affects the ranking.
     pub backup_site: Digest,
@@ -309,7 +309,7 @@ pub enum SharedField {
     HashSeed,
     /// The scoring function and its parameters. See [`SharedSettings::scoring`].
     Scoring,
-    /// The number of rows (hash buckets). See [`SharedSettings::rows`].
+    /// The number of rows. See [`SharedSettings::rows`].
     Rows,
     /// The VIPs, ports and protocols of the services, without their backends. See [`SharedSettings::services`].
     Services,

@@ -118,18 +118,18 @@ impl View {
             .collect()
     }
 
-    /// Returns the members that own rows (hash buckets), with their weights.
+    /// Returns the members that own rows, with their weights.
     pub fn ranked(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(|member| member.in_force().map(|(weight, _)| weight))
     }
 
-    /// Returns the members that are handing over their rows (hash buckets). If no member is ranked, they are still the
+    /// Returns the members that are handing over their rows. If no member is ranked, they are still the
     /// owners and backups of all flows.
     pub fn leaving(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(|member| (member.state == MemberState::Leaving).then_some(member.metadata.weight))
     }
 
-    /// Returns the members that own rows (hash buckets) in the pending view, with their weights there.
+    /// Returns the members that own rows in the pending view, with their weights there.
     pub fn pending_ranked(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(MemberView::pending_weight)
     }

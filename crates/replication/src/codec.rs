@@ -38,7 +38,7 @@ const NO_BACKEND: u16 = u16::MAX;
 /// each.
 const MAX_CONTROL: usize = 64 * 1024;
 
-/// Maximum number of rows (hash buckets) in one [`Signal::Digests`] or [`Signal::Differing`]. A row takes at most 16
+/// Maximum number of rows in one [`Signal::Digests`] or [`Signal::Differing`]. A row takes at most 16
 /// bytes.
 pub const MAX_ROWS: usize = 3072;
 
@@ -176,24 +176,24 @@ pub enum Signal {
     Differing {
         /// The request's [`Digests::round`].
         round: u64,
-        /// Rows whose digests differ. The receiver of this reply sends its records of those rows (hash buckets).
+        /// Rows whose digests differ. The receiver of this reply sends its records of those rows.
         rows: Vec<u32>,
     },
 }
 
-/// One member's digests for a range of rows (hash buckets).
+/// One member's digests for a range of rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
     /// Identifies the request.
     pub round: u64,
-    /// The sender is a previous holder (owner or backup) of the rows (hash buckets). It only asks whether the receiver,
+    /// The sender is a previous holder (owner or backup) of the rows. It only asks whether the receiver,
     /// a current holder, lacks any of its records.
     pub former: bool,
-    /// The first row (hash bucket) of the range.
+    /// The first row of the range.
     pub first: u32,
-    /// The last row (hash bucket) of the range, inclusive.
+    /// The last row of the range, inclusive.
     pub last: u32,
-    /// Row, record count and hash sum of each row (hash bucket) in which the sender has records. At most [`MAX_ROWS`].
+    /// Row, record count and hash sum of each row in which the sender has records. At most [`MAX_ROWS`].
     pub rows: Vec<(u32, u32, u64)>,
 }
 

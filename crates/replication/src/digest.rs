@@ -1,4 +1,4 @@
-//! Per-row digests of a member's records, with which two holders (owners or backups) find the rows (hash buckets) where
+//! Per-row digests of a member's records, with which two holders (owners or backups) find the rows where
 //! they differ.
 //!
 //! A digest is independent of record order and can be updated incrementally. It is stable across platforms and
@@ -12,7 +12,7 @@ use siphasher::sip::SipHasher24;
 
 use crate::ranking::Ranking;
 
-/// The digest of the records of one row (hash bucket).
+/// The digest of the records of one row.
 ///
 /// Different sets of records collide with a probability of about 2^-64. The digest is a sum, because XOR would cancel
 /// duplicates.
@@ -44,7 +44,7 @@ impl RowDigest {
     }
 }
 
-/// The digests of all rows (hash buckets) that have records, by row.
+/// The digests of all rows that have records, by row.
 pub fn row_digests<'a>(
     ranking: &dyn Ranking,
     records: impl IntoIterator<Item = &'a Record>,
@@ -56,7 +56,7 @@ pub fn row_digests<'a>(
     digests
 }
 
-/// The rows (hash buckets) whose digests differ between two holders (owners or backups), sorted. This includes rows
+/// The rows whose digests differ between two holders (owners or backups), sorted. This includes rows
 /// that only one side has.
 pub fn differing_rows(ours: &BTreeMap<u32, RowDigest>, theirs: &BTreeMap<u32, RowDigest>) -> Vec<u32> {
     let mut rows: Vec<u32> =

@@ -4,27 +4,27 @@ use std::collections::BTreeSet;
 
 use phalanx_flow::{FlowKey, MemberId};
 
-/// Maximum number of holders of a row (hash bucket): the owner and two backups (`backups = 2`).
+/// Maximum number of holders of a row: the owner and two backups (`backups = 2`).
 pub const MAX_HOLDERS: usize = 3;
 
-/// The holders of a row (hash bucket): the owner first, then the backups, padded with `None`.
+/// The holders of a row: the owner first, then the backups, padded with `None`.
 pub type Holders = [Option<MemberId>; MAX_HOLDERS];
 
-/// A row table as the replicator sees it: every row (hash bucket) has an owner and one or two backups.
+/// A row table as the replicator sees it: every row has an owner and one or two backups.
 ///
 /// The daemon, the simulator and the tests each provide one. It must not change after it is passed to the replicator.
 pub trait Ranking: Send + Sync {
-    /// The row (hash bucket) of the flow with this key and creation time. It is less than [`Ranking::row_count`].
+    /// The row of the flow with this key and creation time. It is less than [`Ranking::row_count`].
     fn row_of(&self, key: &FlowKey, created_at: u64) -> u32;
 
-    /// The holders (owner and backups) of `row`, or none if the row (hash bucket) does not exist. If there are too few
+    /// The holders (owner and backups) of `row`, or none if the row does not exist. If there are too few
     /// members, all of them are holders.
     fn holders(&self, row: u32) -> Holders;
 
-    /// The number of rows (hash buckets), which is equal for all row tables of one cluster.
+    /// The number of rows, which is equal for all row tables of one cluster.
     fn row_count(&self) -> u32;
 
-    /// Whether a flow's row (hash bucket) depends on the site where it began, so that two connections of one tuple may
+    /// Whether a flow's row depends on the site where it began, so that two connections of one tuple may
     /// have different holders (owner and backups).
     fn is_by_site(&self) -> bool {
         false

@@ -175,8 +175,8 @@ impl Replicator {
     /// The number of flows owned here whose current version some backup has not acknowledged, including flows without a
     /// backup.
     ///
-    /// With two backups, both must acknowledge: zero means that the cluster can lose as many members as a row (hash
-    /// bucket) has backups.
+    /// With two backups, both must acknowledge: zero means that the cluster can lose as many members as a row
+    /// has backups.
     pub fn unprotected(&self) -> usize {
         self.unprotected.len()
     }
@@ -219,8 +219,8 @@ impl Replicator {
 
     /// Applies a new membership view: the row tables, the live members and the members with a flow cache.
     ///
-    /// Data queued for members that are no longer live is dropped. The caller then scans the changed rows (hash
-    /// buckets) of its flow table and calls [`Replicator::begin_transfer`].
+    /// Data queued for members that are no longer live is dropped. The caller then scans the changed rows
+    /// of its flow table and calls [`Replicator::begin_transfer`].
     pub fn handle_view(&mut self, now: Instant, flows: &mut dyn Flows, view: ViewInput) {
         self.advance(now);
         for (&id, peer) in &mut self.peers {
@@ -401,7 +401,7 @@ impl Replicator {
         self.finish_transfers();
     }
 
-    /// Asks `peer` to compare its records of the rows (hash buckets) `first..=last` with `held`, which must be the
+    /// Asks `peer` to compare its records of the rows `first..=last` with `held`, which must be the
     /// [`crate::row_digests`] of exactly those rows. Returns the number of replies ([`Event::Differing`]) to expect for
     /// `round`, or 0 if the peer is not connected.
     pub fn compare(
@@ -432,7 +432,7 @@ impl Replicator {
         count
     }
 
-    /// Replies to a peer's [`Event::Digests`] with the rows (hash buckets) that differ.
+    /// Replies to a peer's [`Event::Digests`] with the rows that differ.
     pub fn answer(&mut self, peer: MemberId, round: u64, rows: Vec<u32>) {
         if let Some(peer) = self.peers.get_mut(&peer).filter(|peer| peer.connected) {
             peer.controls.push_back(Signal::Differing { round, rows });
@@ -561,7 +561,7 @@ impl Replicator {
         pending.map_or_else(Holders::default, |pending| pending.holders(row))
     }
 
-    /// The row (hash bucket) of a flow. It is the same in all row tables of a cluster.
+    /// The row of a flow. It is the same in all row tables of a cluster.
     fn row_of(&self, key: &FlowKey, created_at: u64) -> u32 {
         self.view.as_ref().map_or(0, |view| view.ranking.row_of(key, created_at))
     }

@@ -12,9 +12,9 @@ use crate::ranking::{Holders, MAX_HOLDERS, Ranking};
 #[derive(Clone, Debug)]
 pub(crate) struct TestRanking {
     rows: Vec<Holders>,
-    /// The number of holders (owner and backups) per row (hash bucket).
+    /// The number of holders (owner and backups) per row.
     holders: usize,
-    /// A flow's row (hash bucket) is the number of the site where it began.
+    /// A flow's row is the number of the site where it began.
     by_site: bool,
 }
 
@@ -41,25 +41,25 @@ impl TestRanking {
         Self { rows: (0..rows).map(row).collect(), holders: 2, by_site: false }
     }
 
-    /// Sets the number of backups per row (hash bucket). The default is one.
+    /// Sets the number of backups per row. The default is one.
     pub(crate) fn with_backups(self, backups: usize) -> Self {
         assert!(backups < MAX_HOLDERS);
         Self { holders: backups + 1, ..self }
     }
 
-    /// The number of backups per row (hash bucket).
+    /// The number of backups per row.
     pub(crate) fn backups(&self) -> usize {
         self.holders - 1
     }
 
-    /// An explicit row table: the owner and backups of each row (hash bucket), with 0 for none.
+    /// An explicit row table: the owner and backups of each row, with 0 for none.
     pub(crate) fn explicit<const HOLDERS: usize>(rows: &[[u32; HOLDERS]]) -> Self {
         let id = |id: &u32| (*id != 0).then_some(MemberId(*id));
         let row = |row: &[u32; HOLDERS]| std::array::from_fn(|rank| row.get(rank).and_then(id));
         Self { rows: rows.iter().map(row).collect(), holders: HOLDERS, by_site: false }
     }
 
-    /// Assigns each row (hash bucket) to one site.
+    /// Assigns each row to one site.
     pub(crate) fn by_site(self) -> Self {
         Self { by_site: true, ..self }
     }

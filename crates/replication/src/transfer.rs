@@ -71,7 +71,7 @@ pub enum LocalAction {
     Promote,
     /// The owner becomes the backup \[662\].
     Demote,
-    /// The member loses the row (hash bucket), and keeps the record as a previous owner or backup until the handover
+    /// The member loses the row, and keeps the record as a previous owner or backup until the handover
     /// ends \[666\].
     LoseRow,
 }
@@ -83,7 +83,7 @@ pub struct TransferPlan {
     pub holders: BTreeMap<MemberId, Vec<Record>>,
     /// The records for the flow cache of each member that has one and is not an owner or backup.
     pub caches: BTreeMap<MemberId, Vec<Record>>,
-    /// The local action for each record of a changed row (hash bucket), in input order.
+    /// The local action for each record of a changed row, in input order.
     pub local: Vec<(FlowKey, LocalAction)>,
 }
 
@@ -177,12 +177,12 @@ impl Change<'_> {
     }
 }
 
-/// The rows (hash buckets) whose flows may have to move, sorted. The caller scans its flow table for these rows.
+/// The rows whose flows may have to move, sorted. The caller scans its flow table for these rows.
 pub fn changed_rows(change: &Change<'_>) -> impl Iterator<Item = u32> {
     (0..change.new.row_count()).filter(|&row| change.affects(row))
 }
 
-/// Applies the transfer rule to the local records of the changed rows (hash buckets).
+/// Applies the transfer rule to the local records of the changed rows.
 ///
 /// Records of unchanged rows are skipped, so a caller may pass its whole flow table. If a record arrived before the
 /// local view changed, the new owner also sends it to the new backups, so that their acknowledgements protect it.
@@ -217,7 +217,7 @@ pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> T
     plan
 }
 
-/// Plans a transfer from the flow cache after members have left: the cached flows of rows (hash buckets) that lost all
+/// Plans a transfer from the flow cache after members have left: the cached flows of rows that lost all
 /// their old holders (owner and backups) go to the new holders. If an old holder survives, it sends the row instead.
 ///
 /// `cached` is the cache's content. With `flush_on_leave`, the caller also flushes the departed members' entries (claim

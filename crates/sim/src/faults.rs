@@ -15,7 +15,7 @@ use phalanx_replication::codec::{Frame, Item, Signal};
 /// A planted fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// One member swaps owner and backup in rows (hash buckets) where one of their IDs is odd and the other even.
+    /// One member swaps owner and backup in rows where one of their IDs is odd and the other even.
     WrongTieBreak,
     /// One member never acknowledges replication.
     DroppedAck,
@@ -41,7 +41,7 @@ pub enum Fault {
     HopsNotCounted,
     /// Suspected members are not bypassed.
     SuspicionIgnored,
-    /// Records of rows (hash buckets) of which a member is no longer owner or backup are never dropped.
+    /// Records of rows of which a member is no longer owner or backup are never dropped.
     FormerKept,
     /// Idle queries never report activity, so owners expire flows that are active elsewhere.
     IdleNotAsked,
@@ -75,7 +75,7 @@ pub enum Fault {
     NotInherited,
     /// Cached records are not invalidated when their tuple moves to another backend.
     NotUntaught,
-    /// Records are never marked stale after a pause or the loss of a row (hash bucket). Only a dedicated schedule
+    /// Records are never marked stale after a pause or the loss of a row. Only a dedicated schedule
     /// exposes this fault.
     AbsenceIgnored,
     /// A member keeps its replica ID across restarts, even if it has lost its disk.

@@ -60,9 +60,9 @@ pub struct Settings {
     pub members: usize,
     /// The number of members that may join later.
     pub spares: usize,
-    /// The number of rows (hash buckets). Production uses 65,536.
+    /// The number of rows. Production uses 65,536.
     pub rows: usize,
-    /// The function that ranks members for each row (hash bucket).
+    /// The function that ranks members for each row.
     pub scoring: Scoring,
     /// The seed of the flow hash and the rankings.
     pub hash_seed: FlowSeed,

@@ -24,7 +24,7 @@ use super::Control;
 use super::row_summary::{RowSummary, is_compared};
 use super::table_scan::TableScan;
 
-/// Interval at which an owner compares its rows (hash buckets) with their backups. It is a quarter of a tombstone's
+/// Interval at which an owner compares its rows with their backups. It is a quarter of a tombstone's
 /// lifetime, so that a lost end is repeated before the record could return.
 pub const REPAIR_EVERY: Duration = Duration::from_secs(30);
 
@@ -71,7 +71,7 @@ pub(super) struct Repair {
 #[derive(Debug)]
 struct Comparison {
     missing_replies: usize,
-    /// The flows that are not known to be protected, each with its row (hash bucket).
+    /// The flows that are not known to be protected, each with its row.
     unconfirmed: Vec<(u32, FlowVersion)>,
 }
 
@@ -91,7 +91,7 @@ pub struct RepairCounters {
     pub rounds: u64,
     /// Rows that were found to differ.
     pub rows: u64,
-    /// Records sent for differing rows (hash buckets).
+    /// Records sent for differing rows.
     pub records: u64,
 }
 
@@ -145,7 +145,7 @@ impl Control {
         self.repair.note_differing(from, rows);
     }
 
-    /// Replies to peers' digests, sends the records of differing rows (hash buckets), and starts a comparison if one is
+    /// Replies to peers' digests, sends the records of differing rows, and starts a comparison if one is
     /// due.
     pub(super) fn repair_if_due(&mut self, now: Instant) {
         self.repair.summary.take_if(|(_, until)| *until <= now);
@@ -220,7 +220,7 @@ impl Control {
         }
     }
 
-    /// Sends each backup of our rows (hash buckets) their digests.
+    /// Sends each backup of our rows their digests.
     fn compare_with_backups(&mut self, summary: &mut RowSummary) {
         let (local, table) = (self.settings.local, self.planner.rows.current());
         // Ask every backup of our rows, even if we have no records there, because it may have some that we lack.
@@ -278,7 +278,7 @@ impl Control {
         }
     }
 
-    /// Sends our records of the rows (hash buckets) in which a peer differs, from the next slice of the flow table.
+    /// Sends our records of the rows in which a peer differs, from the next slice of the flow table.
     fn send_differing_slice(&mut self, now: Instant) {
         let includes_closing = self.repair.is_scanning() && self.compares_closing_flows();
         let Some((scan, Purpose::Send(differing))) = &mut self.repair.scan else { return };
@@ -352,8 +352,7 @@ impl Control {
         false
     }
 
-    /// Handles a row table switch: abandons the digest comparisons in progress, whose peers may no longer hold the rows
-    /// (hash buckets).
+    /// Handles a row table switch: abandons the digest comparisons in progress, whose peers may no longer hold the rows.
     pub(super) fn table_changed(&mut self, now: Instant) {
         self.repair.comparisons.clear();
         self.repair.summary = None;

@@ -102,7 +102,7 @@ impl Control {
     }
 
     /// Reports the packets that the forwarder saw without a daemon, once other members are active. An owner whose row
-    /// (hash bucket) has not moved has no other source for them, and would expire the flow as idle.
+    /// has not moved has no other source for them, and would expire the flow as idle.
     pub(super) fn report_seen_if_due(&mut self, now: Instant) {
         let local = self.settings.local;
         let is_back = self.view.get(local).is_some_and(MemberView::is_in_force);

@@ -58,7 +58,7 @@ impl Control {
 }
 
 /// Estimates the number of records that `local` receives in the change from `old` to `new`, if the other members have
-/// `held` records. It assumes that flows are spread evenly over the rows (hash buckets), and that every holder (owner
+/// `held` records. It assumes that flows are spread evenly over the rows, and that every holder (owner
 /// or backup) has each record.
 pub(super) fn expected_records(local: MemberId, old: &dyn Ranking, new: &dyn Ranking, held: u64) -> usize {
     let (mut copies, mut gained) = (0_u64, 0_u64);

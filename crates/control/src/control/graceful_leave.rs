@@ -47,7 +47,7 @@ impl Leave {
         }
     }
 
-    /// The state after a row table switch, which may give our rows (hash buckets) other holders (owners or backups).
+    /// The state after a row table switch, which may give our rows other holders (owners or backups).
     pub(super) const fn table_switched(self) -> Self {
         match self {
             Self::Ready { since: Some(since), .. } => Self::HandingOver { since },

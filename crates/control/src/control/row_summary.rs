@@ -1,4 +1,4 @@
-//! The digests of all rows (hash buckets) of the flow table, from one scan. They serve the comparisons with all peers.
+//! The digests of all rows of the flow table, from one scan. They serve the comparisons with all peers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -10,7 +10,7 @@ use phalanx_replication::{Change, FlowVersion, changed_rows, plan};
 use super::{Control, Event, loses_members};
 use crate::planner::{TableChange, TableRanking};
 
-/// The effect of a row table switch on the flows of one row (hash bucket).
+/// The effect of a row table switch on the flows of one row.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct RowEffect {
     /// We no longer receive updates of the row's flows.
@@ -77,7 +77,7 @@ impl Control {
         self.handover.begin(now, self.planner.rows.previous().next().is_some());
     }
 
-    /// The effect of the row table switch on each row (hash bucket).
+    /// The effect of the row table switch on each row.
     fn row_effects(
         &self,
         table_change: &TableChange,

@@ -41,7 +41,7 @@ impl Control {
         self.view.members.iter().any(is_suspected)
     }
 
-    /// Selects the rows (hash buckets) that we have lost: a previous row table, or `planned_before`, made us their
+    /// Selects the rows that we have lost: a previous row table, or `planned_before`, made us their
     /// owner or backup, but neither the current nor the pending one does. We no longer receive their updates.
     pub(super) fn lost_rows(&self, planned_before: Option<&TableRanking>) -> impl Fn(u32) -> bool {
         let local = Some(self.settings.local);
@@ -83,7 +83,7 @@ impl Control {
         was_absent
     }
 
-    /// Makes the members that took over our rows (hash buckets) during our absence the previous owners and backups.
+    /// Makes the members that took over our rows during our absence the previous owners and backups.
     pub(super) fn note_absence(&mut self, now: Instant) {
         match self.planner.rows.note_absence() {
             Ok(true) => self.handover.begin(now, true),
@@ -112,7 +112,7 @@ impl Control {
         self.view.members.len() <= 1
     }
 
-    /// Clears the stale marks in the rows (hash buckets) of which we are owner or backup. At the end of a handover or
+    /// Clears the stale marks in the rows of which we are owner or backup. At the end of a handover or
     /// stale period, the other holders have replaced any outdated record.
     pub(super) fn clear_stale_in_held_rows(&self) {
         let (local, current) = (Some(self.settings.local), self.planner.rows.current());

@@ -460,7 +460,7 @@ fn unknown(cluster: &Cluster, port: u16) -> &'static str {
     }
 }
 
-/// A member that returns from a partition owns every row (hash bucket) until gossip arrives. It must ask the lost
+/// A member that returns from a partition owns every row until gossip arrives. It must ask the lost
 /// members instead of guessing.
 #[test]
 fn after_losing_half_of_the_members_they_are_asked_until_presumed_down() {
@@ -491,7 +491,7 @@ fn after_losing_half_of_the_members_they_are_asked_until_presumed_down() {
     assert!(!cluster.members[&1].0.planner().rows.lost_half());
 }
 
-/// Members 3 and 4 are lost and presumed down, their rows (hash buckets) move, and then another member is lost.
+/// Members 3 and 4 are lost and presumed down, their rows move, and then another member is lost.
 #[test]
 fn members_presumed_down_are_not_asked_after_a_later_loss() {
     for presumed_down in [true, false] {
@@ -565,7 +565,7 @@ fn refused_flows_are_retransmitted_until_the_backup_has_room() {
     assert!(cluster.members[&1].0.replicator().counters().retransmitted > 0);
 }
 
-/// The owner and backups of each row (hash bucket).
+/// The owner and backups of each row.
 struct Rows(Vec<[Option<MemberId>; 3]>);
 
 impl Ranking for Rows {

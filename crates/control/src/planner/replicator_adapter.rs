@@ -14,13 +14,13 @@ pub struct TableRanking {
     /// The underlying row table.
     pub table: Arc<RowTable>,
     seed: FlowSeed,
-    /// Each row's holders (owner and backups), as indexes into `ids`. With 65,536 rows (hash buckets) this fits in the
+    /// Each row's holders (owner and backups), as indexes into `ids`. With 65,536 rows this fits in the
     /// CPU's L2 cache, which `table` does not. A transfer reads it several times for each of a million records.
     pub(super) holders: Box<[[u16; MAX_HOLDERS]]>,
     pub(super) ids: Box<[MemberId]>,
 }
 
-/// Stands for "no member" where a row (hash bucket) has fewer members than positions. No cluster has this many members.
+/// Stands for "no member" where a row has fewer members than positions. No cluster has this many members.
 const NO_MEMBER: u16 = u16::MAX;
 
 impl TableRanking {
@@ -39,7 +39,7 @@ impl TableRanking {
         Self { holders: holders.collect(), table, seed, ids }
     }
 
-    /// The rows (hash buckets) that can have flows. If rows belong to sites, these are the rows of sites that have
+    /// The rows that can have flows. If rows belong to sites, these are the rows of sites that have
     /// members.
     pub fn used_rows(&self) -> impl Iterator<Item = u32> {
         let by_site = self.is_by_site();
@@ -47,7 +47,7 @@ impl TableRanking {
         (0..self.row_count()).filter(move |row| !by_site || sites.contains(&(row & SITES)))
     }
 
-    /// The rows (hash buckets) in the forwarder's format. Rows of sites have no second backup, because it does not
+    /// The rows in the forwarder's format. Rows of sites have no second backup, because it does not
     /// receive all updates that the first one does.
     pub(super) fn to_rows(&self, slot_of: impl Fn(MemberId) -> MemberSlot) -> Arc<[Row]> {
         let mut rows = self.table.to_rows(slot_of);

@@ -35,13 +35,13 @@ struct Pending {
 }
 
 /// The active members on the other side of a healing partition, and their row table. Until the sides merge, each owns
-/// every row (hash bucket), so each asks the other about flows that it does not know or is unsure of.
+/// every row, so each asks the other about flows that it does not know or is unsure of.
 struct OtherSide {
     members: Vec<RankedMember>,
     rows: Arc<[Row]>,
 }
 
-/// The owner and backups of each row (hash bucket), in all row tables that apply. It knows members but not services.
+/// The owner and backups of each row, in all row tables that apply. It knows members but not services.
 pub struct Rows {
     local: MemberId,
     /// Our data address.
@@ -103,7 +103,7 @@ impl Rows {
         self.shared = Some(tables);
     }
 
-    /// The current rows (hash buckets) in the forwarder's format.
+    /// The current rows in the forwarder's format.
     pub(super) const fn current_rows(&self) -> &Arc<[Row]> {
         &self.rows
     }
@@ -113,7 +113,7 @@ impl Rows {
         self.has_legacy
     }
 
-    /// The members in the order of their slots, and the rows (hash buckets) of the previous owners and backups.
+    /// The members in the order of their slots, and the rows of the previous owners and backups.
     pub(super) fn to_plan(&self) -> (Vec<PlanMember>, Option<Arc<[Row]>>) {
         let mut members = self.members.clone();
         let mut previous = self.past.asked_rows();

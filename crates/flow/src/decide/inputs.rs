@@ -24,7 +24,7 @@ pub struct Arrival {
     pub ports: Option<[[u8; 2]; 2]>,
     /// The hand-off's metadata: the members that the packet has visited and the newest record that it has met. 0: none.
     pub meta: u64,
-    /// The [names](crate::Row::with_names) of the rows (hash buckets) that `meta` refers to, in the sender's current
+    /// The [names](crate::Row::with_names) of the rows that `meta` refers to, in the sender's current
     /// and previous row table. 0: the sender named no rows.
     pub rows: u32,
     /// The sender, with a token if it requests a cache fill.
@@ -51,7 +51,7 @@ pub struct Local {
     /// This member's slot: its index in the forwarding plan's member list.
     pub slot: MemberSlot,
     /// This member has its lease (the right to act as an owner). Without one it hands packets off, and starts
-    /// connections only in rows (hash buckets) that have no other holder.
+    /// connections only in rows that have no other holder.
     pub leased: bool,
     /// This member's site number with `owner_site = "entry"`, or else 0.
     pub site: u8,
@@ -130,16 +130,16 @@ pub trait Tables {
     }
     /// Looks up the key's destination address, port and protocol among the services, and checks its source.
     fn service(&self, key: &FlowKey) -> ServiceMatch;
-    /// The number of the row (hash bucket) of a flow that entered at `site`.
+    /// The number of the row of a flow that entered at `site`.
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32;
     /// [`Self::row_of`] for callers that have no other use for the flow hash.
     #[inline(always)]
     fn hashed_row_of(&self, key: &FlowKey, seed: FlowSeed, site: u8) -> u32 {
         self.row_of(key, flow_hash(seed, key), site)
     }
-    /// A row (hash bucket) of the current table.
+    /// A row of the current table.
     fn row(&self, row: u32) -> Row;
-    /// A row (hash bucket) of the previous table, or `None` outside a handover.
+    /// A row of the previous table, or `None` outside a handover.
     fn previous_row(&self, row: u32) -> Option<Row>;
     /// This member's view of another member's liveness.
     fn liveness(&self, slot: MemberSlot) -> Liveness;

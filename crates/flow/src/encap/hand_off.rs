@@ -126,7 +126,7 @@ impl HandOffHeader {
         Self { bypassed: sender.member, token: sender.token, ..self }
     }
 
-    /// Sets the names of the rows (hash buckets) that the metadata refers to.
+    /// Sets the names of the rows that the metadata refers to.
     #[inline(always)]
     #[must_use]
     pub const fn with_rows(self, rows: u32) -> Self {

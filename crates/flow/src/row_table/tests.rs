@@ -427,7 +427,7 @@ fn figure_3(ids: &[u32], row: u32) -> [Option<u32>; 2] {
     [owner.map(|id| id.0), backup.map(|id| id.0)]
 }
 
-/// A row (hash bucket) in which the members rank in the given order, best first.
+/// A row in which the members rank in the given order, best first.
 fn row_where(ids: &[u32]) -> u32 {
     (0..ROWS as u32)
         .find(|row| {

@@ -324,7 +324,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         env.tables.hashed_choice(env.input.service.index, env.input.slot, began)
     }
 
-    /// A new record is stale from the start if another member holds the row (hash bucket), or may take it over.
+    /// A new record is stale from the start if another member holds the row, or may take it over.
     #[inline(always)]
     const fn new_record_flags(&self) -> FlowFlags {
         FlowFlags(0).with(FlowFlags::STALE, !self.facts.holders.is_holder || !self.route.has_authority)

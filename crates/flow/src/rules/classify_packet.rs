@@ -173,13 +173,13 @@ impl<T: Tables> Env<'_, T> {
         }
     }
 
-    /// The number of the flow's row (hash bucket) at `site`. The row at site 0 is owned by the global owner.
+    /// The number of the flow's row at `site`. The row at site 0 is owned by the global owner.
     #[inline(always)]
     pub(super) fn row_number(&self, site: u8) -> u32 {
         self.tables.row_of(&self.input.key, self.input.hash, site)
     }
 
-    /// The flow's row (hash bucket) at `site`, in the current table.
+    /// The flow's row at `site`, in the current table.
     #[inline(always)]
     pub(super) fn row_at(&self, site: u8) -> Row {
         self.tables.row(self.row_number(site))

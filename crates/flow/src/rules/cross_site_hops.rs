@@ -17,7 +17,7 @@ use crate::member::Liveness;
 
 impl<T: Tables> Facts<'_, T> {
     /// A record from another site does not show whether the client has since reused the tuple at the entry site. The
-    /// owner of the entry site's row (hash bucket) knows that. If that owner was absent, its backup does.
+    /// owner of the entry site's row knows that. If that owner was absent, its backup does.
     #[inline(always)]
     pub(super) fn entry_site_holder(&self) -> Hop {
         let Self { env, records, holders } = self;

@@ -1,6 +1,6 @@
 //! Finds the ports of a fragment.
 //!
-//! All fragments of a packet go to the acting owner of the row (hash bucket) for hash(source, destination, protocol,
+//! All fragments of a packet go to the acting owner of the row for hash(source, destination, protocol,
 //! id). That member learns the ports from the first fragment, and includes them in any further hand-off.
 
 use super::classify_packet::Env;

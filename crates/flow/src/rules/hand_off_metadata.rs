@@ -41,16 +41,15 @@ pub(super) struct HandOffMeta {
     pub(super) guessed: bool,
     /// The packet is a SYN, and the sender created the record for it (rule 6).
     pub(super) renewed: bool,
-    /// The holders (owner and backups) that the packet has visited, as a bit mask of positions in the sender's rows
-    /// (hash buckets).
+    /// The holders (owner and backups) that the packet has visited, as a bit mask of positions in the sender's rows.
     pub(super) visited: u8,
     /// The visited holders (owners or backups) that could not decide, for lack of a lease or of the record's backend.
     pub(super) abstained: u8,
     /// Rule 13 has asked the owners of all sites up to this number.
     pub(super) site_cursor: u8,
-    /// The site where the packet entered the cluster. 0: rows (hash buckets) do not depend on sites.
+    /// The site where the packet entered the cluster. 0: rows do not depend on sites.
     pub(super) entry_site: u8,
-    /// The site whose row (hash bucket) the sender used. That is where the record's flow began.
+    /// The site whose row the sender used. That is where the record's flow began.
     pub(super) row_site: u8,
     /// The sender filled in the metadata. Legacy (version 0.1) members do not.
     pub(super) is_present: bool,

@@ -14,20 +14,20 @@ use crate::member::{Liveness, MemberSlot};
 pub enum HopReason {
     /// The member sent the packet through a legacy (version 0.1) member, and has the newer record.
     NewerRecord,
-    /// The member is owner or backup of the row (hash bucket) of the entry site, where the client may have reused the
+    /// The member is owner or backup of the row of the entry site, where the client may have reused the
     /// tuple.
     EntrySiteHolder,
     /// It takes new connections for the suspected owner of its site.
     SiteStandby,
-    /// The member is owner or backup of the flow's row (hash bucket).
+    /// The member is owner or backup of the flow's row.
     Holder,
-    /// The member was owner or backup of the flow's row (hash bucket) in the previous table.
+    /// The member was owner or backup of the flow's row in the previous table.
     PreviousHolder,
-    /// The member is the second backup of the flow's row (hash bucket).
+    /// The member is the second backup of the flow's row.
     SecondBackup,
-    /// The member owns the flow's row (hash bucket) at another site.
+    /// The member owns the flow's row at another site.
     RemoteOwner,
-    /// The member is or was owner or backup of the flow's row (hash bucket) and is suspected, but no other member is
+    /// The member is or was owner or backup of the flow's row and is suspected, but no other member is
     /// left to ask.
     SuspectedHolder,
     /// It is the global owner and is suspected, but it may have the only record.

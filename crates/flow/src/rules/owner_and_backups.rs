@@ -1,4 +1,4 @@
-//! Stage 3: finds the holders (the owner and backups) of the flow's row (hash bucket), the acting owner among them, and
+//! Stage 3: finds the holders (the owner and backups) of the flow's row, the acting owner among them, and
 //! those that the packet has visited.
 //!
 //! A *holder mask* is a set of members. Bits 0 to 2 are the three ranks of the row in the current table, and bits 3 to
@@ -15,7 +15,7 @@ use crate::row::Row;
 const OWNER: u8 = 0b01;
 /// The bits of the owner and the backup in a holder mask, which is a set of positions in a row.
 pub(super) const OWNER_AND_BACKUP: u8 = 0b11;
-/// The first bit of the previous row (hash bucket) in a holder mask.
+/// The first bit of the previous row in a holder mask.
 pub(super) const PREVIOUS_SHIFT: u32 = 3;
 
 /// The width of a [`Row::name`].
@@ -26,7 +26,7 @@ const ROW_NAME_BITS: u32 = 12;
 #[repr(C)]
 pub(super) struct Holders {
     pub(super) row: Row,
-    /// The row (hash bucket) in the previous table during a handover, or else [`Row::EMPTY`].
+    /// The row in the previous table during a handover, or else [`Row::EMPTY`].
     pub(super) previous: Row,
     /// The two holders (owners or backups) to ask: see [`acting_pair`].
     pub(super) pair: [MemberSlot; 2],
@@ -36,9 +36,9 @@ pub(super) struct Holders {
     pub(super) site_standby: MemberSlot,
     /// The site that `row` belongs to.
     pub(super) site: u8,
-    /// The owner and backups that the packet has visited, as a bit mask of their positions in the row (hash bucket).
+    /// The owner and backups that the packet has visited, as a bit mask of their positions in the row.
     pub(super) visited: u8,
-    /// The visited members that could not decide, as a bit mask of their positions in the row (hash bucket).
+    /// The visited members that could not decide, as a bit mask of their positions in the row.
     pub(super) abstained: u8,
     pub(super) in_handover: bool,
     /// This member is owner or backup of `row`.
@@ -82,7 +82,7 @@ impl Holders {
         self.acting = if env.is_syn() { self.acting_for_syn(env, acting_holder) } else { acting_holder };
     }
 
-    /// The positions of one member in the current and the previous row (hash bucket), as a bit mask.
+    /// The positions of one member in the current and the previous row, as a bit mask.
     #[inline(always)]
     pub(super) const fn holder_mask(&self, slot: MemberSlot) -> u8 {
         self.row.rank_mask(slot) | self.previous.rank_mask(slot) << PREVIOUS_SHIFT
@@ -107,7 +107,7 @@ impl Holders {
         if self.acting == second { [second, first] } else { [first, second] }
     }
 
-    /// The visited and abstained masks of the hand-off, translated into this member's rows (hash buckets). The sender
+    /// The visited and abstained masks of the hand-off, translated into this member's rows. The sender
     /// may use another table.
     #[inline(always)]
     fn received_masks<T: Tables>(&self, env: &Env<'_, T>) -> (u8, u8) {
@@ -131,7 +131,7 @@ impl Holders {
         (visited, abstained)
     }
 
-    /// Moves each half of `mask` to the local row (hash bucket) that has the same name as the sender's. `rows` is the
+    /// Moves each half of `mask` to the local row that has the same name as the sender's. `rows` is the
     /// sender's [`row_names`].
     #[inline(always)]
     fn translate(&self, rows: u32, mask: u8) -> u8 {
@@ -189,13 +189,13 @@ pub(super) const fn row_names(current: &Row, previous: &Row) -> u32 {
     (current.name() as u32) << ROW_NAME_BITS | previous.name() as u32
 }
 
-/// The site where the flow with this timestamp began, or 0 if rows (hash buckets) do not depend on sites.
+/// The site where the flow with this timestamp began, or 0 if rows do not depend on sites.
 #[inline(always)]
 pub(super) const fn origin_site<T>(env: &Env<'_, T>, created_at: u64) -> u8 {
     if env.input.local.site == 0 { 0 } else { site_of(created_at) }
 }
 
-/// A flow keeps the row (hash bucket) of the site where it began. A SYN or an unknown flow uses the row of the entry
+/// A flow keeps the row of the site where it began. A SYN or an unknown flow uses the row of the entry
 /// site.
 #[inline(always)]
 const fn row_site<T: Tables>(env: &Env<'_, T>, records: &Records) -> u8 {

@@ -31,7 +31,7 @@ impl PacketContext {
         step: Step::None,
     };
 
-    /// The acting owner of the last packet's row (hash bucket). [`MemberSlot::NONE`] if the packet matched no service,
+    /// The acting owner of the last packet's row. [`MemberSlot::NONE`] if the packet matched no service,
     /// or no holder is alive.
     pub const fn acting_owner(&self) -> MemberSlot {
         if matches!(self.step, Step::None) { MemberSlot::NONE } else { self.holders.acting }

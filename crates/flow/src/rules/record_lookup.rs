@@ -25,8 +25,8 @@ pub(super) struct Records {
     pub(super) newest: Candidate,
     /// The flow cache entry, which may hold only a token. Valid only if the flow table has no record, or an obsolete one.
     pub(super) cached: FlowEntry,
-    /// Flows of this tuple are replicated to this member wherever they begin: it is the global owner, or rows (hash
-    /// buckets) do not depend on sites.
+    /// Flows of this tuple are replicated to this member wherever they begin: it is the global owner, or rows
+    /// do not depend on sites.
     pub(super) sees_all_sites: bool,
     /// The hand-off's record is newer than `own`, but the local forwarding plan lacks its backend.
     pub(super) backend_unknown: bool,
@@ -203,7 +203,7 @@ impl Candidate {
     }
 }
 
-/// A client may reuse a tuple through another site. Only the global owner, which holds the flow's row (hash bucket) at
+/// A client may reuse a tuple through another site. Only the global owner, which holds the flow's row at
 /// every site, is sure to receive that record, and only if it was the global owner before the current handover too.
 #[inline(always)]
 fn sees_all_sites<T: Tables>(env: &Env<'_, T>) -> bool {

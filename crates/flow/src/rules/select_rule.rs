@@ -75,7 +75,7 @@ impl<T: Tables> Facts<'_, T> {
         }
     }
 
-    /// Rule 10: this member may choose a backend. A member that is alone in its row (hash bucket) needs no lease,
+    /// Rule 10: this member may choose a backend. A member that is alone in its row needs no lease,
     /// because no other member chooses there.
     #[inline(always)]
     pub(super) const fn may_pick(&self, route: &Route) -> bool {

@@ -36,7 +36,7 @@ const CREATED_AT: u64 = NOW - (60_000 << TIMESTAMP_MS_BITS);
 const ACK: u8 = tcp_flags::ACK;
 const FIN: u8 = tcp_flags::ACK | tcp_flags::FIN;
 
-/// One member's row table and flow table. All members share one row (hash bucket).
+/// One member's row table and flow table. All members share one row.
 #[derive(Clone, Debug)]
 struct World {
     ranks: [MemberSlot; 3],
@@ -49,9 +49,9 @@ struct World {
     down: &'static [MemberSlot],
     flow: Option<FlowEntry>,
     cached: Option<FlowEntry>,
-    /// The row (hash bucket) in the previous table.
+    /// The row in the previous table.
     previous: Option<[MemberSlot; 3]>,
-    /// A member that has restarted, and is therefore missing from the previous row (hash bucket).
+    /// A member that has restarted, and is therefore missing from the previous row.
     restarted: Option<MemberSlot>,
     /// Rows carry names (hashes of their members' ids), by which members with different row tables match them.
     named: bool,
@@ -59,9 +59,9 @@ struct World {
     failed: Option<BackendIndex>,
     unknown: Option<BackendIndex>,
     uses_cache_fill: bool,
-    /// The member's site with `owner_site = "entry"`, where each site has its own row (hash bucket). Otherwise 0.
+    /// The member's site with `owner_site = "entry"`, where each site has its own row. Otherwise 0.
     site: u8,
-    /// The flags of every row (hash bucket).
+    /// The flags of every row.
     flags: u16,
 }
 

@@ -49,7 +49,7 @@ fn logarithm_is_monotonic_at_interval_boundaries() {
     }
 }
 
-/// These values are part of the protocol: members that compute different ones disagree on every row (hash bucket).
+/// These values are part of the protocol: members that compute different ones disagree on every row.
 #[test]
 fn rendezvous_scores_are_stable() {
     let values: Vec<u64> = [(0, 1), (1, 1), (65_535, 3), (7, 0xc000_0201)]

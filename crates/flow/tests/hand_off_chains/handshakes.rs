@@ -18,7 +18,7 @@ const CASES: u64 = 5_000;
 /// The number of members per site. Members are assigned to the sites in turn.
 const MEMBERS: usize = 4;
 
-/// One row (hash bucket) for each possible site.
+/// One row for each possible site.
 const ROWS: usize = 16;
 
 /// Sites whose members are all running.

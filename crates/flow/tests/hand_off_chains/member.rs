@@ -44,7 +44,7 @@ pub(crate) struct Member {
     pub(crate) slots: Vec<MemberId>,
     pub(crate) local: MemberSlot,
     pub(crate) leased: bool,
-    /// The member's site with `owner_site = "entry"`, where each site has its own row (hash bucket). Otherwise 0.
+    /// The member's site with `owner_site = "entry"`, where each site has its own row. Otherwise 0.
     pub(crate) site: u8,
     pub(crate) rows: Vec<Row>,
     pub(crate) previous: Option<Vec<Row>>,
@@ -81,7 +81,7 @@ impl Tables for Member {
         self.service
     }
     fn row_of(&self, key: &FlowKey, _: u64, site: u8) -> u32 {
-        // Without sites the test uses two rows (hash buckets): one for the flow's tuple, and one for the key by which
+        // Without sites the test uses two rows: one for the flow's tuple, and one for the key by which
         // its IP fragments are routed.
         if self.site == 0 { u32::from(key.source_port != FLOW_PORTS[0]) } else { site.into() }
     }

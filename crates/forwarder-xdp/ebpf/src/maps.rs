@@ -80,7 +80,7 @@ pub(crate) static NEXT_HOPS: Array<route_cache::Entry> = Array::with_max_entries
 /// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
-/// The row tables, by block and row (hash bucket).
+/// The row tables, by block and row.
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
 /// The hashed backends, by block and hash slot: see [`crate::abi::pack_slot`].

@@ -427,7 +427,7 @@ fn record(number: u32, backend: BackendId) -> Record {
     }
 }
 
-/// Returns the forwarding plan of the first of `members`. It owns every row (hash bucket) if `ours` is true, and none
+/// Returns the forwarding plan of the first of `members`. It owns every row if `ours` is true, and none
 /// otherwise.
 fn plan(members: u32, ours: bool) -> Plan {
     let mut plan = World { backend: 1, uses_cache_fill: true, ..World::default() }.plan();

@@ -90,7 +90,7 @@ pub mod drops {
     pub const FRAGMENT: usize = 9;
     /// This member has no such service. This number and the next two equal those of `phalanx_flow`'s `DropReason`.
     pub const NO_SERVICE: usize = 0;
-    /// No member has the authority to decide in the flow's row (hash bucket).
+    /// No member has the authority to decide in the flow's row.
     pub const NOT_JOINED: usize = 13;
     /// The client is not among the service's allowed sources.
     pub const SOURCE_NOT_ALLOWED: usize = 14;

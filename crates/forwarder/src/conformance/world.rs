@@ -99,11 +99,11 @@ impl Family {
 /// The settings that vary between test cases.
 #[derive(Clone, Debug)]
 pub struct World {
-    /// The owner and backups of every row (hash bucket), by member id.
+    /// The owner and backups of every row, by member id.
     pub row: Vec<u32>,
-    /// The flags of every row (hash bucket), such as [`Row::HAS_SECOND_BACKUP`].
+    /// The flags of every row, such as [`Row::HAS_SECOND_BACKUP`].
     pub row_flags: u16,
-    /// The owner and backups of every row (hash bucket) of the previous table, during a handover.
+    /// The owner and backups of every row of the previous table, during a handover.
     pub previous: Option<Vec<u32>>,
     /// The liveness of the members that are not alive.
     pub liveness: Vec<(u32, Liveness)>,

@@ -234,7 +234,7 @@ impl Engine {
         record(&self.plan(), key, &entry, self.now_ms())
     }
 
-    /// Calls `visitor` for every flow of the given rows (hash buckets), including half-open ones, in no particular
+    /// Calls `visitor` for every flow of the given rows, including half-open ones, in no particular
     /// order. See [`crate::FlowTable::visit`].
     pub fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record)) {
         let plan = self.plan();

@@ -915,8 +915,7 @@ fn resuming_member_stays_active_for_its_peers() {
     }
 }
 
-/// With a partial view, the member would hand off to the wrong peers and consider itself the owner of most rows (hash
-/// buckets).
+/// With a partial view, the member would hand off to the wrong peers and consider itself the owner of most rows.
 #[test]
 fn resuming_member_activates_with_complete_view() {
     // This network reorders and drops datagrams.

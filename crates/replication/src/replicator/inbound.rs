@@ -290,7 +290,7 @@ impl Replicator {
 
     /// Sends our record to a holder (owner or backup) that sent an older one with the same backend. The holder would
     /// otherwise wait for the next comparison. No comparison helps a holder that has guessed the right backend for a
-    /// flow from another site, because it holds the flow in another row (hash bucket).
+    /// flow from another site, because it holds the flow in another row.
     fn correct(&mut self, flows: &dyn Flows, peer: MemberId, theirs: &Record) {
         let is_better = |ours: &Record| ours.backend == theirs.backend && theirs.is_replaced_by(ours);
         if let Some(ours) = flows.get(&theirs.key).filter(is_better)

@@ -83,13 +83,13 @@ pub enum Event {
         /// The peer's digests.
         digests: Digests,
     },
-    /// A peer's digests differ from ours in these rows (hash buckets). The caller should send it our records of them.
+    /// A peer's digests differ from ours in these rows. The caller should send it our records of them.
     Differing {
         /// The peer.
         from: MemberId,
         /// The [`Digests::round`] of the request.
         round: u64,
-        /// The rows (hash buckets) whose digests differ.
+        /// The rows whose digests differ.
         rows: Vec<u32>,
     },
     /// This member has acknowledged its whole transfer table.

@@ -8,7 +8,7 @@ const X: u32 = 2;
 const Y: u32 = 3;
 const N: u32 = 9;
 
-/// Changes the owner and backups of a single row (hash bucket). Returns the members that M sends to, and M's local
+/// Changes the owner and backups of a single row. Returns the members that M sends to, and M's local
 /// action.
 fn one_row(old: [u32; 2], new: [u32; 2], live: &[u32]) -> (Vec<u32>, LocalAction) {
     one_row_among(old, new, &Survivors::all(live.iter().map(|&id| MemberId(id))))

@@ -1,4 +1,4 @@
-//! The `one-owner` checker. In a settled cluster, all forwarders have the same holders for every row (hash bucket). At
+//! The `one-owner` checker. In a settled cluster, all forwarders have the same holders for every row. At
 //! no time does a forwarder create a flow as owner after its daemon has stalled and another member has taken over its
 //! rows.
 
@@ -8,7 +8,7 @@ use phalanx_flow::{MemberId, MemberSlot};
 use super::{Checker, Findings};
 use crate::world::{PacketDecision, World};
 
-/// Checks that every row (hash bucket) has one owner.
+/// Checks that every row has one owner.
 #[derive(Debug)]
 pub struct OneOwner;
 

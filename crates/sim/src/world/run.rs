@@ -347,7 +347,7 @@ impl World {
         None
     }
 
-    /// Returns the number of members that own rows (hash buckets). If all weights are 0, every running member does.
+    /// Returns the number of members that own rows. If all weights are 0, every running member does.
     pub fn ranked(&self) -> usize {
         let running = || self.nodes.iter().filter(|node| node.process.is_some());
         let weighted = running().filter(|node| node.weight > 0).count();

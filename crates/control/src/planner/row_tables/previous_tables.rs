@@ -41,7 +41,7 @@ impl Past {
     }
 }
 
-/// The rows (hash buckets) that name the previous owners and backups, and the inputs that they were computed from.
+/// The rows that name the previous owners and backups, and the inputs that they were computed from.
 struct PreviousHolders {
     /// The selected previous row table, the later ones, and the current one.
     of: Vec<Arc<[Row]>>,
@@ -81,7 +81,7 @@ impl PastTables {
         self.tables.get(self.asked_at()).map(|past| &past.ranking)
     }
 
-    /// The previous owner and backups of each row (hash bucket), as computed by [`Self::update_asked_rows`].
+    /// The previous owner and backups of each row, as computed by [`Self::update_asked_rows`].
     pub(super) fn asked_rows(&self) -> Option<&Arc<[Row]>> {
         self.asked.as_ref().map(|asked| &asked.rows)
     }
@@ -92,7 +92,7 @@ impl PastTables {
         self.tables.iter().rposition(|past| past.was_complete).unwrap_or(0)
     }
 
-    /// Recomputes the rows (hash buckets) of the previous holders. If a row's owner and backup have both left the
+    /// Recomputes the rows of the previous holders. If a row's owner and backup have both left the
     /// membership view, the next table supplies the row, and finally the current one (`rows`).
     pub(super) fn update_asked_rows(&mut self, members: &[PlanMember], rows: &Arc<[Row]>) {
         let Some(asked) = self.tables.get(self.asked_at()..).filter(|past| !past.is_empty()) else {

@@ -1,4 +1,4 @@
-//! Tests of rows (hash buckets) with a second backup. The negative control of each test is the same row with
+//! Tests of rows with a second backup. The negative control of each test is the same row with
 //! `backups = 1`.
 
 use super::*;

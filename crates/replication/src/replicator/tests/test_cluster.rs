@@ -153,7 +153,7 @@ impl World {
         Self::ranked_by(ids, TestRanking::new(ids, ROWS), set_up)
     }
 
-    /// Creates a cluster with `backups` backups per row (hash bucket).
+    /// Creates a cluster with `backups` backups per row.
     pub(super) fn with_backups(ids: &[u32], backups: usize) -> Self {
         Self::ranked_by(ids, TestRanking::new(ids, ROWS).with_backups(backups), |_| {})
     }
@@ -515,7 +515,7 @@ impl World {
         }
     }
 
-    /// Ends the handover: previous owners and backups drop the records of rows (hash buckets) that they lost.
+    /// Ends the handover: previous owners and backups drop the records of rows that they lost.
     pub(super) fn end_handover(&mut self) {
         let live = self.live();
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {

@@ -1,7 +1,7 @@
 //! Clusters in network namespaces: real processes, real clients and servers.
 //!
 //! The tests need root and the program (`cargo build --bin phalanx`). Run them with cargo-nextest, which keeps the timing-sensitive
-//! ones apart, or with `--test-threads=1`; `docs/testing.md` has the commands. A failing test prints the end of the members' logs,
+//! ones apart, or with `--test-threads=1`; `docs/contributing/testing.md` has the commands. A failing test prints the end of the members' logs,
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
 pub mod kubernetes;

@@ -1,4 +1,4 @@
-# Installs Phalanx with `kubectl apply -k`. docs/operating/kubernetes.md has the steps, including the Secret.
+# Installs Phalanx with `kubectl apply -k`. docs/set-up/kubernetes.md has the steps, including the Secret.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: phalanx-system

@@ -125,7 +125,9 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
         .status()
         .context("cannot run cargo")?;
     if !status.success() {
-        bail!("cannot build the BPF object ({status}); the toolchain is described in docs/design/xdp.md");
+        bail!(
+            "cannot build the BPF object ({status}); the toolchain is described in docs/contributing/design/xdp.md"
+        );
     }
     let built = directory.join(TARGET).join("release").join(object.name);
     let stripped = directory.join(object.name).with_extension("o");

@@ -20,7 +20,7 @@ type Problems = Vec<String>;
 const SKIPPED: &[&str] = &["target", ".git", "corpus", "artifacts"];
 
 /// Each workspace crate, and the workspace crates that it may depend on. Dependencies point only down the layers
-/// (docs/architecture.md).
+/// (docs/contributing/architecture.md).
 const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-flow", &[]),
     ("phalanx-membership", &["phalanx-flow"]),
@@ -308,7 +308,7 @@ fn dependencies(manifests: &Manifests) -> Problems {
         for dependency in &normal {
             if manifests.contains_key(*dependency) && !allowed.contains(dependency) {
                 problem(format!(
-                    "{name} depends on {dependency}, which violates the layering (docs/architecture.md)"
+                    "{name} depends on {dependency}, which violates the layering (docs/contributing/architecture.md)"
                 ));
             }
             let only = ONLY_IN.iter().find(|(known, _)| known == dependency);

@@ -1,6 +1,6 @@
 //! Makes VIPs reachable: the [`L2Announcer`] answers ARP and NDP on a LAN, and [`Routes`] installs the kernel routes that
 //! BIRD or FRR advertise. Both follow the [`Advertiser`], which decides what this member can advertise
-//! (docs/design/advertising.md).
+//! (docs/contributing/design/advertising.md).
 //!
 //! The floating gateway of NAT backends is treated as a VIP that is advertised only by ARP or NDP, whatever the state
 //! of the backends.

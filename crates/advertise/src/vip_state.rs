@@ -1,4 +1,4 @@
-//! Decides whether this member can advertise a VIP now, and if not, why (docs/design/advertising.md).
+//! Decides whether this member can advertise a VIP now, and if not, why (docs/contributing/design/advertising.md).
 //!
 //! [`VipState`] remembers whether a VIP is in use, because more is required to start advertising than to continue:
 //!

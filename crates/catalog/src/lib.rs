@@ -1,7 +1,7 @@
 //! The service catalog: the services that operators apply through the API, replicated to every member.
 //!
 //! There is one last-writer-wins record per service and one per backend. Any member accepts a write, without a leader
-//! or a quorum, and the others pull what they have not seen. `docs/design/catalog.md` gives the reasons.
+//! or a quorum, and the others pull what they have not seen. `docs/contributing/design/catalog.md` gives the reasons.
 //!
 //! This crate is sans-io, and treats identities and values as opaque text.
 

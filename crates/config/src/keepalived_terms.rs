@@ -135,7 +135,7 @@ pub(super) fn line(code: &str) -> Option<String> {
     }
     let advice = field("", first);
     let advice =
-        advice.or_else(|| (first == "global_defs").then(|| "see docs/operating/phalanx.toml".to_owned()))?;
+        advice.or_else(|| (first == "global_defs").then(|| "see docs/reference/phalanx.toml".to_owned()))?;
     Some(format!(
         "this is the syntax of keepalived or HAProxy, not TOML (`phalanx import` converts keepalived.conf); {advice}"
     ))

@@ -129,7 +129,7 @@ fn in_line(code: &str) -> Option<String> {
         return Some("this is HTML or XML: check that this is the right file".to_owned());
     }
     if code.starts_with('{') {
-        return Some("this is JSON: write TOML, as in docs/operating/phalanx.toml".to_owned());
+        return Some("this is JSON: write TOML, as in docs/reference/phalanx.toml".to_owned());
     }
     if code.starts_with('[') && !code.contains('=') && !code.ends_with(']') {
         return Some(format!("the section header has no closing ]: {}", shown(code)));

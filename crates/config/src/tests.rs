@@ -16,7 +16,7 @@ mod mistakes;
 mod service_options;
 mod shared_file;
 
-pub(super) const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
+pub(super) const EXAMPLE: &str = include_str!("../../../docs/reference/phalanx.toml");
 const MANUAL: &str = include_str!("../../../docs/operating/configuration.md");
 
 /// Replaces `from` with `to` in the minimal file, and returns the message of the single resulting error.

@@ -1,5 +1,5 @@
 //! This member's part in a planned change: transfer the records that the pending table moves, and report when that is
-//! done (docs/design/membership.md).
+//! done (docs/contributing/design/membership.md).
 //!
 //! ```text
 //!                 a view is pending: send                 all sent, or STUCK_AFTER without progress: report

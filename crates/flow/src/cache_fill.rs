@@ -1,5 +1,5 @@
 //! Cache fill: a member that hands packets off receives the flow's record, and then forwards them itself.
-//! See rule 7 in docs/design/decision.md.
+//! See rule 7 in docs/contributing/design/decision.md.
 //!
 //! ```text
 //!  client ──► member: has no record ──── packet, token 7 ────► owner: has the record ──► backend

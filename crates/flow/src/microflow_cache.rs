@@ -4,7 +4,7 @@
 //!  a line: 8 words of    |        42         |    1    |   15    |  6   |
 //!                        | connection's tag  | cached  | backend | time |
 //! ```
-//! A record that was used within the last second is fresh (rule 1 in docs/design/decision.md), so words need no
+//! A record that was used within the last second is fresh (rule 1 in docs/contributing/design/decision.md), so words need no
 //! updates. A word expires within a second. The next packet then goes through the full tables, which refreshes the
 //! flow's record and picks up any changes. A new plan invalidates all words.
 //!

@@ -1,6 +1,6 @@
 //! The packet decision: where a packet goes, and what the member records about its flow.
 //!
-//! docs/design/decision.md explains the numbered rules that this module and its tests cite. The decision runs in stages. Each
+//! docs/contributing/design/decision.md explains the numbered rules that this module and its tests cite. The decision runs in stages. Each
 //! stage reads the results of earlier stages and writes one result of its own:
 //!
 //! | stage | module | writes |

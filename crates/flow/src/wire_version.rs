@@ -3,7 +3,7 @@
 use crate::{FlowEntry, FlowFlags, TIMESTAMP_MS_BITS};
 
 /// A [`Version`](crate::Version) in 32 bits, without the update counter. It identifies the record that a hand-off
-/// refers to (docs/protocol.md).
+/// refers to (docs/contributing/protocol.md).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct WireVersion(pub u32);

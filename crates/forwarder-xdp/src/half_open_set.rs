@@ -1,5 +1,5 @@
 //! The layout of the half-open table, which is set-associative: a flow's hash selects a set of eight entries
-//! (docs/design/xdp.md). The XDP program and its loader both compile this file, and a layout change requires a new
+//! (docs/contributing/design/xdp.md). The XDP program and its loader both compile this file, and a layout change requires a new
 //! `abi::VERSION`.
 
 use phalanx_flow::{FlowEntry, FlowKey};

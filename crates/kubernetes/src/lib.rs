@@ -6,7 +6,7 @@
 //!      └─ status_writer, events ◄───────┘ only while this member holds the Lease
 //! ```
 //!
-//! `reconciler` and the modules that it calls do no I/O. `docs/design/kubernetes.md` explains their rules.
+//! `reconciler` and the modules that it calls do no I/O. `docs/contributing/design/kubernetes.md` explains their rules.
 
 mod allocation;
 mod backends;

@@ -22,7 +22,7 @@ pub enum Action {
     Restart(u32),
     /// Restarts a member, or every member in turn if `None`, each time after the cluster reports that it is safe to
     /// lose one. With raw sockets the member leaves and rejoins. With XDP it is killed and adopts its pinned tables
-    /// (docs/operating/upgrade.md). A member that ran [`upgrade_from`](super::LabOptions::upgrade_from) runs the
+    /// (docs/operate/upgrade.md). A member that ran [`upgrade_from`](super::LabOptions::upgrade_from) runs the
     /// current binary afterwards.
     Upgrade(Option<u32>),
     /// Makes a member leave once the cluster is safe to lose one, and restarts it with the binary in

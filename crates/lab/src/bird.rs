@@ -17,12 +17,12 @@ use super::network::{Host, World, clients_of};
 /// Lines that the `[member]` section needs for BGP.
 pub const MEMBER_LINES: &str = "route_table = 100\n";
 
-/// The member's BIRD configuration, exactly as docs/operating/routers.md shows it.
+/// The member's BIRD configuration, exactly as docs/set-up/bgp.md shows it.
 const MEMBER: &str = include_str!("bird/member.conf");
 const MEMBER_ADDRESS: &str = "10.0.1.11";
 const ROUTER_ADDRESS: &str = "10.0.1.1";
 
-/// Replaces [`EXPORT`] on the members of a reserve site, as docs/operating/sites.md shows.
+/// Replaces [`EXPORT`] on the members of a reserve site, as docs/set-up/sites.md shows.
 const RESERVE: &str = include_str!("bird/reserve.conf");
 const EXPORT: &str = "export all;";
 
@@ -174,10 +174,10 @@ mod tests {
 
     #[test]
     fn manual_shows_the_configuration_that_the_lab_runs() {
-        let manual = include_str!("../../../docs/operating/routers.md");
+        let manual = include_str!("../../../docs/set-up/bgp.md");
         assert!(manual.contains(&format!("## BIRD\n\n```text\n{MEMBER}```\n")), "{MEMBER}");
         assert!(manual.contains(MEMBER_LINES) && MEMBER.contains(EXPORT));
-        let sites = include_str!("../../../docs/operating/sites.md");
+        let sites = include_str!("../../../docs/set-up/sites.md");
         assert!(sites.contains(&format!("```text\n{RESERVE}```\n")), "{RESERVE}");
     }
 }

@@ -215,7 +215,7 @@ impl LabOptions {
         lines
     }
 
-    /// The profile of the members' gossip (docs/operating/membership.md).
+    /// The profile of the members' gossip (docs/contributing/design/membership.md).
     pub fn profile(&self) -> &'static str {
         /// The largest one-way delay whose round trip the gossip timers for a LAN tolerate.
         const LAN: Duration = Duration::from_micros(7_500);

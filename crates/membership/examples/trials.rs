@@ -1,4 +1,4 @@
-//! Produces the measurements in `docs/operating/membership.md`:
+//! Produces the measurements in `docs/contributing/design/membership.md`:
 //! `cargo run --release -p phalanx-membership --example trials -- all`.
 //!
 //! The optional second and third arguments select one cluster size and one profile. The exit status is 1 if the LAN

@@ -146,7 +146,7 @@ pub enum ConfigError {
 /// The timing of failure detection and gossip.
 ///
 /// Probes are fast and confirmation is slow, because a suspicion already diverts traffic.
-/// `docs/operating/membership.md` has measurements for both profiles.
+/// `docs/contributing/design/membership.md` has measurements for both profiles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// The profile's name, for messages to the operator.

@@ -149,7 +149,7 @@ pub enum MemberState {
 /// A member's request for a planned change: a join, a leave or a new weight.
 ///
 /// The member applies the change itself, once every active member has finished the resulting transfers
-/// (docs/design/membership.md).
+/// (docs/contributing/design/membership.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ChangeRequest {
     /// True for a join or a new weight, and false for a leave.

@@ -240,7 +240,7 @@ impl View {
 /// Returns true if at least half of the peers are unresponsive, so that the local link is the more likely fault.
 ///
 /// A single unresponsive peer never counts. With one or two peers, any failure is half of them, and an HA pair would
-/// never fail over (docs/design/membership.md).
+/// never fail over (docs/contributing/design/membership.md).
 pub(crate) const fn assumes_isolated(others: usize, unresponsive: usize) -> bool {
     unresponsive >= 2 && unresponsive * 2 >= others
 }

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
 
-    const MANUAL: &str = include_str!("../../../docs/operating/backends.md");
+    const MANUAL: &str = include_str!("../../../docs/set-up/backends.md");
 
     fn script(line: &str) -> Result<String> {
         match Cli::try_parse_from(line.split_whitespace())?.command {
@@ -164,8 +164,8 @@ mod tests {
     fn commands_in_the_manual_are_valid() {
         let pages = [
             MANUAL,
-            include_str!("../../../docs/operating/start.md"),
-            include_str!("../../../docs/operating/lan.md"),
+            include_str!("../../../docs/start/quick-start.md"),
+            include_str!("../../../docs/set-up/lan.md"),
         ];
         for page in pages {
             let commands: Vec<&str> = page

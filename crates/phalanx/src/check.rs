@@ -288,14 +288,14 @@ mod tests {
     use phalanx_config::fixtures::FakeHost;
     use phalanx_config::{DocumentFormat, Validator};
 
-    const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
+    const EXAMPLE: &str = include_str!("../../../docs/reference/phalanx.toml");
 
     #[test]
     fn services_in_the_manual_are_valid() {
         for page in [
             include_str!("../../../README.md"),
-            include_str!("../../../docs/operating/start.md"),
-            include_str!("../../../docs/operating/lan.md"),
+            include_str!("../../../docs/start/quick-start.md"),
+            include_str!("../../../docs/set-up/lan.md"),
         ] {
             let example = page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
             let validated = Validator::default().services(example, DocumentFormat::Toml).unwrap();

@@ -3,7 +3,7 @@
 //! It receives IP in IP (RFC 2003, RFC 2473, RFC 4213) and IP in UDP (GUE version 1, which has no header of its own:
 //! draft-ietf-intarea-gue-09 §3.2). It injects the inner packets into the kernel through a TUN device, or through a
 //! veth pair where TUN is unavailable, as in a user namespace. The host needs the VIP on loopback
-//! (docs/operating/backends.md).
+//! (docs/set-up/backends.md).
 //!
 //! It does not copy the ECN field of the outer header (RFC 6040), and does no reassembly beyond the kernel's.
 

@@ -18,7 +18,7 @@ impl Directory {
 
     /// Writes a valid configuration for the loopback interface, with `from` replaced by `to`.
     fn config(&self, from: &str, to: &str) -> PathBuf {
-        let text = include_str!("../../../docs/operating/phalanx.toml").replace("\"eth0\"", "\"lo\"");
+        let text = include_str!("../../../docs/reference/phalanx.toml").replace("\"eth0\"", "\"lo\"");
         assert!(text.contains(from), "{from} is not in the example");
         let file = self.0.join("phalanx.toml");
         std::fs::write(&file, text.replacen(from, to, 1)).expect("write");

@@ -1,4 +1,4 @@
-//! The replication wire format, specified in `docs/protocol.md`.
+//! The replication wire format, specified in `docs/contributing/protocol.md`.
 //!
 //! A stream is a sequence of frames, each with a 12-byte header and a bounded body. Flows are encoded as fixed-size
 //! items, with one dictionary of backends per frame. All other messages are a [`Signal`] encoded with bincode. Only

@@ -8,7 +8,7 @@
 //!                                        Kubernetes services ──┘
 //! ```
 //! [`CatalogDriver`] owns the member's replica of the catalog (`phalanx-catalog`), and sees the rest of the daemon only
-//! through [`Daemon`]. `docs/design/catalog.md` describes the design.
+//! through [`Daemon`]. `docs/contributing/design/catalog.md` describes the design.
 
 mod applied;
 mod configured;

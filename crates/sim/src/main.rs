@@ -1,4 +1,4 @@
-//! The command line of `cargo xtask sim`. See `docs/testing.md`.
+//! The command line of `cargo xtask sim`. See `docs/contributing/testing.md`.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -90,10 +90,10 @@ struct Cli {
     /// Plant each fault in turn (or the one given with --fault), and report which checkers catch it.
     #[arg(long)]
     faults: bool,
-    /// Print the comparison table of docs/consistency.md.
+    /// Print the comparison table of docs/contributing/consistency.md.
     #[arg(long)]
     consistency: bool,
-    /// Print the table for simultaneous loss of owner and backup in docs/consistency.md.
+    /// Print the table for simultaneous loss of owner and backup in docs/contributing/consistency.md.
     #[arg(long)]
     losses: bool,
     /// Run each site incident on its own, and count all broken connections, including excused ones.

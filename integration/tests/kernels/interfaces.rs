@@ -1,4 +1,4 @@
-//! Both forwarders on NICs, bonds, VLANs and bridges. `docs/operating/platforms.md` lists what is tested here.
+//! Both forwarders on NICs, bonds, VLANs and bridges. `docs/set-up/hosts.md` lists what is tested here.
 //!
 //! Starting a member is slow under emulation. So one member runs throughout, and its interface is recreated as each kind in turn.
 

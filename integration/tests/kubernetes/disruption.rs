@@ -167,7 +167,7 @@ pub(crate) fn finish(traffic: Traffic, pods: &Pods, what: &str) -> usize {
     /// A request may be under way for this long when its pod ends. A failure at the pod's deletion is earlier.
     const IN_FLIGHT: Duration = Duration::from_secs(GRACE_SECONDS / 3);
     /// Until an exited pod's endpoint is removed, a SYN that reuses the tuple of one of its connections still reaches
-    /// it (docs/design/kubernetes.md). If its node took all new connections as before, about ten would be refused.
+    /// it (docs/contributing/design/kubernetes.md). If its node took all new connections as before, about ten would be refused.
     const MAX_REFUSED: usize = 4;
     let ledger = traffic.join().unwrap();
     let pods = pods.all();

@@ -1,4 +1,4 @@
-//! Anti-entropy: holders compare row digests and send each other missing records (docs/design/membership.md, "Repair").
+//! Anti-entropy: holders compare row digests and send each other missing records (docs/contributing/design/membership.md, "Repair").
 //!
 //! ```text
 //!   owner                                   backup                     previous holder                   new holder

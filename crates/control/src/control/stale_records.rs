@@ -1,5 +1,5 @@
 //! Marks, clears and drops stale records, which replication does not keep up to date on this member
-//! (docs/design/decision.md).
+//! (docs/contributing/design/decision.md).
 
 use std::time::{Duration, Instant};
 

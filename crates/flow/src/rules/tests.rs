@@ -1,4 +1,4 @@
-//! A test for each rule of docs/design/decision.md, with its negative control.
+//! A test for each rule of docs/contributing/design/decision.md, with its negative control.
 
 use super::hand_off_metadata::HandOffMeta;
 use super::*;

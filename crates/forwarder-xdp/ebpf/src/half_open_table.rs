@@ -1,7 +1,7 @@
 //! The half-open table. A flow's hash selects a set of eight entries, in which a new flow evicts the oldest.
 //!
 //! Writers take the set's lock. Readers take none, and detect a torn read by the entry's sequence number
-//! (docs/design/xdp.md).
+//! (docs/contributing/design/xdp.md).
 
 use core::arch::asm;
 

@@ -1,4 +1,4 @@
-//! The two directions of NAT. docs/design/nat.md explains the design.
+//! The two directions of NAT. docs/contributing/design/nat.md explains the design.
 //!
 //! ```text
 //!  request ─► check MTU and TTL ─► translate the destination ─► as for an l2 backend

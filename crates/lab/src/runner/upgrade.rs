@@ -1,4 +1,4 @@
-//! A rolling upgrade as in docs/operating/upgrade.md: one member at a time, each after the cluster is safe to lose one.
+//! A rolling upgrade as in docs/operate/upgrade.md: one member at a time, each after the cluster is safe to lose one.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use super::super::action::Action;
 use super::Lab;
 use phalanx_forwarder::ForwarderKind;
 
-/// A leaving member waits at most 30 s for its peers, and then exits within 10 s (docs/operating/member-out.md).
+/// A leaving member waits at most 30 s for its peers, and then exits within 10 s (docs/operate/members.md).
 const GONE_WITHIN: Duration = Duration::from_secs(45);
 
 impl Lab {

@@ -1,4 +1,4 @@
-//! Planned changes: requesting them, and waiting until the cluster is ready (docs/design/membership.md).
+//! Planned changes: requesting them, and waiting until the cluster is ready (docs/contributing/design/membership.md).
 //!
 //! ```text
 //!              request (join, leave, weight)                all are ready for the pending view,

@@ -1,4 +1,4 @@
-//! Tuples that are reused through another site (rule 9 in docs/design/decision.md).
+//! Tuples that are reused through another site (rule 9 in docs/contributing/design/decision.md).
 //!
 //! The new connection has other holders than the previous one, and only the global owner holds both. If it were lost,
 //! the others would forward by the previous record. So any member that sees both records invalidates the previous one

@@ -1,4 +1,4 @@
-//! The `sticky` checker: the invariant of docs/design/decision.md holds, and no record is lost avoidably.
+//! The `sticky` checker: the invariant of docs/contributing/design/decision.md holds, and no record is lost avoidably.
 //!
 //! With one site, a misrouted packet is a violation if a reachable holder has its record. The only exceptions are a
 //! full table and an earlier loss of all holders.
@@ -162,7 +162,7 @@ fn is_within_reach(world: &World, packet: &Packet) -> bool {
 }
 
 /// Returns true if the only member with the connection's record was lost before replicating it, and the packet followed
-/// the record of the tuple's previous connection (docs/limits.md).
+/// the record of the tuple's previous connection (docs/on-call/limits.md).
 fn is_mistaken_for_previous_connection(world: &World, packet: &Packet) -> bool {
     let flow = &world.flows[packet.flow];
     let knows = |node| {

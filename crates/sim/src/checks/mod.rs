@@ -90,7 +90,7 @@ pub trait Checker {
     fn on_drained(&mut self, _world: &World, _findings: &mut Findings) {}
 }
 
-/// Returns all checkers, in the order of `docs/testing.md`.
+/// Returns all checkers, in the order of `docs/contributing/testing.md`.
 pub fn all() -> Vec<Box<dyn Checker>> {
     vec![
         Box::new(single_owner::OneOwner),

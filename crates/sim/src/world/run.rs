@@ -20,7 +20,7 @@ use crate::schedule::{self, Change, FLOWS_FROM, ROUND, ROUND_FROM, Schedule};
 use crate::settings::Balancer;
 
 /// The time allowed after the last change until all members agree, transfers are complete and handover windows are
-/// closed. See `docs/testing.md`.
+/// closed. See `docs/contributing/testing.md`.
 pub(crate) const CONVERGENCE_LIMIT: Duration = Duration::from_secs(45);
 
 /// The time allowed for the cold start of a large or WAN cluster.

@@ -274,7 +274,7 @@ fn two_backups_pass_all_checkers() {
 }
 
 /// The owner crashes while two of the other holders cannot reach each other. Every holder gets every record, but the
-/// new owner may not have marked one as protected yet, which is a limit in docs/design/decision.md.
+/// new owner may not have marked one as protected yet, which is a limit in docs/contributing/design/decision.md.
 #[test]
 fn records_reach_both_backups_after_a_crash_during_a_partition() {
     let report = runner::run(952, Options { more_backups: 1, ..Options::default() });

@@ -1,6 +1,6 @@
 //! Takes the commands from the manual, so that the page and the test cannot drift apart.
 
-const PAGE: &str = include_str!("../../../../docs/operating/migrate.md");
+const PAGE: &str = include_str!("../../../../docs/set-up/from-keepalived.md");
 
 /// Returns each block of commands under a heading, with the machine that its first line names.
 ///

@@ -1,4 +1,4 @@
-//! Anycast over several sites with BIRD, as docs/operating/sites.md describes.
+//! Anycast over several sites with BIRD, as docs/set-up/sites.md describes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Sends all member traffic between two sites through WireGuard, set up as docs/operating/sites.md describes.
+//! Sends all member traffic between two sites through WireGuard, set up as docs/set-up/sites.md describes.
 
 use std::fs;
 use std::io::Write as _;
@@ -11,7 +11,7 @@ use phalanx::lab::{Lab, LabOptions};
 use phalanx_integration::{assert_lossless, until};
 use phalanx_netlink::{NextHop, Route};
 
-const PAGE: &str = include_str!("../../../../docs/operating/sites.md");
+const PAGE: &str = include_str!("../../../../docs/set-up/sites.md");
 
 /// A user-space WireGuard process on each site's router. Each dies with the thread that started it.
 struct Tunnels(Vec<Child>);

@@ -13,7 +13,7 @@ use super::cluster_fixture::{COUNT, Site, output};
 const ADDRESS: &str = "127.0.0.1:9090";
 
 /// The manual page with the example Prometheus configuration.
-const MANUAL: &str = include_str!("../../../../docs/operating/monitoring.md");
+const MANUAL: &str = include_str!("../../../../docs/operate/monitoring.md");
 const ALERTS: &str = include_str!("../../../../packaging/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
 

@@ -9,7 +9,7 @@ use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{AllDown, CheckTarget, OnFailure, Protocol, RecordType};
+use crate::{AllDown, CheckTarget, OnFailure, OnRecovery, Protocol, RecordType};
 
 /// A document with service definitions, as `phalanx apply` accepts it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -42,6 +42,10 @@ pub struct ServiceDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
+    /// The addresses and prefixes to which a backend's packets are routed without translation, default none. For method
+    /// `nat` only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub direct_clients: Option<Vec<String>>,
     /// Whether all connections of a client go to one backend, default `none`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
@@ -127,6 +131,9 @@ pub struct HealthDefinition {
     /// The time between checks, default `1s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interval: Option<String>,
+    /// The time between checks after a result that differs from the backend's state, default the interval.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_interval: Option<String>,
     /// The time limit of a check, default the lesser of `1s` and the interval.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<String>,
@@ -139,6 +146,9 @@ pub struct HealthDefinition {
     /// The treatment of an unhealthy backend's connections, default `keep`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_failure: Option<OnFailure>,
+    /// Whether a backend that failed takes connections again by itself, default `auto`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_recovery: Option<OnRecovery>,
 }
 
 /// A backend, with the fields of `[[service.backend]]` in the configuration file.

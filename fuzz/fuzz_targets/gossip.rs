@@ -8,8 +8,9 @@ use std::time::Instant;
 use libfuzzer_sys::fuzz_target;
 use phalanx_membership::{
     Membership, Timing,
-    harness::{address, config},
+    
 };
+use phalanx_testkit::harness::{address, config};
 
 fuzz_target!(|bytes: &[u8]| {
     let now = Instant::now();

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use phalanx_config::fixtures::FakeHost;
+use phalanx_testkit::config::FakeHost;
 use phalanx_config::init::check_draft;
 use phalanx_import::{Input, NoFiles, Options, import};
 

@@ -7,7 +7,6 @@
 pub mod kubernetes;
 pub mod manual_cluster;
 pub mod many_services;
-pub mod synthetic;
 pub mod veth_fixture;
 
 use std::net::TcpListener;

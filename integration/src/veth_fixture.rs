@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::Counters;
-use phalanx_forwarder::conformance::Emitted;
-use phalanx_forwarder::conformance::frames::{OUR_MAC, ROUTER_MAC};
 use phalanx_netlink::{Address, Mac, NextHop, Route, Veth};
+use phalanx_testkit::conformance::Emitted;
+use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 /// The next hop of the host's routes to clients.

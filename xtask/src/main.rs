@@ -6,7 +6,6 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context as _, Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
 
-mod bench_checks;
 mod ebpf;
 mod membership;
 mod package;
@@ -201,49 +200,29 @@ fn features(root: &Path) -> Result<()> {
 }
 
 fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
-    match which {
-        Bench::Cluster | Bench::Services | Bench::Catalog | Bench::Kubernetes => {
-            let example = match which {
-                Bench::Cluster => "cluster",
-                Bench::Services => "services",
-                Bench::Kubernetes => "kubernetes_scale",
-                _ => "catalog",
-            };
-            let features = if matches!(which, Bench::Kubernetes) { &package::FEATURES[..] } else { &[] };
-            if !arguments.iter().any(|argument| argument.starts_with("--program")) {
-                execute(
-                    cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features),
-                )?;
-            }
-            let run = ["run", "--release", "-p", "phalanx-integration", "--example", example, "--"];
-            execute(
-                cargo(root, &run)
-                    .args(arguments)
-                    .env("PHALANX_PROGRAM", target(root).join("release/phalanx")),
-            )
-        }
+    let example = match which {
+        Bench::Cluster => "cluster",
+        Bench::Rawsock => "rawsock",
+        Bench::Xdp => "xdp",
+        Bench::Checks => "checks",
+        Bench::Services => "services",
+        Bench::Catalog => "catalog",
+        Bench::Kubernetes => "kubernetes_scale",
+        Bench::Transfer => "transfer",
         Bench::Ranking => {
-            let run = ["bench", "-p", "phalanx-integration", "--features", "criterion", "--bench", "ranking"];
-            execute(cargo(root, &run).arg("--").args(arguments))
+            let run = ["bench", "-p", "phalanx-bench", "--features", "criterion", "--bench", "ranking", "--"];
+            return execute(cargo(root, &run).args(arguments));
         }
-        Bench::Checks => bench_checks::run(root, arguments),
-        Bench::Xdp => {
-            let run = ["run", "--release", "-p", "phalanx-forwarder-xdp", "--example", "xdp", "--"];
-            execute(cargo(root, &run).args(arguments))
-        }
-        Bench::Transfer => {
-            execute(&mut cargo(
-                root,
-                &["build", "--release", "-p", "phalanx", "--bin", "phalanx", "--example", "transfer"],
-            ))?;
-            let release = target(root).join("release");
-            execute(
-                Command::new(release.join("examples/transfer")).arg(release.join("phalanx")).args(arguments),
-            )
-        }
-        Bench::Rawsock => {
-            let run = ["run", "--release", "-p", "phalanx-forwarder-rawsock", "--example", "rawsock", "--"];
-            execute(cargo(root, &run).args(arguments))
-        }
+    };
+    let starts_daemons = !matches!(which, Bench::Rawsock | Bench::Xdp);
+    if starts_daemons && !arguments.iter().any(|argument| argument.starts_with("--program")) {
+        let features = if matches!(which, Bench::Kubernetes) { &package::FEATURES[..] } else { &[] };
+        execute(cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features))?;
     }
+    let program = target(root).join("release/phalanx");
+    let mut run = cargo(root, &["run", "--release", "-p", "phalanx-bench", "--example", example, "--"]);
+    if matches!(which, Bench::Transfer) {
+        run.arg(&program);
+    }
+    execute(run.args(arguments).env("PHALANX_PROGRAM", program))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask membership`: the long runs of `crates/membership/examples/trials.rs`, two at a time.
+//! `cargo xtask membership`: the long runs of `bench/examples/trials.rs`, two at a time.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -35,8 +35,9 @@ const LONG: &[[&str; 3]] = &[
 const PARALLEL_RUNS: usize = 2;
 
 pub(crate) fn run(root: &Path, long: bool) -> Result<()> {
-    // Without `-p`, cargo resolves the features of the whole workspace and reuses what `cargo test` has built.
-    execute(&mut cargo(root, &["build", "--quiet", "--example", "trials"]))?;
+    // With the features of the whole workspace, cargo reuses what `cargo test` has built.
+    let build = ["build", "--quiet", "--workspace", "--exclude", "phalanx-kubernetes", "--example", "trials"];
+    execute(&mut cargo(root, &build))?;
     let program = target(root).join("debug/examples/trials");
     let runs = SHORT.iter().chain(if long { LONG } else { &[] });
     let queue = Mutex::new(runs.copied().collect::<VecDeque<_>>());

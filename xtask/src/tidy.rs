@@ -127,7 +127,13 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-status",
         ],
     ),
+    // No other row lists the testkit, so product crates can have it only as a development dependency.
+    (
+        "phalanx-testkit",
+        &["phalanx-admin", "phalanx-config", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"],
+    ),
     // These crates may depend on any other.
+    ("phalanx-bench", EVERYTHING),
     ("phalanx-integration", EVERYTHING),
     ("xtask", EVERYTHING),
 ];
@@ -147,7 +153,6 @@ const ONLY_IN: &[(&str, &[&str])] = &[
         "tokio",
         &[
             "phalanx",
-            "phalanx-admin",
             "phalanx-status",
             "phalanx-host",
             "phalanx-health",
@@ -159,6 +164,7 @@ const ONLY_IN: &[(&str, &[&str])] = &[
             "phalanx-lab",
         ],
     ),
+    ("axum", &["phalanx-admin-server"]),
     ("quinn", &["phalanx"]),
     ("kube", &["phalanx-kubernetes"]),
 ];

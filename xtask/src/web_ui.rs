@@ -1,4 +1,4 @@
-//! `cargo xtask page`: type-checks the web page, and runs its tests in `crates/admin/page/test`.
+//! `cargo xtask page`: type-checks the web page, and runs its tests in `crates/admin-server/page/test`.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use clap::ValueEnum;
 
 use crate::{cargo, execute, target};
 
-const PAGE: &str = "crates/admin/page";
+const PAGE: &str = "crates/admin-server/page";
 
 /// The browser scenario to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

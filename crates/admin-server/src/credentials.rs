@@ -7,12 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use phalanx_admin::{TokenError, Tokens};
 use phalanx_config::{AdminConfig, AdminTls, ConfigError, ConfigErrorKind};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
+
+use crate::{TokenError, Tokens};
 
 /// The maximum size of each file. A certificate chain has a few kilobytes, and a token about 100 bytes.
 const MAX_FILE: u64 = 1 << 20;

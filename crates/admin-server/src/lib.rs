@@ -1,4 +1,4 @@
-//! Serves the admin API on a dedicated thread.
+//! Serves the admin API and the web page (`page/`) on a dedicated thread.
 //!
 //! Routers stop using a member that does not answer `/healthz`, so that response must not wait for other work, such as
 //! a long reload or a scan of a million flows. This thread only accepts connections and answers requests. The
@@ -10,11 +10,31 @@
 //! | TCP without TLS | reading |
 //! | TCP with TLS | reading over HTTPS, and `/healthz` also over plain HTTP |
 //! | TCP with TLS and tokens | what the token allows over HTTPS, and `/healthz` also over plain HTTP |
+//!
+//! Invariant: this crate reads no flow table and contacts no peer. Its data comes from [`AdminSource`] and [`CatalogSource`].
 
+mod access_level;
+mod actions;
+mod bodies;
+mod caller;
+mod catalog_routes;
+mod connection_route;
 mod connections;
 mod credentials;
+mod csrf_protection;
+mod dns_rebinding;
+mod edit_request;
+mod error_response;
+pub mod exposition;
 mod listeners;
+mod openapi;
+mod page;
+mod preconditions;
+mod routes;
 mod socket;
+#[cfg(test)]
+mod tests;
+mod tokens;
 
 use std::ffi::CStr;
 use std::io;
@@ -24,15 +44,20 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use anyhow::Context as _;
-use phalanx_admin::{AccessLevel, AdminSource, CatalogSource, health_only_router, local_names_only, router};
+use phalanx_admin::{AdminSource, CatalogSource};
 use phalanx_config::{ADMIN_SOCKET, AdminConfig, shown};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+pub use crate::access_level::AccessLevel;
+use crate::caller::Peer;
 use crate::connections::{IDLE_TIMEOUT, serve};
 pub use crate::credentials::Credentials;
+pub use crate::dns_rebinding::local_names_only;
 use crate::listeners::{Tcp, Unix};
+pub use crate::routes::{health_only_router, router};
 use crate::socket::SocketFile;
+pub use crate::tokens::{TokenError, Tokens};
 
 /// The admin server. Dropping it stops the server.
 pub struct AdminServer {
@@ -133,17 +158,5 @@ impl Drop for AdminServer {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn host_name_counts_with_and_without_its_domain() {
-        assert_eq!(host_names("lb1.example.org"), ["lb1.example.org", "lb1"]);
-        assert_eq!(host_names("lb1"), ["lb1"]);
-        assert_eq!(host_names(""), [""; 0]);
     }
 }

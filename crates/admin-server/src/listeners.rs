@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::Peer;
 use axum::Router;
-use phalanx_admin::Peer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 

@@ -139,7 +139,7 @@ pub(crate) mod tests {
 
     /// Returns a service with `all_down = "withdraw"`, and one backend for each entry of `drained`.
     pub(crate) fn service(drained: &[bool]) -> ServiceSpec {
-        let web = phalanx_config::fixtures::checked().services.remove(0);
+        let web = phalanx_testkit::config::checked().services.remove(0);
         let backend = |(last, drain): (u8, &bool)| BackendSpec {
             address: [10, 0, 2, last].into(),
             drain: *drain,

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::bail;
 use hyper::{Method, StatusCode};
-use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload, text};
+use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload};
 
 use crate::client::{Client, Request, lacks_route};
 use crate::output::{EXIT_USAGE, print, print_error, print_json};
+use crate::text;
 use crate::wait_for_exit::DaemonProcess;
 use crate::{Daemon, drain_wait, wait};
 

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use phalanx_admin::{DrainProgress, DrainedBackend, Order};
+use phalanx_admin::Order;
 use serde::de::DeserializeOwned;
 
 use crate::actions::{POLL_INTERVAL, millis};
 use crate::client::{Client, Request};
+use crate::drain_progress::{DrainProgress, DrainedBackend};
 use crate::output::print_error;
 
 /// How long the count may stay incomplete before the command gives up. A membership change takes less.

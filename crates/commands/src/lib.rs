@@ -1,7 +1,7 @@
 //! The commands that talk to a daemon, such as `phalanx status`, `drain` and `apply`, and their client of the admin API.
 //!
 //! The program flattens [`Command`] into its command line. Each command turns its [`Connection`] options into a client,
-//! sends requests, and prints the responses with `phalanx_admin::text`.
+//! sends requests, and prints the responses with the module `text`.
 //!
 //! Invariant: this crate knows a daemon only through the admin API.
 
@@ -12,11 +12,13 @@ mod catalog;
 mod client;
 mod cluster_support;
 mod connection;
+mod drain_progress;
 mod drain_wait;
 mod list_connections;
 pub mod messages;
 pub mod output;
 mod query;
+mod text;
 mod wait;
 mod wait_for_exit;
 

@@ -4,11 +4,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use phalanx_admin::{BackendKey, ConnectionQuery, ConnectionState, text};
+use phalanx_admin::{BackendKey, ConnectionQuery, ConnectionState};
 
 use crate::Daemon;
 use crate::client::Request;
 use crate::query::show_response;
+use crate::text;
 
 /// The daemon waits up to 15 s for a member that does not reply, and then asks the others again.
 const TIMEOUT: Duration = Duration::from_secs(60);

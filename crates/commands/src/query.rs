@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use phalanx_admin::text;
 use phalanx_config::parse_socket;
 use serde::de::DeserializeOwned;
 
 use crate::Daemon;
 use crate::client::Request;
 use crate::output::{print, print_json};
+use crate::text;
 
 /// The arguments of `phalanx services`.
 #[derive(Debug, clap::Args)]

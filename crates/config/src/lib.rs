@@ -26,7 +26,14 @@ mod environment;
 mod error;
 mod expected_response;
 mod file;
-pub mod fixtures;
+// The unit tests compile the testkit's fixtures themselves. The testkit crate links another copy of this crate, whose
+// types would not match.
+#[cfg(test)]
+extern crate self as phalanx_config;
+#[cfg(test)]
+#[path = "../../testkit/src/config.rs"]
+#[allow(unreachable_pub, reason = "the file is public in the testkit")]
+mod fixtures;
 mod forwarder_limits;
 mod from_toml;
 mod gateway;
@@ -79,13 +86,11 @@ pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use expected_response::{ExpectedResponse, Statuses};
 pub use file::{read as read_text, read_from as read_text_from};
 pub use forwarder_limits::check_limits;
-pub use old_members::unsupported_setting;
-pub use phalanx_forwarder::ForwarderKind;
-pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
-
 pub use keys::ClusterKey;
 pub use kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
 pub use lookalike_characters::{counted, printable, shown};
+pub use old_members::unsupported_setting;
+pub use phalanx_forwarder::ForwarderKind;
 pub use server_name::server_name;
 pub use service_spec::{
     AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous, Protocol,
@@ -95,6 +100,7 @@ pub use settings::{
     AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,
     MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
 };
+pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 pub use validator::{Validated, Validator};
 pub use values::{nearest, parse_socket};
 

@@ -108,9 +108,9 @@ const MODULES: &[&str] = &[
     "wait",
 ];
 
-/// Log targets of releases 0.1 and 0.2 whose code has moved, each with its current target. A filter that selects the old
+/// Log targets of earlier releases whose code has moved, each with its current target. A filter that selects the old
 /// target also selects the new one.
-const MOVED: [(&str, &str); 13] = [
+const MOVED: &[(&str, &str)] = &[
     ("phalanx::config", "phalanx_config"),
     ("phalanx::health", "phalanx_health"),
     ("phalanx::daemon::admin", "phalanx_admin_server"),
@@ -124,6 +124,8 @@ const MOVED: [(&str, &str); 13] = [
     ("phalanx::daemon::rawsock", "phalanx::daemon::forwarder::rawsock"),
     ("phalanx::daemon::routes", "phalanx_advertise::routes"),
     ("phalanx::daemon::xdp", "phalanx::daemon::forwarder::xdp"),
+    ("phalanx_admin::access_level", "phalanx_admin_server::access_level"),
+    ("phalanx_admin::caller", "phalanx_admin_server::caller"),
 ];
 
 /// A validated log filter.
@@ -203,8 +205,8 @@ pub fn with_moved_targets(filter: &str) -> String {
     // Of two directives for one target the later wins, so the more specific one must come last.
     directives.sort_by_key(|(target, _)| target.len());
     let mut added = String::new();
-    for (target, level) in directives.into_iter().filter(|(target, _)| target.starts_with("phalanx::")) {
-        for (old, new) in MOVED {
+    for (target, level) in directives.into_iter().filter(|(target, _)| target.contains("::")) {
+        for &(old, new) in MOVED {
             if let Some(below) = target.strip_prefix(old).or_else(|| old.starts_with(target).then_some("")) {
                 added.extend([new, below, "=", level, ","]);
             }
@@ -316,6 +318,7 @@ mod tests {
             ("info,phalanx::health=debug", "phalanx_health::driver", true),
             ("info,phalanx::health::driver=debug", "phalanx_health::driver", true),
             ("info,phalanx::health::tap=debug", "phalanx_health::driver", false),
+            ("info,phalanx_admin::caller=debug", "phalanx_admin_server::caller", true),
             ("info,phalanx::daemon=debug", "phalanx_host::next_hops", true),
             ("phalanx::daemon::routes=warn,phalanx::daemon=debug", "phalanx_advertise::routes", false),
             ("phalanx::daemon=debug,phalanx_advertise::routes=warn", "phalanx_advertise::routes", false),

@@ -174,7 +174,7 @@ fn prefix(packet: &[u8], link: Link) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_forwarder::conformance::frames::frame;
+    use phalanx_testkit::conformance::frames::frame;
 
     use super::*;
 

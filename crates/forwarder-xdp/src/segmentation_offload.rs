@@ -94,7 +94,7 @@ pub(crate) fn max_packet_size(batch: &Batch<'_>, decision: &Decision) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use phalanx_forwarder::conformance::frames::frame;
+    use phalanx_testkit::conformance::frames::frame;
 
     use super::*;
 

@@ -8,12 +8,10 @@
 //! Invariant: this crate does not depend on boots, membership views, peer connections or sockets.
 
 mod backend_key;
-pub mod conformance;
 pub mod counters;
 pub mod engine;
 mod flow_table_trait;
 mod forwarder_kind;
-pub mod in_memory;
 mod interface_problems;
 pub mod plan;
 pub mod rewrite;
@@ -21,9 +19,20 @@ mod service_key;
 mod service_lookup;
 pub mod traffic;
 
+// The unit tests compile the testkit's fixtures themselves. The testkit crate links another copy of this crate, whose
+// types would not match.
+#[cfg(test)]
+extern crate self as phalanx_forwarder;
+#[cfg(test)]
+#[path = "../../testkit/src/conformance"]
+#[allow(dead_code, unreachable_pub, reason = "other crates use the rest")]
+mod conformance {
+    pub(crate) mod frames;
+    pub(crate) mod world;
+}
+
 use std::time::Duration;
 
-pub use phalanx_flow::Upserted;
 use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot};
 
 pub use backend_key::BackendKey;
@@ -32,6 +41,7 @@ pub use engine::FlowSnapshot;
 pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
 pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES};
 pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
+pub use phalanx_flow::Upserted;
 pub use plan::{
     Draft, Handoff, NatReply, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots,
 };

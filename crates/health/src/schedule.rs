@@ -69,7 +69,7 @@ impl Schedule {
 mod tests {
     use std::collections::BTreeMap;
 
-    use phalanx_config::fixtures::checked;
+    use phalanx_testkit::config::checked;
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
 

@@ -148,8 +148,8 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use phalanx_config::fixtures::checked;
     use phalanx_status::{Notices, Severity};
+    use phalanx_testkit::config::checked;
 
     use super::*;
 

@@ -48,10 +48,10 @@ fn prefer_local(site: &str, service: &ServiceSpec, spares: bool, weights: &mut [
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use phalanx_config::fixtures::FakeHost;
     use phalanx_flow::BackendId;
+    use phalanx_testkit::config::FakeHost;
 
+    use super::*;
     use crate::Health;
 
     /// Returns the weights for new flows at `site`, with two backends and a spare in each of two sites, and those in

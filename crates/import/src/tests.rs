@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use phalanx_config::fixtures::FakeHost;
 use phalanx_config::init::check_draft;
 use phalanx_config::{Config, Environment};
+use phalanx_testkit::config::FakeHost;
 
 use crate::{Disk, Files, Input, NoFiles, Options, Outcome, import};
 

@@ -1,7 +1,7 @@
 //! Cluster membership and failure detection: SWIM, built on foca, sans-io.
 //!
 //! [`Membership`] is the state machine, and [`View`] is its result. Time, randomness, datagrams and streams are inputs
-//! and outputs. The `phalanx` crate drives it with real sockets, and [`harness`] drives it in virtual time.
+//! and outputs. The `phalanx` crate drives it with real sockets, and `phalanx_testkit::harness` drives it in virtual time.
 //!
 //! Invariants:
 //! - This crate never reads a clock, never opens a socket, and knows nothing about flows.
@@ -10,11 +10,9 @@
 
 pub mod config;
 pub mod crypto;
-pub mod detection_trial;
 pub mod digest;
 pub mod echoes;
 pub mod event;
-pub mod harness;
 pub mod identity;
 pub mod incompatible_peers;
 pub mod item;

@@ -7,16 +7,16 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use phalanx_admin_server::Credentials;
-use phalanx_netlink::Netlink;
-use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketType, socket};
-
-use crate::output::{print, print_error, report_invalid_file};
 use phalanx_config::{
     AllDown, BackendSpec, Config, ConfigError, ForwarderKind, OwnerSite, ScoringKind, check_limits, first,
     printable,
 };
 use phalanx_host::path_mtu;
+use phalanx_netlink::Netlink;
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketType, socket};
+
+use crate::output::{print, print_error, report_invalid_file};
 
 /// The MTU between members, in bytes, that fits a client's 1,500-byte packet plus the hand-off headers.
 const HANDOFF_MTU: u32 = 1600;
@@ -284,9 +284,10 @@ pub(crate) fn raw_socket_permission() -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use phalanx_config::fixtures::FakeHost;
     use phalanx_config::{DocumentFormat, Validator};
+    use phalanx_testkit::config::FakeHost;
+
+    use super::*;
 
     const EXAMPLE: &str = include_str!("../../../docs/reference/phalanx.toml");
 

@@ -138,8 +138,8 @@ pub fn format_value(value: OverrideValue) -> String {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_config::fixtures::small;
     use phalanx_control::overrides::OverrideRequest;
+    use phalanx_testkit::config::small;
 
     use super::*;
 

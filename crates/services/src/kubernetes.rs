@@ -106,8 +106,8 @@ impl StateDirectory {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_config::fixtures::small;
     use phalanx_status::Notices;
+    use phalanx_testkit::config::small;
 
     use super::*;
 

@@ -136,7 +136,7 @@ impl Resolver<'_> {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_config::fixtures::{SMALL, good};
+    use phalanx_testkit::config::{SMALL, good};
 
     use super::*;
 

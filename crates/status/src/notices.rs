@@ -24,14 +24,6 @@ pub enum Severity {
 ///
 /// The arguments are those of [`Notices::set`], followed by further `tracing` fields. The summary is the log message, and
 /// the detail becomes the field `detail`.
-///
-/// ```
-/// # use phalanx_status::{Notices, Severity, notice};
-/// # let (notices, name) = (Notices::default(), "eth0");
-/// let detail = format!("interface {name} is down: check its cable");
-/// notice!(notices, "interface eth0", Severity::NotReady, "interface down", &detail, interface = name);
-/// assert_eq!(notices.of(Severity::NotReady), [detail]);
-/// ```
 #[macro_export]
 macro_rules! notice {
     ($notices:expr, $topic:expr, $severity:expr, $summary:expr, $detail:expr $(, $($fields:tt)+)?) => {{
@@ -136,6 +128,14 @@ impl Notices {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn macro_sets_a_notice() {
+        let (notices, name) = (Notices::default(), "eth0");
+        let detail = format!("interface {name} is down: check its cable");
+        notice!(notices, "interface eth0", Severity::NotReady, "interface down", &detail, interface = name);
+        assert_eq!(notices.of(Severity::NotReady), [detail]);
+    }
 
     #[test]
     fn topic_has_one_message_until_it_is_cleared() {

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_admin::text::rough_duration;
-use phalanx_admin::{Takeover, TakeoverState};
+use phalanx_admin::{Takeover, TakeoverState, rough_duration};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};

@@ -13,14 +13,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::decide::Outcome;
-use phalanx_forwarder::conformance::fixtures::{self, Case};
-use phalanx_forwarder::conformance::frames::{OUR_MAC, ROUTER_MAC};
-use phalanx_forwarder::conformance::{self, Emitted, Harness, world};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Counters, FlowTable as _, Forwarder, Plan, RowSet};
 use phalanx_forwarder_xdp::{Config, XdpForwarder, attach_pass};
 use phalanx_integration::veth_fixture::receive_one;
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth};
+use phalanx_testkit::conformance::fixtures::{self, Case};
+use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};
+use phalanx_testkit::conformance::{self, Emitted, Harness, world};
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// The next hop of the kernel's routes to clients, which distinguishes its packets from the forwarder's frames.

@@ -2,16 +2,15 @@ use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 
+use crate::{Credentials, Peer};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use phalanx_admin::Peer;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::*;
-use crate::Credentials;
 use crate::credentials::tests::valid_files;
 use crate::listeners::{Stream, Tcp, Unix};
 

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use phalanx_admin::text::{self, Detail};
 use phalanx_admin::{EditResult, FieldError};
 use phalanx_config::{ConfigError, ConfigErrorKind, printable};
 
@@ -13,6 +12,7 @@ use crate::Daemon;
 use crate::actions::author;
 use crate::client::{Client, Request, Response, escaped};
 use crate::output::{print, print_error, print_json, report_config_errors, report_invalid_file};
+use crate::text::{self, Detail};
 
 /// The exit statuses of the commands that change the catalog, for `--help`.
 pub(crate) const EXIT_STATUS: &str = "Exit status: 0 if every active member has the change, 1 if it was refused or the \

@@ -11,12 +11,12 @@ use phalanx_flow::packet::Link;
 use phalanx_flow::row_table::SiteRule;
 use phalanx_flow::score::Scoring;
 use phalanx_flow::{FlowFlags, FlowSeed, Method, Record};
-use phalanx_forwarder::conformance::frames::frame;
 use phalanx_forwarder::engine::{Clock, TableLimits};
-use phalanx_forwarder::in_memory::MemoryForwarder;
 use phalanx_forwarder::{FlowTable as _, Handoff};
 use phalanx_membership::{ChangeRequest, MemberState, Metadata};
 use phalanx_replication::TransferPlan;
+use phalanx_testkit::conformance::frames::frame;
+use phalanx_testkit::in_memory::MemoryForwarder;
 
 use super::flow_events::RETRANSMIT_EVERY;
 use super::flow_table_preallocation::expected_records;
@@ -605,9 +605,9 @@ fn joiner_preallocates_before_it_requests_to_join() {
     };
     cluster.see(&[], &[1, 2, 3], 1, None);
     cluster.pass(TICK);
-    assert_eq!(made(&cluster), [], "no member is active");
+    assert!(made(&cluster).is_empty(), "no member is active");
     cluster.see(&[1, 2], &[3], 2, None);
-    assert_eq!(made(&cluster), [], "its forwarder has not been polled yet");
+    assert!(made(&cluster).is_empty(), "its forwarder has not been polled yet");
     cluster.pass(TICK);
     assert_eq!(made(&cluster), [3]);
     cluster.see(&[1, 2], &[3], 2, Some(3));

@@ -9,6 +9,7 @@ mod backend_refs;
 mod clock;
 mod compiled_plan;
 mod decision_snapshot;
+mod delegation;
 pub mod entry;
 mod expiry_scan;
 mod flow_operations;
@@ -31,27 +32,27 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use clock::TimestampClock;
+use entry::record_of;
+use flow_table::FlowTable;
 use hashbrown::HashSet;
+use miss_rate_limit::MISSES_PER_SECOND;
+use packet_batch::Fragments;
 use phalanx_flow::key::octets;
 use phalanx_flow::{FlowEntry, FlowEvent, FlowKey, Record, TIMESTAMP_MS_BITS};
+use rate_limiter::RateLimiter;
 
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
 use crate::{Counters, Drop, InstallError};
-use clock::TimestampClock;
 pub use clock::{Clock, wall_ms};
 pub use compiled_plan::CompiledPlan;
 pub use decision_snapshot::FlowSnapshot;
-use entry::record_of;
-use flow_table::FlowTable;
 pub use flow_table::GROUP;
 pub use flow_table::TableLimits;
 pub use fragment_queue::{HeldFrame, WaitingFrames};
-use miss_rate_limit::MISSES_PER_SECOND;
-use packet_batch::Fragments;
 pub use packet_batch::{Batch, Target};
 pub use prefetch::Prefetcher;
-use rate_limiter::RateLimiter;
 
 /// The capacity of the event queue. Further events are counted as lost, and the daemon's scan finds their flows.
 const MAX_EVENTS: usize = 1 << 18;

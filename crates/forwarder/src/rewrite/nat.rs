@@ -21,9 +21,6 @@ use super::{Encapsulation, Offload, Processor, Scratch, Sink, finish, ip_packet}
 use crate::engine::Batch;
 use crate::{Drop, NextHop, ServiceKey};
 
-#[cfg(test)]
-mod tests;
-
 /// Translates and sends a NAT reply that the XDP program has already counted, and passed to user space. For a later
 /// fragment, `ports` has the source and destination port of the first one.
 pub fn execute_nat_reply<S: Sink>(

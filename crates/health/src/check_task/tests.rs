@@ -2,8 +2,8 @@ use std::io;
 use std::sync::OnceLock;
 
 use phalanx_config::ExpectedResponse;
-use phalanx_config::fixtures::checked;
 use phalanx_status::{Notices, Severity};
+use phalanx_testkit::config::checked;
 use tokio::io::DuplexStream;
 
 use super::*;

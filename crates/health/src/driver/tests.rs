@@ -1,7 +1,7 @@
 use std::time::Instant;
 
-use phalanx_config::fixtures::{checked, small};
 use phalanx_config::{BackendSpec, OnFailure, ServiceSpec};
+use phalanx_testkit::config::{checked, small};
 
 use super::*;
 use crate::network::source;

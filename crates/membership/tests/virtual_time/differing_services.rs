@@ -2,10 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx_membership::{
-    Config, Digest, Event, MemberState, OfferSummary, Refusal, SharedField, Timing,
-    harness::{Cluster, Network, address, config},
-};
+use phalanx_membership::{Config, Digest, Event, MemberState, OfferSummary, Refusal, SharedField, Timing};
+use phalanx_testkit::harness::{Cluster, Network, address, config};
 
 const SECOND: Duration = Duration::from_secs(1);
 

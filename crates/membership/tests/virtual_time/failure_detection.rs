@@ -1,11 +1,9 @@
 //! Failure detection times and false positives. These are short versions of `cargo xtask membership`.
 use std::time::{Duration, Instant};
 
-use phalanx_membership::{
-    Timing,
-    detection_trial::{self, quantile},
-    harness::Network,
-};
+use phalanx_membership::Timing;
+use phalanx_testkit::detection_trial::{self, quantile};
+use phalanx_testkit::harness::Network;
 
 fn epoch() -> Instant {
     #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use phalanx_flow::MemberId;
 use phalanx_membership::{
     Config, Digest, Event, Incompatibility, KeyRing, MemberState, Membership, Refusal, SharedField, Timing,
-    detection_trial,
-    harness::{Cluster, Network, address, config},
 };
+use phalanx_testkit::detection_trial;
+use phalanx_testkit::harness::{Cluster, Network, address, config};
 
 const SECOND: Duration = Duration::from_secs(1);
 

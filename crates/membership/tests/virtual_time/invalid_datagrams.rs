@@ -2,10 +2,9 @@
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
-use phalanx_membership::{
-    Config, Input, KeyRing, Membership, Timing, Transmit, detection_trial,
-    harness::{Cluster, Datagram, Network, address, config},
-};
+use phalanx_membership::{Config, Input, KeyRing, Membership, Timing, Transmit};
+use phalanx_testkit::detection_trial;
+use phalanx_testkit::harness::{Cluster, Datagram, Network, address, config};
 use proptest::prelude::*;
 
 fn epoch() -> Instant {

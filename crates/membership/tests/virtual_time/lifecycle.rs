@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{MemberId, member::Liveness};
 use phalanx_membership::{
     Config, Digest, DownReason, Event, MemberState, Membership, Metadata, Refusal, SharedField, Timing,
-    Warning, detection_trial,
-    harness::{Cluster, Network, address, config},
+    Warning,
 };
+use phalanx_testkit::detection_trial;
+use phalanx_testkit::harness::{Cluster, Network, address, config};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,10 +2,9 @@
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
-use phalanx_membership::{
-    Config, Digest, Event, MemberState, Metadata, Timing, Warning, detection_trial,
-    harness::{Cluster, Network, config},
-};
+use phalanx_membership::{Config, Digest, Event, MemberState, Metadata, Timing, Warning};
+use phalanx_testkit::detection_trial;
+use phalanx_testkit::harness::{Cluster, Network, config};
 
 const SECOND: Duration = Duration::from_secs(1);
 

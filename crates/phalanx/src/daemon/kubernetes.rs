@@ -238,8 +238,8 @@ fn report_api_error(notices: &Notices, desired: &Desired) {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_config::fixtures::small;
     use phalanx_kubernetes::NodeAddresses;
+    use phalanx_testkit::config::small;
 
     use super::*;
 

@@ -1,14 +1,14 @@
 //! The checkpoint that is stored with a pinned flow table, and the check whether a restart can resume from it.
 
+use std::collections::HashSet;
+use std::hash::Hasher as _;
+
+use phalanx_config::{Config, OwnerSite};
 use phalanx_control::{Planner, Snapshot};
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::NatReply;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
-use std::collections::HashSet;
-use std::hash::Hasher as _;
-
-use phalanx_config::{Config, OwnerSite};
 
 /// The format version of [`Checkpoint`]. Tables with another version are not resumed.
 const VERSION: u8 = 1;
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn nat_reply_table_survives_a_restart_as_far_as_it_fits() {
-        let config = phalanx_config::fixtures::small("");
+        let config = phalanx_testkit::config::small("");
         let new_planner =
             || super::super::first_planner(&config, &KeyRing::new(vec![[7; 32]]).unwrap()).unwrap();
         let (id, mut planner) = (config.member.id.0, new_planner());

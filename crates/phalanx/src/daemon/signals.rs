@@ -82,7 +82,7 @@ mod tests {
             assert_eq!(unsafe { libc::pthread_kill(libc::pthread_self(), libc::SIGHUP) }, 0);
             let (requests, mut received) = mpsc::unbounded_channel();
             let config =
-                phalanx_config::Config { file: "no such file".into(), ..phalanx_config::fixtures::small("") };
+                phalanx_config::Config { file: "no such file".into(), ..phalanx_testkit::config::small("") };
             spawn(
                 Reloader::new(&config, requests.clone()).expect("a reloader"),
                 Termination::listen().expect("signals"),

@@ -4,12 +4,14 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use phalanx_admin::metrics::{self, Format};
+use phalanx_admin::metrics;
 use phalanx_admin::{
-    AccessLevel, Action, AdminSource, CatalogSource, Changes, ConnectionQuery, Connections, Done, Edit,
-    EditRefusal, EditRequest, EditResult, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal,
-    Reload, Sample, ServiceSource, Services, Tagged, Tokens, local_names_only, router,
+    Action, AdminSource, CatalogSource, Changes, ConnectionQuery, Connections, Done, Edit, EditRefusal,
+    EditRequest, EditResult, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload,
+    Sample, ServiceSource, Services, Tagged,
 };
+use phalanx_admin_server::exposition::{self, Format};
+use phalanx_admin_server::{AccessLevel, Tokens, local_names_only, router};
 use phalanx_config::{ServiceDefinition, ServiceDefinitions};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -62,7 +64,7 @@ fn released_json_fields_are_in_the_openapi_document() {
 #[test]
 fn released_metrics_keep_their_types_and_labels() {
     let samples = metrics::ALL.iter().map(|metric| Sample::new(metric, &vec!["any"; metric.labels.len()], 1));
-    let exposition = metrics::text(samples.collect(), Format::Prometheus).expect("the metrics");
+    let exposition = exposition::text(samples.collect(), Format::Prometheus).expect("the metrics");
     let controls = ["gauge phalanx_other", "counter phalanx_flows state", "gauge phalanx_flows other"];
     for kind in ["metrics", "conditional-metrics"] {
         assert_kept(kind, &controls, |entry| {

@@ -6,7 +6,7 @@ use super::inventory::{Checked, LogEvent, assert_kept, ensure};
 /// Entries are [`LogEvent`]s. Every call with the entry's message must have its fields.
 #[test]
 fn released_log_events_keep_their_fields() {
-    let source = super::source(|name| name != "lab" && name != "sim");
+    let source = super::source(|name| !["lab", "sim", "testkit"].contains(&name));
     let calls = calls(&source);
     let controls = [
         "info services:integer source no such event",

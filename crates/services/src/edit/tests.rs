@@ -1,6 +1,6 @@
 use phalanx_admin::ChangeKind;
 use phalanx_catalog::{Catalog, ReplicaId};
-use phalanx_config::fixtures::small;
+use phalanx_testkit::config::small;
 
 use super::*;
 use crate::difference;
@@ -281,7 +281,7 @@ fn backend_written_for_another_method_is_left_out_until_the_next_edit() {
 fn script_check_in_a_record_is_not_in_force() {
     let Member(applied) = Member::new(1);
     let (mut mail, mut catalog) = (applied.services[0].clone(), applied.catalog.clone());
-    let mut script = phalanx_config::fixtures::checked().services.remove(0).health.unwrap();
+    let mut script = phalanx_testkit::config::checked().services.remove(0).health.unwrap();
     script.kind = phalanx_config::HealthKind::Script { command: vec!["/bin/true".to_owned()] };
     // These writes bypass the validation of edits, as a peer's records do.
     let mut write = |service: &ServiceSpec| {

@@ -1,7 +1,7 @@
 use std::time::Instant;
 
 use phalanx_catalog::{Catalog, ReplicaId};
-use phalanx_config::fixtures::small;
+use phalanx_testkit::config::small;
 use tempfile::TempDir;
 
 use super::*;

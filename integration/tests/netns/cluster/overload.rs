@@ -3,10 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::synthetic::{
+use phalanx_bench::{
     BacklogReports, Broken, Cluster, ClusterOptions, Generator, Load, OpenConnections, Script,
 };
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, program};
 
 /// The connections that are open before the burst.

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_forwarder::conformance::frames::frame;
 use phalanx_integration::{program, site, until};
+use phalanx_testkit::conformance::frames::frame;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::tools::cluster_fixture::output;

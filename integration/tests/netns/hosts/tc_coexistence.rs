@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use phalanx_forwarder::Forwarder as _;
-use phalanx_forwarder::conformance::frames::frame;
-use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder, cancel_drop_after_leaving, drop_after_leaving};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
 use phalanx_netlink::{BpfFilter, BpfInstruction, LoadedProgram, Tcx};
+use phalanx_testkit::conformance::frames::frame;
+use phalanx_testkit::conformance::world::World;
 
 const FRAMES: usize = 20;
 

@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_forwarder::conformance::frames::{OUR_MAC, ROUTER_MAC, frame};
-use phalanx_forwarder::conformance::world::{HANDOFF_PORT, World};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Forwarder, Plan};
 use phalanx_forwarder_rawsock::RawsockForwarder;
 use phalanx_forwarder_xdp::{XdpForwarder, attach_pass};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip};
+use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC, frame};
+use phalanx_testkit::conformance::world::{HANDOFF_PORT, World};
 use pnet_datalink::{Channel, DataLinkReceiver, DataLinkSender};
 use pnet_packet::Packet as _;
 use pnet_packet::ethernet::{EtherTypes, EthernetPacket};

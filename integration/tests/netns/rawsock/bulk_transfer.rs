@@ -16,11 +16,11 @@ use phalanx::decap::{self, DecapArgs, DeviceKind};
 use phalanx::lab::netns::Netns;
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::{BackendId, MemberSlot, Method};
-use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder::{Counters, Forwarder as _, NextHop, NextHops, Plan, PlanBackend};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_integration::veth_fixture::ip;
 use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, Veth, switch_offloads_off};
+use phalanx_testkit::conformance::world::World;
 
 const GUE_PORT: u16 = 6080;
 const INTERFACE: &str = "eth0";

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use phalanx_forwarder::conformance::{self, Emitted, Harness, fixtures};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Forwarder, Plan};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
+use phalanx_testkit::conformance::{self, Emitted, Harness, fixtures};
 
 struct Rawsock {
     forwarder: RawsockForwarder,

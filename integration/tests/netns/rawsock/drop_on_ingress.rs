@@ -6,14 +6,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use phalanx_forwarder::Forwarder as _;
-use phalanx_forwarder::conformance::Emitted;
-use phalanx_forwarder::conformance::frames::{ROUTER_MAC, frame};
-use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
 use phalanx_integration::{open_directory, program};
 use phalanx_netlink::{BpfFilter, BpfInstruction, Mac, Reachability, Tcx};
+use phalanx_testkit::conformance::Emitted;
+use phalanx_testkit::conformance::frames::{ROUTER_MAC, frame};
+use phalanx_testkit::conformance::world::World;
 
 /// Enough frames to rule out a chance result.
 const FRAMES: usize = 100;

@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_flow::packet::{Link, parse};
-use phalanx_forwarder::conformance::Emitted;
-use phalanx_forwarder::conformance::frames::{frame, ip_packet};
-use phalanx_forwarder::conformance::world::{FAMILIES, World};
 use phalanx_forwarder::{Drop, Forwarder as _, NatReply, NextHops, PlanService};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder, drop_after_leaving};
 use phalanx_integration::veth_fixture::{CLIENTS_MAC, INTERFACE, Wire, ip, seen};
 use phalanx_netlink::{Mac, NextHop, Route, RouteKind};
+use phalanx_testkit::conformance::Emitted;
+use phalanx_testkit::conformance::frames::{frame, ip_packet};
+use phalanx_testkit::conformance::world::{FAMILIES, World};
 
 /// The router of each family through which the clients are reached, and the length of a host's prefix.
 const ROUTERS: [(&str, u8); 2] = [("10.0.0.253", 32), ("fd00::fd", 128)];

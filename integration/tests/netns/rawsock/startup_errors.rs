@@ -3,9 +3,9 @@
 use std::net::{IpAddr, UdpSocket};
 
 use phalanx_forwarder::Plan;
-use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip};
+use phalanx_testkit::conformance::world::World;
 
 fn config() -> Config {
     Config { ring_bytes: 1 << 20, ..Config::new(vec![INTERFACE.to_owned()], ip("10.0.0.1")) }

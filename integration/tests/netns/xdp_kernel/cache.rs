@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 
 use phalanx_flow::decide::Outcome;
-use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{FlowTable as _, Forwarder as _, Upserted};
+use phalanx_testkit::conformance::world::World;
 
 use super::{XDP_TX, ack, established, key, records, start};
 

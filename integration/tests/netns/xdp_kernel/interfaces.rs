@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use phalanx::lab::bpffs::Pins;
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::Forwarder as _;
-use phalanx_forwarder::conformance::frames::OUR_MAC;
-use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder_xdp::{StartError, XdpForwarder, attach_pass, attached_program, detach};
 use phalanx_integration::open_directory;
 use phalanx_netlink::{Mac, Veth};
+use phalanx_testkit::conformance::frames::OUR_MAC;
+use phalanx_testkit::conformance::world::World;
 use socket2::Socket;
 
 use super::{packet_socket, syn, try_forwarder};

@@ -23,14 +23,14 @@ use phalanx::lab::bpffs::Pins;
 use phalanx::lab::netns::Netns;
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::{FlowEvent, FlowFlags, FlowKey, FlowState, Record};
-use phalanx_forwarder::conformance::frames::{OUR_MAC, frame};
-use phalanx_forwarder::conformance::world::{OUR_ADDRESS, World, backends, ip};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Drop as Reason, FlowTable as _, Forwarder, RowSet, Upserted};
 use phalanx_forwarder_xdp::object::map_sizes;
 use phalanx_forwarder_xdp::{Config, StartError, XdpForwarder, pinned_entries};
 use phalanx_integration::open_directory;
 use phalanx_netlink::{Mac, Veth};
+use phalanx_testkit::conformance::frames::{OUR_MAC, frame};
+use phalanx_testkit::conformance::world::{OUR_ADDRESS, World, backends, ip};
 use socket2::{Domain, Socket, Type};
 
 /// XDP actions (`include/uapi/linux/bpf.h`).

@@ -1,7 +1,7 @@
 //! The kernel's tables for port ranges and allowed sources: their traffic counters, and their adoption with those of NAT.
 
-use phalanx_forwarder::conformance::world::FAMILIES;
 use phalanx_forwarder::{Plan, PlanService};
+use phalanx_testkit::conformance::world::FAMILIES;
 
 use super::nat::{LIMITS, world};
 use super::*;

@@ -1,7 +1,7 @@
 //! Tests of the cost of a flood, in which every packet belongs to a different unknown flow.
 
-use phalanx_forwarder::in_memory::Output;
 use phalanx_forwarder::{NextHop, NextHops};
+use phalanx_testkit::in_memory::Output;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests of the selection of NAT replies.
 
-use phalanx_forwarder::conformance::frames::frame;
-use phalanx_forwarder::conformance::world::{FAMILIES, NAT_PORT};
+use phalanx_testkit::conformance::frames::frame;
+use phalanx_testkit::conformance::world::{FAMILIES, NAT_PORT};
 
 use super::*;
 

@@ -4,11 +4,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use phalanx_admin::{Order, Refusal};
-use phalanx_forwarder::BackendKey;
-use phalanx_membership::{MemberView, View};
-
 use phalanx_config::{BackendSpec, ServiceSpec, shown};
 use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_forwarder::BackendKey;
+use phalanx_membership::{MemberView, View};
 
 /// The maximum number of backend or member names in one message. The table of services shows all of them.
 const LISTED: usize = 12;
@@ -112,9 +111,9 @@ pub(super) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
 mod tests {
     use phalanx_control::overrides::{OverrideRequest, OverrideValue};
     use phalanx_flow::MemberId;
+    use phalanx_testkit::config::small;
 
     use super::*;
-    use phalanx_config::fixtures::small;
 
     /// Two test services: `web` with two backends, and `dns` with one of those backends.
     fn services() -> Vec<ServiceSpec> {

@@ -6,15 +6,15 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use phalanx_admin::ChangeLevel;
+use phalanx_config::{
+    ClusterConfig, Config, ForwarderConfig, MemberConfig, ServiceSpec, unsupported_setting,
+};
 use phalanx_membership::{KeyRing, MemberState};
+use phalanx_services::KubernetesServices;
 
 use super::backends::{Selection, services};
 use super::{Configured, ControlDriver};
 use crate::daemon::membership::Command;
-use phalanx_config::{
-    ClusterConfig, Config, ForwarderConfig, MemberConfig, ServiceSpec, unsupported_setting,
-};
-use phalanx_services::KubernetesServices;
 
 /// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
@@ -152,9 +152,10 @@ impl ControlDriver {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use phalanx_config::ClusterKey;
-    use phalanx_config::fixtures::small;
+    use phalanx_testkit::config::small;
+
+    use super::*;
 
     #[test]
     fn reload_applies_only_reloadable_settings() {

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use phalanx_config::{CacheMode, Config, PinDir};
 use phalanx_forwarder::Plan;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder_xdp::{Config as Settings, XdpForwarder, default_pin_directory};
 
 use super::Started;
 use crate::daemon::restart_checkpoint::Adopted;
-use phalanx_config::{CacheMode, Config, PinDir};
 
 /// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
 pub(super) fn pin_directory(config: &Config) -> Option<PathBuf> {
@@ -67,9 +67,9 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
 #[cfg(test)]
 mod tests {
     use phalanx_forwarder_xdp::object::map_sizes;
+    use phalanx_testkit::config::small;
 
     use super::*;
-    use phalanx_config::fixtures::small;
 
     /// Returns the `max_entries` that the loader gives these maps.
     fn entries<const N: usize>(config: &Config, maps: [&str; N]) -> [u32; N] {

@@ -170,9 +170,9 @@ mod tests {
     use std::sync::Arc;
 
     use phalanx_flow::{FlowEntry, FlowFlags, Row, RowFunction};
-    use phalanx_forwarder::conformance::world::{World, backends, key};
     use phalanx_forwarder::engine::CompiledPlan;
     use phalanx_forwarder::{NatReply, ServiceKey};
+    use phalanx_testkit::conformance::world::{World, backends, key};
 
     use super::*;
 

@@ -1,0 +1,190 @@
+//! `cargo xtask bench cluster`: what a cluster of real members costs, beside nftables DNAT.
+//!
+//! One generator sends the same packets in turns to bare wires, to DNAT and to four members under ECMP, each in a
+//! network of its own, and checks that they arrive and that every connection stays on one backend. The cost is CPU time:
+//! of the generator's system calls, under which veth, bridge, netfilter and XDP run; of `ksoftirqd`; and of all threads
+//! of all members. Every figure therefore includes the wires. Only DNAT carries the servers' replies, because a cluster
+//! uses DSR. Conntrack's garbage collection runs in a kernel worker and is not counted, which favours DNAT.
+//!
+//! Flows linger for 1 s. After a turn of connections that end, the benchmark waits until their records are gone, and
+//! charges what the daemons use meanwhile beyond their use at rest. Results are medians over the rounds, and a ratio is
+//! the median of each round's ratio.
+//!
+//! `capacity`, `overload`, `rest` and `listing` measure clusters alone. On a small machine the generator can reach its limit before
+//! the daemons do; `--cpu` then compares programs at an equal, smaller CPU budget.
+
+mod capacity;
+mod cost;
+mod listing;
+mod overload;
+mod rest;
+mod table;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Parser, ValueEnum};
+use phalanx_bench::{Cluster, ClusterOptions, Generator, Setting};
+use phalanx_forwarder::ForwarderKind;
+
+/// Measures clusters of real members in network namespaces. Needs root and nft.
+#[derive(Debug, Parser)]
+#[command(bin_name = "cargo xtask bench cluster --")]
+struct Options {
+    /// The workloads to run.
+    #[arg(value_enum, default_values = ["short", "busy", "idle", "dns"])]
+    workloads: Vec<Workload>,
+    /// The members' forwarder.
+    #[arg(long, value_enum, default_value = "both")]
+    forwarder: Forwarders,
+    /// The members' program. Repeat it to measure several in turns; the first is the baseline. xtask's default is the
+    /// release build.
+    #[arg(long = "program", value_name = "FILE", env = "PHALANX_PROGRAM", required = true)]
+    programs: Vec<PathBuf>,
+    /// The number of rounds. Capacity and overload have none.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=50))]
+    rounds: u16,
+    /// The length of a turn, in seconds [default: 5; 10 for capacity, overload and rest].
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=60))]
+    seconds: Option<u16>,
+    /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
+    rate: Option<u32>,
+    /// The number of open connections for busy, idle, rest and listing, instead of the workload's own.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    connections: Option<u32>,
+    /// The number of clients that list connections at once, for listing.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=32))]
+    clients: u32,
+    /// Limit each daemon to this share of one CPU, for capacity and during the burst of overload [default: none; 5 for
+    /// overload].
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    cpu: Option<u8>,
+    /// Set a field of the members' configuration, such as service.linger=60s. With N:, only for the Nth program.
+    #[arg(long = "set", value_name = "[N:]SECTION.FIELD=VALUE", value_parser = scoped_setting)]
+    settings: Vec<(Option<usize>, Setting)>,
+}
+
+impl Options {
+    fn cpu_share(&self) -> Option<f64> {
+        self.cpu.map(|percent| f64::from(percent) / 100.0)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Workload {
+    /// 5,000 connections per second, each of 8 packets 10 ms apart.
+    Short,
+    /// 2,000 connections, each with 20 packets per second.
+    Busy,
+    /// 60,000 connections, each with a packet every 5 s.
+    Idle,
+    /// 20,000 UDP flows per second, each of one datagram.
+    Dns,
+    /// The highest connection rate at which two members keep the number of unprotected flows bounded.
+    Capacity,
+    /// The recovery of three starved members from a burst of connections.
+    Overload,
+    /// The CPU time of two members that hold a million flows and get no traffic.
+    Rest,
+    /// The replication delay of two members with a million flows, while clients list the connections.
+    Listing,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Forwarders {
+    Xdp,
+    Rawsock,
+    Both,
+}
+
+/// One program with one forwarder.
+#[derive(Debug)]
+struct Candidate {
+    name: String,
+    program: PathBuf,
+    forwarder: ForwarderKind,
+    settings: Vec<Setting>,
+}
+
+impl Candidate {
+    /// Starts a cluster with the workload's `settings`, which those of the command line override.
+    fn start(&self, members: u32, settings: &[&str]) -> Result<(Cluster, Generator)> {
+        let mut settings = settings.iter().map(|text| text.parse()).collect::<Result<Vec<Setting>>>()?;
+        settings.extend_from_slice(&self.settings);
+        let options =
+            ClusterOptions { program: self.program.clone(), forwarder: self.forwarder, members, settings };
+        let (cluster, generator) =
+            Cluster::start(&options).with_context(|| format!("cannot start {}", self.name))?;
+        let pids: Vec<_> = cluster.pids().iter().map(u32::to_string).collect();
+        eprintln!("{}: pids {}, logs in {}", self.name, pids.join(","), cluster.directory().display());
+        Ok((cluster, generator))
+    }
+
+    /// Returns `target` if it applies to this candidate. The targets are for XDP.
+    fn target<T>(&self, target: T) -> Option<T> {
+        (self.forwarder == ForwarderKind::Xdp).then_some(target)
+    }
+}
+
+fn main() -> ExitCode {
+    match run(&Options::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("bench cluster: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(options: &Options) -> Result<()> {
+    let candidates = candidates(options)?;
+    for &workload in &options.workloads {
+        match workload {
+            Workload::Short => cost::run(&cost::Traffic::short(options), options, &candidates)?,
+            Workload::Busy => cost::run(&cost::Traffic::busy(options), options, &candidates)?,
+            Workload::Idle => cost::run(&cost::Traffic::idle(options), options, &candidates)?,
+            Workload::Dns => cost::run(&cost::Traffic::dns(options), options, &candidates)?,
+            Workload::Capacity => capacity::run(options, &candidates)?,
+            Workload::Overload => overload::run(options, &candidates)?,
+            Workload::Listing => listing::run(options, &candidates)?,
+            Workload::Rest => rest::run(options, &candidates)?,
+        }
+    }
+    Ok(())
+}
+
+fn candidates(options: &Options) -> Result<Vec<Candidate>> {
+    let forwarders: &[_] = match options.forwarder {
+        Forwarders::Xdp => &[ForwarderKind::Xdp],
+        Forwarders::Rawsock => &[ForwarderKind::Rawsock],
+        Forwarders::Both => &[ForwarderKind::Xdp, ForwarderKind::Rawsock],
+    };
+    for number in options.settings.iter().filter_map(|(number, _)| *number) {
+        ensure!((1..=options.programs.len()).contains(&number), "--set {number}: there is no such program");
+    }
+    let mut candidates = Vec::new();
+    for &forwarder in forwarders {
+        for (number, program) in (1..).zip(&options.programs) {
+            let settings = options.settings.iter().filter(|(only, _)| only.is_none_or(|only| only == number));
+            let file = program.file_name().unwrap_or_default().display();
+            candidates.push(Candidate {
+                name: format!("{} {number}:{file}", forwarder.as_str()),
+                program: program
+                    .canonicalize()
+                    .with_context(|| format!("cannot find {}", program.display()))?,
+                forwarder,
+                settings: settings.map(|(_, setting)| setting.clone()).collect(),
+            });
+        }
+    }
+    Ok(candidates)
+}
+
+fn scoped_setting(text: &str) -> Result<(Option<usize>, Setting)> {
+    match text.split_once(':').and_then(|(number, rest)| Some((number.parse().ok()?, rest))) {
+        Some((number, rest)) => Ok((Some(number), rest.parse()?)),
+        None => Ok((None, text.parse()?)),
+    }
+}

@@ -1,0 +1,323 @@
+//! A cluster of real members for synthetic traffic, and what can be measured of it.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use phalanx::lab::member::{BackendLine, ClusterFile, Member, ProcessState, write_key};
+use phalanx::lab::metrics::{self, ADMIN};
+use phalanx::lab::network::{Host, World};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::manual_cluster::{cluster_file, directory};
+use phalanx_integration::{PrintLogsOnPanic, SOON};
+use serde_json::Value;
+use tempfile::TempDir;
+use toml::Table;
+
+use super::generator::{Generator, backends, network};
+use super::{cpu, memory, throttle};
+
+/// The start of the names of the raw-socket forwarder's threads.
+pub(super) const FORWARDING_THREADS: &str = "phalanx-rx-";
+/// The time between two polls of the admin API. Shorter ones would add noticeably to a daemon's work.
+const POLL: Duration = Duration::from_millis(250);
+
+/// How to start a [`Cluster`].
+#[derive(Clone, Debug)]
+pub struct ClusterOptions {
+    /// The members' program.
+    pub program: PathBuf,
+    /// The members' forwarder.
+    pub forwarder: ForwarderKind,
+    /// The number of members.
+    pub members: u32,
+    /// Changes to the configuration, in order. Without any there is one TCP service with IP in IP and a linger of 1 s.
+    pub settings: Vec<Setting>,
+}
+
+/// One field of the configuration, written as `section.field=value`.
+#[derive(Clone, Debug)]
+pub struct Setting {
+    section: String,
+    field: String,
+    value: toml::Value,
+}
+
+impl FromStr for Setting {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let parts =
+            text.split_once('=').and_then(|(name, value)| Some((name.trim().split_once('.')?, value.trim())));
+        let ((section, field), value) = parts.context("write a setting as section.field=value")?;
+        // A string needs no quotes.
+        let value = value.parse().unwrap_or_else(|_| value.into());
+        Ok(Self { section: section.to_owned(), field: field.to_owned(), value })
+    }
+}
+
+/// The resources that all members' processes have used since they started.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// CPU seconds of the raw-socket forwarder's threads.
+    pub forwarding: f64,
+    /// CPU seconds of all other threads.
+    pub daemons: f64,
+    /// Bytes in the IP packets that the members' hosts sent: replication and gossip, but no client packets.
+    pub bytes: f64,
+}
+
+impl Usage {
+    /// Returns `self + other * factor`.
+    #[must_use]
+    pub fn plus(self, other: Self, factor: f64) -> Self {
+        Self {
+            forwarding: self.forwarding + other.forwarding * factor,
+            daemons: self.daemons + other.daemons * factor,
+            bytes: self.bytes + other.bytes * factor,
+        }
+    }
+}
+
+/// The `/metrics` of all running members.
+#[derive(Clone, Debug)]
+pub struct Metrics(String);
+
+impl Metrics {
+    /// Adds the samples of all members. `name` is a metric's name, or its name and labels.
+    pub fn sum(&self, name: &str) -> f64 {
+        let matches = |sample: &str| {
+            sample.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('{'))
+        };
+        metrics::samples(&self.0)
+            .filter(|(sample, _)| matches(sample))
+            .fold(0.0, |sum, (_, value)| sum + value)
+    }
+
+    /// The flows that no backup has acknowledged.
+    pub fn unprotected(&self) -> f64 {
+        self.sum("phalanx_unprotected_flows")
+    }
+
+    /// The records of established and closing flows, at owners and at backups.
+    pub fn records(&self) -> f64 {
+        self.sum("phalanx_flows{state=\"established\"}")
+    }
+}
+
+/// Member processes on one segment with the sink. They die with the thread that started them.
+#[derive(Debug)]
+pub struct Cluster {
+    members: Vec<Member>,
+    file: ClusterFile,
+    settings: Vec<Setting>,
+    world: World,
+    _logs: PrintLogsOnPanic,
+    directory: TempDir,
+}
+
+impl Cluster {
+    /// Starts the members, and waits until they are one cluster. Also returns a generator that sends through them.
+    pub fn start(options: &ClusterOptions) -> Result<(Self, Generator)> {
+        let xdp = options.forwarder == ForwarderKind::Xdp;
+        let world = network(options.members, xdp)?;
+        let directory = directory();
+        write_key(&directory.path().join("cluster.key"))?;
+        let backend =
+            |(address, number)| BackendLine { number, address, weight: 100, drain: false, site: None };
+        let file = ClusterFile {
+            method: "ipip".to_owned(),
+            backends: backends(&world).zip(1..).map(backend).collect(),
+            service_lines: "linger = \"1s\"".to_owned(),
+            forwarder: options.forwarder,
+            forwarder_lines: if xdp { "pin_dir = \"\"" } else { "" }.to_owned(),
+            ..cluster_file(&world)
+        };
+        let member =
+            |host: &Host| Member::new(host.number, host.netns.clone(), &options.program, directory.path());
+        let mut cluster = Self {
+            members: world.members.iter().map(member).collect(),
+            file,
+            settings: options.settings.clone(),
+            world,
+            _logs: PrintLogsOnPanic(directory.path().to_owned()),
+            directory,
+        };
+        cluster.configure()?;
+        cluster.members.iter_mut().try_for_each(Member::start)?;
+        cluster.wait_for_members()?;
+        let generator = Generator::through_members(&cluster.world, false)?;
+        Ok((cluster, generator))
+    }
+
+    /// The process IDs of the running members.
+    pub fn pids(&self) -> Vec<u32> {
+        let pid = |member: &Member| match &member.process_state {
+            ProcessState::Running(child) | ProcessState::Paused(child) => Some(child.id()),
+            ProcessState::Down | ProcessState::Leaving(_) => None,
+        };
+        self.members.iter().filter_map(pid).collect()
+    }
+
+    /// The directory with the members' configurations and logs.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Reads the members' use of resources, without involving them.
+    pub fn usage(&self) -> Result<Usage> {
+        self.pids().into_iter().try_fold(Usage::default(), |sum, pid| {
+            let forwarding = cpu::of_tasks(&cpu::threads(pid, FORWARDING_THREADS)).as_secs_f64();
+            let daemons = cpu::of_process(pid)?.as_secs_f64() - forwarding;
+            Ok(sum.plus(Usage { forwarding, daemons, bytes: bytes_sent(pid)? }, 1.0))
+        })
+    }
+
+    /// The highest resident set size that any member has had, in bytes.
+    pub fn peak_rss(&self) -> Result<u64> {
+        self.pids().into_iter().try_fold(0, |peak, pid| Ok(peak.max(memory::peak_resident(pid)?)))
+    }
+
+    /// Scrapes all running members. That costs them CPU time, so keep it out of measurements.
+    pub fn metrics(&self) -> Result<Metrics> {
+        Ok(Metrics(self.get("/metrics")?.concat()))
+    }
+
+    /// The `/healthz` of each running member.
+    pub fn health(&self) -> Result<Vec<Value>> {
+        self.get("/healthz")?.iter().map(|body| Ok(serde_json::from_str(body)?)).collect()
+    }
+
+    /// The logs of all members.
+    pub fn logs(&self) -> Result<String> {
+        let log =
+            |member: &Member| fs::read_to_string(self.directory().join(format!("member{}.log", member.id)));
+        Ok(self.members.iter().map(log).collect::<Result<_, _>>()?)
+    }
+
+    /// Polls until `done` returns true, and returns how long that took, or `None` after `limit`. Fails if a member exits.
+    pub fn wait(
+        &mut self,
+        limit: Duration,
+        mut done: impl FnMut(&Self) -> Result<bool>,
+    ) -> Result<Option<Duration>> {
+        let start = Instant::now();
+        while start.elapsed() < limit {
+            for member in &mut self.members {
+                if let Some(exit) = member.poll_exit()? {
+                    bail!(exit);
+                }
+            }
+            if done(self)? {
+                return Ok(Some(start.elapsed()));
+            }
+            sleep(POLL);
+        }
+        Ok(None)
+    }
+
+    /// Runs `body` while each daemon gets at most `share` of one CPU, apart from forwarding, gossip and the admin API.
+    pub fn throttled<T>(&self, share: Option<f64>, body: impl FnOnce() -> Result<T>) -> Result<T> {
+        match share {
+            Some(share) => throttle::during(&self.pids(), share, body),
+            None => body(),
+        }
+    }
+
+    /// The CPU time of the threads that [`throttled`](Self::throttled) limits.
+    pub fn limited_cpu(&self) -> Duration {
+        self.pids().into_iter().map(|pid| cpu::of_tasks(&throttle::limited_threads(pid))).sum()
+    }
+
+    /// The first member, which [`kill_one`](Self::kill_one) spares. While it is paused, it is left out of scrapes.
+    pub fn first_member(&mut self) -> &mut Member {
+        &mut self.members[0]
+    }
+
+    /// Drains half of the backends by a reload. Their connections then break if their records are lost.
+    pub fn drain_half_of_the_backends(&mut self) -> Result<()> {
+        self.file.backends.iter_mut().step_by(2).for_each(|backend| backend.drain = true);
+        self.configure()?;
+        self.members.iter().try_for_each(Member::reload)?;
+        let reloaded = |cluster: &Self| {
+            Ok(cluster.metrics()?.sum("phalanx_reloads_total{result=\"done\"}")
+                >= cluster.pids().len() as f64)
+        };
+        self.wait(SOON, reloaded)?.context("the members did not reload")?;
+        // If a member is lost within a second of the change, the others still guess by the previous backends.
+        sleep(Duration::from_millis(1500));
+        Ok(())
+    }
+
+    /// Kills the last member, and removes it from the generator's next hops.
+    pub fn kill_one(&mut self, generator: &mut Generator) -> Result<()> {
+        let last = self.pids().len() - 1;
+        self.members[last].kill()?;
+        generator.withdraw(&self.world.members[last]);
+        Ok(())
+    }
+
+    fn configure(&self) -> Result<()> {
+        for (member, host) in self.members.iter().zip(&self.world.members) {
+            let text = self.file.to_toml(host.number, host.v4, 100, &self.directory().join("cluster.key"));
+            let mut file: Table = member.with_socket(&text).parse()?;
+            for Setting { section, field, value } in &self.settings {
+                let table = match file.get_mut(section) {
+                    Some(toml::Value::Array(services)) => services[0].as_table_mut(),
+                    other => other.and_then(toml::Value::as_table_mut),
+                };
+                let table = table.with_context(|| format!("the configuration has no section {section}"))?;
+                table.insert(field.clone(), value.clone());
+            }
+            member.configure(&file.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Waits until each running member is ready, sees exactly the running members, and has no change pending.
+    fn wait_for_members(&mut self) -> Result<()> {
+        let formed = |cluster: &Self| {
+            // A member that is starting does not listen yet.
+            let (Ok(health), Ok(metrics)) = (cluster.health(), cluster.metrics()) else { return Ok(false) };
+            Ok(health.iter().all(|health| health["ready"] == true)
+                && metrics.sum("phalanx_members{state=\"alive\"}") == health.len().pow(2) as f64
+                && metrics.sum("phalanx_members{state=\"suspect\"}") + metrics.sum("phalanx_change_pending")
+                    == 0.0)
+        };
+        let waited = self.wait(SOON, formed)?;
+        ensure!(waited.is_some(), "the members did not agree on a view:{}", self.members[0].log_tail());
+        Ok(())
+    }
+
+    /// Returns each running member's response body. Unlike the lab's client, this waits for an overloaded daemon.
+    pub fn get(&self, path: &str) -> Result<Vec<String>> {
+        let get = |host: &Host| -> Result<String> {
+            let mut stream = host.netns.connect(ADMIN, SOON)?;
+            stream.set_read_timeout(Some(SOON))?;
+            stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            Ok(response.split_once("\r\n\r\n").context("the response has no body")?.1.to_owned())
+        };
+        let running = self.world.members.iter().zip(&self.members).filter(|(_, member)| member.is_running());
+        running
+            .map(|(host, _)| get(host).with_context(|| format!("GET {path} of member {}", host.number)))
+            .collect()
+    }
+}
+
+/// Reads `OutOctets` of a process's network namespace. The file has a line of names above each line of values.
+fn bytes_sent(pid: u32) -> Result<f64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/net/netstat"))?;
+    let mut lines = text.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
+    let mut fields = lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten());
+    Ok(fields
+        .find(|(name, _)| *name == "OutOctets")
+        .context("the kernel does not count OutOctets")?
+        .1
+        .parse()?)
+}

@@ -1,0 +1,259 @@
+//! The router and the read-only routes.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, RawQuery, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::middleware;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use phalanx_admin::{
+    AdminSource, CatalogSource, Changes, Explain, FlowQuery, Freshness, Health, Members, Overview, Problem,
+    Services,
+};
+use utoipa::OpenApi as _;
+
+use crate::access_level::{AccessLevel, Authenticator, authenticate};
+use crate::bodies::large_response;
+use crate::error_response::{ApiError, accepted, accepts, negotiate_problem_type};
+use crate::exposition::{self, Format};
+use crate::openapi::Description;
+use crate::preconditions::with_etag;
+use crate::{actions, catalog_routes, connection_route, page};
+
+/// Returns the admin API for `source`, on a listener with the rights in `access`.
+pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLevel) -> Router {
+    // Routers poll `/healthz`, and the page must load before it can ask for a token.
+    let public = Router::new()
+        .route("/", get(index))
+        .route("/healthz", get(health::<S>))
+        .route("/livez", get(liveness::<S>));
+    let public = page::FILES
+        .iter()
+        .fold(public, |router, file| router.route(file.path, get(move || std::future::ready(file.answer()))));
+    Router::new()
+        .route("/v1/status", get(status::<S>))
+        .route("/v1/members", get(members::<S>))
+        .route("/v1/connections", get(connection_route::connections::<S>))
+        .route("/v1/changes", get(changes::<S>))
+        .route("/v1/explain", get(explain::<S>))
+        .route("/metrics", get(metrics_text::<S>))
+        .route("/openapi.json", get(description))
+        .merge(actions::routes())
+        .merge(catalog_routes::routes())
+        .route_layer(middleware::from_fn_with_state(Authenticator::new(access), authenticate))
+        .merge(public)
+        .fallback(no_route)
+        .method_not_allowed_fallback(no_method)
+        .layer(middleware::from_fn(negotiate_problem_type))
+        .with_state(source)
+}
+
+/// Returns the routes for plain HTTP on a listener that has TLS. Only the probes are answered, so that routers and
+/// supervisors need no change when TLS is turned on.
+pub fn health_only_router<S: AdminSource>(source: Arc<S>) -> Router {
+    let error = "this listener answers only /healthz and /livez without TLS: use https://, or the Unix socket on the \
+                 member's host";
+    Router::new()
+        .route("/healthz", get(health::<S>).fallback(no_method))
+        .route("/livez", get(liveness::<S>).fallback(no_method))
+        .fallback(async move || ApiError::new(StatusCode::FORBIDDEN, error))
+        .layer(middleware::from_fn(negotiate_problem_type))
+        .with_state(source)
+}
+
+/// Lists the members as this member sees them.
+#[utoipa::path(get, tag = "member", path = "/v1/members", responses((status = 200, description = "The members", body = Members)))]
+pub(crate) async fn members<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Members> {
+    Json(source.members().await)
+}
+
+/// Lists the services and their backends.
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/v1/services",
+    params(("wait" = Option<bool>, Query, description = "Wait for every member's current counts, which can take seconds")),
+    responses((status = 200, description = "The services", body = Services, headers(("ETag" = String, description = "The catalog's entity tag"))))
+)]
+pub(crate) async fn services<S: AdminSource>(State(source): State<Arc<S>>, query: RawQuery) -> Response {
+    let services = source.services(freshness(&query)).await;
+    let etag = services.catalog.as_ref().map(|catalog| catalog.etag.clone());
+    with_etag(large_response(|| Json(services)).await, etag.as_deref())
+}
+
+/// Summarises the member and its cluster: readiness, members, VIPs, unhealthy backends, overrides and the last reload.
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/v1/status",
+    params(("wait" = Option<bool>, Query, description = "Wait for every member's current counts, which can take seconds")),
+    responses((status = 200, description = "The overview, also if the member is not ready", body = Overview))
+)]
+pub(crate) async fn status<S: AdminSource>(State(source): State<Arc<S>>, query: RawQuery) -> Json<Overview> {
+    Json(source.overview(freshness(&query)).await)
+}
+
+/// Reads the `wait` parameter. Others are ignored, as earlier versions did.
+fn freshness(RawQuery(query): &RawQuery) -> Freshness {
+    let waits = query.iter().flat_map(|query| query.split('&')).any(|parameter| parameter == "wait=true");
+    if waits { Freshness::Current } else { Freshness::Recent }
+}
+
+/// Lists the latest changes that this member noticed, oldest first.
+#[utoipa::path(get, tag = "member", path = "/v1/changes", responses((status = 200, description = "The changes", body = Changes)))]
+pub(crate) async fn changes<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Changes> {
+    Json(source.changes())
+}
+
+/// Explains where a flow's packets go, and by which rule.
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/v1/explain",
+    params(
+        ("src" = String, Query, description = "The client's address and port", example = "198.51.100.7:1234"),
+        ("dst" = String, Query, description = "The VIP and port", example = "192.0.2.1:80"),
+        ("protocol" = Option<String>, Query, description = "`tcp` (default) or `udp`", example = "tcp"),
+    ),
+    responses(
+        (status = 200, description = "The flow's holders, backend and verdict", body = Explain),
+        (status = 400, description = "A parameter is missing or invalid", body = Problem),
+    )
+)]
+pub(crate) async fn explain<S: AdminSource>(
+    State(source): State<Arc<S>>,
+    query: Result<Query<HashMap<String, String>>, QueryRejection>,
+) -> Result<Json<Explain>, ApiError> {
+    let Query(query) = query.map_err(|_| ApiError::new(StatusCode::BAD_REQUEST, "invalid query string: use the form /v1/explain?src=198.51.100.7:1234&dst=192.0.2.1:80&protocol=tcp"))?;
+    let flow = flow(&query)?;
+    Ok(Json(source.explain(flow).await))
+}
+
+/// Reports whether routers may send packets to this member.
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/healthz",
+    security(()),
+    responses(
+        (status = 200, description = "The member is ready", body = Health),
+        (status = 503, description = "The member is not ready; `reasons` lists why", body = Health),
+    )
+)]
+pub(crate) async fn health<S: AdminSource>(State(source): State<Arc<S>>) -> (StatusCode, Json<Health>) {
+    let health = source.health();
+    let status = if health.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, Json(health))
+}
+
+/// Reports whether the daemon's loops are running. A supervisor restarts a member that keeps failing this probe.
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/livez",
+    security(()),
+    responses(
+        (status = 204, description = "No part of the daemon has stalled, although the member may not be ready"),
+        (status = 503, description = "A part of the daemon has not run for 2 s", body = Problem),
+    )
+)]
+pub(crate) async fn liveness<S: AdminSource>(State(source): State<Arc<S>>) -> Result<StatusCode, ApiError> {
+    let stalled = source.stalled();
+    if stalled.is_empty() {
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    let error = format!("stalled: {}; restart this member if that lasts", stalled.join(", "));
+    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error))
+}
+
+/// Returns the metrics, in the Prometheus text format or as OpenMetrics.
+#[utoipa::path(get, tag = "member", path = "/metrics", responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
+pub(crate) async fn metrics_text<S: AdminSource>(
+    State(source): State<Arc<S>>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let format = Format::wanted(accepted(&headers));
+    match exposition::text(source.metrics().await, format) {
+        // `Vary` keeps HTTP caches from serving one format to a client that requested the other.
+        Ok(text) => {
+            let headers = [(header::CONTENT_TYPE, format.content_type()), (header::VARY, "accept")];
+            Ok((headers, text).into_response())
+        }
+        Err(_) => Err(ApiError::bug("cannot encode the metrics")),
+    }
+}
+
+async fn description() -> Json<utoipa::openapi::OpenApi> {
+    Json(Description::openapi())
+}
+
+/// Serves the web page to browsers. Clients that do not accept HTML get the list of routes, as for any unknown path.
+async fn index(headers: HeaderMap) -> Response {
+    let mut answer =
+        if accepts(&headers, "text/html") { page::INDEX.answer() } else { no_route().await.into_response() };
+    answer.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
+    answer
+}
+
+async fn no_route() -> ApiError {
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name} or /v1/services/{name}/backends/{address}";
+    ApiError::new(StatusCode::NOT_FOUND, error)
+}
+
+async fn no_method() -> ApiError {
+    let error = "this route accepts only GET: to change services, run `phalanx apply`; for other settings, edit the configuration file and run `phalanx reload`";
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, error)
+}
+
+fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {
+    let known = ["src", "dst", "protocol"];
+    if let Some(unknown) = query.keys().find(|key| !known.contains(&key.as_str())) {
+        return Err(ApiError::bad_parameter(
+            unknown,
+            format!("unknown parameter {unknown}: use src, dst and protocol"),
+        ));
+    }
+    let source = socket(query, "src", "198.51.100.7:1234")?;
+    let destination = socket(query, "dst", "192.0.2.1:80")?;
+    if source.is_ipv4() != destination.is_ipv4() {
+        return Err(ApiError::bad_parameter(
+            "dst",
+            "src and dst have different address families: give both as IPv4 or both as IPv6",
+        ));
+    }
+    let protocol = match query.get("protocol").map(String::as_str) {
+        None | Some("tcp") => 6,
+        Some("udp") => 17,
+        Some(other) => {
+            return Err(ApiError::bad_parameter(
+                "protocol",
+                format!("unknown protocol {other}: use tcp or udp"),
+            ));
+        }
+    };
+    Ok(FlowQuery { source, destination, protocol })
+}
+
+fn socket(query: &HashMap<String, String>, parameter: &str, example: &str) -> Result<SocketAddr, ApiError> {
+    let Some(text) = query.get(parameter) else {
+        return Err(ApiError::bad_parameter(
+            parameter,
+            format!("{parameter} is missing: add, for example, {parameter}={example}"),
+        ));
+    };
+    // Servers that listen on IPv6 log their IPv4 clients as ::ffff:198.51.100.7 (RFC 4291 §2.5.5.2).
+    let parsed = text.parse::<SocketAddr>();
+    parsed.map(|socket| SocketAddr::new(socket.ip().to_canonical(), socket.port())).map_err(|_| {
+        ApiError::bad_parameter(
+            parameter,
+            format!(
+                "{parameter} is not an address with a port: use the form {example} or [2001:db8::7]:1234"
+            ),
+        )
+    })
+}

@@ -1,0 +1,170 @@
+//! Decides from the API's responses whether a drain has finished, for `phalanx drain --wait`.
+
+use std::net::IpAddr;
+
+use phalanx_admin::{BackendKey, BackendStatus, Members, Services};
+
+/// The state of a drain. Each variant has a sentence for the operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DrainProgress {
+    /// Connections remain, or have not been counted since the drain began.
+    Waiting(String),
+    /// No connection was counted, but some may be hidden.
+    Uncertain(String),
+    /// The drain has finished: no connection remains.
+    Done(String),
+    /// The drain is not expected to finish, so waiting for it is pointless.
+    Failed(String),
+}
+
+/// A backend, or all backends on one address, with the identity of their service, which survives a rename.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DrainedBackend {
+    service: (IpAddr, u16, String),
+    name: BackendKey,
+}
+
+impl DrainedBackend {
+    /// Finds the backend that a drain request named.
+    pub(crate) fn find(services: &Services, service: Option<&str>, backend: &str) -> Option<Self> {
+        let name: BackendKey = backend.parse().ok()?;
+        let found = services.services.iter().find(|one| {
+            service.is_none_or(|service| one.name == service)
+                && one
+                    .backends
+                    .iter()
+                    .any(|backend| name.selects(backend.key()) && backend.overridden.is_some())
+        })?;
+        Some(Self { service: (found.address, found.port, found.protocol.clone()), name })
+    }
+
+    /// Identifies a backend that was removed from `service`, and is therefore listed only while it has connections.
+    pub(crate) fn removed(services: &Services, service: &str, backend: &str) -> Option<Self> {
+        let name: BackendKey = backend.parse().ok()?;
+        let found = services.services.iter().find(|one| one.name == service)?;
+        Some(Self { service: (found.address, found.port, found.protocol.clone()), name })
+    }
+
+    /// Evaluates a response that was requested `elapsed_ms` after all members had applied the drain.
+    pub(crate) fn progress(&self, services: &Services, elapsed_ms: u64) -> DrainProgress {
+        let Self { service: (vip, port, protocol), name } = self;
+        let Some(coverage) = &services.coverage else {
+            return DrainProgress::Uncertain(
+                "the daemon does not count the cluster's connections: is it older than this command?"
+                    .to_owned(),
+            );
+        };
+        let mut services = services.services.iter();
+        let service = services.find(|one| (&one.address, &one.port, &one.protocol) == (vip, port, protocol));
+        let backends = service.into_iter().flat_map(|service| &service.backends);
+        let backends: Vec<&BackendStatus> = backends.filter(|one| name.selects(one.key())).collect();
+        if let Some(backend) = backends.iter().find(|backend| !backend.drain && backend.weight > 0) {
+            return DrainProgress::Failed(format!(
+                "{} takes new connections again: its drain was cleared or has expired",
+                backend.key()
+            ));
+        }
+        let (mut active, mut closing, mut before_deadline) = (0, 0, 0);
+        for backend in backends {
+            let usage = backend.usage.unwrap_or_default();
+            active += usage.active;
+            closing += usage.closing;
+            if backend.overridden.as_ref().is_none_or(|set| set.resets_in_ms != Some(0)) {
+                before_deadline += usage.active + usage.finishing;
+            }
+        }
+        let counts = format!("{name}: {active} active, {closing} closing");
+        if active > 0 && before_deadline == 0 {
+            DrainProgress::Done(format!(
+                "{name} has reached its drain deadline; its remaining connections ({active}) end with their next packet"
+            ))
+        } else if before_deadline > 0 || coverage.age_ms > elapsed_ms {
+            DrainProgress::Waiting(counts)
+        } else if coverage.complete {
+            DrainProgress::Done(format!("{name} has no active connections ({closing} closing)"))
+        } else {
+            DrainProgress::Uncertain(format!("{counts}, but {}", coverage.warnings.join("; ")))
+        }
+    }
+}
+
+impl DrainProgress {
+    /// Evaluates the drain of the member that has this ID or IPv4 address.
+    pub(crate) fn of_member(members: &Members, id: u32) -> Self {
+        let by_address =
+            || members.members.iter().find(|member| member.address == IpAddr::from(id.to_be_bytes()));
+        let Some(member) = members.members.iter().find(|member| member.id == id).or_else(by_address) else {
+            return Self::Failed("the member is no longer in the cluster".to_owned());
+        };
+        let id = member.id;
+        if member.weight == 0 && member.rows_owned == 0 && members.pending_view.is_none() {
+            Self::Done(format!("member {id} owns no connections"))
+        } else if member.overridden.is_none() {
+            Self::Failed(format!("the drain of member {id} was cleared or has expired"))
+        } else if members.members.iter().all(|member| member.weight == 0) {
+            Self::Failed(format!("member {id} keeps its connections, because no other member can own them"))
+        } else {
+            Self::Waiting(format!("member {id} is transferring its connections"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use phalanx_admin::{AdminSource as _, Coverage, Freshness, Usage};
+    use phalanx_testkit::admin::Fake;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn backend_is_drained_only_by_a_complete_and_later_count_of_zero() {
+        let mut idle = Arc::new(Fake { ready: true }).services(Freshness::Current).await;
+        idle.coverage = Some(Coverage { age_ms: 100, complete: true, ..Coverage::default() });
+        idle.services[0].backends[0].drain = true;
+        idle.services[0].backends[0].usage = Some(Usage { closing: 81, ..Usage::default() });
+        assert_eq!(DrainedBackend::find(&idle, Some("dns"), "10.0.2.21"), None);
+        let drained = DrainedBackend::find(&idle, None, "10.0.2.21").unwrap();
+        let progress = |change: fn(&mut Services)| {
+            let mut services = idle.clone();
+            change(&mut services);
+            format!("{:?}", drained.progress(&services, 500))
+        };
+        fn usage(services: &mut Services) -> &mut Usage {
+            services.services[0].backends[0].usage.as_mut().unwrap()
+        }
+        assert_eq!(progress(|_| {}), r#"Done("10.0.2.21 has no active connections (81 closing)")"#);
+        assert_eq!(progress(|all| usage(all).active = 2), r#"Waiting("10.0.2.21: 2 active, 81 closing")"#);
+        assert!(progress(|all| usage(all).finishing = 1).starts_with("Waiting"));
+        assert!(progress(|all| all.coverage.as_mut().unwrap().age_ms = 501).starts_with("Waiting"));
+        assert!(progress(|all| all.coverage.as_mut().unwrap().complete = false).starts_with("Uncertain"));
+        assert!(progress(|all| all.coverage = None).starts_with("Uncertain"));
+        assert!(progress(|all| all.services[0].backends[0].drain = false).starts_with("Failed"));
+        let renamed = progress(|all| (all.services[0].name, usage(all).active) = ("www".into(), 1));
+        assert!(renamed.starts_with("Waiting"), "{renamed}");
+        let overdue = progress(|all| {
+            usage(all).active = 1;
+            all.services[0].backends[0].overridden.as_mut().unwrap().resets_in_ms = Some(0);
+        });
+        assert!(overdue.starts_with("Done") && overdue.contains("deadline"), "{overdue}");
+    }
+
+    #[tokio::test]
+    async fn address_waits_for_all_of_its_nat_backends() {
+        let mut services = Arc::new(Fake { ready: true }).services(Freshness::Current).await;
+        services.coverage = Some(Coverage { complete: true, ..Coverage::default() });
+        let backends = &mut services.services[0].backends;
+        let backend = |(port, active)| BackendStatus {
+            port: Some(port),
+            drain: true,
+            usage: Some(Usage { active, ..Usage::default() }),
+            ..backends[0].clone()
+        };
+        *backends = [(8080, 0), (8081, 2), (8082, 3)].map(backend).into();
+        let progress = |name| DrainedBackend::find(&services, None, name).unwrap().progress(&services, 0);
+        assert_eq!(progress("10.0.2.21"), DrainProgress::Waiting("10.0.2.21: 5 active, 0 closing".into()));
+        assert!(matches!(progress("10.0.2.21:8080"), DrainProgress::Done(_)));
+        assert!(matches!(progress("10.0.2.21:8081"), DrainProgress::Waiting(_)));
+    }
+}

@@ -1,0 +1,66 @@
+//! Formats the output of `phalanx connections`.
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+
+use phalanx_admin::{ConnectionStatus, Connections};
+use phalanx_config::counted;
+
+use super::{columns, dash, rough_duration};
+
+/// Formats the connections as a table, followed by their number and by what the list lacks.
+pub(crate) fn connections(answer: &Connections) -> String {
+    let head = ["protocol", "client", "service", "address", "backend", "state", "idle", "owner", "backup"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    rows.extend(answer.connections.iter().map(row));
+    let listed = answer.connections.len();
+    let mut out = if listed == 0 { String::new() } else { columns(&rows) };
+    let matched = counted(answer.matched as usize, "connection", "connections");
+    let _ = if listed == 0 || listed as u64 == answer.matched {
+        writeln!(out, "{matched}")
+    } else {
+        writeln!(out, "{listed} of {matched}; use filters or --limit to see others")
+    };
+    for warning in &answer.coverage.warnings {
+        let _ = writeln!(out, "warning: {warning}");
+    }
+    out
+}
+
+fn row(connection: &ConnectionStatus) -> Vec<String> {
+    let ConnectionStatus { client, service, backup, second_backup, .. } = connection;
+    let backups: Vec<String> = backup.iter().chain(second_backup).map(u32::to_string).collect();
+    vec![
+        connection.protocol.clone(),
+        SocketAddr::new(client.address, client.port).to_string(),
+        dash(service.name.as_deref().unwrap_or_default()),
+        SocketAddr::new(service.address, service.port).to_string(),
+        connection.backend.key().to_string(),
+        connection.state.as_str().to_owned(),
+        // Without spaces in a cell, `awk` and `sort` can split the line.
+        rough_duration(connection.idle_ms).replace(' ', ""),
+        connection.owner.to_string(),
+        dash(&backups.join(",")),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_is_followed_by_the_total_and_warnings() {
+        let mut answer = phalanx_testkit::admin::connections();
+        assert_eq!(
+            connections(&answer),
+            "protocol  client             service  address       backend    state        idle  owner  backup\n\
+             tcp       198.51.100.7:1234  web      192.0.2.1:80  10.0.2.21  established  1m5s  1      2,3\n\
+             1 of 86 connections; use filters or --limit to see others\n"
+        );
+        answer.matched = 1;
+        assert!(connections(&answer).ends_with("2,3\n1 connection\n"));
+        (answer.connections, answer.matched) = (Vec::new(), 0);
+        answer.coverage.warnings.push("member 2 is absent".into());
+        assert_eq!(connections(&answer), "0 connections\nwarning: member 2 is absent\n");
+    }
+}

@@ -1,0 +1,263 @@
+//! The output of `phalanx status` and `phalanx reload`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use phalanx_admin::{Overview, Reload, ReloadTrigger, Takeover, TakeoverState, VipStatus};
+
+use super::{columns, dash, down, now_ms, overridden, rough_duration};
+
+/// The most lines of one list, so that the status of a large site still fits on a screen or two.
+const MAX_LINES: usize = 12;
+
+/// Formats the overview as one screen.
+pub(crate) fn status(overview: &Overview) -> String {
+    status_at(overview, now_ms())
+}
+
+/// Formats the result of a reload: a summary, and then one line per error, warning and ignored setting.
+pub(crate) fn reload(reload: &Reload) -> (String, Vec<String>) {
+    let summary = if reload.applied {
+        format!("reloaded {}", reload.file)
+    } else {
+        "reload refused; the previous configuration stays in force".to_owned()
+    };
+    let mut details = reload.errors.clone();
+    details.extend(reload.warnings.iter().map(|warning| format!("warning: {warning}")));
+    if !reload.needs_restart.is_empty() {
+        details.push(format!("warning: not applied until a restart: {}", reload.needs_restart.join(", ")));
+    }
+    (summary, details)
+}
+
+fn status_at(overview: &Overview, now_ms: u64) -> String {
+    let Overview { cluster, local, version, forwarder, health, .. } = overview;
+    let readiness = match (health.ready, health.safe_to_lose) {
+        (false, _) => "NOT READY",
+        (true, false) => "ready, not safe to lose",
+        (true, true) => "ready, safe to lose",
+    };
+    let mut out = format!("member {local} of cluster {cluster}: {readiness}\n");
+    for reason in &health.reasons {
+        let _ = writeln!(out, "  {reason}");
+    }
+    let _ =
+        writeln!(out, "version {version}, {forwarder} forwarder, up {}", rough_duration(overview.uptime_ms));
+    let _ = writeln!(out, "services: {}, backends: {}", overview.services, overview.backends);
+    if let Some(usage) = &overview.usage {
+        let _ = writeln!(
+            out,
+            "cluster connections: {} active, {} closing, {:.0} new per second",
+            usage.active, usage.closing, usage.rates.connections_per_second
+        );
+    }
+    if let Some(replies) = overview.nat_replies {
+        let _ = writeln!(out, "NAT replies translated by this member: {replies}");
+    }
+    if !overview.drops.is_empty() {
+        let drops: Vec<String> =
+            overview.drops.iter().map(|drop| format!("{} {}", drop.packets, drop.reason)).collect();
+        let _ = writeln!(out, "packets dropped by this member: {}", drops.join(", "));
+    }
+    let _ = write!(out, "\n{}\n{}\n{}", members(overview), vips(overview), takeovers(&overview.takeovers));
+
+    let unhealthy = overview.unhealthy.iter().map(|backend| {
+        let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms);
+        format!("{} {}: {down}", backend.service, backend.key())
+    });
+    out += &list("unhealthy backends", unhealthy.collect());
+    let overrides = overview.overrides.iter().map(|set| {
+        let subject = match (&set.service, set.backend) {
+            (Some(service), Some(backend)) => format!("{service} {backend}"),
+            _ => format!("member {}", set.member.unwrap_or_default()),
+        };
+        format!("{subject}: {}", overridden(&set.overridden, now_ms))
+    });
+    out += &list("overrides", overrides.collect());
+    if let Some(catalog) = &overview.catalog {
+        if !catalog.lagging.is_empty() {
+            out += &list(
+                "lagging members",
+                catalog.lagging.iter().map(|member| member.reason.clone()).collect(),
+            );
+        }
+        if !catalog.conflicts.is_empty() {
+            out += &list("service conflicts", catalog.conflicts.clone());
+        }
+    }
+    match &overview.last_reload {
+        None => out += "last reload: none since the start\n",
+        Some(last) => {
+            let result = if last.applied { "applied" } else { "REFUSED" };
+            let ago = rough_duration(now_ms.saturating_sub(last.at_ms));
+            let by = if last.trigger == ReloadTrigger::Signal { "SIGHUP" } else { "admin API" };
+            let _ = write!(out, "last reload: {result} {ago} ago ({by})\n{}", indented(&reload(last).1));
+        }
+    }
+    let uncounted = overview.coverage.iter().flat_map(|coverage| &coverage.warnings);
+    let warnings = overview.warnings.iter().chain(&health.notes).chain(uncounted);
+    let warnings: Vec<String> =
+        warnings.filter(|warning| !health.reasons.contains(warning)).cloned().collect();
+    if !warnings.is_empty() {
+        out += &list("warnings", warnings);
+    }
+    out
+}
+
+fn members(overview: &Overview) -> String {
+    let head = ["member", "address", "state", "weight", "version", "uptime", "active"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for member in &overview.members {
+        rows.push(vec![
+            format!("{}{}", member.id, if member.id == overview.local { "*" } else { "" }),
+            member.address.to_string(),
+            if member.liveness == "alive" { member.state.clone() } else { member.liveness.to_uppercase() },
+            member.weight.to_string(),
+            dash(&member.version),
+            member.uptime_ms.map_or_else(|| "?".to_owned(), rough_duration),
+            member.usage.map_or_else(|| "?".to_owned(), |usage| usage.active.to_string()),
+        ]);
+    }
+    for lost in overview.lost.iter().filter(|lost| overview.members.iter().all(|member| member.id != lost.id))
+    {
+        let address = lost.address.map_or_else(|| "?".to_owned(), |address| address.to_string());
+        rows.push(vec![lost.id.to_string(), address, format!("LOST {} ago", rough_duration(lost.lost_ms))]);
+    }
+    columns(&rows)
+}
+
+/// Lists the VIPs. If there are too many, those that no member advertises come first.
+fn vips(overview: &Overview) -> String {
+    let mut vips: Vec<&VipStatus> = overview.vips.iter().collect();
+    if vips.len() > MAX_LINES {
+        vips.sort_by_key(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty());
+    }
+    let mut rows = vec![vec!["VIP".to_owned(), "advertised by".to_owned()]];
+    let name = |vip: &VipStatus| format!("{}{}", vip.address, if vip.gateway { " (gateway)" } else { "" });
+    rows.extend(vips.iter().take(MAX_LINES).map(|vip| vec![name(vip), advertisers(vip)]));
+    columns(&rows) + &omitted(vips.len())
+}
+
+fn advertisers(vip: &VipStatus) -> String {
+    let protocol = if vip.address.is_ipv4() { "ARP" } else { "NDP" };
+    let mut ways: Vec<String> =
+        vip.answered_by.iter().map(|id| format!("member {id} ({protocol})")).collect();
+    if !vip.routed_by.is_empty() {
+        let ids: Vec<String> = vip.routed_by.iter().map(u32::to_string).collect();
+        ways.push(format!("member{} {} (routes)", if ids.len() == 1 { "" } else { "s" }, ids.join(", ")));
+    }
+    match (ways.is_empty(), &vip.reason) {
+        (false, _) => ways.join(", "),
+        (true, Some(reason)) => format!("no member ({reason})"),
+        (true, None) => "no member".to_owned(),
+    }
+}
+
+/// Lists the takeovers by previous load balancer. The services that still need it come first.
+fn takeovers(takeovers: &[Takeover]) -> String {
+    let mut by_previous: BTreeMap<IpAddr, Vec<&Takeover>> = BTreeMap::new();
+    for takeover in takeovers {
+        by_previous.entry(takeover.previous).or_default().push(takeover);
+    }
+    let is_safe = |takeover: &&Takeover| takeover.state == TakeoverState::Safe;
+    let mut out = String::new();
+    for (previous, mut services) in by_previous {
+        services.sort_by_key(is_safe);
+        let advice = if services.iter().all(is_safe) { "safe to retire" } else { "keep it running" };
+        let lines: Vec<String> =
+            services.iter().map(|one| format!("{}: {}", one.service, one.summary)).collect();
+        let _ = write!(out, "takeover from {previous}: {advice}\n{}", indented(&lines));
+    }
+    out
+}
+
+fn list(title: &str, lines: Vec<String>) -> String {
+    let count = if lines.is_empty() { "none".to_owned() } else { lines.len().to_string() };
+    format!("{title}: {count}\n{}", indented(&lines))
+}
+
+fn indented(lines: &[String]) -> String {
+    let shown = lines.iter().take(MAX_LINES).fold(String::new(), |out, line| out + "  " + line + "\n");
+    shown + &omitted(lines.len())
+}
+
+fn omitted(count: usize) -> String {
+    match count.saturating_sub(MAX_LINES) {
+        0 => String::new(),
+        more => format!("  and {more} more; --json lists all\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use phalanx_admin::{AdminSource as _, Freshness};
+    use phalanx_testkit::admin::{Fake, takeover};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn status_is_one_screen() {
+        let mut overview = Arc::new(Fake { ready: false }).overview(Freshness::Current).await;
+        let expected = "\
+member 1 of cluster lab: NOT READY
+  the forwarder is not responding
+version 0.3.0, xdp forwarder, up 1d 2h
+services: 1, backends: 1
+cluster connections: 5 active, 81 closing, 0 new per second
+
+member  address    state        weight  version  uptime  active
+1*      10.0.1.11  active       100     0.3.0    1d 2h   5
+2       ?          LOST 5s ago
+
+VIP        advertised by
+192.0.2.1  member 1 (ARP), members 1, 3 (routes)
+
+unhealthy backends: 1
+  web 10.0.2.21: down for 4m 59s: status 503 instead of 200
+overrides: none
+last reload: REFUSED 1m ago (SIGHUP)
+  phalanx.toml:7: member.wieght: unknown field
+";
+        assert_eq!(status_at(&overview, 300_000), expected);
+
+        overview.catalog = Some(crate::text::tests::troubled_catalog());
+        let text = status_at(&overview, 300_000);
+        let lists = "lagging members: 1\n  member 3 has a full disk\nservice conflicts: 1\n  the file also defines web\n";
+        assert!(text.contains(lists), "{text}");
+        overview.catalog = None;
+
+        // A VIP that nobody advertises is not cut off by the limit.
+        overview.vips = vec![overview.vips[0].clone(); 1000];
+        overview.vips[999] =
+            VipStatus { answered_by: None, routed_by: Vec::new(), ..overview.vips[0].clone() };
+        let text = status_at(&overview, 300_000);
+        assert!(
+            text.contains("no member") && text.contains("and 988 more") && text.lines().count() < 40,
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn previous_load_balancer_can_be_retired_only_when_all_its_services_are_safe() {
+        let (web, mail) = (takeover("web", TakeoverState::Safe), takeover("mail", TakeoverState::Quiet));
+        let other = Takeover { previous: [10, 0, 1, 6].into(), ..takeover("ftp", TakeoverState::Safe) };
+        assert_eq!(
+            takeovers(&[web, other, mail]),
+            "takeover from 10.0.1.5: keep it running\n  mail: Quiet\n  web: Safe\n\
+             takeover from 10.0.1.6: safe to retire\n  ftp: Safe\n"
+        );
+    }
+
+    #[tokio::test]
+    async fn status_shows_drops_nat_replies_and_gateways() {
+        let mut overview = Arc::new(Fake { ready: true }).overview(Freshness::Current).await;
+        overview.drops = vec![phalanx_admin::DropCount { reason: "source_not_allowed".into(), packets: 12 }];
+        (overview.nat_replies, overview.vips[0].gateway) = (Some(7), true);
+        let text = status(&overview);
+        let counters = "NAT replies translated by this member: 7\npackets dropped by this member: 12 source_not_allowed\n";
+        assert!(text.contains(counters) && text.contains("192.0.2.1 (gateway)  member 1"), "{text}");
+    }
+}

@@ -1,0 +1,364 @@
+//! A daemon with fixed responses, for tests of the admin API's server and clients.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use phalanx_admin::*;
+use phalanx_config::{DocumentFormat, ServiceDefinition, ServiceDefinitions, Validator};
+
+/// Stands in for the daemon.
+pub struct Fake {
+    /// Whether the member is ready.
+    pub ready: bool,
+}
+
+fn usage() -> Usage {
+    Usage { active: 5, closing: 81, ..Usage::default() }
+}
+
+/// The result of every reload.
+pub fn refused_reload() -> Reload {
+    Reload {
+        applied: false,
+        file: "phalanx.toml".into(),
+        at_ms: 240_000,
+        trigger: ReloadTrigger::Signal,
+        errors: vec!["phalanx.toml:7: member.wieght: unknown field".into()],
+        warnings: Vec::new(),
+        needs_restart: Vec::new(),
+    }
+}
+
+/// A list with one established connection.
+pub fn connections() -> Connections {
+    let connection = ConnectionStatus {
+        protocol: "tcp".into(),
+        client: ConnectionClient { address: [198, 51, 100, 7].into(), port: 1234 },
+        service: ConnectionService { name: Some("web".into()), address: [192, 0, 2, 1].into(), port: 80 },
+        backend: ConnectionBackend { address: [10, 0, 2, 21].into(), port: None },
+        state: ConnectionState::Established,
+        idle_ms: 65_000,
+        owner: 1,
+        backup: Some(2),
+        second_backup: Some(3),
+    };
+    Connections { connections: vec![connection], matched: 86, coverage: Coverage::default() }
+}
+
+/// A takeover from 10.0.1.5, whose summary is the name of its state.
+pub fn takeover(service: &str, state: TakeoverState) -> Takeover {
+    Takeover {
+        service: service.into(),
+        previous: [10, 0, 1, 5].into(),
+        state,
+        connections: 0,
+        quiet_ms: Some(1000),
+        idle_timeout_ms: 900_000,
+        missing: Vec::new(),
+        summary: format!("{state:?}"),
+    }
+}
+
+impl AdminSource for Fake {
+    async fn connections(self: Arc<Self>, _: ConnectionQuery) -> Result<Connections, Refusal> {
+        Ok(connections())
+    }
+
+    async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
+        let (version, uptime_ms) = ("0.3.0".to_owned(), 93_784_000);
+        Overview {
+            cluster: "lab".into(),
+            local: 1,
+            version: version.clone(),
+            forwarder: "xdp".into(),
+            uptime_ms,
+            health: self.health(),
+            warnings: Vec::new(),
+            members: vec![MemberOverview {
+                id: 1,
+                address: "10.0.1.11".parse().unwrap(),
+                state: "active".into(),
+                liveness: "alive".into(),
+                weight: 100,
+                version,
+                uptime_ms: Some(uptime_ms),
+                usage: Some(usage()),
+            }],
+            lost: vec![LostMember { id: 2, address: None, lost_ms: 5000 }],
+            vips: vec![VipStatus {
+                address: "192.0.2.1".parse().unwrap(),
+                gateway: false,
+                answered_by: Some(1),
+                routed_by: vec![1, 3],
+                advertised: true,
+                reason: None,
+            }],
+            services: 1,
+            backends: 1,
+            catalog: None,
+            unhealthy: vec![UnhealthyBackend {
+                service: "web".into(),
+                address: "10.0.2.21".parse().unwrap(),
+                port: None,
+                reason: Some("status 503 instead of 200".into()),
+                down_since_ms: Some(1000),
+            }],
+            overrides: Vec::new(),
+            takeovers: Vec::new(),
+            drops: Vec::new(),
+            nat_replies: None,
+            last_reload: Some(refused_reload()),
+            usage: Some(usage()),
+            coverage: Some(Coverage::default()),
+            history: vec![Rates::default()],
+        }
+    }
+
+    async fn reload(self: Arc<Self>) -> Result<Reload, Refusal> {
+        Ok(refused_reload())
+    }
+
+    async fn members(self: Arc<Self>) -> Members {
+        Members {
+            cluster: "lab".into(),
+            local: 1,
+            view_digest: "00000000000000ff".into(),
+            pending_view: None,
+            warnings: Vec::new(),
+            members: vec![MemberStatus {
+                id: 1,
+                address: "10.0.1.11".parse().unwrap(),
+                site: "a".into(),
+                weight: 100,
+                state: "active".into(),
+                liveness: "alive".into(),
+                boot: u64::MAX,
+                generation: 3,
+                cache: false,
+                version: "0.1.0".into(),
+                admin_address: None,
+                view_digest: "00000000000000ff".into(),
+                waits: None,
+                ready: false,
+                flows: 7,
+                unprotected_flows: 2,
+                rows_owned: 65_536,
+                rows_backed_up: 0,
+                answers_for: vec!["192.0.2.1".parse().unwrap()],
+                overridden: None,
+            }],
+            lost: vec![LostMember { id: 2, address: None, lost_ms: 5000 }],
+            sites: vec![],
+        }
+    }
+
+    async fn services(self: Arc<Self>, freshness: Freshness) -> Services {
+        let warnings = vec!["member 2 did not report its counts".to_owned()];
+        Services {
+            catalog: Some(CatalogStatus { etag: "c1".into(), ..CatalogStatus::default() }),
+            vips: vec![VipStatus {
+                address: "192.0.2.1".parse().unwrap(),
+                gateway: false,
+                answered_by: Some(1),
+                routed_by: vec![2],
+                advertised: false,
+                reason: Some("not ready".into()),
+            }],
+            coverage: (freshness == Freshness::Current).then(|| Coverage { warnings, ..Coverage::default() }),
+            services: vec![ServiceStatus {
+                name: "web".into(),
+                source: ServiceSource::File,
+                address: "192.0.2.1".parse().unwrap(),
+                port: 80,
+                protocol: "tcp".into(),
+                method: "ipip".into(),
+                last_port: None,
+                gateway: None,
+                affinity_prefix: None,
+                allowed_sources: Vec::new(),
+                takeover: None,
+                fail_open: true,
+                uses_spares: false,
+                announcement: Some(Announcement { announced: false, reason: Some("not ready".into()) }),
+                answered_by: Some(1),
+                traffic: None,
+                usage: Some(usage()),
+                backends: vec![BackendStatus {
+                    address: "10.0.2.21".parse().unwrap(),
+                    port: None,
+                    weight: 100,
+                    drain: false,
+                    removed: false,
+                    spare: false,
+                    health: BackendHealth::Unhealthy,
+                    reason: Some("status 503 instead of 200".into()),
+                    down_since_ms: Some(1_700_000_000_000),
+                    flows: 7,
+                    usage: Some(usage()),
+                    traffic: Some(Traffic {
+                        packets: 3,
+                        bytes: 3000,
+                        connections: 1,
+                        packets_per_second: 0.6,
+                        bytes_per_second: 600.5,
+                        connections_per_second: 0.2,
+                    }),
+                    overridden: Some(Override {
+                        says: "drain".into(),
+                        file: Some("weight 100".into()),
+                        author: "alice".into(),
+                        member: 2,
+                        at_ms: 1_766_192_728_000,
+                        ends_in_ms: None,
+                        resets_in_ms: Some(7),
+                    }),
+                }],
+            }],
+        }
+    }
+
+    fn changes(&self) -> Changes {
+        let (at_ms, text) = (1_766_192_728_000, "member 2 is responding again".into());
+        Changes { changes: vec![Change { number: 7, at_ms, level: ChangeLevel::Info, text }] }
+    }
+
+    async fn explain(self: Arc<Self>, flow: FlowQuery) -> Explain {
+        Explain {
+            source: flow.source,
+            destination: flow.destination,
+            protocol: flow.protocol_name().into(),
+            service: None,
+            ports: None,
+            source_allowed: None,
+            affinity: None,
+            translated_to: None,
+            previous: None,
+            hash: "0123456789abcdef".into(),
+            row: 0xcdef,
+            site: None,
+            ranking: Vec::new(),
+            owner: Some(1),
+            backup: None,
+            second_backup: None,
+            acting_owner: Some(1),
+            slot: None,
+            consistent_backend: None,
+            recorded_backend: None,
+            deviates: false,
+            spares: Vec::new(),
+            holders: Vec::new(),
+            silent: Vec::new(),
+            verdict: "passed to the kernel: it matches no service".into(),
+        }
+    }
+
+    fn stalled(&self) -> Vec<&'static str> {
+        if self.ready { vec![] } else { vec!["the forwarder"] }
+    }
+
+    fn health(&self) -> Health {
+        let reasons = if self.ready { vec![] } else { vec!["the forwarder is not responding".to_owned()] };
+        Health { ready: self.ready, safe_to_lose: false, reasons, notes: Vec::new() }
+    }
+
+    async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
+        match action {
+            Action::Drain(Order { member: Some(1), .. }) => {
+                Ok(Done { done: "member 1 is drained".into(), ..Done::default() })
+            }
+            Action::Drain(_) | Action::Undrain(_) | Action::Weight(_) => {
+                Err(Refusal::Unknown("member", "no such member: the only member is 1".into()))
+            }
+            Action::Leave(LeaveOrder { force: false, .. }) => {
+                Err(Refusal::Conflict("this is the last member: use --force".into()))
+            }
+            Action::Leave(order) => Ok(Done {
+                done: "this member is leaving".into(),
+                warnings: vec!["done".into()],
+                broken: order.wait.then_some(7),
+            }),
+        }
+    }
+
+    async fn metrics(self: Arc<Self>) -> Vec<Sample> {
+        vec![
+            Sample::new(&metrics::PACKETS, &["forward"], 10),
+            Sample::new(&metrics::UNPROTECTED_FLOWS, &[], 2),
+            Sample::new(&metrics::PACKETS, &["hand_off"], u64::MAX),
+            Sample::new(&metrics::BACKEND_HEALTHY, &["we\"b", "10.0.2.21"], 1),
+        ]
+    }
+}
+
+thread_local! {
+    /// The edits that reached the [`Fake`]. Each test has its own thread.
+    static EDITS: RefCell<Vec<EditRequest>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Returns and forgets the edits that this thread has sent to a [`Fake`].
+pub fn take_edits() -> Vec<EditRequest> {
+    EDITS.take()
+}
+
+/// The definition of the only applied service.
+pub const WEB: &str = "[[service]]\nname = \"web\"\naddress = \"192.0.2.1\"\nport = 80\nprotocol = \"tcp\"\nmethod = \"ipip\"\n\
+                   [[service.backend]]\naddress = \"10.0.2.21\"\nweight = 5\n";
+
+/// Parses a document that must be valid.
+pub fn definitions(text: &str, format: DocumentFormat) -> Vec<ServiceDefinition> {
+    let services = Validator::default().services(text, format).unwrap().value;
+    services.iter().map(phalanx_config::ServiceSpec::definition).collect()
+}
+
+/// Refuses edits of the services `invalid`, `stale` and `busy`, and accepts all others.
+impl CatalogSource for Fake {
+    async fn edit(&self, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
+        EDITS.with_borrow_mut(|edits| edits.push(request.clone()));
+        let service = match &request.edit {
+            Edit::Apply { .. } => "web",
+            Edit::PutService { service, .. }
+            | Edit::RemoveService { service }
+            | Edit::PutBackend { service, .. }
+            | Edit::RemoveBackend { service, .. } => service,
+        };
+        let error =
+            FieldError { field: "service.port".into(), line: 3, message: "must be at least 1".into() };
+        let fields = vec![FieldChange { field: "weight".into(), old: None, new: Some("5".into()) }];
+        let backends = vec![BackendChange { backend: "10.0.2.21".into(), kind: ChangeKind::Added, fields }];
+        let change =
+            ServiceChange { service: service.into(), kind: ChangeKind::Updated, fields: vec![], backends };
+        let lagging = vec![LaggingMember { member: 2, reason: "member 2 did not reply".into() }];
+        match service {
+            "invalid" => Err(EditRefusal::Invalid(vec![error.clone(), error])),
+            "stale" => Err(EditRefusal::Precondition("the service has changed".into())),
+            "busy" => Err(EditRefusal::Other(Refusal::Conflict("the service has connections".into()))),
+            _ => Ok(Tagged {
+                value: EditResult {
+                    dry_run: request.dry_run,
+                    changes: vec![change],
+                    lagging,
+                    warnings: vec![],
+                },
+                etag: Some("e2".into()),
+            }),
+        }
+    }
+
+    async fn export(&self, sources: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
+        let text = if sources.contains(&ServiceSource::Api) { WEB } else { "" };
+        Tagged {
+            value: ServiceDefinitions { service: definitions(text, DocumentFormat::Toml) },
+            etag: Some("c1".into()),
+        }
+    }
+
+    fn definition(&self, service: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
+        match service {
+            "web" => Ok(Tagged {
+                value: definitions(WEB, DocumentFormat::Toml).remove(0),
+                etag: Some("s1".into()),
+            }),
+            _ => Err(Refusal::Unknown("service", "no such service".into())),
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Test support that several crates share.
+//!
+//! Invariant: product crates list this crate only under `[dev-dependencies]`, so the program never contains it.
+
+pub mod admin;
+pub mod config;
+pub mod conformance;
+pub mod detection_trial;
+pub mod harness;
+pub mod in_memory;

@@ -4,7 +4,7 @@
 //! are rewritten in place, in the headroom that `PACKET_RESERVE` provides.
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,6 +14,8 @@ use phalanx_flow::packet::{FrameBuf, HEADROOM};
 use phalanx_forwarder::engine::{GROUP, Prefetcher};
 use phalanx_forwarder::rewrite::{Merged, Offload};
 use phalanx_netlink::BpfInstruction;
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 /// The size of a block of the receive ring. It holds several merged frames of 64 kB.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -74,20 +76,11 @@ impl Ring {
             tp_feature_req_word: 0,
         };
         set_option(&socket, libc::PACKET_RX_RING, &request)?;
+        let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: this creates a new shared mapping of the ring at an address that the kernel chooses.
         let memory = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                BLOCK_BYTES * blocks,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_SHARED,
-                socket.as_raw_fd(),
-                0,
-            )
-        };
-        if memory == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
+            mmap(std::ptr::null_mut(), BLOCK_BYTES * blocks, access, MapFlags::SHARED, &socket, 0)
+        }?;
         let memory = NonNull::new(memory.cast()).ok_or_else(|| io::Error::other("mapped at address 0"))?;
         let ring = Self { socket: Arc::new(socket), memory, blocks, next: 0 };
         bind(&ring.socket, interface, libc::ETH_P_ALL as u16)?;
@@ -122,7 +115,7 @@ impl Ring {
 impl Drop for Ring {
     fn drop(&mut self) {
         // SAFETY: `open` created the mapping with this length, and no `Block` outlives its ring.
-        unsafe { libc::munmap(self.memory.as_ptr().cast(), BLOCK_BYTES * self.blocks) };
+        let _ = unsafe { munmap(self.memory.as_ptr().cast(), BLOCK_BYTES * self.blocks) };
     }
 }
 
@@ -308,13 +301,7 @@ pub(crate) fn vnet_header(offload: Offload) -> [u8; VNET_HEADER] {
 
 /// Opens an unbound packet socket, which receives nothing yet.
 pub(crate) fn packet_socket() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes no pointers.
-    let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor is new and has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+    Ok(socket_with(AddressFamily::PACKET, SocketType::RAW, SocketFlags::CLOEXEC, None)?)
 }
 
 /// Binds a packet socket to an interface. With protocol 0 it receives nothing.

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::UdpSocket;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
@@ -18,6 +18,8 @@ use phalanx_forwarder::engine::{Engine, Prefetcher};
 use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
 use phalanx_forwarder::{Drop as Reason, STALE_AFTER};
 use phalanx_netlink::RoutedSender;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::sockopt::socket_error;
 
 use crate::interfaces::NewRing;
 use crate::offloads::big_tcp::BigTcp;
@@ -25,7 +27,7 @@ use crate::receive_ring::{Block, Ring};
 use crate::transmit::Transmit;
 
 /// An idle thread wakes at this interval to update its heartbeat and check the stop flag.
-const WAKE_MS: i32 = 100;
+const WAKE_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
 /// The number of frames that share one reading of the forwarding plan, clock and lease.
 const BATCH: usize = 64;
@@ -147,31 +149,20 @@ impl Worker {
     }
 
     fn wait(&self) {
-        let fds = self.rings.iter().map(|(_, ring)| ring.socket().as_raw_fd());
-        let fds = fds.chain(self.reassembled.iter().map(AsRawFd::as_raw_fd));
-        let mut polled: Vec<libc::pollfd> =
-            fds.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 }).collect();
-        // SAFETY: the pointer and length are those of `polled`.
-        let ready = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, WAKE_MS) };
-        if ready > 0 && polled.iter().any(|fd| fd.revents & (libc::POLLERR | libc::POLLNVAL) != 0) {
+        let fds = self.rings.iter().map(|(_, ring)| ring.socket().as_fd());
+        let fds = fds.chain(self.reassembled.iter().map(AsFd::as_fd));
+        let mut polled: Vec<_> = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+        let _ = poll(&mut polled, Some(&WAKE_INTERVAL));
+        if polled.iter().any(|fd| fd.revents().intersects(PollFlags::ERR | PollFlags::NVAL)) {
             // An interface that went down reports an error once, but a removed one does so for ever. Sleep to avoid a
             // busy loop.
             for fd in &polled {
-                take_error(fd.fd);
+                // Reading the pending error clears it.
+                let _ = socket_error(fd);
             }
             std::thread::sleep(Duration::from_millis(1));
         }
     }
-}
-
-/// Clears a socket's pending error.
-fn take_error(fd: RawFd) {
-    let mut error: libc::c_int = 0;
-    let mut length = size_of_val(&error) as libc::socklen_t;
-    // SAFETY: the pointer and length are those of `error`.
-    unsafe {
-        libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, (&raw mut error).cast(), &raw mut length)
-    };
 }
 
 /// Processes all frames of a block. They are sent in place, so the caller must keep the block until it has flushed.

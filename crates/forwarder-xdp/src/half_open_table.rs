@@ -4,13 +4,13 @@
 //! A killed daemon therefore leaves no lock behind, and a lookup needs no system call.
 
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering, fence};
 
 use aya::maps::MapData;
 use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, flow_hash};
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 use crate::abi::{Change, change};
 use crate::apply::Apply;
@@ -48,20 +48,10 @@ impl HalfOpen {
             ));
         }
         let sets = info.max_entries();
+        let bytes = size_of::<HalfOpenSet>() * sets as usize;
         // SAFETY: the kernel chooses an unused address, so the mapping replaces no existing memory.
-        let table = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                size_of::<HalfOpenSet>() * sets as usize,
-                libc::PROT_READ,
-                libc::MAP_SHARED,
-                map.fd().as_fd().as_raw_fd(),
-                0,
-            )
-        };
-        if table == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
+        let table =
+            unsafe { mmap(std::ptr::null_mut(), bytes, ProtFlags::READ, MapFlags::SHARED, map.fd(), 0) }?;
         let table = NonNull::new(table.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(Self { table, sets, seed, apply })
     }
@@ -115,9 +105,7 @@ impl HalfOpen {
 impl Drop for HalfOpen {
     fn drop(&mut self) {
         // SAFETY: this is the mapping from `open`, and no reference to it outlives `self`.
-        unsafe {
-            libc::munmap(self.table.as_ptr().cast(), size_of::<HalfOpenSet>() * self.sets as usize);
-        }
+        let _ = unsafe { munmap(self.table.as_ptr().cast(), size_of::<HalfOpenSet>() * self.sets as usize) };
     }
 }
 

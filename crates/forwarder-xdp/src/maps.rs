@@ -7,6 +7,7 @@ use aya::Ebpf;
 use aya::maps::{MapData, RingBuf};
 use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, FlowState, Row};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::abi::{
     Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
@@ -267,8 +268,6 @@ pub(crate) fn ring(ebpf: &mut Ebpf, name: &str) -> io::Result<RingBuf<MapData>> 
 
 /// Reads the program's clock, `CLOCK_MONOTONIC_COARSE`, in milliseconds. It continues across restarts of the daemon.
 pub(crate) fn now_ms() -> u64 {
-    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `now` is a valid `timespec` that outlives the call.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut now) };
+    let now = clock_gettime(ClockId::MonotonicCoarse);
     now.tv_sec.unsigned_abs() * 1_000 + now.tv_nsec.unsigned_abs() / 1_000_000
 }

@@ -1,6 +1,7 @@
 //! The committed BPF object, and the code that loads it into the kernel.
 
 use std::borrow::Cow;
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -109,7 +110,7 @@ fn check_kernel(supports: impl Fn(BpfHelper) -> Result<bool, ProgramError>) -> R
             Ok(false) => return Err(StartError::Kernel { kernel: kernel_release(), feature, since }),
             Err(error) => {
                 let message = chain(&error);
-                return Err(if is_permission(&message) {
+                return Err(if is_permission(&error) {
                     StartError::Permission(message)
                 } else {
                     StartError::system("probe the kernel's BPF features", io::Error::other(message))
@@ -120,8 +121,12 @@ fn check_kernel(supports: impl Fn(BpfHelper) -> Result<bool, ProgramError>) -> R
     Ok(())
 }
 
-fn is_permission(message: &str) -> bool {
-    message.contains("Operation not permitted") || message.contains("Permission denied")
+/// Returns true if the kernel's `EPERM` or `EACCES` is among the error's causes.
+fn is_permission(error: &(dyn Error + 'static)) -> bool {
+    let causes = std::iter::successors(Some(error), |&error| error.source());
+    causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// The maps whose size depends on the configuration, each with its `max_entries`.
@@ -192,7 +197,7 @@ pub(crate) fn load(
     }
     let mut ebpf = loader.load(&bytes).map_err(|error| {
         let message = chain(&error);
-        if is_permission(&message) {
+        if is_permission(&error) {
             StartError::Permission(message)
         } else {
             StartError::Object { path: path.clone(), message }

@@ -8,14 +8,12 @@
 //! ```
 //! A running daemon locks the directory, so that no other process adopts or removes its contents.
 
-use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use aya::maps::{MapData, MapInfo};
+use rustix::fs::{FlockOperation, FsWord, flock, statfs};
 
 use crate::abi::{CpuCounters, VERSION};
 use crate::maps::{CACHE, COUNTERS, PINNED_MAPS, pinned_maps};
@@ -28,7 +26,7 @@ const SERVICES: &str = "SERVICES";
 /// The standard mount point of the BPF file system.
 const BPF_FS: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` (`include/uapi/linux/magic.h`).
-const BPF_FS_MAGIC: i64 = 0xcafe_4a11;
+const BPF_FS_MAGIC: FsWord = 0xcafe_4a11;
 
 /// Returns a member's default pin directory below `/sys/fs/bpf`, and mounts the BPF file system if necessary. Returns
 /// `None` if it cannot be mounted.
@@ -52,12 +50,7 @@ fn file_name(name: &str) -> String {
 }
 
 fn is_bpf_fs(path: &Path) -> bool {
-    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return false };
-    // SAFETY: `statfs` is plain old data, for which all zeros is a valid value.
-    let mut status: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: both pointers are valid during the call.
-    let done = unsafe { libc::statfs(path.as_ptr(), &raw mut status) };
-    done == 0 && status.f_type as i64 == BPF_FS_MAGIC
+    statfs(path).is_ok_and(|status| status.f_type == BPF_FS_MAGIC)
 }
 
 /// An exclusive lock on a pin directory. It is released on drop, or when the process ends.
@@ -70,10 +63,7 @@ impl Lock {
     /// Takes the lock. Fails with `WouldBlock` if another process holds it.
     fn take(pins: &Path) -> io::Result<Self> {
         let directory = File::open(pins)?;
-        // SAFETY: the descriptor is open during the call.
-        if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        flock(&directory, FlockOperation::NonBlockingLockExclusive)?;
         Ok(Self { _directory: directory })
     }
 }

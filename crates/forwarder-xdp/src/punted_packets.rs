@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, UdpSocket};
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -24,6 +24,7 @@ use phalanx_flow::{
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame, WaitingFrames};
 use phalanx_forwarder::rewrite::{self, Scratch};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::abi::{PuntHeader, punt};
 use crate::interfaces::Interfaces;
@@ -34,7 +35,7 @@ use crate::sender::Sender;
 use crate::writer::Names;
 
 /// The poll timeout while packets are queued. Otherwise there is none.
-const BUSY_WAIT_MS: i32 = 5;
+const BUSY_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
 /// The maximum number of packets taken from one source before the others get a turn.
 const BATCH: usize = 256;
 
@@ -76,14 +77,11 @@ impl Worker {
         let mut datagram = vec![0; usize::from(u16::MAX)];
         loop {
             let idle = handler.packets.is_empty() && handler.fragments.waiting().next().is_none();
-            let sources =
-                [rings[0].as_raw_fd(), rings[1].as_raw_fd(), hand_offs.as_raw_fd(), stop.as_raw_fd()];
-            let mut ready = sources.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
-            let wait = if idle { -1 } else { BUSY_WAIT_MS };
-            // SAFETY: `ready` outlives the call, and the length passed is its own.
-            unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, wait) };
+            let sources = [rings[0].as_fd(), rings[1].as_fd(), hand_offs.as_fd(), stop.as_fd()];
+            let mut ready = sources.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+            let _ = poll(&mut ready, (!idle).then_some(&BUSY_WAIT));
             let [.., stopped] = ready;
-            if stopped.revents != 0 {
+            if !stopped.revents().is_empty() {
                 return;
             }
             for ring in &mut rings {

@@ -15,6 +15,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, Row};
 use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
+use rustix::thread::{MembarrierCommand, membarrier};
 
 use crate::abi::{
     BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_NAT_REPLIES,
@@ -670,10 +671,7 @@ fn hop(next_hop: Option<NextHop>, egresses: &Egresses) -> Hop {
 /// Blocks until all packets that are currently being processed are finished.
 pub(crate) fn wait_for_packets() {
     // MEMBARRIER_CMD_GLOBAL waits for an RCU grace period (`kernel/sched/membarrier.c`), and a program runs within one.
-    const GLOBAL: libc::c_int = 1;
-    // SAFETY: the system call takes no pointers.
-    let result = unsafe { libc::syscall(libc::SYS_membarrier, GLOBAL, 0, 0) };
-    if result < 0 {
+    if membarrier(MembarrierCommand::Global).is_err() {
         // The command is unavailable with `nohz_full`. A packet takes only microseconds, so a sleep is enough.
         std::thread::sleep(std::time::Duration::from_millis(50));
     }

@@ -297,8 +297,7 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
 
 fn prepare(args: &LabArgs) -> Result<LabOptions> {
     let options = args.options()?;
-    // SAFETY: `geteuid` has no preconditions.
-    if options.forwarder == ForwarderKind::Xdp && unsafe { libc::geteuid() } != 0 {
+    if options.forwarder == ForwarderKind::Xdp && !rustix::process::geteuid().is_root() {
         bail!(
             "XDP programs cannot be loaded from a user namespace: run the lab as root, or without --forwarder xdp"
         );

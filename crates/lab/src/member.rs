@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 
 use phalanx_forwarder::ForwarderKind;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::metrics::ADMIN;
 use super::netns::Netns;
@@ -306,7 +307,7 @@ impl Member {
 
     /// Pauses the member's process with SIGSTOP.
     pub fn pause(&mut self) -> Result<()> {
-        self.signal(libc::SIGSTOP)?;
+        self.signal(Signal::STOP)?;
         self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
             ProcessState::Running(child) => ProcessState::Paused(child),
             other => other,
@@ -316,7 +317,7 @@ impl Member {
 
     /// Resumes the member's process with SIGCONT.
     pub fn resume(&mut self) -> Result<()> {
-        self.signal(libc::SIGCONT)?;
+        self.signal(Signal::CONT)?;
         self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
             ProcessState::Paused(child) => ProcessState::Running(child),
             other => other,
@@ -326,7 +327,7 @@ impl Member {
 
     /// Sends SIGTERM, which starts a graceful leave. Does not wait for it.
     pub fn leave(&mut self) -> Result<()> {
-        self.signal(libc::SIGTERM)?;
+        self.signal(Signal::TERM)?;
         self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
             ProcessState::Running(child) | ProcessState::Paused(child) => ProcessState::Leaving(child),
             other => other,
@@ -338,22 +339,18 @@ impl Member {
     pub fn reload(&self) -> Result<()> {
         let begins = self.started.map(|at| SIGNAL_SETUP_TIME.saturating_sub(at.elapsed()));
         std::thread::sleep(begins.unwrap_or_default());
-        self.signal(libc::SIGHUP)
+        self.signal(Signal::HUP)
     }
 
-    fn signal(&self, signal: i32) -> Result<()> {
+    fn signal(&self, signal: Signal) -> Result<()> {
         let (ProcessState::Running(child) | ProcessState::Paused(child) | ProcessState::Leaving(child)) =
             &self.process_state
         else {
             return Ok(());
         };
-        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID has not been reused.
-        if unsafe { libc::kill(child.id().cast_signed(), signal) } == 0 {
-            Ok(())
-        } else {
-            Err(std::io::Error::last_os_error())
-                .with_context(|| format!("cannot send signal {signal} to member {}", self.id))
-        }
+        // The child has not been reaped, so its PID has not been reused.
+        kill_process(Pid::from_child(child), signal)
+            .with_context(|| format!("cannot send signal {} to member {}", signal.as_raw(), self.id))
     }
 
     /// Checks whether the process has exited. Returns a description of the exit, unless it was a successful graceful

@@ -6,6 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
+use rustix::process::{Resource, Rlimit, getegid, geteuid, getrlimit, setrlimit};
 
 /// Set in the environment when the program re-executes itself in a user namespace.
 const MARK: &str = "PHALANX_LAB_ROOTLESS";
@@ -15,8 +16,7 @@ const MARK: &str = "PHALANX_LAB_ROOTLESS";
 ///
 /// Call this while the process has only one thread.
 pub fn become_root() -> Result<()> {
-    // SAFETY: these calls have no preconditions and cannot fail.
-    let (uid, gid) = unsafe { (libc::geteuid(), libc::getegid()) };
+    let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
     if uid == 0 {
         return Ok(());
     }
@@ -41,27 +41,17 @@ pub fn become_root() -> Result<()> {
 
 /// Raises the limit on open files as far as possible, and fails if it stays below `wanted`.
 pub fn raise_file_limit(wanted: u64) -> Result<()> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the pointer is to a live rlimit.
-    if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
-        return Err(io::Error::last_os_error()).context("cannot read the open file limit");
-    }
-    if limit.rlim_max < wanted {
+    // `None` means unlimited.
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    if let Some(maximum) = maximum.filter(|maximum| *maximum < wanted) {
         // Root can raise the hard limit too.
-        let raised = libc::rlimit { rlim_cur: wanted, rlim_max: wanted };
-        // SAFETY: the pointer is to a live rlimit.
-        if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) } == 0 {
+        if setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum: Some(wanted) }).is_ok() {
             return Ok(());
         }
         bail!(
-            "the lab needs {wanted} open files and the limit is {}: raise it (ulimit -Hn) or open fewer connections",
-            limit.rlim_max
+            "the lab needs {wanted} open files and the limit is {maximum}: raise it (ulimit -Hn) or open fewer connections"
         );
     }
-    limit.rlim_cur = limit.rlim_max;
-    // SAFETY: the pointer is to a live rlimit.
-    if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } != 0 {
-        return Err(io::Error::last_os_error()).context("cannot raise the open file limit");
-    }
-    Ok(())
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        .context("cannot raise the open file limit")
 }

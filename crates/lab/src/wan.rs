@@ -10,7 +10,6 @@
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
@@ -21,6 +20,7 @@ use phalanx_flow::encap::{GENEVE_LENGTH, GENEVE_PORT};
 use phalanx_flow::key::UDP;
 use phalanx_flow::packet::{Link, PacketKind, parse};
 use phalanx_netlink::Tun;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::chaos::SplitMix64;
 use super::netns::Netns;
@@ -146,14 +146,8 @@ fn relay(ends: &[End], service: IpAddr, delay: Duration, loss: u32, shared: &Rel
 
 /// Waits up to `length` for a packet.
 fn wait(ends: &[End], length: Duration) {
-    let end =
-        |end: &End| libc::pollfd { fd: end.device.as_fd().as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let mut ends: Vec<libc::pollfd> = ends.iter().map(end).collect();
-    let length = libc::timespec { tv_sec: 0, tv_nsec: length.as_nanos() as libc::c_long };
-    // SAFETY: the count is the length of `ends`, and both `ends` and `length` outlive the call.
-    unsafe {
-        libc::ppoll(ends.as_mut_ptr(), ends.len() as libc::nfds_t, &raw const length, std::ptr::null())
-    };
+    let mut ends: Vec<_> = ends.iter().map(|end| PollFd::new(&end.device, PollFlags::IN)).collect();
+    let _ = poll(&mut ends, Timespec::try_from(length).as_ref().ok());
 }
 
 /// Returns the client packet that `packet` is or encapsulates, if any.

@@ -3,13 +3,15 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::io::Errno;
 
 use crate::neighbour::{Neighbour, parse_notification};
 use crate::{Error, Result};
@@ -73,33 +75,29 @@ pub struct Waker(Arc<OwnedFd>);
 
 impl Waker {
     pub(crate) fn new() -> io::Result<Self> {
-        // SAFETY: the call takes no pointers.
-        let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
+        Ok(Self(Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?)))
+    }
+
+    /// Waits for a wake-up, a signal, or one of `others` to become readable, at most for `timeout`.
+    pub(crate) fn wait(&self, others: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<()> {
+        let descriptors = [self.0.as_fd()].into_iter().chain(others.iter().copied());
+        let mut polled: Vec<_> = descriptors.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+        // A timeout beyond the range of `Timespec` is as good as none.
+        match poll(&mut polled, Timespec::try_from(timeout).as_ref().ok()) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
         }
-        // SAFETY: the descriptor was just created and has no other owner.
-        Ok(Self(Arc::new(unsafe { OwnedFd::from_raw_fd(fd) })))
-    }
-
-    /// The descriptor to poll.
-    pub(crate) fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
-    }
-
-    /// Consumes all pending wake-ups.
-    pub(crate) fn clear(&self) {
-        let mut count = [0_u8; 8];
-        // SAFETY: reading an eventfd writes eight bytes, which is the size of `count`.
-        unsafe { libc::read(self.0.as_raw_fd(), count.as_mut_ptr().cast(), count.len()) };
+        if !polled[0].revents().is_empty() {
+            // One read consumes all pending wake-ups.
+            let _ = rustix::io::read(&self.0, &mut [0; 8]);
+        }
+        Ok(())
     }
 
     /// Interrupts the current wait, or the next one if none is in progress.
     pub fn wake(&self) {
-        let one = 1_u64.to_ne_bytes();
-        // SAFETY: the call reads the eight bytes of `one`, which outlives it. It fails only if 2^64 wake-ups are
-        // pending.
-        unsafe { libc::write(self.0.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+        // The write fails only if 2^64 wake-ups are pending.
+        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
     }
 }
 
@@ -156,27 +154,7 @@ impl Monitor {
     pub fn wait(&mut self, timeout: Duration) -> Result<Changes> {
         let error =
             |source| Error::Socket { operation: "subscribe to rtnetlink notifications".to_owned(), source };
-        let mut polled = [self.socket.as_raw_fd(), self.waker.as_raw_fd()].map(|fd| libc::pollfd {
-            fd,
-            events: libc::POLLIN,
-            revents: 0,
-        });
-        // Round up, so that the call never times out early.
-        let milliseconds = i32::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(i32::MAX);
-        // SAFETY: the pointer and length are those of `polled`, whose descriptors are open as long as `self` lives.
-        let ready = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, milliseconds) };
-        if ready < 0 {
-            let source = io::Error::last_os_error();
-            // A signal is not a change. The caller checks its own flags and calls again.
-            return if source.kind() == io::ErrorKind::Interrupted {
-                Ok(Changes::default())
-            } else {
-                Err(error(source))
-            };
-        }
-        if polled[1].revents != 0 {
-            self.waker.clear();
-        }
+        self.waker.wait(&[self.socket.as_fd()], timeout).map_err(error)?;
         self.drain().map_err(error)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::time::Duration;
 
 use socket2::{Domain, SockFilter, Socket, Type};
@@ -99,21 +99,7 @@ impl DiscoverySocket {
 
     /// Waits until there is a packet or a wake-up, or one of `others` is readable, at most for `timeout`.
     pub fn wait(&self, others: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<()> {
-        let own = [self.arp.as_raw_fd(), self.ipv6.as_raw_fd(), self.waker.as_raw_fd()];
-        let descriptors = own.into_iter().chain(others.iter().map(AsRawFd::as_raw_fd));
-        let mut polled: Vec<_> =
-            descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 }).collect();
-        let milliseconds = i32::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(i32::MAX);
-        // SAFETY: the pointer and length are those of `polled`, whose descriptors are borrowed for the call.
-        let ready = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, milliseconds) };
-        if ready < 0 {
-            let error = io::Error::last_os_error();
-            return if error.kind() == io::ErrorKind::Interrupted { Ok(()) } else { Err(error) };
-        }
-        if polled[2].revents != 0 {
-            self.waker.clear();
-        }
-        Ok(())
+        self.waker.wait(&[&[self.arp.as_fd(), self.ipv6.as_fd()], others].concat(), timeout)
     }
 
     /// The next packet, without waiting; `None` if there is none.

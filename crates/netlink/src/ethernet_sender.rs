@@ -4,7 +4,9 @@
 //! interfaces that have none.
 
 use std::io;
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 /// Length of an Ethernet header.
 const HEADER: usize = 14;
@@ -19,13 +21,7 @@ pub struct FrameSender(OwnedFd);
 impl FrameSender {
     /// Opens the socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
-        // SAFETY: the call takes no pointers.
-        let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0) };
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the descriptor was just created and has no other owner.
-        Ok(Self(unsafe { OwnedFd::from_raw_fd(fd) }))
+        Ok(Self(socket_with(AddressFamily::PACKET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?))
     }
 
     /// Sends a frame without blocking. The interface's MAC address replaces the frame's source address.

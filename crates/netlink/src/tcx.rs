@@ -6,9 +6,12 @@ mod cbpf_to_ebpf;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::Mac;
 use crate::tc::BpfInstruction;
@@ -168,10 +171,7 @@ impl Tcx {
             return operation();
         }
         let enter = || {
-            // SAFETY: the descriptor is open during the call, which affects only this thread.
-            if unsafe { libc::setns(self.namespace.as_raw_fd(), libc::CLONE_NEWNET) } != 0 {
-                return Err(io::Error::last_os_error());
-            }
+            move_into_link_name_space(self.namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             operation()
         };
         std::thread::scope(|scope| scope.spawn(enter).join())
@@ -289,8 +289,6 @@ unsafe fn bpf<T>(command: libc::c_int, attributes: &mut T) -> io::Result<libc::c
 
 /// The monotonic clock, which BPF programs read with `bpf_ktime_get_ns`.
 fn monotonic_now() -> Duration {
-    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes one `timespec` to `now`. It cannot fail, because this clock always exists.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
+    let now = clock_gettime(ClockId::Monotonic);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }

@@ -14,6 +14,8 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use anyhow::{Context as _, Result};
 use phalanx_host::DeliveryDevice;
 use phalanx_netlink::{Mac, Netlink, Tun, Veth, capture_ipv4};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::retry_on_intr;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::output::print_error;
@@ -93,7 +95,7 @@ pub fn run(args: &DecapArgs) -> Result<()> {
     if let Some(problem) = device.ipv6_problem() {
         print_error(&format!("phalanx decap: warning: {problem}"));
     }
-    pump(&mut sources, &mut sink)
+    pump(&sources, &mut sink)
 }
 
 /// Lets an IPv6 UDP socket receive datagrams with a zero checksum. Tunnels send these (RFC 6935 §5), because the inner
@@ -138,20 +140,17 @@ impl Source {
     }
 }
 
-fn pump(sources: &mut [Source], sink: &mut Sink) -> Result<()> {
-    let mut polls: Vec<libc::pollfd> = sources
-        .iter()
-        .map(|source| libc::pollfd { fd: source.socket.as_raw_fd(), events: libc::POLLIN, revents: 0 })
-        .collect();
+fn pump(sources: &[Source], sink: &mut Sink) -> Result<()> {
+    let mut polls: Vec<_> = sources.iter().map(|source| PollFd::new(&source.socket, PollFlags::IN)).collect();
     let mut packet = vec![0; PACKET_BYTES];
     loop {
-        wait(&mut polls)?;
-        for (source, poll) in sources.iter_mut().zip(&polls) {
-            if poll.revents == 0 {
+        retry_on_intr(|| poll(&mut polls, None)).context("cannot wait for packets")?;
+        for (source, poll) in sources.iter().zip(&polls) {
+            if poll.revents().is_empty() {
                 continue;
             }
             for _ in 0..BURST {
-                let length = match source.socket.read(&mut packet) {
+                let length = match (&source.socket).read(&mut packet) {
                     Ok(length) => length,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // Raw and UDP sockets also report ICMP errors for packets that they sent, but these sockets send
@@ -163,20 +162,6 @@ fn pump(sources: &mut [Source], sink: &mut Sink) -> Result<()> {
                     let _ = sink.deliver(inner);
                 }
             }
-        }
-    }
-}
-
-fn wait(polls: &mut [libc::pollfd]) -> Result<()> {
-    loop {
-        // SAFETY: the pointer and the count are those of one live slice.
-        let ready = unsafe { libc::poll(polls.as_mut_ptr(), polls.len() as libc::nfds_t, -1) };
-        if ready >= 0 {
-            return Ok(());
-        }
-        let error = io::Error::last_os_error();
-        if error.kind() != io::ErrorKind::Interrupted {
-            return Err(error).context("cannot wait for packets");
         }
     }
 }

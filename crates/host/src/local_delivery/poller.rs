@@ -1,9 +1,11 @@
 //! A thread that waits for one descriptor and a timer.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// The interval of [`Event::Tick`]. It is below TCP's initial retransmission timeout of 1 s, so a fault that a tick
 /// repairs costs a new connection one retransmission at most.
@@ -38,20 +40,14 @@ impl Poller {
                     tick = Instant::now() + TICK;
                     has_failed = handle(&source, Event::Tick).is_err();
                 }
-                // poll(2) skips negative descriptors.
-                let watched = if has_failed { -1 } else { source.as_fd().as_raw_fd() };
-                let mut polls = [stopped.as_raw_fd(), watched].map(|fd| libc::pollfd {
-                    fd,
-                    events: libc::POLLIN,
-                    revents: 0,
-                });
-                let timeout = tick.saturating_duration_since(Instant::now()).as_millis() as libc::c_int + 1;
-                // SAFETY: the pointer and the count are those of one live array.
-                unsafe { libc::poll(polls.as_mut_ptr(), polls.len() as libc::nfds_t, timeout) };
-                if polls[0].revents != 0 {
+                let mut polls = [PollFd::new(&stopped, PollFlags::IN), PollFd::new(&source, PollFlags::IN)];
+                let watched = if has_failed { &mut polls[..1] } else { &mut polls[..] };
+                let timeout = Timespec::try_from(tick.saturating_duration_since(Instant::now()));
+                let _ = poll(watched, timeout.as_ref().ok());
+                if !polls[0].revents().is_empty() {
                     return;
                 }
-                if polls[1].revents != 0 {
+                if !polls[1].revents().is_empty() {
                     has_failed = handle(&source, Event::Readable).is_err();
                 }
             }

@@ -392,11 +392,8 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8], mut handle: impl FnMut(SocketA
 
 /// Raises this thread's priority if permitted, so that a busy host does not answer probes late and become suspected.
 fn raise_priority() {
-    // On Linux the nice value is per thread, and 0 selects the calling thread (setpriority(2)).
-    // SAFETY: the call takes no pointers.
-    let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, MEMBERSHIP_NICE) };
-    if status != 0 {
-        let error = std::io::Error::last_os_error();
+    // On Linux the nice value is per thread, and `None` selects the calling thread (setpriority(2)).
+    if let Err(error) = rustix::process::setpriority_process(None, MEMBERSHIP_NICE) {
         tracing::debug!(%error, "cannot raise the priority of the membership thread");
     }
 }

@@ -192,10 +192,9 @@ export async function perform(call, send) {
 function outcome({ status, text }) {
   if (status !== 200) {
     /** @type {import('./api').ErrorBody & { errors?: import('./api').FieldError[] }} */
-    const { error, errors } = JSON.parse(text);
+    const { error, errors, forcible } = JSON.parse(text);
     if (errors) return { stage: "confirm", tone: "bad", sentences: errors.map(({ field, message }) => (field ? `${field}: ${message}` : message)) };
-    const { message, forcible } = refusal(error);
-    return { stage: forcible ? "refused" : "confirm", tone: "bad", sentences: [message] };
+    return { stage: forcible ? "refused" : "confirm", tone: "bad", sentences: [forcible ?? error] };
   }
   /** @type {import('./api').Done | import('./api').EditResult} */
   const result = JSON.parse(text);
@@ -205,13 +204,4 @@ function outcome({ status, text }) {
   const changes = result.changes.flatMap(({ service, backends }) => backends.map(({ backend, kind }) => `Backend ${backend} of ${service} was ${kind}.`));
   const problems = [...result.lagging.map(({ reason }) => reason), ...result.warnings];
   return { stage: "done", tone: problems.length > 0 ? "warn" : "good", sentences: [...changes, ...problems] };
-}
-
-/**
- * Removes an error's last clause if it suggests the CLI's `--force`, and reports whether the action can be forced.
- * @param {string} error
- */
-export function refusal(error) {
-  const message = error.replace(/[;:,][^;:,]*--force\b[^;:,]*$/, "");
-  return { message, forcible: message !== error };
 }

@@ -144,6 +144,7 @@ async function explain() {
   const destination = vip.endsWith(":") ? vip + input("service-port").value.trim() : vip;
   const query = new URLSearchParams({ src: model.client(input("client").value, input("port").value), dst: destination, protocol });
   let error = "";
+  let isClientInvalid = false;
   /** @type {ReturnType<typeof view.explanation>} */
   let shown = { facts: [], holders: [] };
   try {
@@ -151,13 +152,16 @@ async function explain() {
     if (status === 200) {
       shown = view.explanation(JSON.parse(text));
     } else {
-      error = /** @type {model.ErrorBody} */ (JSON.parse(text)).error.replace(/^src/, "the client").replace(/^dst/, "the service");
+      const body = /** @type {model.ErrorBody} */ (JSON.parse(text));
+      isClientInvalid = body.parameter === "src";
+      // The form has other names for the two parameters.
+      error = body.error.replace(/\bsrc\b/, "the client").replace(/\bdst\b/, "the service");
     }
   } catch {
     error = "no response from this member: try again";
   }
   render(byId("explain-error"), error ? [error] : []);
-  input("client").setAttribute("aria-invalid", String(error.startsWith("the client")));
+  input("client").setAttribute("aria-invalid", String(isClientInvalid));
   if (error) input("client").focus();
   render(byId("facts"), shown.facts);
   render(byId("holders"), shown.holders);

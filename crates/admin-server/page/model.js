@@ -148,7 +148,7 @@ export function transfers(now) {
  */
 export function memberState(member, members) {
   const notes = [member.state];
-  if (member.waits !== null) notes.push(member.waits.startsWith("to ") ? `waiting ${member.waits}` : `changing to ${member.waits}`);
+  if (member.waits !== null) notes.push(member.pending_weight === undefined ? `waiting ${member.waits}` : `changing to weight ${member.pending_weight}`);
   if (member.weight === 0) notes.push(member.overridden ? `drained by ${member.overridden.author}` : "director");
   const differs = member.view_digest !== "" && member.view_digest !== members.view_digest;
   if (member.liveness === "suspect") return { tone: "warn", text: "suspected: not responding" };

@@ -16,7 +16,11 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, error: impl Into<String>) -> Self {
-        Self { status, body: ErrorBody { error: error.into(), parameter: None }, errors: Vec::new() }
+        Self {
+            status,
+            body: ErrorBody { error: error.into(), parameter: None, forcible: None },
+            errors: Vec::new(),
+        }
     }
 
     /// A malformed request, in which this parameter is at fault.
@@ -36,7 +40,7 @@ impl ApiError {
         if errors.len() > 1 {
             message += &format!(" (and {} more in `errors`)", errors.len() - 1);
         }
-        let body = ErrorBody { error: message, parameter: field };
+        let body = ErrorBody { error: message, parameter: field, forcible: None };
         Self { status: StatusCode::UNPROCESSABLE_ENTITY, body, errors }
     }
 
@@ -61,6 +65,11 @@ impl From<Refusal> for ApiError {
             Refusal::Invalid(field, error) => Self::bad_parameter(field, error),
             Refusal::Unknown(field, error) => Self::new(StatusCode::NOT_FOUND, error).about(field),
             Refusal::Conflict(error) => Self::new(StatusCode::CONFLICT, error),
+            Refusal::Forcible { reason, message } => {
+                let mut error = Self::new(StatusCode::CONFLICT, message);
+                error.body.forcible = Some(reason);
+                error
+            }
         }
     }
 }

@@ -102,7 +102,9 @@ async fn livez_names_what_has_stalled() {
 async fn other_routes_and_methods_are_answered_in_json() {
     let (status, body) = ask("GET", "/v2/members", true).await;
     assert_eq!(status, StatusCode::NOT_FOUND);
-    assert!(serde_json::from_str::<ErrorBody>(&body).unwrap().error.contains("/v1/members"));
+    let ErrorBody { error, parameter, .. } = serde_json::from_str(&body).unwrap();
+    // The commands recognise an unknown route by the absent parameter, and those of version 0.3 by this path.
+    assert!(parameter.is_none() && error.contains("/v1/members"));
     let (status, body) = ask("POST", "/v1/members", true).await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
     assert!(serde_json::from_str::<ErrorBody>(&body).unwrap().error.contains("GET"));
@@ -161,6 +163,10 @@ async fn refused_or_malformed_action_explains_why() {
         order(&AccessLevel::ReadWrite, "/v1/weight", "{\"member\": 9, \"weight\": 5}").await;
     let body: ErrorBody = serde_json::from_str(&reply).unwrap();
     assert_eq!((status, body.parameter.as_deref()), (StatusCode::NOT_FOUND, Some("member")));
+    assert_eq!(body.forcible, None);
+    let body: ErrorBody =
+        serde_json::from_str(&order(&AccessLevel::ReadWrite, "/v1/leave", "").await.1).unwrap();
+    assert_eq!(body.forcible.as_deref(), Some("this is the last member"));
     let (status, reply) = ask("GET", "/v1/leave", true).await;
     assert_eq!((status, error_in(&reply).contains("POST")), (StatusCode::METHOD_NOT_ALLOWED, true));
 }

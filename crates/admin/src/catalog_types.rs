@@ -27,6 +27,18 @@ pub struct EditResult {
     pub lagging: Vec<LaggingMember>,
     /// Warnings of one sentence each.
     pub warnings: Vec<String>,
+    /// The same warnings, each with its line as a field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warning_details: Vec<EditWarning>,
+}
+
+/// A warning about a change to the catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EditWarning {
+    /// The line in the request body, starting at 1, or 0 if the warning concerns no particular line.
+    pub line: usize,
+    /// The warning, without its line.
+    pub message: String,
 }
 
 /// The difference in one service.
@@ -106,4 +118,7 @@ pub struct FieldError {
     pub line: usize,
     /// What is wrong and what to do.
     pub message: String,
+    /// True for a last entry that is no error itself, but counts those that were omitted. Absent before version 0.4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counts_omitted: Option<bool>,
 }

@@ -33,6 +33,20 @@ pub enum Refusal {
     Unknown(&'static str, String),
     /// The operator's action is unsafe, or impossible in the cluster's current state.
     Conflict(String),
+    /// The action is unsafe, but `force` overrides the refusal.
+    Forcible {
+        /// The reason, for clients that offer `force` in their own way.
+        reason: String,
+        /// The reason, with the advice to use `--force`.
+        message: String,
+    },
+}
+
+impl Refusal {
+    /// A refusal that `force` overrides. `hint` continues the sentence of `reason`, and names `--force`.
+    pub fn forcible(reason: String, hint: &str) -> Self {
+        Self::Forcible { message: format!("{reason}{hint}"), reason }
+    }
 }
 
 /// How long a request waits for the other members' counts.

@@ -28,6 +28,7 @@ mod catalog_types;
 mod connection_types;
 mod daemon_interface;
 mod duration;
+mod edit_warnings;
 mod endpoint_names;
 pub mod metrics;
 mod orders;
@@ -38,8 +39,8 @@ pub mod types;
 
 pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
 pub use catalog_types::{
-    BackendChange, CatalogStatus, ChangeKind, EditResult, FieldChange, FieldError, LaggingMember,
-    ServiceChange, ServiceSource,
+    BackendChange, CatalogStatus, ChangeKind, EditResult, EditWarning, FieldChange, FieldError,
+    LaggingMember, ServiceChange, ServiceSource,
 };
 pub use connection_types::{
     ConnectionBackend, ConnectionClient, ConnectionQuery, ConnectionService, ConnectionState,

@@ -90,6 +90,9 @@ pub struct MemberStatus {
     pub view_digest: String,
     /// The member's pending change: `to join`, `to leave`, `weight N`, or `to merge` after a partition.
     pub waits: Option<String>,
+    /// The new weight, if the pending change is one of weight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_weight: Option<u32>,
     /// During a planned membership change, whether the member has sent all its records for that change.
     pub ready: bool,
     /// The number of flows that the member holds, as it last reported.
@@ -450,6 +453,9 @@ pub struct Health {
     pub safe_to_lose: bool,
     /// The reasons why the member is not ready, followed by those why it is not safe to lose. Each is one sentence.
     pub reasons: Vec<String>,
+    /// True if one of the reasons is that backups have not acknowledged some flows yet.
+    #[serde(default)]
+    pub awaits_acknowledgements: bool,
     /// Further information that affects neither `ready` nor `safe_to_lose`.
     #[serde(default)]
     pub notes: Vec<String>,
@@ -460,9 +466,12 @@ pub struct Health {
 pub struct ErrorBody {
     /// One sentence that says what is wrong and what to do.
     pub error: String,
-    /// The offending parameter, if there is one.
+    /// The offending parameter, if there is one. With status 404, it is absent only if the route itself is unknown.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub parameter: Option<String>,
+    /// Present if `force` would override the refusal: the same sentence without its advice to use `--force`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forcible: Option<String>,
 }
 
 /// Connections and rates. Each connection is counted once, although several members have its record.

@@ -220,11 +220,11 @@ impl Client {
     }
 }
 
-/// Returns true if a daemon does not know the request's route or method. Every release answers an unknown path with
-/// the list of its routes, which distinguishes that 404 from one for an unknown service or backend.
+/// Returns true if a daemon does not know the request's route or method. In every release, the 404 for an unknown
+/// service, backend or member names its parameter.
 pub(crate) fn lacks_route(response: &Response) -> bool {
-    serde_json::from_slice(response.body()).is_ok_and(|ErrorBody { error, .. }| match response.status() {
-        StatusCode::NOT_FOUND => error.contains("/v1/members"),
+    serde_json::from_slice(response.body()).is_ok_and(|ErrorBody { parameter, .. }| match response.status() {
+        StatusCode::NOT_FOUND => parameter.is_none(),
         status => status == StatusCode::METHOD_NOT_ALLOWED,
     })
 }

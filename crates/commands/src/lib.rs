@@ -11,6 +11,7 @@ mod actions;
 mod catalog;
 mod client;
 mod cluster_support;
+mod compat_v0_3;
 mod connection;
 mod drain_progress;
 mod drain_wait;

@@ -15,6 +15,7 @@ pub(crate) use self::connections::connections;
 pub(crate) use self::explain::explain;
 pub(crate) use self::overview::{reload, status};
 pub(crate) use self::traffic::{rates, stats};
+use crate::compat_v0_3;
 
 mod catalog;
 mod connections;
@@ -38,10 +39,10 @@ pub(crate) fn members(answer: &Members) -> String {
             member.address.to_string(),
             dash(&member.site),
             if member.weight == 0 { "director".to_owned() } else { member.weight.to_string() },
-            match &member.waits {
-                Some(what) if what.starts_with("weight") => format!("{}, waiting for {what}", member.state),
-                Some(what) => format!("{}, waiting {what}", member.state),
-                None => member.state.clone(),
+            match (compat_v0_3::pending_weight(member), &member.waits) {
+                (Some(weight), _) => format!("{}, waiting for weight {weight}", member.state),
+                (None, Some(what)) => format!("{}, waiting {what}", member.state),
+                (None, None) => member.state.clone(),
             },
             member.liveness.clone(),
             member.flows.to_string(),
@@ -282,6 +283,7 @@ mod tests {
             admin_address: None,
             view_digest: digest.into(),
             waits: (id == 2).then(|| "to leave".into()),
+            pending_weight: None,
             ready: id == 1,
             flows: 5,
             unprotected_flows: 0,

@@ -252,12 +252,12 @@ impl Config {
 const MAX_WARNINGS: usize = 20;
 
 /// Keeps the first warnings, and replaces the rest with a line that counts them.
-pub fn first(lines: impl Iterator<Item = String>) -> Vec<String> {
-    let mut lines: Vec<String> = lines.collect();
+pub fn first<T: From<String>>(lines: impl Iterator<Item = T>) -> Vec<T> {
+    let mut lines: Vec<T> = lines.collect();
     if lines.len() > MAX_WARNINGS {
         let more = lines.len() - MAX_WARNINGS;
         lines.truncate(MAX_WARNINGS);
-        lines.push(format!("{more} more warnings not shown"));
+        lines.push(format!("{more} more warnings not shown").into());
     }
     lines
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, FieldError, Refusal, Tags};
+use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, EditWarning, FieldError, Refusal, Tags};
 use phalanx_catalog::Author;
 use phalanx_config::{
-    BackendSpec, Claims, ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceSpec, Validated,
-    Validator, check_limits, first, nearest, parse_socket, shown,
+    BackendSpec, Claims, ConfigError, ConfigErrorKind, ConfigWarning, DocumentFormat, ForwarderKind,
+    ServiceSpec, Validated, Validator, check_limits, first, nearest, parse_socket, shown,
 };
 use phalanx_forwarder::BackendKey;
 
@@ -36,7 +36,7 @@ pub(crate) struct Edited {
     pub(crate) target: Option<String>,
     /// The services in force whose connections the edit puts at risk, as they were before it.
     pub(crate) at_risk: Vec<(ServiceSpec, Risk)>,
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<EditWarning>,
 }
 
 /// Why an edit needs `force` if the service has connections.
@@ -112,7 +112,7 @@ impl Editor<'_> {
     fn desired(
         &self,
         edit: &Edit,
-        warnings: &mut Vec<String>,
+        warnings: &mut Vec<EditWarning>,
     ) -> Result<(Desired, Option<String>), EditRefusal> {
         let service = match edit {
             Edit::Apply { document: Document { text, format }, prune } => {
@@ -195,7 +195,7 @@ impl Editor<'_> {
         applied: &Applied,
         desired: &Desired,
         in_file: &HashSet<String>,
-        warnings: &mut Vec<String>,
+        warnings: &mut Vec<EditWarning>,
     ) -> Result<(), EditRefusal> {
         let file_names: HashMap<&str, &ServiceSpec> =
             self.file.iter().map(|one| (one.name.as_str(), one)).collect();
@@ -206,7 +206,7 @@ impl Editor<'_> {
                     "the configuration file also defines {}, and stays in force: delete it there and reload, so \
                      that applied service {name} takes over",
                     describe(self.file.iter().find(|one| one.key() == service.key()).unwrap_or(service))
-                ));
+                ).into());
             } else if let Some(other) = file_names.get(name.as_str()) {
                 let other = describe(other);
                 let message =
@@ -230,9 +230,9 @@ impl Editor<'_> {
             Ok(found) if found.is_empty() => {}
             Ok(found) => {
                 let known = check(self.applied).unwrap_or_default();
-                let new = found.iter().filter(|warning| !known.contains(warning)).map(sentence);
-                let new: Vec<String> =
-                    new.filter(|text| !warnings.iter().any(|one| one.ends_with(text))).collect();
+                let new = found.iter().filter(|warning| !known.contains(warning)).map(edit_warning);
+                let new: Vec<_> =
+                    new.filter(|new| !warnings.iter().any(|one| one.message == new.message)).collect();
                 warnings.extend(new);
             }
             Err(mut errors) => {
@@ -250,7 +250,7 @@ impl Editor<'_> {
     fn check_against_kubernetes(
         &self,
         service: &ServiceSpec,
-        warnings: &mut Vec<String>,
+        warnings: &mut Vec<EditWarning>,
     ) -> Result<(), EditRefusal> {
         let mut claims = Claims::default();
         let _ = claims.claim_ports(service, 0);
@@ -262,11 +262,14 @@ impl Editor<'_> {
                 return Err(invalid("service.name", message));
             }
             if other.address == service.address && claims.claim_ports(other, 1).is_err() {
-                warnings.push(format!(
-                    "applied service {} takes {} from Kubernetes service {name}",
-                    service.name,
-                    describe(other)
-                ));
+                warnings.push(
+                    format!(
+                        "applied service {} takes {} from Kubernetes service {name}",
+                        service.name,
+                        describe(other)
+                    )
+                    .into(),
+                );
             }
         }
         Ok(())
@@ -333,23 +336,33 @@ pub(crate) fn unknown_service<'a>(name: &str, services: impl Iterator<Item = &'a
 
 fn accept<T>(
     result: Result<Validated<T>, Vec<ConfigError>>,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<EditWarning>,
 ) -> Result<T, EditRefusal> {
     let valid = result.map_err(refusal)?;
-    warnings.extend(valid.warnings.iter().map(sentence));
+    warnings.extend(valid.warnings.iter().map(edit_warning));
     Ok(valid.value)
 }
 
-fn sentence(ConfigWarning { line, field, message, .. }: &ConfigWarning) -> String {
-    let place = if *line > 0 { format!("line {line}: ") } else { String::new() };
-    if field.is_empty() { format!("{place}{message}") } else { format!("{place}{field}: {message}") }
+fn edit_warning(ConfigWarning { line, field, message, .. }: &ConfigWarning) -> EditWarning {
+    let message = if field.is_empty() { message.clone() } else { format!("{field}: {message}") };
+    EditWarning { line: *line, message }
 }
 
 fn refusal(errors: Vec<ConfigError>) -> EditRefusal {
-    let field = |ConfigError { field, line, message, .. }| FieldError { field, line, message };
+    let field = |ConfigError { field, line, message, kind, .. }| FieldError {
+        field,
+        line,
+        message,
+        counts_omitted: Some(kind == ConfigErrorKind::More),
+    };
     EditRefusal::Invalid(errors.into_iter().map(field).collect())
 }
 
 fn invalid(field: &str, message: String) -> EditRefusal {
-    EditRefusal::Invalid(vec![FieldError { field: field.to_owned(), line: 0, message }])
+    EditRefusal::Invalid(vec![FieldError {
+        field: field.to_owned(),
+        line: 0,
+        message,
+        counts_omitted: Some(false),
+    }])
 }

@@ -70,11 +70,9 @@ pub(crate) fn report(result: &mut EditResult, answers: Vec<(MemberId, String, an
     if unstored.len() == members {
         let warning = "nothing is stored, because no member has a member.state_dir: applied services are lost when all \
                        members stop";
-        result.warnings.push(warning.to_owned());
+        result.warn(warning.to_owned());
     } else if !unstored.is_empty() {
         let names = unstored.join(", ");
-        result
-            .warnings
-            .push(format!("nothing is stored on {names}, because member.state_dir is not set there"));
+        result.warn(format!("nothing is stored on {names}, because member.state_dir is not set there"));
     }
 }

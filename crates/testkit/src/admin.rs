@@ -139,6 +139,7 @@ impl AdminSource for Fake {
                 admin_address: None,
                 view_digest: "00000000000000ff".into(),
                 waits: None,
+                pending_weight: None,
                 ready: false,
                 flows: 7,
                 unprotected_flows: 2,
@@ -258,7 +259,13 @@ impl AdminSource for Fake {
 
     fn health(&self) -> Health {
         let reasons = if self.ready { vec![] } else { vec!["the forwarder is not responding".to_owned()] };
-        Health { ready: self.ready, safe_to_lose: false, reasons, notes: Vec::new() }
+        Health {
+            ready: self.ready,
+            safe_to_lose: false,
+            reasons,
+            awaits_acknowledgements: false,
+            notes: Vec::new(),
+        }
     }
 
     async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
@@ -270,7 +277,7 @@ impl AdminSource for Fake {
                 Err(Refusal::Unknown("member", "no such member: the only member is 1".into()))
             }
             Action::Leave(LeaveOrder { force: false, .. }) => {
-                Err(Refusal::Conflict("this is the last member: use --force".into()))
+                Err(Refusal::forcible("this is the last member".into(), ": use --force"))
             }
             Action::Leave(order) => Ok(Done {
                 done: "this member is leaving".into(),
@@ -321,8 +328,12 @@ impl CatalogSource for Fake {
             | Edit::PutBackend { service, .. }
             | Edit::RemoveBackend { service, .. } => service,
         };
-        let error =
-            FieldError { field: "service.port".into(), line: 3, message: "must be at least 1".into() };
+        let error = FieldError {
+            field: "service.port".into(),
+            line: 3,
+            message: "must be at least 1".into(),
+            counts_omitted: Some(false),
+        };
         let fields = vec![FieldChange { field: "weight".into(), old: None, new: Some("5".into()) }];
         let backends = vec![BackendChange { backend: "10.0.2.21".into(), kind: ChangeKind::Added, fields }];
         let change =
@@ -337,7 +348,7 @@ impl CatalogSource for Fake {
                     dry_run: request.dry_run,
                     changes: vec![change],
                     lagging,
-                    warnings: vec![],
+                    ..EditResult::default()
                 },
                 etag: Some("e2".into()),
             }),

@@ -70,7 +70,7 @@ function snapshot({ members, services, status, actions, metrics = "", at = 0 } =
     },
     services: { vips: [], services: services ?? [service("web", [backend("10.0.2.1"), backend("10.0.2.2")])] },
     status: {
-      cluster: "lab", local: 1, version: "0.3.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, reasons: [], notes: [] },
+      cluster: "lab", local: 1, version: "0.3.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, reasons: [], awaits_acknowledgements: false, notes: [] },
       warnings: [], members: listed.map((member) => ({ ...member, uptime_ms: 3 * 86_400_000, usage: usage(member.flows) })), lost: [], vips: [],
       services: 1, backends: 2, unhealthy: [], overrides: [], last_reload: null, usage: null, coverage: null, history: [], ...status,
     },
@@ -308,14 +308,10 @@ test("removing a backend reports lagging members, and can be forced if it is ref
   const lagging = await edit("remove", 200, { ...edited("removed"), lagging: [{ member: 2, reason: "member 2 did not reply" }] });
   assert.deepEqual(lagging.calls, [{ method: "DELETE", path: "v1/services/a%2Fb/backends/10.0.2.1?force=false&author=a%26b" }]);
   assert.deepEqual([lagging.tone, lagging.sentences.at(-1)], ["warn", "member 2 did not reply"]);
-  assert.equal((await edit("remove", 409, { error: "this is the last backend; use --force to remove it" })).stage, "refused");
-});
-
-test("a refusal's --force hint is removed, and makes the action forcible", () => {
-  const last = actions.refusal("10.0.2.1 is the last usable backend of service web; nothing was changed; use --force to drain it anyway");
-  assert.deepEqual(last, { message: "10.0.2.1 is the last usable backend of service web; nothing was changed", forcible: true });
-  assert.equal(actions.refusal("start another member first, or use --force").message, "start another member first");
-  assert.equal(actions.refusal("unknown member 9").forcible, false);
+  const error = "this is the last backend, or use --force";
+  const refused = await edit("remove", 409, { error, forcible: "this is the last backend" });
+  assert.deepEqual([refused.stage, refused.sentences], ["refused", ["this is the last backend"]]);
+  assert.equal((await edit("remove", 409, { error })).stage, "confirm", "only the field offers force");
 });
 
 test("a service shows how its VIP is advertised", () => {

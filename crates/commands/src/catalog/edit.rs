@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use phalanx_admin::{EditResult, FieldError};
+use phalanx_admin::{EditResult, EditWarning, FieldError};
 use phalanx_config::{ConfigError, ConfigErrorKind, printable};
 
 use crate::Daemon;
 use crate::actions::author;
 use crate::client::{Client, Request, Response, escaped};
+use crate::compat_v0_3;
 use crate::output::{print, print_error, print_json, report_config_errors, report_invalid_file};
 use crate::text::{self, Detail};
 
@@ -82,7 +83,9 @@ impl EditOptions {
         } else {
             let printed =
                 print(&text::changes(&result, if self.verbose { Detail::All } else { Detail::Summarised }));
-            result.warnings.iter().for_each(|warning| print_error(&warning_line(warning, file)));
+            for warning in compat_v0_3::warning_details(&result) {
+                print_error(&warning_line(&warning, file));
+            }
             printed
         };
         if result.lagging.is_empty() || result.dry_run {
@@ -109,21 +112,19 @@ struct Invalid {
 }
 
 /// Converts an error to the type that `phalanx check` prints. A body that was built from flags has no useful lines.
-fn config_error(FieldError { field, line, message }: FieldError, file: Option<&Path>) -> ConfigError {
-    // The API has no error kinds, so the entry that counts the omitted errors is recognised by its text.
-    let is_count = field.is_empty() && line == 0 && message.contains(" more error");
-    let kind = if is_count { ConfigErrorKind::More } else { ConfigErrorKind::Value };
+fn config_error(error: FieldError, file: Option<&Path>) -> ConfigError {
+    let kind =
+        if compat_v0_3::counts_omitted(&error) { ConfigErrorKind::More } else { ConfigErrorKind::Value };
+    let FieldError { field, line, message, .. } = error;
     let (file, line) = file.map_or((Path::new("phalanx"), 0), |file| (file, line));
     ConfigError { file: file.to_owned(), line, field, kind, message }
 }
 
-/// Formats a warning. One that begins with `line N: ` refers to the request's body, and is located as an error is.
-fn warning_line(warning: &str, file: Option<&Path>) -> String {
-    let located = warning.strip_prefix("line ").and_then(|rest| rest.split_once(": "));
-    printable(&match (located, file) {
-        (Some((line, text)), Some(file)) => format!("{}:{line}: warning: {text}.", file.display()),
-        (Some((_, text)), None) => format!("warning: {text}"),
-        (None, _) => format!("warning: {warning}"),
+/// Formats a warning. One that refers to a line of `file` is located as an error is.
+fn warning_line(EditWarning { line, message }: &EditWarning, file: Option<&Path>) -> String {
+    printable(&match file.filter(|_| *line > 0) {
+        Some(file) => format!("{}:{line}: warning: {message}.", file.display()),
+        None => format!("warning: {message}"),
     })
 }
 

@@ -217,7 +217,7 @@ impl Lab {
             // Without replication no member is ever safe to lose, so do not wait for it.
             if health["safe_to_lose"] == true || !self.options.replication {
                 all_protected.insert(id);
-            } else if !all_protected.contains(&id) || !is_only_unprotected(&health["reasons"]) {
+            } else if !all_protected.contains(&id) || !is_only_unprotected(&health) {
                 unprotected.get_or_insert_with(|| format!("member {id}: {}", health["reasons"]));
             }
         }
@@ -341,10 +341,7 @@ impl Lab {
 }
 
 /// Returns true if unacknowledged flows are the only reason why a member is not safe to lose.
-fn is_only_unprotected(reasons: &serde_json::Value) -> bool {
-    reasons.as_array().is_some_and(|reasons| {
-        reasons
-            .iter()
-            .all(|reason| reason.as_str().is_some_and(|reason| reason.contains("not acknowledged by")))
-    })
+fn is_only_unprotected(health: &serde_json::Value) -> bool {
+    let tolerated = usize::from(health["awaits_acknowledgements"] == true);
+    health["reasons"].as_array().is_some_and(|reasons| reasons.len() <= tolerated)
 }

@@ -157,6 +157,7 @@ impl AdminSource for Source {
             ready: condition.obstacles.is_empty(),
             safe_to_lose: condition.active && condition.loss_risks.is_empty(),
             reasons: [condition.obstacles, condition.loss_risks].concat(),
+            awaits_acknowledgements: self.shared.status.load().lacks_backups,
             notes: notes(&self.shared.status.load())
                 .into_iter()
                 .chain(self.shared.advertiser.current().note())

@@ -113,6 +113,7 @@ fn old_daemon_is_reported_even_if_it_does_not_read_the_body() {
         run(here, line, &[], "").assert_failed(1, "too old for this command");
     }
     run(here, "reload", &[], "").assert_failed(1, "send it SIGHUP instead");
-    let _server = Server::unix(here, 404, json!({ "error": "there is no service web" }));
+    let _server =
+        Server::unix(here, 404, json!({ "error": "there is no service web", "parameter": "service" }));
     run(here, "service remove web", &[], "").assert_failed(1, "phalanx: there is no service web");
 }

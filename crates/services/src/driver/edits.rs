@@ -44,14 +44,20 @@ impl CatalogDriver {
 
         let mut obstacles = self.obstacles(&view);
         obstacles.extend(self.unsupported_setting(&view, &applied.services));
-        if !request.force {
-            obstacles.extend(connections_at_risk(daemon, &at_risk).await);
-        }
+        let is_forcible = obstacles.is_empty();
+        let risks = if request.force { Vec::new() } else { connections_at_risk(daemon, &at_risk).await };
+        obstacles.extend(first(risks.iter().map(|risk| format!("{risk}, or use --force"))));
         if request.dry_run {
-            warnings
-                .extend(obstacles.iter().map(|obstacle| format!("this change would be refused: {obstacle}")));
+            warnings.extend(
+                obstacles.iter().map(|obstacle| format!("this change would be refused: {obstacle}").into()),
+            );
         } else if !obstacles.is_empty() {
-            return Err(conflict(obstacles.join("; ")));
+            let message = obstacles.join("; ");
+            return Err(EditRefusal::Other(if is_forcible {
+                Refusal::Forcible { reason: first(risks.into_iter()).join("; "), message }
+            } else {
+                Refusal::Conflict(message)
+            }));
         } else if !changes.is_empty() {
             let installed = install(&**daemon, &applied).await;
             installed
@@ -65,10 +71,9 @@ impl CatalogDriver {
         let etag =
             target.map_or_else(|| Some(self.applied.etag()), |identity| self.applied.etag_of(&identity));
         let changes = changes.into_iter().map(|(change, _)| change).collect();
-        Ok(Tagged {
-            value: EditResult { dry_run: request.dry_run, changes, lagging: Vec::new(), warnings },
-            etag,
-        })
+        let mut value = EditResult { dry_run: request.dry_run, changes, ..EditResult::default() };
+        warnings.into_iter().for_each(|warning| value.warn(warning));
+        Ok(Tagged { value, etag })
     }
 
     fn validate(
@@ -151,30 +156,28 @@ async fn connections_at_risk(daemon: &Arc<impl Daemon>, at_risk: &[(ServiceSpec,
     let keys = at_risk.iter().map(|(service, _)| service.key()).collect();
     let Some(counts) = Arc::clone(daemon).connections(keys).await else {
         let unknown = "the connections that this change would affect cannot be counted while members change or do not \
-                       respond: try again, or use --force";
+                       respond: try again";
         return vec![unknown.to_owned()];
     };
     let in_use = at_risk.iter().zip(counts).filter(|(_, count)| *count > 0);
-    first(in_use.map(|((ServiceSpec { name, .. }, risk), count)| {
+    in_use.map(|((ServiceSpec { name, .. }, risk), count)| {
         let connections = counted(count as usize, "open connection", "open connections");
         match risk {
             Risk::Removed => format!(
-                "service {name} has {connections}, which its removal would break: wait for them to end, or use --force"
+                "service {name} has {connections}, which its removal would break: wait for them to end"
             ),
             Risk::Narrowed => format!(
-                "service {name} has {connections}, and those on the ports that it loses would break: wait for them to \
-                 end, or use --force"
+                "service {name} has {connections}, and those on the ports that it loses would break: wait for them to end"
             ),
             Risk::BackendMoved(backend) => format!(
                 "service {name} has {connections}, and those to NAT backend {backend} would break when another service \
-                 takes it: first run `phalanx backend remove {name} {backend} --wait`, or use --force"
+                 takes it: first run `phalanx backend remove {name} {backend} --wait`"
             ),
             Risk::Emptied => format!(
-                "service {name} has {connections} and would have no backend for new ones: add another backend first, \
-                 or use --force"
+                "service {name} has {connections} and would have no backend for new ones: add another backend first"
             ),
         }
-    }))
+    }).collect()
 }
 
 const fn conflict(message: String) -> EditRefusal {

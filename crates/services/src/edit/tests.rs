@@ -309,7 +309,13 @@ fn kubernetes_service_cannot_be_edited_and_its_displacement_is_reported() {
     assert_eq!(member.invalid_field(apply(&MAIL.replace("mail", "default.web.8443"), false)), "service.name");
     let warnings = |port: &str| {
         let text = MAIL.replace("192.0.2.2", "192.0.2.1").replace("25", port);
-        member.try_edit(apply(&text, false)).unwrap().warnings.concat()
+        member
+            .try_edit(apply(&text, false))
+            .unwrap()
+            .warnings
+            .into_iter()
+            .map(|warning| warning.message)
+            .collect::<String>()
     };
     assert!(warnings("\"8000-9000\"").contains("from Kubernetes service default.web.8443"));
     assert_eq!(warnings("8444"), "");

@@ -13,8 +13,11 @@ use phalanx_config::counted;
 use phalanx_config::{MAX_WEIGHT, ServiceSpec};
 use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject};
 
-/// Ends every refusal that `force` overrides. The web UI matches this text to offer its own button instead.
-const FORCE_HINT: &str = "use --force to proceed anyway";
+/// Ends a refusal that `force` overrides.
+const FORCE_HINT: &str = "; use --force to proceed anyway";
+
+/// The same hint, after other advice.
+const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";
 
 /// What a request names.
 enum Target<'a> {
@@ -228,11 +231,14 @@ impl ControlDriver {
         };
         let are_last =
             if backends.len() == 1 { "is the last usable backend" } else { "are the last usable backends" };
-        Err(Refusal::Conflict(format!(
-            "{} {are_last} of service {} ({why}), so nothing was changed; {FORCE_HINT}",
-            names(backends),
-            service.name
-        )))
+        Err(Refusal::forcible(
+            format!(
+                "{} {are_last} of service {} ({why}), so nothing was changed",
+                names(backends),
+                service.name
+            ),
+            FORCE_HINT,
+        ))
     }
 
     /// Returns a warning if draining `backends` sends the service's new connections to its spares.
@@ -275,10 +281,10 @@ impl ControlDriver {
         if !self.owners_without(id).is_empty() {
             return Ok(());
         }
-        Err(Refusal::Conflict(format!(
-            "{} is the last member that owns connections, so nothing was changed; {FORCE_HINT}",
-            self.name_of(id)
-        )))
+        Err(Refusal::forcible(
+            format!("{} is the last member that owns connections, so nothing was changed", self.name_of(id)),
+            FORCE_HINT,
+        ))
     }
 
     fn handle_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
@@ -287,16 +293,22 @@ impl ControlDriver {
             return Ok(Done { done: format!("{name} is already leaving"), ..Done::default() });
         }
         if !order.force && !self.has_live_successor() {
-            return Err(Refusal::Conflict(format!(
-                "no other member can take over from {name}, so its connections would break; nothing was changed; \
-                 start another member first, or {FORCE_HINT}"
-            )));
+            return Err(Refusal::forcible(
+                format!(
+                    "no other member can take over from {name}, so its connections would break; nothing was changed; \
+                     start another member first"
+                ),
+                OR_FORCE_HINT,
+            ));
         }
         if let Some(risk) = self.shared.advertiser.current().loss_risk().filter(|_| !order.force) {
-            return Err(Refusal::Conflict(format!(
-                "{risk}, so clients would lose it; nothing was changed; check member.answer_arp or member.route_table \
-                 and `phalanx status` on the other members, or {FORCE_HINT}"
-            )));
+            return Err(Refusal::forcible(
+                format!(
+                    "{risk}, so clients would lose it; nothing was changed; check member.answer_arp or member.route_table \
+                     and `phalanx status` on the other members"
+                ),
+                OR_FORCE_HINT,
+            ));
         }
         self.leave();
         let done =

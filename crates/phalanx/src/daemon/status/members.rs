@@ -22,6 +22,12 @@ fn waits(member: &MemberView) -> Option<String> {
     }
 }
 
+/// Returns the weight that a member has requested, unless its change is a join or a leave.
+fn pending_weight(member: &MemberView) -> Option<u32> {
+    let request = member.change_request?;
+    (request.active && member.state != MemberState::Joining).then_some(request.weight)
+}
+
 impl Source {
     pub(super) fn show_members(&self) -> Members {
         let status = self.shared.status.load();
@@ -61,6 +67,7 @@ impl Source {
                         String::new()
                     },
                     waits: waits(member),
+                    pending_weight: pending_weight(member),
                     ready: status.view.pending.is_some_and(|name| member.is_ready_for(name)),
                     flows: member.metadata.flows,
                     unprotected_flows,

@@ -163,9 +163,9 @@ pub struct Control {
     traffic: Traffic,
     counters_timer: Interval,
     /// The time of the last [`Self::handle_timeout`].
-    ran: Option<Instant>,
+    last_run: Option<Instant>,
     /// The time of the last flow activity.
-    busy: Option<Instant>,
+    last_activity: Option<Instant>,
     pacer: FlushPacer,
     catch_up: CatchUp,
     ended: EndedFlows,
@@ -219,8 +219,8 @@ impl Control {
             events_lost: 0,
             traffic: Traffic::default(),
             counters_timer: Interval::default(),
-            ran: None,
-            busy: None,
+            last_run: None,
+            last_activity: None,
             pacer: FlushPacer::default(),
             catch_up: CatchUp::default(),
             ended: EndedFlows::default(),
@@ -413,12 +413,18 @@ impl Control {
     /// Reports that the process was not paused for longer than `longest` since the last [`Self::handle_timeout`]. Any
     /// further delay was this task's own work, during which peers had no reason to take over.
     pub fn limit_pause(&mut self, now: Instant, longest: Duration) {
-        self.ran = self.ran.map(|ran| now.checked_sub(longest).map_or(ran, |earliest| ran.max(earliest)));
+        self.last_run = self
+            .last_run
+            .map(|last_run| now.checked_sub(longest).map_or(last_run, |earliest| last_run.max(earliest)));
     }
 
     /// Handles the forwarder's events and runs the timers.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let still = self.ran.replace(now).map(|ran| now.saturating_duration_since(ran)).unwrap_or_default();
+        let still = self
+            .last_run
+            .replace(now)
+            .map(|last_run| now.saturating_duration_since(last_run))
+            .unwrap_or_default();
         if still >= PAUSE_THRESHOLD {
             self.handle_pause(still);
         }
@@ -482,7 +488,7 @@ impl Control {
     fn note_new_services(&mut self) {
         self.forget_returned_backends();
         self.linger = longest_linger(&self.planner);
-        self.eviction_scan_at = self.ran;
+        self.eviction_scan_at = self.last_run;
     }
 
     /// Handles a step of the system clock: see [`Replicator::raise_clock`].

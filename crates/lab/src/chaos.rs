@@ -657,7 +657,7 @@ mod tests {
             BackendTable::new([1, 2], &ranked)
         };
         let start = table(&(1..=3).collect());
-        for seed in 0..10 {
+        for seed in phalanx_testkit::seeds(0..10) {
             let (mut usable, mut failing) = ((1..=3).collect::<BTreeSet<u32>>(), BTreeSet::new());
             for (index, step) in steps(seed, Topology::Lan).into_iter().take(120).enumerate() {
                 for action in step.actions {

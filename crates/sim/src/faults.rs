@@ -66,7 +66,7 @@ pub enum Fault {
     /// The SYN of a reused tuple goes straight to its backend, bypassing the other holder (owner or backup).
     SynNotPassedOn,
     /// Caches are filled with flows whose packets arrive by several paths.
-    SpreadTaught,
+    SpreadFlowCached,
     /// Every member uses its record of an ended connection.
     EndedUsedAnywhere,
     /// A member never reports the flows that it forwards without holding them.
@@ -74,7 +74,7 @@ pub enum Fault {
     /// A member that becomes the holder (owner or backup) of a cached flow does not move the record into its flow table.
     NotInherited,
     /// Cached records are not invalidated when their tuple moves to another backend.
-    NotUntaught,
+    CacheNotInvalidated,
     /// Records are never marked stale after a pause or the loss of a row. Only a dedicated schedule
     /// exposes this fault.
     AbsenceIgnored,
@@ -126,11 +126,11 @@ impl Fault {
         Self::PickedUnasked,
         Self::SynTakenAnywhere,
         Self::SynNotPassedOn,
-        Self::SpreadTaught,
+        Self::SpreadFlowCached,
         Self::EndedUsedAnywhere,
         Self::NoReports,
         Self::NotInherited,
-        Self::NotUntaught,
+        Self::CacheNotInvalidated,
     ];
 
     /// The faults that runs with a catalog expose.
@@ -174,11 +174,11 @@ impl Fault {
             Self::PickedUnasked => "picked-unasked",
             Self::SynTakenAnywhere => "syn-taken-anywhere",
             Self::SynNotPassedOn => "syn-not-passed-on",
-            Self::SpreadTaught => "spread-taught",
+            Self::SpreadFlowCached => "spread-flow-cached",
             Self::EndedUsedAnywhere => "ended-used-anywhere",
             Self::NoReports => "no-reports",
             Self::NotInherited => "not-inherited",
-            Self::NotUntaught => "not-untaught",
+            Self::CacheNotInvalidated => "cache-not-invalidated",
             Self::AbsenceIgnored => "absence-ignored",
             Self::ReplicaIdReused => "replica-id-reused",
             Self::DigestsIgnored => "digests-ignored",

@@ -321,12 +321,12 @@ impl Forwarder for SimForwarder {
 
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
         let has_more = self.engine.poll_events(events, limit);
-        if self.fault == Some(Fault::NotUntaught) {
+        if self.fault == Some(Fault::CacheNotInvalidated) {
             for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::Moved) {
                 event.kind = FlowEventKind::New;
             }
         }
-        if self.fault == Some(Fault::SpreadTaught) {
+        if self.fault == Some(Fault::SpreadFlowCached) {
             for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::CacheFill) {
                 event.urgent = false;
             }

@@ -68,7 +68,7 @@ struct Cli {
     calm: bool,
     /// Disable cache fill (`cache = "off"`).
     #[arg(long)]
-    unlearned: bool,
+    no_cache_fill: bool,
     /// The members' `cluster.replication_interval`, in milliseconds.
     #[arg(long, value_name = "MS")]
     replication_interval: Option<u64>,
@@ -83,7 +83,7 @@ struct Cli {
     digests: bool,
     /// Disable replication, as a negative control.
     #[arg(long)]
-    twin: bool,
+    no_replication: bool,
     /// Plant this fault.
     #[arg(long, value_parser = |name: &str| Fault::named(name).ok_or("unknown fault"))]
     fault: Option<Fault>,
@@ -130,10 +130,10 @@ fn main() -> ExitCode {
         sprays: cli.sprays,
         pauses: cli.pauses,
         calm: cli.calm,
-        unlearned: cli.unlearned,
+        no_cache_fill: cli.no_cache_fill,
         flush_interval: cli.replication_interval.map(Duration::from_millis),
         replicate_after: Duration::from_millis(cli.replicate_after),
-        twin: cli.twin,
+        no_replication: cli.no_replication,
         rounds: cli.days.map(|days| (days * 86_400.0 / ROUND.as_secs_f64()).ceil().max(2.0) as u32),
         chaos: cli.chaos.map(|minutes| Duration::from_secs(60) * minutes),
         fault: cli.fault,
@@ -293,14 +293,14 @@ fn replay_arguments(options: &Options) -> String {
         (options.sprays, " --sprays"),
         (options.pauses, " --pauses"),
         (options.calm, " --calm"),
-        (options.unlearned, " --unlearned"),
+        (options.no_cache_fill, " --no-cache-fill"),
     ] {
         if given {
             words += word;
         }
     }
-    if options.twin {
-        words += " --twin";
+    if options.no_replication {
+        words += " --no-replication";
     }
     if let Some(fault) = options.fault {
         words += &format!(" --fault {}", fault.name());

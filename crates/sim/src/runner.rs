@@ -25,7 +25,7 @@ pub struct Options {
     /// Apply only this incident, to the first site.
     pub incident: Option<Incident>,
     /// Disable replication, as a negative control.
-    pub twin: bool,
+    pub no_replication: bool,
     /// The fault to plant.
     pub fault: Option<Fault>,
     /// Run this many rounds of four hours each.
@@ -49,7 +49,7 @@ pub struct Options {
     /// Crash a member long after the last change, instead of applying random changes.
     pub calm: bool,
     /// Disable cache fill.
-    pub unlearned: bool,
+    pub no_cache_fill: bool,
     /// Replaces the default of `cluster.replication_interval`.
     pub flush_interval: Option<Duration>,
     /// The members' `cluster.replicate_after`.
@@ -101,7 +101,7 @@ impl Options {
         let settings = if self.mixed { settings.mixed() } else { settings };
         let settings = if self.harsh { settings.harsh() } else { settings };
         Settings {
-            replication: !self.twin,
+            replication: !self.no_replication,
             backups: 1 + self.more_backups,
             fault: self.fault,
             nat: self.nat,
@@ -110,7 +110,7 @@ impl Options {
             pauses: self.pauses,
             flush_interval: self.flush_interval.unwrap_or(settings.flush_interval),
             replicate_after: self.replicate_after,
-            uses_cache_fill: !self.unlearned,
+            uses_cache_fill: !self.no_cache_fill,
             ..settings
         }
     }

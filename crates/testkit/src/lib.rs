@@ -8,3 +8,6 @@ pub mod conformance;
 pub mod detection_trial;
 pub mod harness;
 pub mod in_memory;
+mod seeds;
+
+pub use seeds::seeds;

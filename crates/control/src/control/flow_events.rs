@@ -27,7 +27,7 @@ impl Control {
         if events.is_empty() {
             return;
         }
-        self.busy = Some(now);
+        self.last_activity = Some(now);
         for event in events {
             // A flow that we record in place of a suspected owner is an orphan here (not in our rows): its owner and
             // backups keep it.

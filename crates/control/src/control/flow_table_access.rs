@@ -26,7 +26,7 @@ pub(super) struct OwnFlows<'a> {
     /// The flow cache accepts records. It stops doing so when this member is about to leave.
     caches: bool,
     handover: &'a mut HandoverTimers,
-    busy: &'a mut Option<Instant>,
+    last_activity: &'a mut Option<Instant>,
     ended: &'a mut EndedFlows,
     acknowledged: &'a mut Vec<FlowVersion>,
 }
@@ -42,7 +42,7 @@ impl Control {
             events: &mut self.events,
             caches: !self.leave.is_over(),
             handover: &mut self.handover,
-            busy: &mut self.busy,
+            last_activity: &mut self.last_activity,
             ended: &mut self.ended,
             acknowledged: &mut self.acknowledged,
         };
@@ -68,7 +68,7 @@ pub(super) fn install(forwarder: &dyn Forwarder, planner: &Planner, events: &mut
 impl OwnFlows<'_> {
     /// Notes flow activity and returns the forwarder.
     fn change(&mut self) -> &dyn Forwarder {
-        *self.busy = Some(self.now);
+        *self.last_activity = Some(self.now);
         self.forwarder
     }
 

@@ -39,8 +39,8 @@ impl Control {
             return;
         }
         let held = self.held_by_others();
-        let met = self.view.ranked().chain(self.view.leaving()).next().is_some();
-        if met && self.preallocation != Preallocation::For(held) {
+        let has_peers = self.view.ranked().chain(self.view.leaving()).next().is_some();
+        if has_peers && self.preallocation != Preallocation::For(held) {
             self.preallocation = Preallocation::For(held);
             match self.planner.rows.joined(&self.view) {
                 Ok(joined) => self.preallocate(&*self.planner.rows.current(), &*joined),

@@ -75,7 +75,10 @@ impl Control {
 
     /// The time from the last call of [`Self::handle_timeout`] to the next one, unless another input arrives.
     pub fn poll_interval(&self) -> Duration {
-        let since = self.ran.zip(self.busy).map(|(ran, busy)| ran.saturating_duration_since(busy));
+        let since = self
+            .last_run
+            .zip(self.last_activity)
+            .map(|(last_run, last_activity)| last_run.saturating_duration_since(last_activity));
         let is_busy = self.transferring || since.is_some_and(|since| since < BUSY_FOR);
         let otherwise = || if is_busy { self.busy_poll_interval() } else { IDLE_POLL_INTERVAL };
         self.work_interval().unwrap_or_else(otherwise)
@@ -99,14 +102,14 @@ impl Control {
 
     /// The [`Self::poll_interval`] while flows open and close.
     pub fn busy_poll_interval(&self) -> Duration {
-        let Some(ran) = self.ran else { return URGENT_POLL_INTERVAL };
+        let Some(last_run) = self.last_run else { return URGENT_POLL_INTERVAL };
         if self.transferring
-            || self.pacer.is_expedited(ran)
-            || self.pacer.urgent_until.is_some_and(|until| ran < until)
+            || self.pacer.is_expedited(last_run)
+            || self.pacer.urgent_until.is_some_and(|until| last_run < until)
         {
             return URGENT_POLL_INTERVAL;
         }
-        let until_flush = self.pacer.closed_until.map(|until| until.saturating_duration_since(ran));
+        let until_flush = self.pacer.closed_until.map(|until| until.saturating_duration_since(last_run));
         until_flush.unwrap_or(self.settings.flush_interval).max(URGENT_POLL_INTERVAL)
     }
 }

@@ -8,6 +8,7 @@ use phalanx_membership::{
 };
 use phalanx_testkit::detection_trial;
 use phalanx_testkit::harness::{Cluster, Network, address, config};
+use phalanx_testkit::seeds;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -81,7 +82,7 @@ fn adopted(id: u32) -> Config {
 #[test]
 fn three_members_started_at_the_same_moment_become_one_cluster() {
     let (mut first, mut alone) = (Duration::ZERO, 0);
-    for seed in 0..50 {
+    for seed in seeds(0..50) {
         let mut cluster = empty(seed);
         for id in 1..=3 {
             cluster.add(lan(id)).unwrap();
@@ -137,7 +138,7 @@ fn starve(cluster: &mut Cluster, node: usize, mut check: impl FnMut(&Cluster)) {
 
 #[test]
 fn starved_joiner_does_not_bootstrap() {
-    for seed in 0..50 {
+    for seed in seeds(0..50) {
         let mut cluster = started(2, seed);
         let joiner = cluster.add(lan(3)).unwrap();
         let assert_not_alone = |cluster: &Cluster| {
@@ -155,7 +156,7 @@ fn starved_joiner_does_not_bootstrap() {
 #[test]
 fn joiner_does_not_bootstrap_under_heavy_loss() {
     let lossy = Network::lan(0.4);
-    for seed in 0..100 {
+    for seed in seeds(0..100) {
         let mut cluster = started(1, seed);
         cluster.network = lossy;
         let joiner = cluster.add(lan(3)).unwrap();
@@ -167,7 +168,7 @@ fn joiner_does_not_bootstrap_under_heavy_loss() {
 
 #[test]
 fn joiners_find_cluster_when_most_seeds_are_down() {
-    for seed in 0..30 {
+    for seed in seeds(0..30) {
         let mut cluster = started(1, seed);
         cluster.network = Network::lan(0.2);
         let of = |id| Config { seeds: (1..=12).map(address).collect(), ..lan(id) };
@@ -236,7 +237,7 @@ fn member_of_pair_survives_peer_crash() {
 
 #[test]
 fn an_isolated_member_loses_its_lease_before_the_others_confirm_it_down() {
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         let mut cluster = started(5, seed);
         cluster.set_group(0, 1);
         let cut = cluster.now();
@@ -256,7 +257,7 @@ fn an_isolated_member_loses_its_lease_before_the_others_confirm_it_down() {
 
 #[test]
 fn isolated_member_rejoins_without_disruption() {
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let mut cluster = started(5, seed);
         cluster.set_group(0, 1);
         cluster.run_for(30 * SECOND);
@@ -299,7 +300,7 @@ fn sole_member_has_lease_while_peer_joins() {
 
 #[test]
 fn member_sends_hello_on_losing_last_peer() {
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         let mut cluster = started(2, seed);
         // The pause ends just after the peer has confirmed the member down.
         cluster.stall(0, Duration::from_millis(2_400));
@@ -313,7 +314,7 @@ fn member_sends_hello_on_losing_last_peer() {
 /// The member learns that it was confirmed down and renews its identity. No peer is left to send it anything.
 #[test]
 fn member_detects_loss_of_last_peer_after_pause() {
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         let mut cluster = started(2, seed);
         cluster.stall(0, 9 * SECOND);
         cluster.run_for(4 * SECOND);
@@ -331,7 +332,7 @@ fn member_detects_loss_of_last_peer_after_pause() {
 #[test]
 fn suspicion_is_refuted_promptly_after_short_partition() {
     for members in [2, 3, 5, 10] {
-        for seed in 0..10 {
+        for seed in seeds(0..10) {
             let mut cluster = started(members, seed);
             cluster.set_group(0, 1);
             cluster.run_for(Duration::from_millis(1_500));
@@ -351,7 +352,7 @@ fn suspicion_is_refuted_promptly_after_short_partition() {
 #[test]
 fn member_suspects_no_peer_while_recovering_from_isolation() {
     for members in [3, 5, 10] {
-        for seed in 0..20 {
+        for seed in seeds(0..20) {
             let mut cluster = started(members, seed);
             cluster.set_group(0, 1);
             cluster.run_for(Duration::from_millis(1_200));
@@ -368,7 +369,7 @@ fn member_suspects_no_peer_while_recovering_from_isolation() {
 
 #[test]
 fn recovered_member_still_detects_dead_peer() {
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let mut cluster = started(5, seed);
         cluster.set_group(0, 1);
         cluster.run_for(Duration::from_millis(1_200));
@@ -390,7 +391,7 @@ fn recovered_member_still_detects_dead_peer() {
 /// Two of four peers fail in turn. Once the first is confirmed down, the second is less than half of the rest.
 #[test]
 fn second_failure_is_suspected_once_first_is_confirmed() {
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let mut cluster = started(5, seed);
         cluster.kill(1);
         cluster.run_for(Duration::from_millis(400));
@@ -409,7 +410,7 @@ fn second_failure_is_suspected_once_first_is_confirmed() {
 fn down_updates_from_isolated_member_are_ignored() {
     let another_down = |event: &Event| matches!(event, Event::MemberDown { id, .. } if *id != MemberId(1));
     for members in [3, 5, 10] {
-        for seed in 0..20 {
+        for seed in seeds(0..20) {
             let mut cluster = started(members, seed);
             cluster.set_group(0, 1);
             let alone = cluster.run_until(10 * SECOND, |cluster| emitted(cluster, [0], another_down));
@@ -454,7 +455,7 @@ fn partitioned_cluster_keeps_running_and_heals() {
 #[test]
 fn a_restart_without_state_is_a_crash_and_a_join() {
     for pause in [Duration::ZERO, Duration::from_millis(500), 5 * SECOND] {
-        for seed in 0..10 {
+        for seed in seeds(0..10) {
             let mut cluster = started(5, seed);
             let before = cluster.membership(0).unwrap().view().digest;
             cluster.kill(4);
@@ -474,7 +475,7 @@ fn a_restart_without_state_is_a_crash_and_a_join() {
 #[test]
 fn a_restart_with_state_is_the_same_member() {
     for pause in [Duration::ZERO, Duration::from_millis(500)] {
-        for seed in 0..10 {
+        for seed in seeds(0..10) {
             let mut cluster = started(5, seed);
             let ranked = |cluster: &Cluster| {
                 let view = cluster.membership(0).unwrap().view();
@@ -509,7 +510,7 @@ fn a_clock_that_ran_backwards_does_not_keep_a_member_out() {
 
 #[test]
 fn address_change_keeps_membership() {
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let mut cluster = started(5, seed);
         let before = cluster.membership(0).unwrap().view().digest;
         let moved = ([10, 9, 9, 9], 7946).into();
@@ -529,7 +530,7 @@ fn address_change_keeps_membership() {
 #[test]
 fn graceful_leave_is_reported_promptly_as_leave() {
     let mut slowest = Duration::ZERO;
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         let mut cluster = started(10, seed);
         let from = cluster.now();
         cluster.with(4, |membership, now| membership.leave(now));
@@ -911,7 +912,7 @@ fn others_saw_another_view(seed: u64, again: Config) -> bool {
 
 #[test]
 fn resuming_member_stays_active_for_its_peers() {
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         assert!(!others_saw_another_view(seed, Config { resume: true, ..adopted(2) }), "seed {seed}");
     }
 }
@@ -925,7 +926,7 @@ fn resuming_member_activates_with_complete_view() {
         latency_max: Duration::from_millis(12),
         loss: 0.1,
     };
-    for seed in 0..40 {
+    for seed in seeds(0..40) {
         let mut cluster = detection_trial::started(epoch(), &Timing::lan(), busy, 5, seed).unwrap();
         cluster.kill(1);
         cluster.run_for(SECOND / 2);

@@ -5,6 +5,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{Config, Digest, Event, MemberState, Metadata, Timing, Warning};
 use phalanx_testkit::detection_trial;
 use phalanx_testkit::harness::{Cluster, Network, config};
+use phalanx_testkit::seeds;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -60,7 +61,7 @@ fn one_name(cluster: &Cluster, nodes: std::ops::Range<usize>) -> Digest {
 
 #[test]
 fn joiner_is_ranked_only_when_all_are_ready() {
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let mut cluster = held(3, seed);
         let joiner = cluster.add(lan(4)).unwrap();
         cluster.run_for(3 * SECOND);
@@ -261,7 +262,7 @@ fn change_times_out_and_names_unready_member() {
 #[test]
 fn partitions_merge_only_when_all_are_ready() {
     for (left, members) in [(2, 4), (1, 3), (3, 5)] {
-        for seed in 0..60 {
+        for seed in seeds(0..60) {
             let mut cluster = started(members, seed);
             for node in 0..left {
                 cluster.set_group(node, 1);

@@ -21,7 +21,7 @@ impl Checker for OneOwner {
 
     fn on_decision(&mut self, world: &World, decided: &PacketDecision<'_>, findings: &mut Findings) {
         let node = &world.nodes[decided.node];
-        let silent = world.now.saturating_sub(node.ran);
+        let silent = world.now.saturating_sub(node.last_run);
         // A record created without a lease raises no event and is not replicated.
         let takes = decided.decision.action == Action::Insert && decided.decision.event.is_some();
         if !takes || silent < world.settings.timing.confirm_after {

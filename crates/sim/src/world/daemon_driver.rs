@@ -181,7 +181,7 @@ impl World {
 
     pub(super) fn after_membership(&mut self, at: usize) {
         let (epoch, now) = (self.epoch, self.now);
-        self.nodes[at].ran = now;
+        self.nodes[at].last_run = now;
         let clock = self.nodes[at].clock(epoch, now);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         let from = process.membership.identity().address;

@@ -159,7 +159,7 @@ impl World {
             checkpoint: None,
             steady_since: Duration::ZERO,
             silent_since: Some(Duration::ZERO),
-            ran: Duration::ZERO,
+            last_run: Duration::ZERO,
         };
         let nodes: Vec<Node> = (0..nodes).map(|at| make(at, &mut rng)).collect();
         let mut nodes = nodes;

@@ -114,7 +114,7 @@ pub struct Node {
     /// The time at which it stopped forwarding, if it is dead or paused.
     pub silent_since: Option<Duration>,
     /// The last time its daemon ran the membership state machine, which renews the lease.
-    pub ran: Duration,
+    pub last_run: Duration,
 }
 
 impl Process {

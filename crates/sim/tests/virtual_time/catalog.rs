@@ -2,8 +2,9 @@
 
 use phalanx_sim::fault_detection;
 use phalanx_sim::faults::Fault;
-use phalanx_sim::runner::{self, Options};
-use phalanx_sim::world::catalog_history::WriteCounts;
+use phalanx_sim::runner::Options;
+
+use crate::random_seeds::{assert_no_violations, mean};
 
 fn catalog() -> Options {
     Options { catalog: true, ..Options::default() }
@@ -11,12 +12,10 @@ fn catalog() -> Options {
 
 #[test]
 fn members_converge_and_keep_acknowledged_changes() {
-    let mut writes = WriteCounts::default();
-    runner::run_many(0, 16, 2, catalog(), |report| {
-        assert!(report.violations.is_empty(), "seed {}: {:?}", report.seed, report.violations);
-        writes += report.catalog_writes;
-    });
-    assert!(writes.acknowledged > 150 && writes.overwritten > 20, "{writes:?}");
+    let reports = assert_no_violations(0..16, catalog());
+    let acknowledged = mean(&reports, |report| report.catalog_writes.acknowledged);
+    let overwritten = mean(&reports, |report| report.catalog_writes.overwritten);
+    assert!(acknowledged > 9.4 && overwritten > 1.25, "per seed: {acknowledged} and {overwritten}");
 }
 
 #[test]

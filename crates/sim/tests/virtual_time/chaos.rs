@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use phalanx_sim::runner::{self, Options};
 
+use crate::random_seeds::assert_no_violations;
+
 fn chaos(sites: usize) -> Options {
     Options { sites, chaos: Some(Duration::from_secs(180)), ..Options::default() }
 }
@@ -11,21 +13,15 @@ fn chaos(sites: usize) -> Options {
 #[test]
 fn overlapping_handovers_break_no_connection() {
     for sites in 1..=3 {
-        runner::run_many(0, 2, 2, chaos(sites), |report| {
+        for report in assert_no_violations(0..2, chaos(sites)) {
             let (changes, opened) = (report.schedule.len(), report.opened);
             assert!(changes > 40 && opened > 2_000, "{changes} changes, {opened} connections");
-            assert!(
-                report.violations.is_empty(),
-                "{sites} sites, seed {}: {:?}",
-                report.seed,
-                report.violations
-            );
-        });
+        }
     }
 }
 
 #[test]
 fn without_replication_chaos_breaks_connections() {
-    let report = runner::run(0, Options { twin: true, ..chaos(3) });
+    let report = runner::run(0, Options { no_replication: true, ..chaos(3) });
     assert!(report.broken() > 10, "{}", report.broken());
 }

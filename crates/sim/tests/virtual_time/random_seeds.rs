@@ -14,8 +14,9 @@ use phalanx_sim::schedule::{Change, generate};
 use phalanx_sim::settings::{LARGE, Settings};
 use phalanx_sim::shrink_schedule::shrink;
 use phalanx_sim::world::Report;
+use phalanx_testkit::seeds;
 
-/// The number of seeds in `cargo test`. Use `cargo xtask sim` for more.
+/// The number of seeds with the default options. Use `cargo xtask sim` for more.
 const SEEDS: u64 = 300;
 
 /// The tests are sized for two CPUs.
@@ -44,18 +45,25 @@ fn describe(report: &Report) -> Vec<String> {
     report.violations.iter().map(words).collect()
 }
 
-/// Runs these seeds and asserts that there are no violations.
+/// Runs the share of `all` that [`seeds`] selects.
+pub(crate) fn run_sample(all: Range<u64>, options: Options) -> Vec<Report> {
+    let (Range { start, end }, mut reports) = (seeds(all), Vec::new());
+    runner::run_many(start, end - start, THREADS, options, |report| reports.push(report));
+    reports
+}
+
+/// Runs a sample of these seeds and asserts that there are no violations.
 #[track_caller]
-pub(crate) fn assert_no_violations(seeds: Range<u64>, options: Options) -> Vec<Report> {
-    let mut reports = Vec::new();
-    runner::run_many(seeds.start, seeds.end - seeds.start, THREADS, options, |report| reports.push(report));
+pub(crate) fn assert_no_violations(all: Range<u64>, options: Options) -> Vec<Report> {
+    let reports = run_sample(all, options);
     let found: Vec<String> = reports.iter().flat_map(describe).collect();
     assert!(found.is_empty(), "{options:?}\n{}", found.join("\n"));
     reports
 }
 
-fn opened(reports: &[Report]) -> u64 {
-    reports.iter().map(|report| report.opened).sum()
+/// Returns the mean of `figure` per seed, so that a threshold holds for a sample as for all seeds.
+pub(crate) fn mean(reports: &[Report], figure: impl Fn(&Report) -> u64) -> f64 {
+    reports.iter().map(figure).sum::<u64>() as f64 / reports.len() as f64
 }
 
 #[test]
@@ -82,26 +90,26 @@ fn crash_with_batched_or_held_back_records_passes_all_checkers() {
     let [batched, held_back] = [Duration::ZERO, Duration::from_secs(1)].map(|replicate_after| {
         let reports =
             assert_no_violations(0..30, Options { calm: true, replicate_after, ..Options::default() });
-        reports.iter().map(|report| report.crashes.unreplicated).sum::<usize>()
+        mean(&reports, |report| report.crashes.unreplicated as u64)
     });
-    assert!(batched > 20 && held_back > 2 * batched, "only record lost: {batched} and {held_back}");
+    assert!(
+        batched > 2.0 / 3.0 && held_back > 2.0 * batched,
+        "only record lost, per seed: {batched} and {held_back}"
+    );
 }
 
 /// Negative control: the simulator must detect broken connections when replication is off.
 #[test]
 fn connections_break_only_without_replication() {
-    let broken = |twin: bool| {
-        let (mut broken, mut sticky) = (0, 0);
-        runner::run_many(0, 30, THREADS, Options { twin, ..Options::default() }, |report| {
-            broken += report.broken();
-            sticky += u64::from(report.violations.iter().any(|violation| violation.checker == "sticky"));
-        });
-        (broken, sticky)
+    let broken = |no_replication: bool| {
+        let reports = run_sample(0..30, Options { no_replication, ..Options::default() });
+        let is_sticky = |violation: &Violation| violation.checker == "sticky";
+        (mean(&reports, Report::broken), reports.iter().any(|report| report.violations.iter().any(is_sticky)))
     };
     // Count connections rather than seeds, because only one seed in three loses a member with unreplicated flows.
-    let ((twin, sticky), with) = (broken(true), broken(false));
-    assert!(twin >= 60 && sticky > 0, "without replication {twin} connections break, {sticky} seeds fail");
-    assert_eq!(with, (0, 0), "connections broken and seeds failed with replication");
+    let ((without, is_caught), with) = (broken(true), broken(false));
+    assert!(without >= 2.0 && is_caught, "without replication, {without} connections break per seed");
+    assert_eq!(with, (0.0, false), "connections broken and seeds failed with replication");
 }
 
 /// Returns the options that expose a fault, and a seed to try first.
@@ -110,7 +118,7 @@ fn exposing_run(fault: Fault) -> (Options, u64) {
     let harsh = Options { harsh: true, ..plain };
     match fault {
         Fault::CacheUsedForSyn => (plain, 94),
-        Fault::NotUntaught => (harsh, 219),
+        Fault::CacheNotInvalidated => (harsh, 219),
         Fault::NotInherited => (plain, 56),
         Fault::RecoveredOverwrites => (plain, 65),
         Fault::BootTakenForRefutation => (plain, 496),
@@ -122,7 +130,7 @@ fn exposing_run(fault: Fault) -> (Options, u64) {
         Fault::SynNotPassedOn | Fault::EndedUsedAnywhere => (harsh, 22),
         // Every change flushes the microflow cache, so this fault needs long pauses.
         Fault::IndexNeverEnds => (Options { pauses: true, ..plain }, 0),
-        Fault::SpreadTaught => (Options { sprays: true, ..plain }, 41),
+        Fault::SpreadFlowCached => (Options { sprays: true, ..plain }, 41),
         _ => (plain, 0),
     }
 }
@@ -156,22 +164,24 @@ fn checkers_cover_leases_and_suspicion() {
 #[test]
 fn ipv6_icmp_and_differing_backend_lists_pass_all_checkers() {
     let reports = assert_no_violations(0..60, Options { mixed: true, ..Options::default() });
-    let right: u64 = reports.iter().map(|report| report.errors[0]).sum();
-    assert!(right > 10_000, "only {right} ICMP errors reached their connection's backend");
+    let right = mean(&reports, |report| report.errors[0]);
+    assert!(right > 167.0, "only {right} ICMP errors per seed reached their connection's backend");
 }
 
 /// Negative control: without replication, ICMP errors and IPv6 packets are misrouted too.
 #[test]
 fn icmp_and_ipv6_are_misrouted_without_replication() {
     let mut misrouted = [0, 0];
-    let options = Options { mixed: true, twin: true, ..Options::default() };
-    runner::run_many(0, 50, THREADS, options, |report| {
+    let options = Options { mixed: true, no_replication: true, ..Options::default() };
+    let is_shown = (0..50).any(|seed| {
+        let report = runner::run(seed, options);
         for violation in report.violations.iter().filter(|violation| violation.checker == "sticky") {
             misrouted[0] += u64::from(violation.what.contains("(IcmpError)"));
             misrouted[1] += u64::from(violation.what.contains("2001:db8:"));
         }
+        misrouted.iter().all(|misrouted| *misrouted > 2)
     });
-    assert!(misrouted.iter().all(|misrouted| *misrouted > 2), "{misrouted:?}");
+    assert!(is_shown, "{misrouted:?}");
 }
 
 /// Use `cargo xtask sim --members 1000` for larger clusters.
@@ -232,8 +242,11 @@ fn second_backup_survives_loss_of_owner_and_backup() {
 /// Members must not cache records that a reuse of the tuple would make wrong.
 #[test]
 fn per_packet_ecmp_breaks_no_connection() {
-    let opened = opened(&assert_no_violations(0..60, Options { sprays: true, ..Options::default() }));
-    assert!(opened > 5_000, "{opened} connections");
+    let opened =
+        mean(&assert_no_violations(0..60, Options { sprays: true, ..Options::default() }), |report| {
+            report.opened
+        });
+    assert!(opened > 84.0, "{opened} connections per seed");
 }
 
 /// A member with a cached record reports only some packets to the owner, possibly not the last ones before a pause.
@@ -246,10 +259,12 @@ fn a_busy_connection_outlives_a_pause_of_nearly_the_idle_timeout() {
 #[test]
 fn over_several_sites_no_connection_breaks() {
     for sites in [2, 3] {
-        let opened = opened(&assert_no_violations(0..40, Options { sites, ..Options::default() }));
-        assert!(opened > 4_000, "{opened} connections, {sites} sites");
+        let opened = mean(&assert_no_violations(0..40, Options { sites, ..Options::default() }), |report| {
+            report.opened
+        });
+        assert!(opened > 100.0, "{opened} connections per seed, {sites} sites");
     }
-    let options = Options { sites: 3, twin: true, ..Options::default() };
+    let options = Options { sites: 3, no_replication: true, ..Options::default() };
     let lost = (0..40).any(|seed| runner::run(seed, options).broken() > 0);
     assert!(lost, "negative control: without replication");
 }
@@ -257,15 +272,11 @@ fn over_several_sites_no_connection_breaks() {
 /// Compares with a negative control that has cache fill turned off.
 #[test]
 fn cache_fill_reduces_hand_offs() {
-    let hand_offs = |unlearned| {
-        let mut sum = 0;
-        runner::run_many(0, 20, THREADS, Options { unlearned, ..Options::default() }, |report| {
-            sum += report.hand_offs
-        });
-        sum
+    let hand_offs = |no_cache_fill| {
+        mean(&run_sample(0..20, Options { no_cache_fill, ..Options::default() }), |report| report.hand_offs)
     };
     let (with, without) = (hand_offs(false), hand_offs(true));
-    assert!(with * 5 < without * 4, "{with} and {without}");
+    assert!(with < without * 0.8, "{with} and {without}");
 }
 
 #[test]

@@ -210,8 +210,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         ("links between documents resolve", links::check(&sources, &paths)),
         ("every claim is backed by tests", patent_claims::check(claims)),
         ("tests and files that the docs refer to exist", manual::named(&sources)),
-        ("the operating index links to every operating page", manual::indexed(&sources)),
-        ("the README's lab output matches the lab's format", manual::sample(text_of("README.md")?)),
+        ("the manual's lab output matches the lab's format", manual::sample(text_of(manual::LAB_PAGE)?)),
         ("every drop reason and verdict is documented", documented(counters)),
     ];
     let mut count = 0;

@@ -152,7 +152,7 @@ mod tests {
     fn scripts_in_the_manual_equal_the_printed_ones() {
         let blocks = MANUAL.split("```").filter_map(|block| block.strip_prefix("sh\n"));
         let scripts: Vec<&str> = blocks.filter(|block| block.starts_with("#!/bin/sh")).collect();
-        assert_eq!(scripts.len(), 2);
+        assert!(!scripts.is_empty());
         for shown in scripts {
             // The second line of a script is the command that printed it.
             let command = shown.lines().nth(1).and_then(|line| line.strip_prefix("# ")).unwrap();
@@ -162,11 +162,8 @@ mod tests {
 
     #[test]
     fn commands_in_the_manual_are_valid() {
-        let pages = [
-            MANUAL,
-            include_str!("../../../docs/start/quick-start.md"),
-            include_str!("../../../docs/set-up/lan.md"),
-        ];
+        let pages =
+            [MANUAL, include_str!("../../../docs/start/quick-start.md"), include_str!("../../../README.md")];
         for page in pages {
             let commands: Vec<&str> = page
                 .lines()

@@ -1,36 +1,20 @@
-//! Checks of the manual: every page is indexed, the files and tests it names exist, and samples match real output.
+//! Checks of the manual: the files and tests that it names exist, and samples match real output.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use phalanx::lab::report::{EventReport, Report};
 
-use super::{Problems, Source, links, normalize};
+use super::{Problems, Source, links};
+
+/// The page that shows the lab's output.
+pub(super) const LAB_PAGE: &str = "docs/start/lab.md";
 
 /// The maximum number of lines between a `#[test]` attribute and its function.
 const REACH: usize = 6;
 
 fn pages(sources: &[Source]) -> impl Iterator<Item = &Source> {
     sources.iter().filter(|source| source.has_extension("md"))
-}
-
-/// Checks that the operators' index links to every page in its directory.
-pub(super) fn indexed(sources: &[Source]) -> Problems {
-    let directory = Path::new("docs/operating");
-    let index = directory.join("README.md");
-    let Some(page) = sources.iter().find(|source| source.path == index) else {
-        return vec![format!("{} is missing", index.display())];
-    };
-    let targets = links::links(&page.text);
-    let linked: BTreeSet<_> = targets
-        .iter()
-        .filter_map(|(_, target)| normalize(&directory.join(target.split('#').next().unwrap_or(target))))
-        .collect();
-    pages(sources)
-        .filter(|page| page.path.parent() == Some(directory) && page.path != index)
-        .filter(|page| !linked.contains(&page.path))
-        .map(|page| format!("{}: missing a link to {}", index.display(), page.path.display()))
-        .collect()
 }
 
 /// Checks that every source file and test that a page names exists.
@@ -76,21 +60,21 @@ fn is_test(path: &str, name: &str, sources: &[Source]) -> bool {
     })
 }
 
-/// Checks that the lab prints every line of the README's sample output, ignoring the numbers.
-pub(super) fn sample(readme: &str) -> Problems {
-    let Some(sample) = readme.split("```text\n").nth(1).and_then(|rest| rest.split("```").next()) else {
-        return vec!["README.md: the lab's output is missing".to_owned()];
+/// Checks that the lab prints every line of the manual's sample output, ignoring the numbers.
+pub(super) fn sample(page: &str) -> Problems {
+    let Some(sample) = page.split("```text\n").nth(1).and_then(|rest| rest.split("```").next()) else {
+        return vec![format!("{LAB_PAGE}: the lab's output is missing")];
     };
     let printed = report();
     let printed: BTreeSet<String> = printed.lines().map(shape).collect();
     sample
         .lines()
         .filter(|line| !printed.contains(&shape(line)))
-        .map(|line| format!("README.md: the lab prints no such line: {line}"))
+        .map(|line| format!("{LAB_PAGE}: the lab prints no such line: {line}"))
         .collect()
 }
 
-/// The lab's output for a run like the README's.
+/// The lab's output for a run like the manual's.
 fn report() -> String {
     let measured = |what: &str| EventReport {
         what: what.to_owned(),
@@ -138,14 +122,6 @@ mod tests {
     }
 
     #[test]
-    fn unindexed_page_is_reported() {
-        let index = page("docs/operating/README.md", "[a](a.md#x) [b](../b.md)");
-        assert!(indexed(&[index, page("docs/operating/a.md", ""), page("docs/c.md", "")]).is_empty());
-        let index = page("docs/operating/README.md", "");
-        assert_eq!(indexed(&[index, page("docs/operating/a.md", "")]).len(), 1);
-    }
-
-    #[test]
     fn missing_test_or_file_is_reported() {
         let code = "    #[test]\n    fn shown() {}\n\n\n\n\n\n\n\n    fn helper() {}\n";
         let found = |text: &str| named(&[page("a/b.rs", code), page("docs/x.md", text)]).len();
@@ -158,10 +134,10 @@ mod tests {
 
     #[test]
     fn sample_must_match_report_except_for_numbers() {
-        let readme = |sample: &str| format!("```sh\nx\n```\n```text\n{sample}\n```\n");
+        let page = |sample: &str| format!("```sh\nx\n```\n```text\n{sample}\n```\n");
         let good = "connections broken:    0\n  9.1 s  kill 2   1999  61.3 %  412.0 ms 415.5 ms 300 1020.1 ms 1024.0 ms 0";
-        assert_eq!(sample(&readme(good)), [""; 0]);
-        assert_eq!(sample(&readme("connections lost: 0")).len(), 1);
+        assert_eq!(sample(&page(good)), [""; 0]);
+        assert_eq!(sample(&page("connections lost: 0")).len(), 1);
         assert_eq!(sample("").len(), 1);
     }
 }

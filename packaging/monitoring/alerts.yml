@@ -1,4 +1,4 @@
-# Prometheus alerting rules for a Phalanx cluster; add this file to `rule_files`. docs/operating/admin.md describes the metrics.
+# Prometheus alerting rules for a Phalanx cluster; add this file to `rule_files`. docs/reference/metrics.md describes the metrics.
 groups:
   - name: phalanx
     rules:

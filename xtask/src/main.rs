@@ -6,10 +6,12 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context as _, Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
 
+mod book;
 mod ebpf;
 mod membership;
 mod package;
 mod readme_chart;
+mod reference;
 mod sim;
 mod tidy;
 mod upgrade;
@@ -25,8 +27,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Check the repository: crate layering, links, claims, ignored tests, documented counters and feature
-    /// combinations.
+    /// Check the repository: crate layering, links, claims, ignored tests and feature combinations.
     Tidy {
         /// Skip the feature combinations, which need compiling.
         #[arg(long)]
@@ -34,6 +35,14 @@ enum Task {
     },
     /// Check that every combination of features compiles.
     Features,
+    /// Write the pages of docs/reference from the program.
+    Reference {
+        /// Write nothing, and fail if a page is out of date.
+        #[arg(long)]
+        check: bool,
+    },
+    /// Build the manual as a site in target/book, and check its links. Needs mdbook.
+    Book,
     /// Measure failure detection time and false positives in virtual time, and compare them with the targets.
     Membership {
         /// Also simulate 100 members for an hour, and the WAN profile. Takes about 40 minutes.
@@ -136,6 +145,8 @@ fn run(task: &Task) -> Result<()> {
             if *no_features { Ok(()) } else { features(&root) }
         }
         Task::Features => features(&root),
+        Task::Reference { check } => reference::run(&root, *check),
+        Task::Book => book::run(&root),
         Task::Ebpf { task } => ebpf::run(*task, &root),
         Task::Package { program } => package::run(&root, program.as_deref()),
         Task::Membership { long } => membership::run(&root, *long),

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use toml::Table;
 
 mod dependency_policy;
-mod links;
+pub(crate) mod links;
 mod manual;
 mod patent_claims;
 
@@ -197,7 +197,6 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     };
 
     let claims = text_of("docs/claims.md")?;
-    let counters = text_of("docs/operating/counters.md")?;
     let metadata = crate::package::metadata(root, &[])?;
     let checks = [
         ("crate dependencies follow the layering, and core crates do no I/O", dependencies(&manifests)),
@@ -211,7 +210,6 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         ("every claim is backed by tests", patent_claims::check(claims)),
         ("tests and files that the docs refer to exist", manual::named(&sources)),
         ("the manual's lab output matches the lab's format", manual::sample(text_of(manual::LAB_PAGE)?)),
-        ("every drop reason and verdict is documented", documented(counters)),
     ];
     let mut count = 0;
     for (rule, problems) in &checks {
@@ -240,7 +238,7 @@ fn read_all(root: &Path, directory: &Path, sources: &mut Vec<Source>) -> Result<
     Ok(())
 }
 
-fn all_paths(root: &Path, directory: &Path) -> Result<BTreeSet<PathBuf>> {
+pub(crate) fn all_paths(root: &Path, directory: &Path) -> Result<BTreeSet<PathBuf>> {
     let mut paths = BTreeSet::new();
     let full = root.join(directory);
     for entry in std::fs::read_dir(&full).with_context(|| format!("cannot list {}", full.display()))? {
@@ -392,18 +390,8 @@ fn ignored(sources: &[Source]) -> Problems {
     problems
 }
 
-/// Checks that the manual lists every label of `phalanx_drops_total` and `phalanx_packets_total`.
-fn documented(page: &str) -> Problems {
-    let drops = phalanx_forwarder::Drop::ALL.iter().map(|drop| drop.name());
-    drops
-        .chain(phalanx_forwarder::counters::OUTCOME_NAMES)
-        .filter(|name| !page.contains(&format!("| `{name}` |")))
-        .map(|name| format!("docs/operating/counters.md: a line for `{name}` is missing"))
-        .collect()
-}
-
 /// `path` without `.` and `..`, or `None` if it leaves the workspace.
-fn normalize(path: &Path) -> Option<PathBuf> {
+pub(crate) fn normalize(path: &Path) -> Option<PathBuf> {
     let mut normal = PathBuf::new();
     for component in path.components() {
         match component {

@@ -67,6 +67,8 @@ pub(crate) async fn taken(Extension(caller): Extension<Caller>) -> Json<Actions>
 }
 
 /// Drains a backend or a member. A drained backend gets no new connections, and a drained member owns none.
+///
+/// `phalanx drain` sends this request.
 #[utoipa::path(
     post,
     tag = "actions",
@@ -89,6 +91,8 @@ pub(crate) async fn drain<S: AdminSource>(
 }
 
 /// Clears a drain or weight override, so that the configuration files apply again.
+///
+/// `phalanx undrain` sends this request.
 #[utoipa::path(
     post,
     tag = "actions",
@@ -111,6 +115,8 @@ pub(crate) async fn undrain<S: AdminSource>(
 }
 
 /// Overrides the weight of a backend or a member.
+///
+/// `phalanx weight` sends this request.
 #[utoipa::path(
     post,
     tag = "actions",
@@ -133,6 +139,8 @@ pub(crate) async fn weight<S: AdminSource>(
 }
 
 /// Makes the member hand over its connections, leave the cluster and exit, as SIGTERM does.
+///
+/// `phalanx leave` sends this request.
 #[utoipa::path(
     post,
     tag = "actions",
@@ -155,6 +163,8 @@ pub(crate) async fn leave<S: AdminSource>(
 }
 
 /// Makes the member read its configuration file again, as SIGHUP does, and reports the result.
+///
+/// `phalanx reload` sends this request.
 #[utoipa::path(
     post,
     tag = "actions",

@@ -13,6 +13,8 @@ use crate::edit_request::Parameters;
 use crate::error_response::ApiError;
 
 /// Lists the connections of the whole cluster that match all given filters.
+///
+/// `phalanx connections` shows the response.
 #[utoipa::path(
     get,
     tag = "member",

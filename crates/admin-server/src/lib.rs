@@ -55,6 +55,7 @@ use crate::connections::{IDLE_TIMEOUT, serve};
 pub use crate::credentials::Credentials;
 pub use crate::dns_rebinding::local_names_only;
 use crate::listeners::{Tcp, Unix};
+pub use crate::openapi::openapi;
 pub use crate::routes::{health_only_router, router};
 use crate::socket::SocketFile;
 pub use crate::tokens::{TokenError, Tokens};

@@ -45,7 +45,12 @@ use crate::{actions, catalog_routes, connection_route, routes};
         catalog_routes::remove_backend,
     )
 )]
-pub(crate) struct Description;
+struct Description;
+
+/// Returns the document that `/openapi.json` serves.
+pub fn openapi() -> openapi::OpenApi {
+    Description::openapi()
+}
 
 /// The query parameters of every change to the catalog.
 #[derive(IntoParams)]
@@ -54,7 +59,7 @@ pub(crate) struct Description;
 pub(crate) struct EditParameters {
     /// Validate the change and report the difference, but change nothing.
     dry_run: Option<bool>,
-    /// Proceed even if connections break, or if a service loses its last backend.
+    /// Proceed even if connections break, a service loses its last backend, or `prune` has a blank body.
     force: Option<bool>,
     /// The name that is logged with the change, after the name of the token if there is one.
     author: Option<String>,
@@ -77,10 +82,10 @@ pub(crate) struct ConditionalHeaders {
 #[derive(IntoResponses)]
 #[expect(dead_code, reason = "the type only describes the responses")]
 pub(crate) enum EditResponses {
-    /// Accepted, and in force on all active members except those in `lagging`
+    /// Accepted, and in force and on disk on all active members except those in `lagging`
     #[response(status = 200, headers(("ETag" = String, description = "The entity tag of the resource to which preconditions refer")))]
     Accepted(EditResult),
-    /// The request is malformed, or has an unknown parameter
+    /// The request is malformed, has an unknown parameter, or is a DELETE with a body
     #[response(status = 400)]
     Malformed(Problem),
     /// The listener or the token is read-only, or the request is cross-origin
@@ -89,7 +94,7 @@ pub(crate) enum EditResponses {
     /// There is no such service or backend
     #[response(status = 404)]
     Unknown(Problem),
-    /// The change is unsafe or not possible now; nothing was changed
+    /// The change would break connections, the configuration file defines the service, or a member is too old; nothing was changed
     #[response(status = 409)]
     Conflict(Problem),
     /// A precondition is false; nothing was changed

@@ -15,13 +15,11 @@ use phalanx_admin::{
     AdminSource, CatalogSource, Changes, Explain, FlowQuery, Freshness, Health, Members, Overview, Problem,
     Services,
 };
-use utoipa::OpenApi as _;
 
 use crate::access_level::{AccessLevel, Authenticator, authenticate};
 use crate::bodies::large_response;
 use crate::error_response::{ApiError, accepted, accepts, negotiate_problem_type};
 use crate::exposition::{self, Format};
-use crate::openapi::Description;
 use crate::preconditions::with_etag;
 use crate::{actions, catalog_routes, connection_route, page};
 
@@ -67,12 +65,16 @@ pub fn health_only_router<S: AdminSource>(source: Arc<S>) -> Router {
 }
 
 /// Lists the members as this member sees them.
+///
+/// `phalanx members` shows the response.
 #[utoipa::path(get, tag = "member", path = "/v1/members", responses((status = 200, description = "The members", body = Members)))]
 pub(crate) async fn members<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Members> {
     Json(source.members().await)
 }
 
 /// Lists the services and their backends.
+///
+/// `phalanx services` shows the response.
 #[utoipa::path(
     get,
     tag = "member",
@@ -87,6 +89,8 @@ pub(crate) async fn services<S: AdminSource>(State(source): State<Arc<S>>, query
 }
 
 /// Summarises the member and its cluster: readiness, members, VIPs, unhealthy backends, overrides and the last reload.
+///
+/// `phalanx status` shows the response.
 #[utoipa::path(
     get,
     tag = "member",
@@ -105,12 +109,17 @@ fn freshness(RawQuery(query): &RawQuery) -> Freshness {
 }
 
 /// Lists the latest changes that this member noticed, oldest first.
+///
+/// The member keeps the last 200 since it started.
 #[utoipa::path(get, tag = "member", path = "/v1/changes", responses((status = 200, description = "The changes", body = Changes)))]
 pub(crate) async fn changes<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Changes> {
     Json(source.changes())
 }
 
 /// Explains where a flow's packets go, and by which rule.
+///
+/// `phalanx explain` shows the response. Put IPv6 addresses in brackets. To explain a NAT reply, give the backend as `src`
+/// and the client as `dst`.
 #[utoipa::path(
     get,
     tag = "member",
@@ -135,6 +144,8 @@ pub(crate) async fn explain<S: AdminSource>(
 }
 
 /// Reports whether routers may send packets to this member.
+///
+/// The body also says whether the member is safe to lose. `phalanx wait` polls this route.
 #[utoipa::path(
     get,
     tag = "member",
@@ -151,7 +162,10 @@ pub(crate) async fn health<S: AdminSource>(State(source): State<Arc<S>>) -> (Sta
     (status, Json(health))
 }
 
-/// Reports whether the daemon's loops are running. A supervisor restarts a member that keeps failing this probe.
+/// Reports whether the daemon's loops are running.
+///
+/// They are the forwarder, the membership thread and the control task. A supervisor restarts a member that keeps failing
+/// this probe.
 #[utoipa::path(
     get,
     tag = "member",
@@ -172,6 +186,8 @@ pub(crate) async fn liveness<S: AdminSource>(State(source): State<Arc<S>>) -> Re
 }
 
 /// Returns the metrics, in the Prometheus text format or as OpenMetrics.
+///
+/// The response is OpenMetrics with `Accept: application/openmetrics-text`.
 #[utoipa::path(get, tag = "member", path = "/metrics", responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
 pub(crate) async fn metrics_text<S: AdminSource>(
     State(source): State<Arc<S>>,
@@ -189,7 +205,7 @@ pub(crate) async fn metrics_text<S: AdminSource>(
 }
 
 async fn description() -> Json<utoipa::openapi::OpenApi> {
-    Json(Description::openapi())
+    Json(crate::openapi())
 }
 
 /// Serves the web page to browsers. Clients that do not accept HTML get the list of routes, as for any unknown path.

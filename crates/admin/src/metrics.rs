@@ -1,7 +1,7 @@
 //! The metric definitions.
 //!
-//! The daemon provides [`Sample`]s of the metrics defined here. `docs/operating/admin.md` explains each of them, and a
-//! test checks that it is complete.
+//! The daemon provides [`Sample`]s of the metrics defined here. `cargo xtask reference` writes
+//! `docs/reference/metrics.md` from the definitions.
 
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,16 +21,23 @@ pub struct Metric {
     pub kind: MetricKind,
     /// The metric's help text: one sentence without a full stop.
     pub help: &'static str,
+    /// What the reference adds to the help text: the doc comment of the definition, which may be empty.
+    pub details: &'static str,
     /// The names of the metric's labels, in order.
     pub labels: &'static [&'static str],
 }
 
 macro_rules! metrics {
-    ($($(#[$doc:meta])* $id:ident = $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {
+    ($($(#[doc = $details:literal])* $id:ident = $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {
         $(
             #[doc = $help]
-            pub static $id: Metric =
-                Metric { name: $name, kind: MetricKind::$kind, help: $help, labels: &[$($label),*] };
+            pub static $id: Metric = Metric {
+                name: $name,
+                kind: MetricKind::$kind,
+                help: $help,
+                details: concat!($($details),*),
+                labels: &[$($label),*],
+            };
         )*
         /// All metrics that the admin API exports.
         pub static ALL: &[&Metric] = &[$(&$id),*];
@@ -40,57 +47,122 @@ macro_rules! metrics {
 metrics! {
     PACKETS = Counter "phalanx_packets" ["verdict"] "Packets processed, by verdict";
     DROPS = Counter "phalanx_drops" ["reason"] "Packets dropped, by reason";
+    /// It counts the flows that this member holds as owner or backup. The state is `half-open`, or `established` for
+    /// all others.
     FLOWS = Gauge "phalanx_flows" ["state"] "Flows in the flow table, by state";
+    /// A crash of this member would lose their records. Should return to zero within a second of any change.
     UNPROTECTED_FLOWS = Gauge "phalanx_unprotected_flows" [] "Flows whose backup has not acknowledged them";
+    /// Members report about once per second.
     CLUSTER_UNPROTECTED_FLOWS = Gauge "phalanx_cluster_unprotected_flows" [] "Flows of all members whose backup has not acknowledged them, as each member last reported";
+    /// If it stays 1, `phalanx members` shows which member is not ready.
     CHANGE_PENDING = Gauge "phalanx_change_pending" [] "1 while a membership change is pending, else 0";
+    /// A few are normal after a burst of new connections.
     REPAIRED_RECORDS = Counter "phalanx_repaired_records" [] "Flow records sent to repair a difference between holders";
+    /// Zero with `cache = "off"`.
     CACHED_FLOWS = Gauge "phalanx_cached_flows" [] "Flows of other members in the cache";
     HANDOFFS = Counter "phalanx_handoffs" ["direction"] "Packets handed off to other members (out) and received from them (in)";
     CROSSINGS = Counter "phalanx_crossings" ["to"] "Client packets that this member sent to another site, by destination (member or backend)";
     SITE_LOSS_BREAKS = Gauge "phalanx_site_loss_breaks" ["site"] "Estimated connections that would break if all members of the site failed now";
+    /// Growth means lost state or stray packets.
     RECOVERED = Counter "phalanx_recovered" [] "Packets forwarded to the hashed backend because no member had a record of the flow";
+    /// Raise `max_flows`.
     TABLE_FULL = Counter "phalanx_table_full" [] "Flows not recorded because the flow table was full";
+    /// The cause is a SYN flood or a low `max_half_open`.
     HALF_OPEN_EVICTED = Counter "phalanx_half_open_evicted" [] "Half-open flows evicted by newer ones";
     SYNS_UNRECORDED = Counter "phalanx_syns_unrecorded" [] "SYNs forwarded without a record because their rate exceeded syn_flood_rate";
+    /// A table scan finds the affected flows, so none is lost.
     EVENTS_LOST = Counter "phalanx_events_lost" [] "Forwarder events dropped because the queue was full";
     FOUND_BY_SCAN = Counter "phalanx_found_by_scan" [] "Flows found by a scan of the table after events were lost or a restart";
+    /// Many of them mean that a switch is flooding traffic for a backend that is gone or never transmits.
     OTHER_HOST = Counter "phalanx_other_host" [] "Frames that XDP ignored because they were for another host's MAC address";
+    /// XDP only. A lookup costs more than all other processing. A few are normal after a start.
     FIB_LOOKUPS = Counter "phalanx_fib_lookups" [] "Packets that needed a kernel route lookup because their next hop was unknown";
+    /// Examples are packets that are too big, have an expired TTL or no next hop, and fragments that precede their
+    /// first fragment.
     PUNTED = Counter "phalanx_punted" [] "Packets that the XDP program passed to the daemon";
+    /// Raise the MTU.
     FRAGMENTED = Counter "phalanx_fragmented" ["path"] "Packets fragmented after encapsulation, by path (handoff or backend)";
+    /// A member counts as down for 24 hours.
     MEMBERS = Gauge "phalanx_members" ["state"] "Members by liveness as this member sees it (alive, suspect, or down: failed and not rejoined)";
     VIEW_CHANGES = Counter "phalanx_view_changes" [] "Changes of this member's view";
+    /// Without a lease, the member records nothing and hands off all new flows.
     LEASE_VALID = Gauge "phalanx_lease_valid" [] "1 while this member's lease is valid, else 0";
     BACKEND_HEALTHY = Gauge "phalanx_backend_healthy" ["service", "backend"] "1 while the backend is healthy or not checked, else 0";
+    /// It includes copies and closed connections.
     BACKEND_FLOWS = Gauge "phalanx_backend_flows" ["service", "backend"] "Flows to the backend in this member's flow table";
+    /// The service's previous load balancer counts as a backend.
     BACKEND_PACKETS = Counter "phalanx_backend_packets" ["service", "backend"] "Packets that this member forwarded to the backend";
     BACKEND_BYTES = Counter "phalanx_backend_bytes" ["service", "backend"] "Bytes that this member forwarded to the backend, in IP packets as the clients sent them";
     BACKEND_CONNECTIONS = Counter "phalanx_backend_connections" ["service", "backend"] "New connections that this member forwarded to the backend";
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
+    /// Absent while the members have not reported.
     TAKEOVER_CONNECTIONS = Gauge "phalanx_takeover_connections" ["service"] "Connections of the whole cluster that go to the service's previous load balancer";
     TAKEOVER_QUIET = Gauge "phalanx_takeover_quiet_seconds" ["service"] "Time for which the cluster has received the VIP's traffic and sent none to the previous load balancer";
     TAKEOVER_SAFE = Gauge "phalanx_takeover_safe" ["service"] "1 if the service no longer needs its previous load balancer, else 0";
+    /// Only members with `[kubernetes]` have the Kubernetes metrics.
     KUBERNETES_SYNCED = Gauge "phalanx_kubernetes_synced" [] "1 once this process has read all Services, EndpointSlices and Nodes, else 0";
+    /// While it is 0, the member forwards by the last state.
     KUBERNETES_API_UP = Gauge "phalanx_kubernetes_api_up" [] "1 while this member receives changes from the Kubernetes API server, else 0";
     KUBERNETES_ALLOCATOR = Gauge "phalanx_kubernetes_allocator" [] "1 while this member allocates the addresses of Kubernetes Services, else 0";
+    /// `phalanx status` lists them.
     KUBERNETES_PROBLEMS = Gauge "phalanx_kubernetes_problems" [] "Problems that keep Kubernetes Services from being served as written";
     HEALTH_CHECKS = Counter "phalanx_health_checks" ["service", "backend", "result"] "Health checks run, by result (good or bad)";
+    /// `out` includes updates for caches.
     REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records replicated to (out) and from (in) other members as flows change";
     REPLICATION_BEHIND = Gauge "phalanx_replication_behind" [] "1 while connections open faster than they are replicated, and until the member has caught up";
     FLOWS_EVICTED = Counter "phalanx_flows_evicted" [] "Closed flows removed before the end of their linger time, because the flow table was nearly full";
     REPLICATION_PENDING = Gauge "phalanx_replication_pending_records" [] "Flow records waiting to be sent or acknowledged";
     TRANSFER_RECORDS = Counter "phalanx_transfer_records" ["direction"] "Flow records in transfer tables, sent (out) and applied (in)";
+    /// It shows the progress of a membership change.
     TRANSFER_PENDING = Gauge "phalanx_transfer_pending_records" ["member"] "Flow records in transfer tables that the member has not yet acknowledged";
     TRANSFERS = Counter "phalanx_transfers" ["result"] "Transfer tables finished, by result (done, given_up)";
     GOSSIP_DATAGRAMS = Counter "phalanx_gossip_datagrams" ["direction"] "Gossip datagrams received and accepted (in) and sent (out)";
+    /// `foreign` means that no key decrypts them.
     GOSSIP_DROPPED = Counter "phalanx_gossip_dropped" ["reason"] "Gossip datagrams dropped, by reason (foreign, damaged, replayed, stale)";
+    /// That member's packet path is failing, even if its gossip works.
     ECHOES_LOST = Counter "phalanx_echoes_lost" ["member"] "Hand-off echoes that the member's forwarder did not answer";
     RELOADS = Counter "phalanx_reloads" ["result"] "Reloads of the configuration, by result (done, refused)";
+    /// The queue holds 128,000 lines.
     LOG_LINES_DROPPED = Counter "phalanx_log_lines_dropped" [] "Log lines dropped because stderr was not read fast enough";
     BUILD_INFO = Gauge "phalanx_build_info" ["version", "forwarder"] "Always 1, labelled with the version and forwarder";
     START_TIME = Gauge "phalanx_start_time_seconds" [] "Start time of the daemon, in seconds since the Unix epoch";
 }
+
+/// The values of the label of [`PACKETS`], each with its meaning for operators.
+pub static VERDICTS: &[(&str, &str)] = &[
+    ("passed", "Neither addressed to a VIP nor a NAT reply, and left to the kernel."),
+    ("dropped", "Dropped by the packet decision. `phalanx_drops_total` has the reason."),
+    ("echo", "Answered by this member: a ping to a VIP, or another member's probe of the packet path."),
+    ("new", "The first packet of a connection, forwarded and, except in a SYN flood, recorded."),
+    ("hit", "Forwarded by the flow table, as owner or backup."),
+    ("cache_hit", "Forwarded by the cache of other members' flows."),
+    ("recovered", "No member knew the connection, so the packet went to the hashed backend."),
+    (
+        "handed_off",
+        "Sent to the owner, or to the backup while the owner is suspected. Normally these are a connection's \
+         first packets and those after an idle period. With `cache = \"off\"` and four members, they are \
+         about half of all packets.",
+    ),
+    (
+        "asked",
+        "This member should hold the connection but has no record, so it sent the packet to another member \
+         that may have one. Grows briefly after a membership change. Raw sockets limit it to 16,384 per \
+         second.",
+    ),
+    ("fragment_handed_off", "A fragment, sent to the member that handles all fragments of its packet."),
+    ("held", "A fragment that arrived before the first fragment of its packet, and waits for it."),
+    ("icmp_steered", "An ICMP error about a connection, sent to that connection's backend."),
+    (
+        "reset",
+        "Answered with a RST, because the backend is unhealthy and the service has `on_failure = \"reset\"`, \
+         or because a drain's deadline has passed.",
+    ),
+    (
+        "nat_reply",
+        "A NAT backend's reply, or an ICMP error about a packet to that backend, translated and routed to the \
+         client.",
+    ),
+];
 
 /// One value of a metric.
 #[derive(Clone, Debug, PartialEq)]

@@ -22,66 +22,117 @@ pub struct ServiceDefinitions {
 /// A service, with the fields of `[[service]]` in the configuration file. Durations have a unit, as in `500ms` or `15m`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceDefinition {
-    /// The service's unique name. It may be omitted if the request's path has it.
+    /// A unique label for logs, metrics and the admin API. The VIP, protocol and first port identify the service, so a
+    /// rename changes nothing else. A request to the API may omit it if its path has it.
+    ///
+    /// Value: a name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The VIP.
+    /// The VIP. Except with `nat`, backends must have it on a loopback or tunnel device.
+    ///
+    /// Value: an IPv4 or IPv6 address.
     #[schema(value_type = String, example = "192.0.2.1")]
     pub address: IpAddr,
-    /// The port or ports.
+    /// The ports that clients connect to.
+    ///
+    /// Value: 1 to 65535, a range such as `"20000-20100"`, or `"all"`.
     pub port: ServicePorts,
-    /// The protocol, default `tcp`.
+    /// The transport protocol.
+    ///
+    /// Default: `"tcp"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<Protocol>,
-    /// The forwarding method.
+    /// How packets reach backends. `l2` rewrites the MAC address, and needs backends on the same segment with addresses
+    /// of the VIP's family. `ipip` (IP in IP) and `gue` (IP in UDP) work with any families; `gue` also spreads flows
+    /// over a backend's receive queues. `nat` rewrites the destination to the backend's address and port, and needs a
+    /// single port and backends of the VIP's family.
     pub method: ForwardingMethod,
-    /// The UDP port of the GUE decapsulator, default 6080. Only if `method` or `previous_method` is `gue`.
+    /// Only if `method` or `previous_method` is `gue`: the UDP port on which the recipient decapsulates.
+    ///
+    /// Default: `6080`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gue_port: Option<u16>,
-    /// The floating address that the backends use as their gateway, default none. For method `nat` only.
+    /// `nat` only: a free address in the backends' subnet, which they use as their gateway. One member answers ARP or
+    /// NDP for it. Several services may share it.
+    ///
+    /// Value: an address of the VIP's family. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
-    /// The addresses and prefixes to which a backend's packets are routed without translation, default none. For method
-    /// `nat` only.
+    /// `nat` only: the hosts to which a backend's packets are routed without translation, because they connect to the
+    /// backend's own address. A prefix of length 0 is an error.
+    ///
+    /// Value: a list of addresses and prefixes of the VIP's family. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub direct_clients: Option<Vec<String>>,
-    /// Whether all connections of a client go to one backend, default `none`.
+    /// With `client`, all connections of a client go to one backend.
+    ///
+    /// Default: `"none"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
-    /// The length of the prefix that identifies a client, default 32 or 128. For affinity `client` only.
+    /// With `affinity = "client"`: clients that share a prefix of this length count as one.
+    ///
+    /// Value: 1 to 32, or to 128 for IPv6. Default: `32`, or `128` for IPv6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity_prefix: Option<u8>,
-    /// The addresses and prefixes, such as `10.0.0.0/8`, whose packets are forwarded. Default all. An empty list is
-    /// refused.
+    /// Packets from other sources are dropped and counted as `source_not_allowed`, also on open connections. An empty
+    /// list is an error, and so is a prefix with host bits.
+    ///
+    /// Value: a list of addresses and prefixes of the VIP's family. Default: all sources.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allowed_sources: Option<Vec<String>>,
-    /// The address of the load balancer that is being replaced, default none. For TCP only.
+    /// TCP only: the load balancer that is being replaced. Connections that began on it are sent on to it.
+    ///
+    /// Value: an IPv4 or IPv6 address. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub previous: Option<IpAddr>,
-    /// The method by which packets reach `previous`: `l2` (the default), `ipip` or `gue`.
+    /// How packets reach `previous`. `l2` needs an address of the VIP's family on the members' segment, and `nat` is
+    /// refused.
+    ///
+    /// Default: `"l2"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_method: Option<ForwardingMethod>,
-    /// The time without packets after which a flow expires, default `15m` for TCP and `1m` for UDP.
+    /// How long a flow may be idle. Its record is removed 25 % later. A later packet goes to the hashed backend, which
+    /// is a different one only if the backends have changed.
+    ///
+    /// Default: `"15m"`, or `"1m"` for UDP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<String>,
-    /// The time for which a flow is kept after a FIN, default `1m`.
+    /// How long a flow is kept after a FIN, counted from its last packet, because the client may still send ACKs.
+    /// Members add 25 % and one second, since they report activity to each other that late.
+    ///
+    /// Default: `"1m"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub linger: Option<String>,
-    /// The time for which a flow is kept after a RST, default `5s`.
+    /// How long a flow is kept after a RST.
+    ///
+    /// Default: `"5s"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reset_linger: Option<String>,
-    /// The time for which a half-open flow is kept, default `10s`.
+    /// How long a flow is kept if its handshake does not complete.
+    ///
+    /// Default: `"10s"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub half_open_timeout: Option<String>,
-    /// If true, encapsulated packets that exceed the path MTU are fragmented. Default false.
+    /// If true, an encapsulated packet that exceeds the path MTU is fragmented. If false, the client gets an ICMP "too
+    /// big" error.
+    ///
+    /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fragment: Option<bool>,
-    /// The healthy percentage of a site's backends below which other sites are also used, default 50.
+    /// With `owner_site = "entry"`, new connections use the entry site's backends while at least this percentage of
+    /// them, by weight, is healthy. Otherwise they use the backends of all sites.
+    ///
+    /// Default: `50`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub local_percent: Option<u32>,
-    /// The behaviour when no backend is healthy, default `use`.
+    /// What happens when no backend is healthy. With `use`, all backends are used (fail open). With `withdraw`, the VIP
+    /// is also withdrawn, and packets that still arrive go to all backends. It is also withdrawn when all backends are
+    /// drained or removed and the last connection has ended. With `refuse`, new connections get a RST or an ICMP error,
+    /// and the VIP stays advertised.
+    ///
+    /// Default: `"use"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub all_down: Option<AllDown>,
     /// The health check, default none.
@@ -95,58 +146,99 @@ pub struct ServiceDefinition {
 /// A health check, with the fields of `[service.health]` in the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HealthDefinition {
-    /// The protocol of the check.
+    /// `tcp` passes if the connection is accepted, and `http` if a GET returns the expected response. `https` sends the
+    /// GET over TLS 1.2 or 1.3, with a full handshake each time, and does not verify the certificate. `dns` passes if a
+    /// query gets NOERROR, and `script` if `command` exits with status 0.
     pub kind: CheckProtocol,
-    /// The address that is checked, default `vip`. With method `nat` it is `backend`.
+    /// The address to check: the VIP on the backend, or the backend's own address. Not for scripts.
+    ///
+    /// Default: `"vip"`; with `nat`, only `"backend"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<CheckTarget>,
-    /// The port that is checked, default the service's, or the backend's with method `nat`. Required for a check over
-    /// TCP of a UDP service, and for a service with several ports.
+    /// The port to check. Required for a service with several ports, unless `kind` is `script`. A UDP service must set
+    /// a TCP port, unless `kind` is `dns` or `script`.
+    ///
+    /// Default: the service's port; with `nat`, the backend's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The path of the HTTP request, default `/`.
+    /// HTTP and HTTPS only: what to request.
+    ///
+    /// Value: a path and query. Default: `"/"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// The Host header and TLS server name, default the checked address and port.
+    /// HTTP and HTTPS only: the `Host` header, and the TLS server name (SNI).
+    ///
+    /// Value: a host name. Default: the checked address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The accepted HTTP statuses, default 200.
+    /// HTTP and HTTPS only: the accepted statuses.
+    ///
+    /// Value: 100 to 599, a range such as `"200-299"`, or a list of these. Default: `200`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expect_status: Option<StatusList>,
-    /// A text that the first MiB of the response's body must contain.
+    /// HTTP and HTTPS only: a text that the first MiB of the body must contain.
+    ///
+    /// Value: a text of up to 1,024 bytes. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expect_body: Option<String>,
-    /// The MD5 digest of the response's body, as 32 hexadecimal digits. The body may have up to 1 MiB.
+    /// HTTP and HTTPS only: the MD5 digest of the body, which may have up to 1 MiB.
+    ///
+    /// Value: 32 hexadecimal digits. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expect_md5: Option<String>,
-    /// The name in the DNS query, default `.`.
+    /// DNS only: the name to query.
+    ///
+    /// Value: a domain name. Default: `"."`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_name: Option<String>,
-    /// The record type in the DNS query, default `SOA`.
+    /// DNS only: the record type to query.
+    ///
+    /// Default: `"SOA"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_type: Option<RecordType>,
-    /// A script's program and arguments. Only exported: the API refuses script checks.
+    /// Required for scripts: the program's absolute path and its arguments. Only the configuration file may have a
+    /// script check; the API exports it, but refuses it.
+    ///
+    /// Value: a list of strings. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
-    /// The time between checks, default `1s`.
+    /// The time between checks of a backend, with 10 % jitter.
+    ///
+    /// Default: `"1s"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interval: Option<String>,
-    /// The time between checks after a result that differs from the backend's state, default the interval.
+    /// The time between checks after a result that differs from the backend's state.
+    ///
+    /// Default: the value of `interval`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_interval: Option<String>,
-    /// The time limit of a check, default the lesser of `1s` and the interval.
+    /// The time limit of a check.
+    ///
+    /// Default: `"1s"`, or `interval` if that is shorter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<String>,
-    /// Consecutive successful checks after which a backend is healthy, default 2.
+    /// Consecutive successes that make a backend healthy again.
+    ///
+    /// Default: `2`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rise: Option<u32>,
-    /// Consecutive failed checks after which a backend is unhealthy, default 3.
+    /// Consecutive failures that make a backend unhealthy. Until its first success after the daemon starts, one
+    /// explicit failure (a wrong response or a refused connection) is enough.
+    ///
+    /// Default: `3`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fall: Option<u32>,
-    /// The treatment of an unhealthy backend's connections, default `keep`.
+    /// What happens to an unhealthy backend's TCP connections. `keep` forwards them in case it recovers. `reset`
+    /// answers the client's next packet with a RST, if the other members agree and another backend is healthy. UDP
+    /// flows always move to another backend.
+    ///
+    /// Default: `"keep"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_failure: Option<OnFailure>,
-    /// Whether a backend that failed takes connections again by itself, default `auto`.
+    /// What happens when a backend that failed passes its checks again. With `auto` it takes new connections. With
+    /// `manual` it stays drained until `phalanx undrain`.
+    ///
+    /// Default: `"auto"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_recovery: Option<OnRecovery>,
 }
@@ -154,23 +246,36 @@ pub struct HealthDefinition {
 /// A backend, with the fields of `[[service.backend]]` in the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BackendDefinition {
-    /// The backend's own address. It may be omitted if the request's path has it.
+    /// The backend's own address. Together with `port`, it must be unique in the service. A request to the API may omit
+    /// both if its path has them.
+    ///
+    /// Value: an IPv4 or IPv6 address.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, example = "10.0.2.21")]
     pub address: Option<IpAddr>,
-    /// The backend's port, default the service's. For method `nat` only. The request's path may give it instead.
+    /// `nat` only: the port to which packets are translated. Commands name such a backend as `10.0.2.21:8080`.
+    ///
+    /// Default: the service's port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The backend's share of new flows: 0 to 65535, default 100.
+    /// The backend's relative share of the service's flows. With 0 it gets no new flows.
+    ///
+    /// Default: `100`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// If true, the backend keeps its flows but takes no new ones. Default false.
+    /// If true, the backend keeps its flows and gets no new ones.
+    ///
+    /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<bool>,
-    /// If true, the backend takes new flows only while no regular backend is usable. Default false.
+    /// If true, the backend gets new flows only while no regular backend is usable.
+    ///
+    /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spare: Option<bool>,
-    /// The backend's site, default none.
+    /// The backend's site, for the service's `local_percent`.
+    ///
+    /// Value: a name. Default: `""`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
     /// The health check that replaces the service's for this backend.

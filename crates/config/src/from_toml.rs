@@ -30,6 +30,11 @@ pub(super) static SCHEMA: Schema = Schema::new(|| {
     build_with_known(Path::new(""), all, &EmptyEnvironment, Purpose::Start).1.known
 });
 
+/// Returns all valid fields and sections, as `section.field`.
+pub fn field_names() -> impl Iterator<Item = &'static str> {
+    SCHEMA.iter().map(String::as_str)
+}
+
 /// The reason for reading a file. It decides what happens if the host does not reveal the member's address or interface.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose<'a> {

@@ -15,19 +15,32 @@ pub(crate) use section::kubernetes;
 /// `[kubernetes]`: serves Services of type LoadBalancer. Its presence switches the controller on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubernetesConfig {
-    /// The `spec.loadBalancerClass` of the Services to serve, default [`Self::DEFAULT_CLASS`].
+    /// The `spec.loadBalancerClass` of the Services to serve.
+    ///
+    /// Value: a name, with an optional prefix `DOMAIN/`. Default: `"phalanx"`.
     pub class: String,
-    /// If true, Services without a class are served too; default false.
+    /// If true, Services without a class are served too.
+    ///
+    /// Default: `false`.
     pub default_class: bool,
-    /// The kubeconfig file. Without one (the default), the controller uses the pod's service account.
+    /// The credentials for the API server.
+    ///
+    /// Value: a path, relative to the configuration file. Default: the pod's service account.
     pub kubeconfig: Option<PathBuf>,
-    /// The namespace of the allocator's Lease, default that of the pod or of the kubeconfig's context.
+    /// The namespace of the Lease that elects the member that allocates addresses.
+    ///
+    /// Value: a namespace. Default: that of the pod or of the kubeconfig's context.
     pub namespace: Option<String>,
-    /// The Node on which this member runs, default `$NODE_NAME`. It is `None` outside the cluster.
+    /// The Node on which this member runs.
+    ///
+    /// Value: a Node's name, or `""` outside the cluster. Default: `$NODE_NAME`.
     pub node: Option<String>,
-    /// The method by which packets reach the nodes: l2 (the default), ipip or gue.
+    /// How packets reach the nodes. Tunnels need a decapsulator on each node.
+    ///
+    /// Default: `"l2"`.
     pub method: Method,
     /// The address pools, in the order in which they are used.
+    #[doc(alias = "pool")]
     pub pools: Vec<AddressPool>,
 }
 
@@ -84,11 +97,18 @@ impl NodeRole {
 /// `[[kubernetes.pool]]`: addresses that Services receive as their VIPs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressPool {
-    /// The name by which a Service selects the pool. Required and unique.
+    /// The unique name by which a Service selects the pool.
+    ///
+    /// Value: a name.
     pub name: String,
-    /// The pool's addresses, in the order in which they are allocated. They overlap no other pool's.
+    /// The pool's addresses, in the order in which they are allocated. They must not overlap, in any pool. Leave out
+    /// the addresses of routers and other hosts.
+    ///
+    /// Value: a list of addresses, prefixes and `"FIRST-LAST"` ranges.
     pub addresses: Vec<AddressRange>,
-    /// If false, only Services that request the pool or one of its addresses use it; default true.
+    /// If false, only Services that request the pool or one of its addresses use it.
+    ///
+    /// Default: `true`.
     pub auto_assign: bool,
 }
 

@@ -1,8 +1,8 @@
 //! The configuration: one TOML file, which all members can share.
 //!
 //! [`Config::load`] reads the file and reports all errors at once, each with its line number, so later code needs no
-//! further validation. The fields are documented here for developers and in `docs/operating/configuration.md` for
-//! operators. A test checks that the manual covers every field.
+//! further validation. The doc comments of the sections' fields are written for operators: `cargo xtask reference` checks
+//! them against the reader, and writes `docs/reference/configuration.md` from them.
 //!
 //! `docs/claims.md` introduces the patent application that some fields refer to.
 
@@ -86,11 +86,13 @@ pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use expected_response::{ExpectedResponse, Statuses};
 pub use file::{read as read_text, read_from as read_text_from};
 pub use forwarder_limits::check_limits;
+pub use from_toml::field_names;
 pub use keys::ClusterKey;
 pub use kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
 pub use lookalike_characters::{counted, printable, shown};
 pub use old_members::unsupported_setting;
 pub use phalanx_forwarder::ForwarderKind;
+pub use restart_required::RELOADABLE;
 pub use server_name::server_name;
 pub use service_spec::{
     AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous, Protocol,

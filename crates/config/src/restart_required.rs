@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use crate::Config;
 
 /// The settings outside the services that a reload applies.
-const RELOADED: [&str; 4] =
+pub const RELOADABLE: [&str; 4] =
     ["member.weight", "member.advertise", "cluster.key_file", "forwarder.syn_flood_rate"];
 
 impl Config {
@@ -24,7 +24,7 @@ impl Config {
             changed.extend(old.into_iter().map(|(key, _)| key));
             let before = settings.len();
             let changed = changed.iter().map(|key| format!("{name}.{key}"));
-            settings.extend(changed.filter(|setting| !RELOADED.contains(&setting.as_str())));
+            settings.extend(changed.filter(|setting| !RELOADABLE.contains(&setting.as_str())));
             if settings.len() == before {
                 settings.push(section.to_owned());
             }

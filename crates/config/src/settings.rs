@@ -13,34 +13,59 @@ use crate::keys::ClusterKey;
 /// The `[member]` section: the settings of this member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberConfig {
-    /// The member's id: 1 to 4294967294, or an IPv4 address in quotes, which stands for its number (claims 5 and 6).
-    /// Unique in the cluster. By default it follows from the address.
+    /// Identifies the member, and must be unique in the cluster. It is an input to the ranking, so a new id owns
+    /// different flows.
+    ///
+    /// Value: 1 to 4294967294, or that number written as an IPv4 address in quotes. Default: the id in front of this
+    /// member's seed; otherwise its IPv4 address read as a number, or a hash of its IPv6 address.
     pub id: MemberId,
-    /// The address for gossip, hand-offs and QUIC, and the outer source address of tunnels. By default it is the seed
-    /// that the host has, or else the host's source address towards the seeds.
+    /// The address for gossip, hand-offs and QUIC, and the source of tunnels to backends of the same family. All
+    /// members must use the same family.
+    ///
+    /// Value: an IPv4 or IPv6 address of this host. Default: the seed whose address this host has; on any other host,
+    /// the source address of its routes to the seeds.
     pub address: IpAddr,
-    /// The member's share of the flows, relative to the other members: 0 to 65535, default 100. A member with weight 0
-    /// is a director: it dispatches packets but never owns a flow.
+    /// The member's relative share of the flows. 0 makes it a director, which hands packets off and owns no flows
+    /// unless all members have weight 0.
+    ///
+    /// Default: `100`.
     pub weight: u32,
-    /// The member's site, default empty. Used only with `cluster.backup_site = "other"` or
-    /// `cluster.owner_site = "entry"`.
+    /// The member's site, for `owner_site = "entry"` and `backup_site = "other"`.
+    ///
+    /// Value: a name. Default: `""`.
     pub site: String,
-    /// The caching policy for other members' flows, default learned. `all` avoids more hand-offs, but costs memory and
-    /// replication traffic.
+    /// Which flows of other members it caches, to forward them without a hand-off. `learned`: flows whose packets it
+    /// has handed off for 0.1 s. `all`: every flow in the cluster, which costs memory and replication traffic. `off`:
+    /// none.
+    ///
+    /// Default: `"learned"`.
     pub cache: CacheMode,
-    /// Members to contact when joining: at most 256, default none. Without seeds the member stays alone until another
-    /// one contacts it. The list may include the member's own address.
+    /// The members to contact in order to join. The member skips its own address, so all can use one list. An id
+    /// becomes that member's default `id`, and lets `phalanx check` detect a copied file that kept another member's id.
+    /// Without seeds, the member is alone until another one contacts it.
+    ///
+    /// Value: a list of up to 256 of `"ADDRESS"` or `"ADDRESS:PORT"`, each with an optional prefix `ID@`.
+    /// Default: none.
     pub seeds: Vec<Seed>,
-    /// The routing table into which the member writes VIP routes for a routing daemon to advertise: 1 to 4294967295
-    /// except 253 and 255. By default it writes no routes.
+    /// The kernel routing table in which the member keeps a route for each VIP that it can serve, for BIRD or FRR to
+    /// advertise. Needs `/dev/net/tun`.
+    ///
+    /// Value: 1 to 4294967295, except 253 and 255. Default: none.
     pub route_table: Option<u32>,
-    /// If true, the member answers ARP requests and neighbour solicitations for a VIP on its segments, provided that it
-    /// ranks first among the members that have this setting. Default false.
+    /// If true, the member advertises VIPs by ARP and NDP. For each VIP, one of the members with this setting answers.
+    ///
+    /// Default: `false`.
     pub answer_arp: bool,
-    /// If false, the member checks backends and forwards, but advertises no VIP and no gateway. Default true.
+    /// If false, the member checks backends and forwards what reaches it, but advertises no VIP and no gateway. That
+    /// serves for a dry start beside another load balancer.
+    ///
+    /// Default: `true`.
     pub advertise: bool,
-    /// The directory that stores applied services and overrides, default `$STATE_DIRECTORY`. A relative path is already
-    /// resolved against the file's directory. With `None`, written as the empty string, nothing is stored.
+    /// The directory that stores applied services and overrides, one per member. If it cannot be written, the member
+    /// warns and runs without it.
+    ///
+    /// Value: a path, relative to the configuration file, or `""` to store nothing. Default: `$STATE_DIRECTORY`, which
+    /// the package sets to `/var/lib/phalanx`.
     pub state_dir: Option<PathBuf>,
 }
 
@@ -65,59 +90,109 @@ pub enum CacheMode {
     All,
 }
 
-/// `[cluster]`: cluster-wide settings. Fields marked *equal* must be the same on every member. A joining member that
+/// The `[cluster]` section. Fields marked as cluster-wide must be the same on every member. A joining member that
 /// differs is refused, and the error names the field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterConfig {
-    /// The cluster's name: 1 to 64 letters, digits, `-`, `_` and `.`; *equal*. Required.
+    /// Separates clusters that share a network. Cluster-wide.
+    ///
+    /// Value: a name.
     pub name: String,
-    /// The key file, relative to the configuration file. Required. See `phalanx keygen`.
+    /// The file with the keys that encrypt gossip and mark hand-offs. `phalanx init` or `phalanx keygen` creates it
+    /// once for the whole cluster, and only its owner may read it. It holds one 32-byte key per line, in base64 or
+    /// hexadecimal, and `#` starts a comment. Quotes, spaces and a `key =` prefix are ignored. A second key is needed
+    /// only during a rotation.
+    ///
+    /// Value: a path, relative to the configuration file.
     pub key_file: PathBuf,
-    /// The keys in the key file, in order. The first one encrypts, and all are accepted for decryption.
+    /// Not a setting: the keys in the key file, in order. The first one encrypts, and all are accepted for decryption.
     pub keys: Vec<ClusterKey>,
-    /// Seed of the flow hash: 32 hexadecimal digits; *equal*. Required, as `hash_seed` or in the
-    /// `hash_seed_file`. Changing it moves every flow.
+    /// The seed of the flow hash, as `phalanx keygen` prints it. Keep it secret: anyone who knows it can aim flows at
+    /// one member. A guessable seed causes a warning, and changing it remaps every flow. Set one of the two fields;
+    /// with `hash_seed_file`, the configuration file has no secret. Cluster-wide.
+    ///
+    /// Value: 32 hexadecimal digits, or the path of a file that holds them, relative to the configuration file.
+    #[doc(alias = "hash_seed_file")]
     pub hash_seed: FlowSeed,
-    /// The function that ranks members and backends, default rendezvous; *equal*.
+    /// How members and backends are ranked. `rendezvous` has 65,536 rows and even shares. The `crc8` variants are the
+    /// example from the original design, with 256 rows and uneven shares: one of three equal members owns half of all
+    /// flows. Cluster-wide.
+    ///
+    /// Default: `"rendezvous"`.
     pub scoring: ScoringKind,
-    /// Gossip timing, default lan; *equal*, because a member's lease must expire before its peers declare it dead.
+    /// The timing of failure detection: `lan` for round trips of a few milliseconds, and `wan` for up to a few hundred.
+    /// Cluster-wide.
+    ///
+    /// Default: `"lan"`.
     pub profile: Profile,
-    /// UDP port for gossip: 1 to 65535, default 7946.
+    /// The UDP port for gossip, and the default port of seeds.
+    ///
+    /// Default: `7946`.
     pub gossip_port: u16,
-    /// UDP port of QUIC between members, 1 to 65535, default 7947.
+    /// The UDP port for QUIC, which carries replication and transfer tables.
+    ///
+    /// Default: `7947`.
     pub transfer_port: u16,
-    /// UDP port of handed-off packets, 1 to 65535, default 6081; *equal*.
+    /// The UDP port for hand-offs (Geneve). Cluster-wide.
+    ///
+    /// Default: `6081`.
     pub handoff_port: u16,
-    /// If true, hand-offs that exceed the path MTU are fragmented between members. If false, the client receives an
-    /// ICMP error with a smaller MTU. By default they are fragmented once every member runs version 0.2 or later,
-    /// because XDP members of 0.1 lose the fragments.
+    /// If true, a hand-off that exceeds the path MTU is fragmented, which is slower. If false, the client gets an ICMP
+    /// "too big" error. An MTU of 1,600 between members avoids both.
+    ///
+    /// Default: on once every member runs version 0.2 or later.
     pub handoff_fragment: Option<bool>,
-    /// The site that a flow's backup is chosen from, default any; *equal*.
+    /// With `other`, the backup is the best-ranked member outside the owner's site, if there is one. Cluster-wide.
+    ///
+    /// Default: `"any"`.
     pub backup_site: BackupSite,
-    /// The site that a flow's owner is chosen from, default any; *equal*.
+    /// With `entry`, the owner is the best-ranked member of the site where the connection enters, and the backup the
+    /// best-ranked of all other sites. `backup_site` is then ignored. Cluster-wide.
+    ///
+    /// Default: `"any"`.
     pub owner_site: OwnerSite,
-    /// The names of all sites, 1 to 15; *equal*. Required with `owner_site = "entry"`, and ignored otherwise.
+    /// The names of all sites. Required with `owner_site = "entry"`, and ignored otherwise. Cluster-wide.
+    ///
+    /// Value: a list of 1 to 15 names. Default: none.
     pub sites: Vec<String>,
-    /// Backups per flow: 1 or 2, default 1; *equal*. With 2, a flow survives the simultaneous loss of any two members.
-    /// Each member then stores 50 % more flows and sends each record twice.
+    /// How many members besides the owner hold each flow. With 2, connections survive two simultaneous crashes, but
+    /// each member holds 50 % more flows and each record is sent twice. A flow is unprotected until all its backups
+    /// acknowledge it. If there are too few members, each holds every flow. Cluster-wide.
+    ///
+    /// Default: `1`.
     pub backups: u32,
-    /// The time for which seeds are tried before the joining member with the lowest ID becomes active alone: 100 ms to
-    /// 10 min, default 2 s.
+    /// How long joining members try their seeds before the one with the lowest id forms a cluster. Time while the
+    /// member is paused or its forwarder is unresponsive does not count. If it is too short, members that start
+    /// together form separate clusters and then merge.
+    ///
+    /// Default: `"2s"`.
     pub bootstrap_wait: Duration,
-    /// If true (the default), flows are replicated to backups. Without replication connections break when a member
-    /// dies, so false is meant only for the lab's negative control.
+    /// If false, flows have no backups, and a member's crash breaks connections. For comparison tests only.
+    ///
+    /// Default: `true`.
     pub replication: bool,
-    /// The point at which a flow's record is sent to the backup, default established.
+    /// When a flow is replicated: once the client has answered the server, or at its SYN. With `syn`, a SYN flood is
+    /// replicated too.
+    ///
+    /// Default: `"established"`.
     pub replicate: Replicate,
-    /// The interval at which records that are not urgent are sent in one batch: 2 ms to 100 ms. The default is
-    /// 50 ms, or 2 ms with `owner_site = "entry"`.
+    /// The interval at which records are sent in batches. A shorter one protects new connections sooner, and takes more
+    /// CPU time.
+    ///
+    /// Default: `"50ms"`, or `"2ms"` with `owner_site = "entry"`.
     pub replication_interval: Duration,
-    /// A connection on its hashed backend is replicated only if it lasts this long: up to 10 s, default zero.
+    /// A connection on its hashed backend is replicated only if it lasts this long.
+    ///
+    /// Default: `"0s"`.
     pub replicate_after: Duration,
-    /// Flow records per second that this member sends in transfer tables: 100 to 100000000, default 100000.
+    /// The rate limit for transfer tables, in records per second. A record is under 100 bytes. A lower rate uses less
+    /// bandwidth, but leaves flows unprotected for longer.
+    ///
+    /// Default: `100000`.
     pub transfer_rate: u32,
-    /// If true (the default), caches drop the entries of a departed member once its flows have new owners (case \[750\]
-    /// of the patent application).
+    /// If true, caches drop a departed member's flows once they have new owners.
+    ///
+    /// Default: `true`.
     pub flush_on_leave: bool,
 }
 
@@ -214,23 +289,45 @@ pub enum Replicate {
 /// The `[forwarder]` section: the settings of the packet forwarder.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForwarderConfig {
-    /// The forwarder to use, default rawsock. It must be compiled in.
+    /// Forward with raw sockets in user space, or with XDP in the kernel. The program must be built with the Cargo
+    /// feature of that name.
+    ///
+    /// Default: `"rawsock"`.
     pub kind: ForwarderKind,
-    /// The interfaces on which packets are received; at least one. By default the one with the member's address.
+    /// The interfaces on which packets arrive. They must exist at start. If one is removed later, `/healthz` returns
+    /// 503 until it is recreated under the same name.
+    ///
+    /// Value: a list of interface names. Default: the interface that has the member's address, unless that is `lo`.
     pub interfaces: Vec<String>,
-    /// Threads of the packet path: 1 to 64, default 1.
+    /// Raw sockets only: the number of forwarding threads. More threads than free CPUs slow it down.
+    ///
+    /// Default: `1`.
     pub threads: u16,
-    /// The capacity of the flow table, per address family with XDP: 1024 to 67108864, default 1000000. When it is full,
-    /// the member falls back to the hashed backend and increments a counter.
+    /// The flow table's capacity; with XDP, per address family. Closed flows are evicted when it is nearly full. When
+    /// it is full, new connections go to their hashed backend without a record.
+    ///
+    /// Default: `1000000`.
     pub max_flows: u32,
-    /// The maximum number of half-open flows: 1024 to 16777216, default 65536. The oldest is evicted first.
+    /// The capacity for half-open flows; the oldest is evicted first. XDP evicts the oldest in a hash bucket of eight,
+    /// so eviction starts before the table is full: 0.8 % of flows at half the capacity.
+    ///
+    /// Default: `65536`.
     pub max_half_open: u32,
-    /// The new TCP connections per second above which SYNs are forwarded without a record: 0 (never) to 100000000,
-    /// default 250000. That is five times the rate that a member can replicate. Reloadable.
+    /// The new TCP connections per second, among those that this member owns, above which it forwards SYNs without a
+    /// record. 0 disables that. The default is five times the rate that a member can replicate.
+    ///
+    /// Default: `250000`.
     pub syn_flood_rate: u32,
-    /// XDP only: the directory where programs and maps are pinned, so that they outlive the process.
+    /// XDP only: where programs and tables are pinned, so that they outlive the process. Each member has its own
+    /// directory, which is created if it is missing. For the default, the member mounts the file system if necessary;
+    /// if that fails, it warns and pins nothing.
+    ///
+    /// Value: a directory on a BPF file system, or `""` to pin nothing. Default: `/sys/fs/bpf/phalanx/NAME-ID`, with
+    /// the cluster's name and the member's id.
     pub pin_dir: PinDir,
-    /// XDP only: a BPF object to load instead of the embedded one, default none.
+    /// XDP only: a BPF object to load instead of the built-in one. `phalanx run --bpf-object` takes precedence.
+    ///
+    /// Value: a path. Default: none.
     pub bpf_object: Option<PathBuf>,
 }
 
@@ -249,19 +346,27 @@ pub enum PinDir {
 /// The `[admin]` section: the settings of the admin API.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {
-    /// The listen address, default `127.0.0.1:7980`. It must be a loopback address unless there is a token file or
-    /// `allow_remote` is set.
+    /// The TCP listener of the admin API, which is read-only without `token_file`. It must be a loopback address unless
+    /// `token_file` or `allow_remote` is set.
+    ///
+    /// Value: `"ADDRESS:PORT"` or `"localhost:PORT"`. Default: `"127.0.0.1:7980"`.
     pub listen: SocketAddr,
-    /// Allows `listen` to be a non-loopback address without a token file, default false.
+    /// Allows a `listen` address other than loopback without `token_file`. The API then has no authentication, so
+    /// protect it with a firewall.
+    ///
+    /// Default: `false`.
     pub allow_remote: bool,
-    /// Further names that a request's `Host` header may have on loopback and on the socket, default none. IP addresses,
-    /// `localhost` and the machine's host name are always accepted.
+    /// Names that requests on loopback and on the socket may have as their `Host`, besides IP addresses, `localhost`
+    /// and the machine's host name. Any port matches; there are no wildcards.
+    ///
+    /// Value: a list of host names. Default: none.
     pub allowed_hosts: Vec<String>,
-    /// The Unix socket, which also accepts actions; default [`ADMIN_SOCKET`](crate::ADMIN_SOCKET), and the empty string disables it. Any
-    /// user who can open the socket may run actions. If the default socket cannot be created, the member runs without
-    /// it.
+    /// The Unix socket, which also accepts actions from any user who can open it. If the default socket cannot be
+    /// created, the member logs that and continues. For any other path this is an error.
+    ///
+    /// Value: an absolute path, or `""` for no socket. Default: `"/run/phalanx/admin.sock"`.
     pub socket: Option<PathBuf>,
-    /// The files with which `listen` serves HTTPS instead of HTTP, default none.
+    /// Not a setting: the files with which `listen` serves HTTPS instead of HTTP.
     pub tls: Option<AdminTls>,
 }
 
@@ -269,20 +374,37 @@ pub struct AdminConfig {
 /// file's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdminTls {
-    /// `admin.tls_cert`: the certificate chain, as PEM.
+    /// The certificate chain, as PEM, with which `listen` serves HTTPS. Needs `tls_key`. A reload reads the file again.
+    ///
+    /// Value: a path, relative to the configuration file. Default: none.
+    #[doc(alias = "tls_cert")]
     pub cert: PathBuf,
-    /// `admin.tls_key`: the private key, as PEM.
+    /// The certificate's unencrypted private key, as PEM. Needs `tls_cert`. A reload reads the file again.
+    ///
+    /// Value: a path, relative to the configuration file. Default: none.
+    #[doc(alias = "tls_key")]
     pub key: PathBuf,
-    /// `admin.token_file`: the bearer tokens. Without it the listener is read-only and has no authentication.
+    /// The tokens that `listen` requires, and with which it accepts actions. Needs `tls_cert` and `tls_key`. Each line
+    /// has a name, `read-only` or `read-write`, and a secret of at least 16 characters; `#` starts a comment. A reload
+    /// reads the file again.
+    ///
+    /// Value: a path, relative to the configuration file. Default: none.
     pub token_file: Option<PathBuf>,
 }
 
 /// The `[log]` section: the settings of the daemon's log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
-    /// The log format: plain text (the default) or one JSON object per line.
+    /// Plain text, or one JSON object per line.
+    ///
+    /// Default: `"text"`.
     pub format: LogFormat,
-    /// A log level, or a `tracing-subscriber` filter such as `info,phalanx=debug`. Default `info`.
+    /// The least severe events that are logged. `off` hides even errors. Unknown levels and log targets are rejected.
+    /// The environment variable `PHALANX_LOG` takes precedence unless it is empty. The Kubernetes client logs only if
+    /// the filter names `kube_client`.
+    ///
+    /// Value: `"off"`, `"error"`, `"warn"`, `"info"`, `"debug"`, `"trace"`, or a filter such as `"info,phalanx=debug"`.
+    /// Default: `"info"`.
     pub level: String,
 }
 

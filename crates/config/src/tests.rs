@@ -17,7 +17,6 @@ mod service_options;
 mod shared_file;
 
 pub(super) const EXAMPLE: &str = include_str!("../../../docs/reference/phalanx.toml");
-const MANUAL: &str = include_str!("../../../docs/operating/configuration.md");
 
 /// Replaces `from` with `to` in the minimal file, and returns the message of the single resulting error.
 fn single_error(from: &str, to: &str) -> String {
@@ -57,7 +56,7 @@ fn minimal_file_gets_documented_defaults() {
 }
 
 #[test]
-fn example_and_manual_cover_every_field() {
+fn example_covers_every_field() {
     let path = Path::new("/etc/phalanx/phalanx.toml");
     let (config, found) = from_toml::build_with_known(path, EXAMPLE, &FakeHost, Purpose::Start);
     assert_eq!(found.errors, []);
@@ -69,10 +68,6 @@ fn example_and_manual_cover_every_field() {
         let shown = [format!("\n{name} = "), format!("\n#{name} = "), format!("{name}]")];
         let shown = shown.iter().any(|form| EXAMPLE.contains(form));
         assert!(shown, "the example lacks {field}");
-        assert!(
-            MANUAL.contains(&format!("`{name}`")) || MANUAL.contains(&format!("{name}]")),
-            "the manual lacks {field}"
-        );
     }
 }
 

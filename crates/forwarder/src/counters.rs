@@ -8,35 +8,36 @@ use phalanx_flow::decide::{DropReason, OUTCOMES, Outcome};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Drop {
-    /// The destination is a VIP, but no service has that port and protocol.
+    /// The packet is for a VIP, but no service has its port and protocol.
     NoService = 0,
-    /// The service has no backend.
+    /// The service has no backends, or all are drained or have weight 0.
     NoBackend,
-    /// The destination is a VIP, but the protocol is not one that Phalanx balances.
+    /// The packet is for a VIP, but is neither TCP nor UDP.
     Protocol,
     /// The headers are truncated, inconsistent or unsupported.
     Malformed,
-    /// The TTL or hop limit expired at this member.
+    /// The TTL or hop limit expired at this member. The sender gets an ICMP error.
     TtlExpired,
-    /// The route or MAC address of the backend or member is not resolved yet. The daemon requests it.
+    /// The backend or member is unreachable: no route, no carrier, no ARP or NDP reply yet, or with `l2` a route
+    /// through a router.
     NoNextHop,
-    /// The encapsulated packet would exceed the path MTU. Its sender gets an ICMP error.
+    /// The packet exceeds the path MTU, with any encapsulation. Its sender gets an ICMP error.
     TooBig,
-    /// A hand-off with a wrong cookie.
+    /// A hand-off has the cookie of another cluster key.
     BadCookie,
-    /// A malformed hand-off.
+    /// A datagram on the hand-off port is not a valid hand-off.
     BadHandoff,
-    /// A non-first fragment arrived early, and the queue overflowed or the first fragment did not follow in time.
+    /// The first fragment of the packet did not arrive in time, or there was no room to hold this one.
     Fragment,
-    /// The egress interface refused the packet.
+    /// The egress interface refused the packet, or the host's firewall refused a NAT reply.
     Transmit,
-    /// The receive ring was full.
+    /// Packets arrived faster than the member could process them, so the receive ring was full.
     RingFull,
-    /// The packet was queued while the process was paused, and was discarded unprocessed.
+    /// The packet was queued while the process was paused for longer than 0.8 s or its lease.
     Stale,
-    /// This member has no authority to decide, and cannot hand the packet off. See [`DropReason::NotJoined`].
+    /// This member has no authority to pick a backend, and cannot hand the packet off. The client retransmits.
     NotJoined,
-    /// The client is not among the service's allowed sources.
+    /// The client is not in the service's `allowed_sources`.
     SourceNotAllowed,
     /// The host has no route to the client, which a NAT reply needs.
     NoRoute,

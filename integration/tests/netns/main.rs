@@ -22,6 +22,7 @@ mod nat;
 mod netlink;
 mod operator_site;
 mod operator_status;
+mod quick_start;
 mod rawsock;
 mod release_compatibility;
 mod service_options;

@@ -46,7 +46,7 @@ pub(super) fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// The targets of `[..](..)` and `src=".."`, with the numbers of their lines.
-pub(super) fn links(text: &str) -> Vec<(usize, String)> {
+pub(crate) fn links(text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (number, line) in prose(text) {
         // Ignore code spans.
@@ -66,14 +66,17 @@ pub(super) fn links(text: &str) -> Vec<(usize, String)> {
 fn headings(text: &str) -> BTreeSet<String> {
     prose(text)
         .filter(|(_, line)| line.starts_with('#'))
-        .map(|(_, line)| {
-            line.trim_start_matches('#')
-                .trim()
-                .to_lowercase()
-                .chars()
-                .filter(|letter| letter.is_alphanumeric() || [' ', '-', '_'].contains(letter))
-                .map(|letter| if letter == ' ' { '-' } else { letter })
-                .collect()
-        })
+        .map(|(_, line)| anchor(line.trim_start_matches('#')))
+        .collect()
+}
+
+/// The anchor of a heading with this text.
+pub(crate) fn anchor(heading: &str) -> String {
+    heading
+        .trim()
+        .to_lowercase()
+        .chars()
+        .filter(|letter| letter.is_alphanumeric() || [' ', '-', '_'].contains(letter))
+        .map(|letter| if letter == ' ' { '-' } else { letter })
         .collect()
 }

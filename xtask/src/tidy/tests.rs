@@ -110,13 +110,3 @@ fn claim_without_test_is_reported() {
     assert_eq!(patent_claims::check(&page.replacen("`a/b.rs::shown`", "", 1)).len(), 1);
     assert_eq!(patent_claims::check(&page.replacen("Claim 22", "Claim 23", 1)).len(), 1);
 }
-
-#[test]
-fn undocumented_counter_is_reported() {
-    let everything = documented("");
-    assert_eq!(
-        everything.len(),
-        phalanx_forwarder::Drop::ALL.len() + phalanx_forwarder::counters::OUTCOME_NAMES.len()
-    );
-    assert_eq!(documented("| `no_service` | x |\n").len(), everything.len() - 1);
-}

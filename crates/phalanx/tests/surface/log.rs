@@ -2,11 +2,12 @@
 //! in the source. The cluster test checks the events of a failover in a real JSON log.
 
 use super::inventory::{Checked, LogEvent, assert_kept, ensure};
+use super::source_scan::{Call, calls};
 
 /// Entries are [`LogEvent`]s. Every call with the entry's message must have its fields.
 #[test]
 fn released_log_events_keep_their_fields() {
-    let source = super::source(|name| !["lab", "sim", "testkit"].contains(&name));
+    let source = super::source(|_| true);
     let calls = calls(&source);
     let controls = [
         "info services:integer source no such event",
@@ -35,14 +36,6 @@ fn fields_of_notices_are_found() {
     assert!(check("warn ready:boolean source one").is_err());
 }
 
-/// A call of a `tracing` macro, or of `notice!`.
-struct Call<'a> {
-    level: &'static str,
-    /// The log macro's arguments before the message: the event's fields.
-    fields: Vec<&'a str>,
-    message: String,
-}
-
 fn check(calls: &[Call<'_>], event: &LogEvent<'_>) -> Checked {
     let calls: Vec<&Call<'_>> = calls.iter().filter(|call| call.message == event.message).collect();
     ensure(
@@ -52,11 +45,8 @@ fn check(calls: &[Call<'_>], event: &LogEvent<'_>) -> Checked {
     for call in calls {
         event.check_level(call.level)?;
         for (name, kind) in &event.fields {
-            let value = call.fields.iter().find_map(|field| {
-                let (key, value) = field.split_once(" = ").unwrap_or((field, field));
-                (key.trim_start_matches(['%', '?']) == *name).then_some(value)
-            });
-            let value = value.ok_or(format!("the field {name} is missing"))?;
+            let field = call.fields.iter().find(|(key, _)| key == name);
+            let (_, value) = field.ok_or(format!("the field {name} is missing"))?;
             // The sigils format a value as a string. The type of a value without one is only known at run time.
             ensure(
                 kind.starts_with("string") || !value.starts_with(['%', '?']),
@@ -65,62 +55,4 @@ fn check(calls: &[Call<'_>], event: &LogEvent<'_>) -> Checked {
         }
     }
     Ok(())
-}
-
-/// Returns the calls in `source` that have a literal message.
-fn calls(source: &str) -> Vec<Call<'_>> {
-    let mut calls = Vec::new();
-    for level in LogEvent::LEVELS {
-        for (start, name) in source.match_indices(&format!("{level}!(")) {
-            let mut fields = arguments(&source[start + name.len()..]);
-            if let Some(index) = fields.iter().position(|argument| argument.starts_with('"')) {
-                let message = unquote(fields[index]);
-                fields.truncate(index);
-                calls.push(Call { level, fields, message });
-            }
-        }
-    }
-    for (start, name) in source.match_indices("notice!(") {
-        if let [_, _, severity, summary, _, fields @ ..] = &arguments(&source[start + name.len()..])[..]
-            && summary.starts_with('"')
-        {
-            let (level, added): (_, &[&str]) = if severity.ends_with("NotReady") {
-                ("error", &["ready", "detail"])
-            } else {
-                ("warn", &["detail"])
-            };
-            calls.push(Call { level, fields: [fields, added].concat(), message: unquote(summary) });
-        }
-    }
-    calls
-}
-
-/// Splits the text after a call's opening parenthesis into the call's arguments.
-fn arguments(text: &str) -> Vec<&str> {
-    let (mut arguments, mut start, mut depth, mut in_string) = (Vec::new(), 0, 0, false);
-    let mut characters = text.char_indices();
-    while let Some((index, character)) = characters.next() {
-        match character {
-            '\\' => _ = characters.next(),
-            '"' => in_string = !in_string,
-            _ if in_string => {}
-            '(' | '[' | '{' => depth += 1,
-            ',' | ')' if depth == 0 => {
-                arguments.push(text[start..index].trim());
-                start = index + 1;
-                if character == ')' {
-                    break;
-                }
-            }
-            ')' | ']' | '}' => depth -= 1,
-            _ => {}
-        }
-    }
-    arguments
-}
-
-/// Returns the text of a string literal, with continued lines joined.
-fn unquote(literal: &str) -> String {
-    let lines = literal[1..literal.len() - 1].split("\\\n").map(str::trim_start);
-    lines.collect::<String>().replace("\\\"", "\"")
 }

@@ -11,32 +11,12 @@ mod inventory;
 #[cfg(feature = "lab")]
 mod lab;
 mod log;
+#[expect(dead_code, reason = "only `cargo xtask reference` reads a call's position and severity")]
+mod source_scan;
 
-use std::path::Path;
-
-/// Returns the Rust source of the crates that `is_wanted` selects by directory name, without tests and comment lines.
+/// Returns the code of the daemon's crates that `is_wanted` selects by directory name.
 fn source(is_wanted: impl Fn(&str) -> bool) -> String {
-    let mut text = String::new();
-    for entry in std::fs::read_dir(inventory::crates()).expect("the crates") {
-        let entry = entry.expect("a crate");
-        if is_wanted(&entry.file_name().to_string_lossy()) {
-            append_source(&entry.path().join("src"), &mut text);
-        }
-    }
-    text
-}
-
-fn append_source(path: &Path, text: &mut String) {
-    if path.file_stem().is_some_and(|stem| stem == "tests") {
-        return;
-    }
-    if path.is_dir() {
-        for entry in std::fs::read_dir(path).expect("a directory") {
-            append_source(&entry.expect("a file").path(), text);
-        }
-    } else if path.extension().is_some_and(|extension| extension == "rs") {
-        let file = std::fs::read_to_string(path).expect("a source file");
-        let code = file.lines().take_while(|line| *line != "mod tests {");
-        text.extend(code.filter(|line| !line.trim_start().starts_with("//")).flat_map(|line| [line, "\n"]));
-    }
+    let mut crates = source_scan::daemon_crates(&inventory::crates());
+    crates.retain(|path| is_wanted(&path.file_name().unwrap_or_default().to_string_lossy()));
+    crates.iter().map(|path| source_scan::crate_code(path)).collect()
 }

@@ -202,26 +202,16 @@ fn reload_ignores_settings_that_need_a_restart() {
 
 /// Returns the metrics that the manual documents: every `name`, and `name{label="value"}` for each listed label value.
 fn documented() -> BTreeSet<String> {
-    let admin = include_str!("../../../../docs/operating/admin.md");
-    let counters = include_str!("../../../../docs/operating/counters.md");
-    let cells = |line: &str| -> Vec<String> {
-        line.split(" | ").map(|cell| cell.trim_matches(['|', ' ']).to_owned()).collect()
-    };
-    let code =
-        |cell: &str| -> Vec<String> { cell.split('`').skip(1).step_by(2).map(str::to_owned).collect() };
-    let mut documented = BTreeSet::new();
-    for line in admin.lines().filter(|line| line.starts_with("| `phalanx_")) {
-        documented.extend(code(&cells(line)[0]));
-    }
-    let mut metric = "";
-    for line in counters.lines() {
-        if line.starts_with("## ") {
-            metric = ["phalanx_packets_total{verdict", "phalanx_drops_total{reason"]
-                .into_iter()
-                .find(|metric| line.contains(metric))
-                .unwrap_or_default();
-        } else if line.starts_with("| `") && !metric.is_empty() {
-            documented.extend(code(&cells(line)[0]).iter().map(|value| format!("{metric}=\"{value}\"}}")));
+    let page = include_str!("../../../../docs/reference/metrics.md");
+    let (mut documented, mut labelled) = (BTreeSet::new(), None);
+    for line in page.lines() {
+        if line.starts_with("| verdict |") {
+            labelled = Some("phalanx_packets_total{verdict");
+        } else if line.starts_with("| reason |") {
+            labelled = Some("phalanx_drops_total{reason");
+        } else if let Some((name, _)) = line.strip_prefix("| `").and_then(|row| row.split_once('`')) {
+            documented
+                .insert(labelled.map_or_else(|| name.to_owned(), |start| format!("{start}=\"{name}\"}}")));
         }
     }
     documented

@@ -1,0 +1,91 @@
+//! The manual's quick start works as written without the package. `integration/quick_start.py` follows the page.
+
+use std::process::{Command, Stdio};
+
+use phalanx::lab::netns::Netns;
+use phalanx_integration::{KillOnDrop, ip, program};
+
+const PAGE: &str = include_str!("../../../docs/start/quick-start.md");
+const README: &str = include_str!("../../../README.md");
+
+/// The page's hosts, each with the last byte of its address.
+const HOSTS: [(&str, u8); 5] =
+    [("member-1", 11), ("member-2", 12), ("backend-1", 21), ("backend-2", 22), ("client", 50)];
+
+#[test]
+fn commands_work_and_print_what_the_page_shows() {
+    follow(PAGE).unwrap_or_else(|log| panic!("{log}"));
+}
+
+/// Negative control.
+#[test]
+fn page_with_a_wrong_command_or_output_fails() {
+    for (from, to, reported) in [
+        ("--method l2", "--method l3", "exit status 2 on backend-1"),
+        ("\nHello from", "\nGoodbye from", "the page shows other output of: curl"),
+    ] {
+        assert!(PAGE.contains(from), "the page lacks {from}");
+        let error = follow(&PAGE.replace(from, to)).expect_err(to);
+        assert!(error.contains(reported), "{error}");
+    }
+}
+
+#[test]
+fn readme_has_the_same_commands() {
+    let section = README
+        .split("\n## ")
+        .find(|section| section.starts_with("Run your own cluster"))
+        .expect("the section");
+    assert_eq!(differences(section), [""; 0]);
+    // Negative control.
+    let changed = section.replace("wait --safe", "wait");
+    assert_eq!(differences(&changed), ["phalanx wait", "phalanx wait --safe"]);
+}
+
+/// Returns the commands and lines of files that only the README's section has, and then those that only the page has. The
+/// section may give a command in its prose, and leaves `phalanx status` out.
+fn differences(section: &str) -> Vec<&str> {
+    let (own, page) = (input(section), input(PAGE));
+    let added = own.iter().filter(|line| !page.contains(line));
+    let is_missing = |line: &&&str| {
+        !own.contains(line) && !section.contains(&format!("`{line}`")) && **line != "phalanx status"
+    };
+    added.chain(page.iter().filter(is_missing)).copied().collect()
+}
+
+/// Returns the lines of a text's code blocks that the reader types.
+fn input(text: &str) -> Vec<&str> {
+    let blocks = text.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+    let typed = blocks.flat_map(|(language, block)| {
+        let prompt = if language == "console" { "$ " } else { "" };
+        block.lines().filter_map(move |line| line.strip_prefix(prompt))
+    });
+    typed.collect()
+}
+
+/// Follows a page on a new LAN. The error has the daemons' logs, and ends with the step that failed.
+fn follow(page: &str) -> Result<(), String> {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, page).expect("write");
+    let mut command = Command::new("python3");
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/quick_start.py"));
+    command.arg(file.path()).arg("--program").arg(program());
+
+    let lan = Netns::new("lan").expect("a namespace");
+    ip(&lan, "link add lan up type bridge");
+    let _processes = HOSTS.map(|(name, number)| {
+        let host = Netns::new(name).expect("a namespace");
+        // The process gives the namespace a path.
+        let process = KillOnDrop(host.spawn(Command::new("cat").stdin(Stdio::piped())).expect("cat"));
+        let pid = process.0.id();
+        ip(&lan, &format!("link add port{number} up master lan type veth peer name eth0 netns {pid}"));
+        ip(&host, &format!("address add 10.0.1.{number}/24 dev eth0"));
+        ip(&host, "link set eth0 up");
+        ip(&host, "link set lo up");
+        command.args(["--host", name, &format!("/proc/{pid}/ns/net")]);
+        process
+    });
+    let output = command.output().expect("python3");
+    println!("{}", String::from_utf8_lossy(&output.stdout));
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}

@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,9 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 /// Only the daemon's user and group have access, because any client can make the member leave.
 const MODE: u32 = 0o660;
+
+/// The mode of a missing directory, as systemd gives it to `RuntimeDirectory`.
+const DIRECTORY_MODE: u32 = 0o755;
 
 /// The `listen(2)` backlog.
 const BACKLOG: i32 = 64;
@@ -23,17 +26,16 @@ pub(crate) struct SocketFile {
     inode: (u64, u64),
 }
 
-/// Listens on `path`. Replaces a socket left by a dead daemon, but never a live socket or another kind of file.
+/// Listens on `path`, and creates its directory if necessary. Replaces a socket left by a dead daemon, but never a live socket or another kind of file.
 pub(crate) fn listen(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> {
     let address = SockAddr::unix(path)?;
     remove_stale_socket(path, &address)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    socket.bind(&address).with_context(|| match path.parent() {
-        Some(directory) if !directory.exists() => {
-            format!("the directory {} does not exist", directory.display())
-        }
-        _ => "cannot create the socket".to_owned(),
-    })?;
+    if let Some(directory) = path.parent() {
+        let created = fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory);
+        created.with_context(|| format!("cannot create the directory {}", directory.display()))?;
+    }
+    socket.bind(&address).context("cannot create the socket")?;
     let found = fs::symlink_metadata(path)?;
     let file = SocketFile { path: path.to_owned(), inode: (found.dev(), found.ino()) };
     // No client can connect before `listen`, so the file's initial mode grants no access.
@@ -104,14 +106,15 @@ mod tests {
     }
 
     #[test]
-    fn regular_file_and_missing_directory_are_errors() {
+    fn missing_directory_is_created_but_no_regular_file_is_replaced() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("file");
         fs::write(&path, "precious").expect("write");
         assert!(listen(&path).expect_err("a file").to_string().contains("not a socket"));
         assert_eq!(fs::read_to_string(&path).expect("read"), "precious");
-        let nowhere = listen(&directory.path().join("no/admin.sock")).expect_err("no directory");
-        assert!(nowhere.to_string().contains("does not exist"), "{nowhere}");
+        let below_missing = directory.path().join("run/phalanx/admin.sock");
+        let _held = listen(&below_missing).expect("the directory is created");
+        UnixStream::connect(&below_missing).expect("it listens");
     }
 
     #[test]

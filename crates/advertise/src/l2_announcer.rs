@@ -23,7 +23,7 @@ use crate::Advertiser;
 
 mod conflict_detection;
 mod hairpin;
-mod hello_frame;
+pub(crate) mod hello_frame;
 mod host_settings_check;
 mod member_adjacency;
 mod packets;

@@ -9,6 +9,7 @@ mod advertisements;
 mod advertiser;
 mod announcer_election;
 mod backend_monitor;
+mod cluster_probe;
 mod evaluator;
 mod l2_announcer;
 mod open_connections;
@@ -18,6 +19,7 @@ mod vip_state;
 
 pub use advertisements::Advertisements;
 pub use advertiser::{Advertiser, Fetch};
+pub use cluster_probe::ClusterProbe;
 pub use l2_announcer::{L2Announcer, obstacles};
 pub use open_connections::watch_connections;
 pub use routes::{Routes, WITHDRAWN_FOR};

@@ -81,6 +81,13 @@ pub(super) fn id(seeds: &[Seed], socket: SocketAddr) -> MemberId {
     })
 }
 
+impl Seed {
+    /// Returns the ID of the member at this seed, unless that member's own file sets another.
+    pub fn member_id(&self) -> MemberId {
+        id(&[*self], self.address)
+    }
+}
+
 /// Returns the one distinct address, if there is any.
 fn only(
     mut addresses: impl Iterator<Item = IpAddr>,

@@ -20,6 +20,9 @@ pub enum Action {
     Leave(u32),
     /// Sends SIGKILL to a member's daemon and restarts it immediately.
     Restart(u32),
+    /// Like [`Action::Restart`], with a mistake that is corrected after the given time. The member must not become ready
+    /// until then.
+    RestartWith(Mistake, u32, Duration),
     /// Restarts a member, or every member in turn if `None`, each time after the cluster reports that it is safe to
     /// lose one. With raw sockets the member leaves and rejoins. With XDP it is killed and adopts its pinned tables
     /// (docs/operate/upgrade.md). A member that ran [`upgrade_from`](super::LabOptions::upgrade_from) runs the
@@ -70,6 +73,25 @@ pub enum Action {
     ChangeCatalog(u32),
 }
 
+/// An operator's mistake that keeps a starting member from its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mistake {
+    /// The member has a cluster key that no other member has.
+    WrongKey,
+    /// The member's link drops all UDP packets.
+    Firewall,
+}
+
+impl Mistake {
+    /// The mistake's name in reports.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::WrongKey => "wrong key",
+            Self::Firewall => "firewall",
+        }
+    }
+}
+
 /// A change or fault of a lab scenario, and the time at which it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
@@ -89,6 +111,9 @@ impl fmt::Display for Action {
             Self::Join(None) => write!(f, "join"),
             Self::Leave(id) => write!(f, "leave {id}"),
             Self::Restart(id) => write!(f, "restart {id}"),
+            Self::RestartWith(mistake, id, length) => {
+                write!(f, "{} on {id} for {}", mistake.as_str(), humantime::format_duration(*length))
+            }
             Self::Upgrade(Some(id)) => write!(f, "upgrade {id}"),
             Self::Upgrade(None) => write!(f, "upgrade all"),
             Self::Downgrade(id) => write!(f, "downgrade {id}"),
@@ -145,6 +170,7 @@ impl Action {
             Self::Join(_) => "join",
             Self::Leave(_) => "leave",
             Self::Restart(_) => "restart",
+            Self::RestartWith(mistake, ..) => mistake.as_str(),
             Self::Upgrade(_) => "upgrade",
             Self::Downgrade(_) => "downgrade",
             Self::AddBackend(_) => "add backend",
@@ -171,7 +197,7 @@ impl Action {
 
     /// Returns the kind of an action from its [`fmt::Display`] text.
     pub fn kind_of(words: &str) -> Option<&'static str> {
-        const KINDS: [&str; 26] = [
+        const KINDS: [&str; 28] = [
             "kill",
             "cut client link",
             "cut site",
@@ -184,6 +210,8 @@ impl Action {
             "join",
             "leave",
             "restart",
+            Mistake::WrongKey.as_str(),
+            Mistake::Firewall.as_str(),
             "upgrade",
             "downgrade",
             "add backend",
@@ -220,6 +248,7 @@ impl Action {
             | Self::Join(_)
             | Self::Leave(_)
             | Self::Restart(_)
+            | Self::RestartWith(..)
             | Self::Upgrade(_)
             | Self::Downgrade(_)
             | Self::Partition(..)
@@ -260,6 +289,8 @@ mod tests {
             Action::Join(None),
             Action::Leave(1),
             Action::Restart(1),
+            Action::RestartWith(Mistake::WrongKey, 1, length),
+            Action::RestartWith(Mistake::Firewall, 1, length),
             Action::Upgrade(None),
             Action::Upgrade(Some(1)),
             Action::Downgrade(1),

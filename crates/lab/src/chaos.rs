@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::action::Action;
+use super::action::{Action, Mistake};
 use super::services::{OnFailure, ServiceChange, Services};
 use super::topology::Topology;
 
@@ -101,6 +101,7 @@ enum Kind {
     Crash,
     Pause,
     Restart,
+    RestartWith(Mistake),
     Join,
     Leave,
     Partition,
@@ -121,11 +122,13 @@ enum Kind {
     Services(ServiceChange),
 }
 
-const KINDS: [Kind; 25] = [
+const KINDS: [Kind; 27] = [
     Kind::Kill,
     Kind::Crash,
     Kind::Pause,
     Kind::Restart,
+    Kind::RestartWith(Mistake::WrongKey),
+    Kind::RestartWith(Mistake::Firewall),
     Kind::Join,
     Kind::Leave,
     Kind::Partition,
@@ -241,6 +244,11 @@ impl Schedule {
             Kind::Kill if enough => self.rng.pick(&owners).map(Action::Kill),
             Kind::Crash if enough => self.rng.pick(&owners).map(Action::Crash),
             Kind::Restart if enough => self.rng.pick(&owners).map(Action::Restart),
+            // Longer than `cluster.bootstrap_wait`, after which the member would form a cluster of its own.
+            Kind::RestartWith(mistake) if enough => {
+                let id = self.rng.pick(&owners)?;
+                Some(Action::RestartWith(mistake, id, seconds(&mut self.rng, 7000, 9000)))
+            }
             Kind::Leave if enough => self.rng.pick(&owners).map(Action::Leave),
             Kind::Drain if enough && self.drained.is_empty() => self.rng.pick(&owners).map(Action::Drain),
             Kind::Undrain => {
@@ -621,6 +629,7 @@ mod tests {
                         }
                         Action::Pause(id, _)
                         | Action::Restart(id)
+                        | Action::RestartWith(_, id, _)
                         | Action::Partition(id, _)
                         | Action::Split(id, _) => {
                             assert!(owners.len() >= 3 && owners.contains(&id), "seed {seed}: {action}");

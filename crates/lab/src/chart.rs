@@ -21,7 +21,7 @@ const ROWS: [&str; 5] = ["crash, pause", "partition", "join, leave", "reload, lo
 /// Returns the row for a kind of change.
 fn row(kind: &str) -> usize {
     match kind {
-        "kill" | "crash" | "pause" | "restart" => 0,
+        "kill" | "crash" | "pause" | "restart" | "wrong key" | "firewall" => 0,
         "partition" | "split" | "cut client link" => 1,
         "join" | "leave" | "drain" | "undrain" => 2,
         "reload" | "loss" => 3,

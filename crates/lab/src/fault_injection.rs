@@ -1,5 +1,5 @@
-//! Injects faults on the members' links: packet loss, isolation of a member, partitions between members, and the loss
-//! of the client-side link.
+//! Injects faults on the members' links: packet loss, isolation of a member, partitions between members, a
+//! firewall, and the loss of the client-side link.
 //!
 //! Except for the loss of carrier, the faults are classic BPF filters in tc's clsact hooks, in both directions,
 //! on the router's end of each link. Every packet passes there as an Ethernet frame, with any topology and forwarder.
@@ -9,7 +9,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
-use phalanx_netlink::classic_bpf::{JEQ, JGE, LD_H_ABS, LD_W_ABS, RET};
+use phalanx_flow::key::UDP;
+use phalanx_netlink::classic_bpf::{JEQ, JGE, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
 use phalanx_netlink::{BpfFilter, BpfInstruction, Netlink};
 
 /// A fault on a link. Different kinds can be active together, but two of the same kind on one link do not add up.
@@ -21,6 +22,8 @@ pub enum LinkFault {
     Cut,
     /// Drops all packets between the link's host and these addresses.
     Split(Vec<Ipv4Addr>),
+    /// Drops all UDP packets.
+    NoUdp,
     /// Takes the router's end of the link down, so that the host loses its carrier.
     NoCarrier,
     /// Emulates the loss of the client-side link for a host that has only one link. Packets from the host still pass.
@@ -42,6 +45,8 @@ const HANDLE: u32 = 1;
 const RANDOM: u32 = (-0x1000_i32 + 56) as u32;
 /// Offsets in an untagged Ethernet frame.
 const ETHER_TYPE: u32 = 12;
+const IPV4_PROTOCOL: u32 = 23;
+const IPV6_NEXT_HEADER: u32 = 20;
 const IPV4_SOURCE: u32 = 26;
 const IPV4_DESTINATION: u32 = 30;
 const IPV6_SOURCE: u32 = 22;
@@ -58,6 +63,7 @@ impl LinkFault {
             Self::Cut => 2,
             Self::Split(_) => 3,
             Self::NoCarrier | Self::NoClients { .. } => 4,
+            Self::NoUdp => 5,
         }
     }
 
@@ -100,6 +106,19 @@ impl LinkFault {
                 ]
             }
             Self::Cut | Self::NoCarrier => vec![op(RET, 0, 0, DROP)],
+            Self::NoUdp => [(0x0800, IPV4_PROTOCOL), (0x86dd, IPV6_NEXT_HEADER)]
+                .into_iter()
+                .flat_map(|(ether_type, protocol)| {
+                    [
+                        op(LD_H_ABS, 0, 0, ETHER_TYPE),
+                        op(JEQ, 0, 3, ether_type),
+                        op(LD_B_ABS, 0, 0, protocol),
+                        op(JEQ, 0, 1, UDP.into()),
+                        op(RET, 0, 0, DROP),
+                    ]
+                })
+                .chain([op(RET, 0, 0, PASS)])
+                .collect(),
             // With method `l2`, the member's packets to backends are addressed to the VIP too.
             Self::NoClients { .. } if other == IPV4_DESTINATION => vec![op(RET, 0, 0, PASS)],
             Self::NoClients { vip, bgp_peer } => {

@@ -44,7 +44,7 @@ use std::io::Write as _;
 
 use anyhow::Result;
 
-pub use action::{Action, Event};
+pub use action::{Action, Event, Mistake};
 pub use command::{LabArgs, Outcome, command};
 pub use options::LabOptions;
 pub use report::Report;

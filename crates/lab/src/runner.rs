@@ -38,6 +38,7 @@ mod config_rollout;
 mod configuration;
 mod decapsulator;
 mod deviating_connections;
+mod mistakes;
 mod progress;
 mod run;
 mod run_directory;
@@ -86,6 +87,7 @@ pub struct Lab {
     /// Members that lost their client-side carrier, with the time by which another member must answer for the VIP.
     failovers: Vec<(Instant, u32)>,
     link_faults: Vec<chaos::ActiveFault>,
+    mistakes: Vec<mistakes::ActiveMistake>,
     /// Active faults that affect whole sites.
     site_faults: Vec<site_faults::ActiveFault>,
     /// Members whose links are restored, with the time at which the router starts to use them again.
@@ -200,6 +202,7 @@ impl Lab {
             resumes: Vec::new(),
             failovers: Vec::new(),
             link_faults: Vec::new(),
+            mistakes: Vec::new(),
             site_faults: Vec::new(),
             returning: Vec::new(),
             drained: BTreeSet::new(),
@@ -405,6 +408,7 @@ impl Lab {
         }
         self.check_failovers(now)?;
         self.note_backend_health(now);
+        self.end_mistakes(now)?;
         self.end_link_faults(now)?;
         self.end_site_faults(now);
         self.returning.retain(|(at, _)| *at > now);

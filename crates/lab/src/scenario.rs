@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use serde::Deserialize;
 
-use super::action::{Action, Event};
+use super::action::{Action, Event, Mistake};
 use super::services::ServiceChange;
 
 /// The default length of a temporary fault.
@@ -108,6 +108,12 @@ pub struct ScenarioArgs {
     /// Kill a member's daemon and restart it immediately.
     #[arg(long, value_name = "ID@TIME")]
     pub restart: Vec<When>,
+    /// Restart a member with a wrong cluster key, and correct it after a length of time (default: 5 s).
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub wrong_key: Vec<When>,
+    /// Restart a member behind a firewall that drops all UDP for a length of time (default: 5 s).
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub firewall: Vec<When>,
     /// Upgrade a member, or every member in turn, each time after the cluster reports that it is safe to lose one.
     #[arg(long, value_name = "[ID@]TIME")]
     pub upgrade: Vec<When>,
@@ -200,13 +206,15 @@ pub struct ScenarioArgs {
 impl ScenarioArgs {
     /// Returns the events in chronological order.
     pub fn events(&self) -> Result<Vec<Event>> {
-        let lists: [(&str, &[When]); 34] = [
+        let lists: [(&str, &[When]); 36] = [
             ("kill", &self.kill),
             ("crash", &self.crash),
             ("pause", &self.pause),
             ("join", &self.join),
             ("leave", &self.leave),
             ("restart", &self.restart),
+            ("wrong-key", &self.wrong_key),
+            ("firewall", &self.firewall),
             ("upgrade", &self.upgrade),
             ("downgrade", &self.downgrade),
             ("add-backend", &self.add_backend),
@@ -248,8 +256,18 @@ impl ScenarioArgs {
 }
 
 /// The events that take a length of time.
-const TEMPORARY_EVENTS: [&str; 8] =
-    ["pause", "partition", "split", "loss", "cut-sites", "mute-site", "reroute", "cut-client-link"];
+const TEMPORARY_EVENTS: [&str; 10] = [
+    "pause",
+    "partition",
+    "split",
+    "loss",
+    "cut-sites",
+    "mute-site",
+    "reroute",
+    "cut-client-link",
+    "wrong-key",
+    "firewall",
+];
 
 fn event(name: &str, when: When) -> Result<Event> {
     if when.length.is_some() && !TEMPORARY_EVENTS.contains(&name) {
@@ -272,6 +290,8 @@ fn event(name: &str, when: When) -> Result<Event> {
         "join" => Action::Join(when.target),
         "leave" => Action::Leave(target?),
         "restart" => Action::Restart(target?),
+        "wrong-key" => Action::RestartWith(Mistake::WrongKey, target?, length),
+        "firewall" => Action::RestartWith(Mistake::Firewall, target?, length),
         "upgrade" => Action::Upgrade(when.target),
         "downgrade" => Action::Downgrade(target?),
         "add-backend" => Action::AddBackend(when.target),
@@ -296,7 +316,8 @@ fn event(name: &str, when: When) -> Result<Event> {
         "cut-client-link" => Action::CutClientLink(when.target, length),
         "change-catalog" => Action::ChangeCatalog(target?),
         _ => bail!(
-            "unknown event {name:?}: expected kill, crash, pause, join, leave, restart, upgrade, downgrade, add-backend, \
+            "unknown event {name:?}: expected kill, crash, pause, join, leave, restart, wrong-key, firewall, \
+             upgrade, downgrade, add-backend, \
              drain-backend, crash-backend, fail-backend, mend-backend, reload, enter, partition, split, loss, drain, undrain, \
              cut-sites, mute-site, crash-site, reroute, cut-client-link, add-vip, add-port, remove-services, \
              rename-service, add-check, add-reset-check, change-check, remove-check or change-catalog"

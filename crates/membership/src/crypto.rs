@@ -9,6 +9,8 @@
 //! Every process encrypts with its own key, derived (HKDF-SHA-256, RFC 5869) from the cluster key, the cluster's name,
 //! the sender, its session and a random salt. The counter alone is therefore a unique nonce (RFC 5116 §3.1), even if
 //! the clock jumps.
+//!
+//! A header alone, with zeros in all fields but the sender, is a [`starting_notice`].
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -189,6 +191,15 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
+/// Returns the datagram by which `sender` tells a process with another key that it has not joined or formed a cluster.
+///
+/// It cannot be authenticated. Forging it only lets a starting member form a cluster, as dropping its gossip would.
+pub(crate) fn starting_notice(sender: MemberId) -> Vec<u8> {
+    let mut notice = [MAGIC, KeyId::default(), sender.0.to_be_bytes()].concat();
+    notice.resize(HEADER, 0);
+    notice
+}
+
 /// Encrypts the datagrams that this process sends.
 #[derive(Debug)]
 pub(crate) struct Encryptor {
@@ -238,6 +249,8 @@ pub(crate) enum DecryptError {
     OtherVersion(u8),
     /// The datagram's key is not in our key ring.
     OtherKey,
+    /// The datagram is this member's [`starting_notice`].
+    Starting(MemberId),
     /// The datagram failed authentication.
     Damaged,
     /// The datagram was received before.
@@ -321,12 +334,13 @@ impl Crypto {
         let (salt, rest) = rest.split_first_chunk::<8>().ok_or(DecryptError::Foreign)?;
         let counter =
             rest.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)).ok_or(DecryptError::Foreign)?;
+        let sender = MemberId(u32::from_be_bytes(*sender));
+        if datagram.len() == HEADER && datagram == starting_notice(sender) {
+            return Err(DecryptError::Starting(sender));
+        }
         let key = self.ring.get(*key_id).ok_or(DecryptError::OtherKey)?;
-        let session_id = SessionId {
-            sender: MemberId(u32::from_be_bytes(*sender)),
-            session: u64::from_be_bytes(*session),
-            salt: u64::from_be_bytes(*salt),
-        };
+        let session_id =
+            SessionId { sender, session: u64::from_be_bytes(*session), salt: u64::from_be_bytes(*salt) };
 
         let known = self.senders.get(&session_id.sender);
         let same = known.filter(|known| known.session_id == session_id);

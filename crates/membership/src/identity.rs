@@ -50,6 +50,20 @@ impl Identity {
     }
 }
 
+/// A boot that a member chose in order to supersede another is a multiple of this: a whole second.
+const CHOSEN_BOOT_STEP: u64 = 1_000_000;
+
+/// Returns a boot above `known` that [`start_time`] does not take for a reading of the clock.
+pub(crate) const fn boot_after(known: u64) -> u64 {
+    (known - known % CHOSEN_BOOT_STEP).saturating_add(CHOSEN_BOOT_STEP)
+}
+
+/// Returns the time at which a member started by its own clock, in microseconds since 1970. It is unknown if the member
+/// had to supersede a later boot, as after its clock was corrected.
+pub const fn start_time(boot: u64) -> Option<u64> {
+    if boot.is_multiple_of(CHOSEN_BOOT_STEP) { None } else { Some(boot) }
+}
+
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(

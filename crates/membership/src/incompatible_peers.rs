@@ -53,6 +53,13 @@ pub enum Incompatibility {
     OneWay,
 }
 
+impl Incompatibility {
+    /// Returns true if the peer is a member whose gossip this member cannot decrypt.
+    pub(crate) const fn is_undecryptable(self) -> bool {
+        matches!(self, Self::OtherKey | Self::OtherCluster | Self::OtherVersion(_))
+    }
+}
+
 /// A peer that this member cannot communicate with. It displays as one sentence for the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IncompatiblePeer {
@@ -161,10 +168,7 @@ impl IncompatiblePeers {
         heard.last = now;
         heard.datagrams = heard.datagrams.saturating_add(1);
         // Hellos stop when the counter saturates, which takes years.
-        matches!(
-            why,
-            Incompatibility::OtherKey | Incompatibility::OtherCluster | Incompatibility::OtherVersion(_)
-        ) && heard.datagrams.is_multiple_of(DATAGRAMS_PER_HELLO)
+        why.is_undecryptable() && heard.datagrams.is_multiple_of(DATAGRAMS_PER_HELLO)
     }
 
     /// Records a hello to a seed.

@@ -253,13 +253,13 @@ pub(crate) struct Items {
     own: MemberId,
     known: BTreeMap<MemberId, StoredItem>,
     changed: Vec<MemberId>,
-    /// The highest session, later than the current one, that a peer has relayed in an item with our ID; or 0.
-    newer_session: u64,
+    /// The highest boot and session that peers have relayed in items with our ID.
+    relayed: (u64, u64),
 }
 
 impl Items {
     pub(crate) fn new(own: MemberId) -> Self {
-        Self { own, known: BTreeMap::new(), changed: Vec::new(), newer_session: 0 }
+        Self { own, known: BTreeMap::new(), changed: Vec::new(), relayed: (0, 0) }
     }
 
     pub(crate) fn get(&self, id: MemberId) -> Option<&StoredItem> {
@@ -275,9 +275,10 @@ impl Items {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the session of a newer item with our ID, if one has arrived since the last call.
-    pub(crate) fn take_newer_session(&mut self) -> Option<u64> {
-        Some(std::mem::take(&mut self.newer_session)).filter(|session| *session != 0)
+    /// Returns the highest boot of the items with our ID that have arrived since the last call, and their highest session
+    /// that is later than the current one. Each is 0 if there is none.
+    pub(crate) fn take_relayed(&mut self) -> (u64, u64) {
+        std::mem::take(&mut self.relayed)
     }
 
     /// Drops the items of all other members for which `keep` returns false.
@@ -295,8 +296,9 @@ impl Items {
         if head.id == self.own && !ours {
             let session = self.known.get(&head.id).map_or(0, |known| known.head.session);
             if head.session > session {
-                self.newer_session = self.newer_session.max(head.session);
+                self.relayed.1 = self.relayed.1.max(head.session);
             }
+            self.relayed.0 = self.relayed.0.max(head.boot);
             return Ok(None);
         }
         match self.known.get(&head.id) {

@@ -8,6 +8,7 @@
 //! - No network input causes a panic, and unauthenticated input never changes the view.
 #![forbid(unsafe_code)]
 
+pub mod cluster_signs;
 pub mod config;
 pub mod crypto;
 pub mod digest;
@@ -20,16 +21,17 @@ pub mod membership;
 pub mod view;
 pub mod wire;
 
+pub use cluster_signs::Sign;
 pub use config::{Config, ConfigError, SharedField, SharedSettings, Timing};
 pub use crypto::{KeyError, KeyRing};
 pub use digest::Digest;
 pub use echoes::Echoes;
 pub use event::{Counters, DownReason, Event, Transmit, Warning};
-pub use identity::Identity;
+pub use identity::{Identity, start_time};
 pub use incompatible_peers::{Incompatibility, IncompatiblePeer};
 pub use item::{
     CatalogSummary, ChangeRequest, MAX_EXCEPTIONS, MAX_VERSION_BYTES, MemberState, Metadata, OfferSummary,
 };
-pub use membership::{Input, Membership};
+pub use membership::{Input, JoinWait, Membership};
 pub use view::{MemberView, View};
 pub use wire::{PushPullError, Refusal};

@@ -24,6 +24,7 @@ use crate::{
     wire::{KIND_CONTACT, MAX_PUSH_PULL_MEMBERS, PushPull, PushPullError},
 };
 
+mod activation;
 mod cross_site_failures;
 mod differing_services;
 mod join;
@@ -35,6 +36,7 @@ mod rebuild_view;
 mod receive;
 mod swim;
 
+pub use activation::JoinWait;
 use swim::{Io, Ping, Swim};
 
 /// The minimum interval between metadata updates, per [`PUBLISH_SPACING_MEMBERS`] members. When many members join
@@ -74,7 +76,7 @@ const SLOW_ANSWERS: u8 = 8;
 ///
 /// ```text
 ///             the cluster is known and ready for this member,
-///             or no member is active and this one has the lowest ID
+///             or there is no sign of it and this one has the lowest ID
 ///   Joining ------------------------------------------------> Active
 ///      |                                                         | begin_leave, and the peers are ready,
 ///      |                   begin_leave, leave                    v or leave
@@ -84,7 +86,7 @@ const SLOW_ANSWERS: u8 = 8;
 ///
 /// - Getters: [`view`](Self::view), [`view_revision`](Self::view_revision), [`identity`](Self::identity), [`state`](Self::state),
 ///   [`is_resuming`](Self::is_resuming), [`lease_valid_until`](Self::lease_valid_until), [`counters`](Self::counters),
-///   [`incompatible_peers`](Self::incompatible_peers), [`differing`](Self::differing).
+///   [`incompatible_peers`](Self::incompatible_peers), [`differing`](Self::differing), [`join_wait`](Self::join_wait).
 /// - Inputs: `handle_*`; each takes the time, which must not go backwards.
 /// - Commands: [`update_metadata`](Self::update_metadata), [`set_keys`](Self::set_keys), [`set_shared`](Self::set_shared),
 ///   [`change_address`](Self::change_address), [`set_forwarder_alive`](Self::set_forwarder_alive), [`activate`](Self::activate),
@@ -550,10 +552,14 @@ impl Membership {
     fn send(&mut self, to: SocketAddr, kind: u8, body: &[u8]) {
         let digest = self.digest_for(to).0.to_be_bytes();
         if let Some(payload) = self.crypto.encryptor.encrypt(&[&[kind], &digest, body]) {
-            self.counters.sent += 1;
-            self.counters.sent_bytes += payload.len() as u64;
-            self.transmits.push_back(Transmit { to, payload });
+            self.transmit(to, payload);
         }
+    }
+
+    fn transmit(&mut self, to: SocketAddr, payload: Vec<u8>) {
+        self.counters.sent += 1;
+        self.counters.sent_bytes += payload.len() as u64;
+        self.transmits.push_back(Transmit { to, payload });
     }
 
     fn send_contact(&mut self, to: SocketAddr, message: &crate::wire::Contact) {

@@ -3,7 +3,10 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+
+use crate::Family;
+use crate::classic_bpf::{JEQ, LD_B_ABS, RET};
 
 const ADDRESS_BYTES: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
 
@@ -20,6 +23,23 @@ impl EthernetSocket {
         let protocol = Protocol::from(i32::from(ethertype.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
         Ok(Self { socket, ethertype })
+    }
+
+    /// Like [`Self::open`] for IPv4 or IPv6, but the socket receives only ICMP or ICMPv6.
+    pub fn open_icmp(family: Family) -> io::Result<Self> {
+        // The offset is that of the IPv4 protocol or the IPv6 next header in an untagged frame.
+        let (ethertype, offset, protocol) = match family {
+            Family::V4 => (libc::ETH_P_IP, 23, libc::IPPROTO_ICMP),
+            Family::V6 => (libc::ETH_P_IPV6, 20, libc::IPPROTO_ICMPV6),
+        };
+        let this = Self::open(ethertype as u16)?;
+        this.socket.attach_filter(&[
+            SockFilter::new(LD_B_ABS, 0, 0, offset),
+            SockFilter::new(JEQ, 0, 1, protocol.cast_unsigned()),
+            SockFilter::new(RET, 0, 0, u32::MAX),
+            SockFilter::new(RET, 0, 0, 0),
+        ])?;
+        Ok(this)
     }
 
     /// Sends a frame as it is, including its source address.

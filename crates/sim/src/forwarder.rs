@@ -26,6 +26,8 @@ pub struct SimForwarder {
     local: MemberId,
     fault: Option<Fault>,
     elapsed_ms: Arc<AtomicU64>,
+    /// The value of `elapsed_ms` when the run starts.
+    lead_ms: u64,
     microflow_cache: MicroflowCache,
     installs: AtomicU64,
     /// A copy of the flow cache, for [`Fault::CacheUsedForSyn`].
@@ -37,22 +39,24 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl SimForwarder {
-    /// Creates a forwarder with empty flow tables and its clock at 0.
+    /// Creates a forwarder with empty flow tables and its clock at `lead_ms`.
     pub(crate) fn new(
         local: MemberId,
         plan: Plan,
         limits: TableLimits,
         fault: Option<Fault>,
         wall_ms: u64,
+        lead_ms: u64,
     ) -> Result<Self, InstallError> {
-        let elapsed_ms = Arc::new(AtomicU64::new(0));
+        let elapsed_ms = Arc::new(AtomicU64::new(lead_ms));
         let engine = Engine::with_clock(plan, limits, Clock::Manual(Arc::clone(&elapsed_ms)))?;
-        engine.set_wall_ms(wall_ms);
+        engine.set_wall_ms(wall_ms - lead_ms);
         Ok(Self {
             engine,
             local,
             fault: fault.filter(|fault| fault.concerns(local)),
             elapsed_ms,
+            lead_ms,
             microflow_cache: MicroflowCache::new(fault == Some(Fault::IndexNeverEnds)),
             installs: AtomicU64::new(0),
             cached: Mutex::default(),
@@ -61,7 +65,7 @@ impl SimForwarder {
 
     /// Sets the forwarder's clock.
     pub(crate) fn set_elapsed(&self, elapsed: Duration) {
-        self.elapsed_ms.store(elapsed.as_millis() as u64, Ordering::Relaxed);
+        self.elapsed_ms.store(self.lead_ms + elapsed.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// Decides on one packet and updates the flow tables.

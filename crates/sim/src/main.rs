@@ -60,6 +60,9 @@ struct Cli {
     /// Make the router balance per packet instead of per connection.
     #[arg(long)]
     sprays: bool,
+    /// Start the clocks shortly before the 32-bit idle timers and the 30-bit timestamps wrap.
+    #[arg(long)]
+    wraps: bool,
     /// Make busy clients pause occasionally for nearly the idle timeout.
     #[arg(long)]
     pauses: bool,
@@ -128,6 +131,7 @@ fn main() -> ExitCode {
         mixed: cli.mixed,
         harsh: cli.harsh,
         sprays: cli.sprays,
+        wraps: cli.wraps,
         pauses: cli.pauses,
         calm: cli.calm,
         no_cache_fill: cli.no_cache_fill,
@@ -291,6 +295,7 @@ fn replay_arguments(options: &Options) -> String {
         (options.affinity, " --affinity"),
         (options.harsh, " --harsh"),
         (options.sprays, " --sprays"),
+        (options.wraps, " --wraps"),
         (options.pauses, " --pauses"),
         (options.calm, " --calm"),
         (options.no_cache_fill, " --no-cache-fill"),

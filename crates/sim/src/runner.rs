@@ -44,6 +44,8 @@ pub struct Options {
     pub harsh: bool,
     /// Make the router balance per packet.
     pub sprays: bool,
+    /// Start the clocks shortly before their truncated forms wrap.
+    pub wraps: bool,
     /// Make busy clients pause for nearly the idle timeout.
     pub pauses: bool,
     /// Crash a member long after the last change, instead of applying random changes.
@@ -107,6 +109,7 @@ impl Options {
             nat: self.nat,
             affinity: self.affinity,
             sprays: self.sprays,
+            wraps: self.wraps,
             pauses: self.pauses,
             flush_interval: self.flush_interval.unwrap_or(settings.flush_interval),
             replicate_after: self.replicate_after,

@@ -24,6 +24,12 @@ const IDLE: Duration = Duration::from_secs(12);
 const LINGER: Duration = Duration::from_secs(6);
 const HALF_OPEN: Duration = Duration::from_secs(5);
 
+/// With [`Settings::wraps`], the clocks wrap this long into the run, when the first changes are under way.
+const WRAP_AT_MS: u64 = 14_000;
+
+/// The period of the 32-bit idle timers, 49 days. It is twice that of the timestamps in hand-offs.
+const WRAP_PERIOD_MS: u64 = 1 << 32;
+
 /// Returns a separate generator for each purpose, so that shrinking a schedule does not change other random choices.
 pub fn stream(seed: u64, purpose: u64) -> StdRng {
     StdRng::seed_from_u64(
@@ -141,6 +147,8 @@ pub struct Settings {
     pub changes: u32,
     /// The router balances per packet instead of per connection.
     pub sprays: bool,
+    /// The clocks start shortly before their truncated forms wrap.
+    pub wraps: bool,
     /// Busy clients occasionally pause for nearly the idle timeout, and the cluster settles for two idle timeouts.
     pub pauses: bool,
     /// The members' `cluster.replication_interval`.
@@ -161,6 +169,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// How far to advance a clock that would show `start_ms` when the run starts.
+    pub(crate) const fn clock_lead_ms(&self, start_ms: u64) -> u64 {
+        if self.wraps { WRAP_PERIOD_MS - (start_ms + WRAP_AT_MS) % WRAP_PERIOD_MS } else { 0 }
+    }
+
     /// Derives the settings from a seed. `members` overrides the cluster size.
     pub fn from_seed(seed: u64, members: Option<usize>) -> Self {
         let mut rng = stream(seed, 1);
@@ -221,6 +234,7 @@ impl Settings {
             reuse: 0.0,
             changes: 1,
             sprays: false,
+            wraps: false,
             pauses: false,
             flush_interval: FLUSH_INTERVAL,
             replicate_after: Duration::ZERO,

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, Event, LabOptions};
+use phalanx::lab::{Action, Event, LabOptions, Mistake};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site,
@@ -16,7 +16,8 @@ const CONNECTIONS: u32 = 200;
 /// When the change comes, in seconds. A busy machine needs this long for the three reloads before it; a member that fails while
 /// the others still lag behind on reloads and replication takes a few connections with it.
 const SETTLED: f64 = 4.5;
-/// Longer than the 2 s after which the other members confirm that a member is down.
+/// Longer than the 2 s after which the other members confirm that a member is down, and after which a starting member
+/// would form a cluster.
 const OUTAGE: Duration = Duration::from_secs(3);
 /// Long enough for suspicion, but not for confirmation: after that both sides own all rows, and connections may break.
 const BRIEF_PARTITION: Duration = Duration::from_millis(800);
@@ -72,6 +73,16 @@ macro_rules! tests_with {
             #[test]
             fn restart_breaks_nothing() {
                 lossless_with_a_third_deviating(restarting($forwarder, Action::Restart(2)));
+            }
+
+            #[test]
+            fn restart_with_a_wrong_key_breaks_nothing() {
+                outage_breaks_nothing($forwarder, Action::RestartWith(Mistake::WrongKey, 2, OUTAGE));
+            }
+
+            #[test]
+            fn restart_behind_a_firewall_breaks_nothing() {
+                outage_breaks_nothing($forwarder, Action::RestartWith(Mistake::Firewall, 2, OUTAGE));
             }
 
             #[test]

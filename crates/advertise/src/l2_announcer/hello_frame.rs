@@ -4,47 +4,56 @@
 //! trailer, which other hosts take for padding, identifies the member:
 //!
 //! ```text
-//!   ARP (28 bytes) │ "PHX1" │ cluster (4) │ member (4) │ members that the sender hears (16)
+//!   ARP (28 bytes) │ "PHX1" │ cluster (4) │ member (4) │ members that the sender hears (16) │ "S"
 //! ```
+//! Only a member that has neither joined nor formed a cluster sends the last byte.
 //! Like ARP itself, it is not authenticated.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use phalanx_flow::MemberId;
+use phalanx_membership::Digest;
 
 use super::packets::{self, Mac};
 
 /// The first bytes of a hello frame's trailer, which identify it as Phalanx's.
-pub(super) const MAGIC: [u8; 4] = *b"PHX1";
+pub(crate) const MAGIC: [u8; 4] = *b"PHX1";
+
+/// The last byte of a starting member's hello.
+const STARTING: u8 = b'S';
 
 /// The length of an ARP packet for Ethernet and IPv4.
 const ARP_BYTES: usize = 28;
 
 /// The content of a hello frame, by which members find each other on a LAN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Hello {
+pub(crate) struct Hello {
     /// A hash of the cluster's name.
-    pub(super) cluster: u32,
-    pub(super) member: MemberId,
+    pub(crate) cluster: u32,
+    pub(crate) member: MemberId,
     /// The members whose hello frames the sender receives on this LAN.
-    pub(super) hears: MemberSet,
+    pub(crate) hears: MemberSet,
+    /// The sender is not active yet. Version 0.3 never says so.
+    pub(crate) is_starting: bool,
 }
 
 /// A set of members with a fixed size. IDs that are equal modulo 128 share a bit, which can hide a one-way link but
 /// never invent one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct MemberSet(u128);
+pub(crate) struct MemberSet(u128);
 
 impl Hello {
     /// Reads the trailer of an ARP packet. Later versions may append to it.
-    pub(super) fn parse(packet: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(packet: &[u8]) -> Option<Self> {
         let rest = packet.get(ARP_BYTES..)?.strip_prefix(&MAGIC)?;
         let (cluster, rest) = rest.split_first_chunk()?;
         let (member, rest) = rest.split_first_chunk()?;
+        let (hears, rest) = rest.split_first_chunk()?;
         Some(Self {
             cluster: u32::from_be_bytes(*cluster),
             member: MemberId(u32::from_be_bytes(*member)),
-            hears: MemberSet(u128::from_be_bytes(*rest.first_chunk()?)),
+            hears: MemberSet(u128::from_be_bytes(*hears)),
+            is_starting: rest.first() == Some(&STARTING),
         })
     }
 
@@ -56,8 +65,19 @@ impl Hello {
         frame.extend(self.cluster.to_be_bytes());
         frame.extend(self.member.0.to_be_bytes());
         frame.extend(self.hears.0.to_be_bytes());
+        frame.extend(self.is_starting.then_some(STARTING));
         frame
     }
+}
+
+/// Returns the value of [`Hello::cluster`] for a cluster's name.
+pub(crate) fn cluster_hash(name: &str) -> u32 {
+    Digest::of(name.as_bytes()).0 as u32
+}
+
+/// Returns the IPv4 address from which a hello was sent, if its sender has one on the LAN.
+pub(crate) fn sender(packet: &[u8]) -> Option<IpAddr> {
+    packets::parse_arp(packet)?.claim.map(|(address, _)| address)
 }
 
 impl MemberSet {
@@ -89,9 +109,12 @@ mod tests {
     #[test]
     fn hello_round_trips_and_truncated_or_plain_arp_is_none() {
         let hears = [MemberId(1), MemberId(u32::MAX)].into_iter().collect();
-        let hello = Hello { cluster: 7, member: MemberId(300), hears };
+        let hello = Hello { cluster: 7, member: MemberId(300), hears, is_starting: false };
         let packet = hello.frame([2; 6], Some([192, 0, 2, 11].into())).split_off(14);
         assert_eq!(Hello::parse(&packet), Some(hello));
+        let starting = Hello { is_starting: true, ..hello };
+        assert_eq!(Hello::parse(&starting.frame([2; 6], None)[14..]), Some(starting));
+        assert_eq!(sender(&packet), Some([192, 0, 2, 11].into()));
         assert!(hears.contains(MemberId(u32::MAX)) && !hears.contains(MemberId(2)));
         assert!((0..packet.len()).all(|length| Hello::parse(&packet[..length]).is_none()));
         assert_eq!(Hello::parse(&[&packet[..ARP_BYTES], &[0; 40]].concat()), None);
@@ -99,7 +122,8 @@ mod tests {
 
     #[test]
     fn hello_without_an_ipv4_address_neither_claims_nor_asks() {
-        let hello = Hello { cluster: 7, member: MemberId(1), hears: MemberSet::default() };
+        let hello =
+            Hello { cluster: 7, member: MemberId(1), hears: MemberSet::default(), is_starting: false };
         let frame = hello.frame([2; 6], "2001:db8::11".parse().ok());
         assert_eq!(packets::parse_arp(&frame[14..]), Some(packets::Parsed::default()));
     }

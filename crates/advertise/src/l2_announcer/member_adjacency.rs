@@ -160,7 +160,7 @@ mod tests {
     const STEP: Duration = Duration::from_millis(250);
 
     fn hello(hears: &[MemberId]) -> Hello {
-        Hello { cluster: 0, member: PEER, hears: hears.iter().copied().collect() }
+        Hello { cluster: 0, member: PEER, hears: hears.iter().copied().collect(), is_starting: false }
     }
 
     fn awaiting() -> (Adjacencies, Instant) {

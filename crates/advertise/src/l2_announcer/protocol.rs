@@ -5,11 +5,10 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_flow::MemberId;
-use phalanx_membership::Digest;
 use phalanx_netlink::{DiscoveryPacket, Family};
 
 use super::conflict_detection::ConflictDetector;
-use super::hello_frame::Hello;
+use super::hello_frame::{Hello, cluster_hash};
 use super::member_adjacency::{Adjacencies, Changes};
 use super::packets::{self, ClaimKind, Mac, Query};
 use super::responder::{Election, Responder, Rival};
@@ -30,6 +29,8 @@ pub(super) struct Speaker {
     local: MemberId,
     /// A hash of the cluster's name.
     cluster: u32,
+    /// This member is not active yet.
+    is_starting: bool,
     segments: BTreeMap<IpAddr, Segment>,
     /// The running interfaces that have VIPs, by index.
     lans: BTreeMap<u32, Lan>,
@@ -52,7 +53,8 @@ impl Speaker {
     pub(super) fn new(local: MemberId, cluster_name: &str) -> Self {
         Self {
             local,
-            cluster: Digest::of(cluster_name.as_bytes()).0 as u32,
+            cluster: cluster_hash(cluster_name),
+            is_starting: true,
             segments: BTreeMap::new(),
             lans: BTreeMap::new(),
             peers: BTreeSet::new(),
@@ -120,6 +122,11 @@ impl Speaker {
         }
         self.segments = segments;
         self.links_changed = true;
+    }
+
+    /// Sets whether the hellos say that this member is not active yet.
+    pub(super) const fn set_starting(&mut self, is_starting: bool) {
+        self.is_starting = is_starting;
     }
 
     /// Replaces the set of peers from which hello frames are expected on the LAN.
@@ -228,7 +235,8 @@ impl Speaker {
         }
         for (index, Lan { segment, adjacencies }) in &mut self.lans {
             if let Some(hears) = adjacencies.poll_hello(now) {
-                let hello = Hello { cluster: self.cluster, member: self.local, hears };
+                let hello =
+                    Hello { cluster: self.cluster, member: self.local, hears, is_starting: self.is_starting };
                 return Some((*index, hello.frame(segment.mac, segment.own)));
             }
         }

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
-use phalanx_membership::View;
+use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
 use phalanx_status::{ChangeLevel, Notices, Severity, notice};
 
@@ -220,6 +220,7 @@ impl Worker {
         let peers = view.members.iter().filter(|member| member.id != self.local);
         let peers = peers.filter(|member| hello_frame::is_sent_by(&member.metadata.version));
         self.speaker.set_peers(now, peers.map(|member| member.id).collect());
+        self.speaker.set_starting(view.get(self.local).is_none_or(|own| own.state == MemberState::Joining));
         self.warnings.handle_view(&view);
         self.view = view;
     }

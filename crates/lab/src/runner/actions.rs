@@ -54,6 +54,7 @@ impl Lab {
                 member.start()?;
                 self.scraper.set_interest(index, Interest::Ready);
             }
+            Action::RestartWith(mistake, id, length) => self.restart_with(mistake, id, length)?,
             Action::Upgrade(id) => self.upgrade(id)?,
             Action::Downgrade(id) => self.downgrade(id)?,
             Action::AddBackend(id) => {

@@ -120,6 +120,7 @@ impl Lab {
     pub(super) fn has_active_fault(&self) -> bool {
         !self.resumes.is_empty()
             || !self.link_faults.is_empty()
+            || !self.mistakes.is_empty()
             || !self.site_faults.is_empty()
             || !self.returning.is_empty()
     }

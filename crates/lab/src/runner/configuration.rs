@@ -15,7 +15,7 @@ impl Lab {
     /// Writes the configuration file of the member at `index`.
     pub(super) fn configure(&self, index: usize) -> Result<()> {
         let (member, file) = (&self.members[index], self.cluster_file(index));
-        let key = self.directory.path.join("cluster.key");
+        let key = self.directory.path.join(self.key_file_of(member.id));
         let weight = if self.drained.contains(&member.id) { 0 } else { WEIGHT };
         let text = file.settings_toml(member.id, self.world.members[index].v4, weight, &key);
         let text = if self.options.uses_catalog() {

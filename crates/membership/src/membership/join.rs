@@ -1,4 +1,4 @@
-//! Peer discovery: the hello handshake, refusals, cluster bootstrap, and rejoining after a partition.
+//! Peer discovery: the hello handshake, refusals, and rejoining after a partition.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -12,10 +12,11 @@ use rand::RngExt;
 
 use super::{Membership, Task};
 use crate::{
+    cluster_signs::{ClusterSigns, Sign},
     config::SharedField,
     crypto::ENCRYPTION_OVERHEAD,
     event::{Event, Warning},
-    identity::Identity,
+    identity::{self, Identity},
     incompatible_peers::Incompatibility,
     item::MemberState,
     wire::{Contact, Greeting, KnownAs, MAX_DATAGRAM_BYTES, PREFIX_BYTES, Refusal},
@@ -36,19 +37,6 @@ const MAX_STATE_DATAGRAMS: usize = 16;
 /// The maximum number of former members that get a hello, in addition to the seeds, while this member is alone.
 const FORMER_MEMBERS_TRIED: usize = 3;
 
-/// A joiner does not bootstrap for this long after a refusal or an active member's welcome, since a cluster exists.
-const BOOTSTRAP_HOLD_OFF: Duration = Duration::from_secs(10);
-
-/// The number of gossip rounds that a resuming member waits after finding its first peer, to learn about the others.
-const RESUME_ROUNDS: u32 = 4;
-
-/// How long a joiner waits for missing metadata of other members before it proceeds.
-const METADATA_WAIT: Duration = Duration::from_secs(1);
-
-/// How long a joiner waits for its flow table memory to be reserved. Kernels zero at least 400 MB, or two million
-/// flows, per second.
-const TABLE_MEMORY_WAIT: Duration = Duration::from_secs(10);
-
 /// A member that is alone starts a new session after this many unanswered hellos, in case peers drop its datagrams as
 /// stale.
 const HELLOS_PER_SESSION: u32 = 10;
@@ -56,12 +44,13 @@ const HELLOS_PER_SESSION: u32 = 10;
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     nonces: VecDeque<u64>,
-    met_active: Option<Instant>,
-    answered: Option<Instant>,
+    /// When this member met the first active one, unless none is left.
+    pub(super) met_active: Option<Instant>,
+    pub(super) signs: ClusterSigns,
     reported_refusal: Option<Refusal>,
     id_in_use_since: Option<Instant>,
     pub(super) may_answer_stale: bool,
-    is_table_reserved: bool,
+    pub(super) is_table_reserved: bool,
     /// The number of hellos sent since a peer was last known.
     hellos_alone: u32,
     /// The peers whose latest greeting admitted other services.
@@ -71,11 +60,10 @@ pub(super) struct Joining {
 impl Joining {
     /// Extends the running waits by the length of a pause.
     pub(super) fn postpone(&mut self, by: Duration) {
-        for since in
-            [&mut self.met_active, &mut self.answered, &mut self.id_in_use_since].into_iter().flatten()
-        {
+        for since in [&mut self.met_active, &mut self.id_in_use_since].into_iter().flatten() {
             *since += by;
         }
+        self.signs.postpone(by);
     }
 }
 
@@ -83,6 +71,7 @@ impl Membership {
     pub(super) fn handle_hello(&mut self, now: Instant, from: SocketAddr, hello: &Greeting) {
         let peer = hello.identity;
         self.note_tolerance(hello);
+        self.note_greeting(now, from, hello);
         if let Some(field) = self.difference(hello) {
             if self.is_member(peer.id) {
                 self.warn_shared(peer.id, field);
@@ -102,7 +91,7 @@ impl Membership {
         let welcome = Contact::Welcome(self.greeting(hello.nonce, peer.address, Some(peer.id)));
         self.send_contact(peer.address, &welcome);
         if hello.state == MemberState::Joining || !self.is_member(peer.id) {
-            self.send_state(peer.address);
+            self.send_state(peer);
         }
     }
 
@@ -122,10 +111,7 @@ impl Membership {
         }
         self.incompatible_peers.record_valid(from);
         self.reconcile_identity(now, welcome.you);
-        if welcome.state == MemberState::Active {
-            // Delay the bootstrap, because the following datagrams may be lost.
-            self.joining.answered = Some(now);
-        }
+        self.note_greeting(now, from, welcome);
         let known = self.swim.0.iter_members().any(|member| *member.id() == welcome.identity);
         if !known {
             self.drive(now, |swim, io| swim.announce(welcome.identity, io));
@@ -150,7 +136,7 @@ impl Membership {
         {
             self.record_incompatible(now, from, Incompatibility::Differs(field));
         }
-        self.joining.answered = Some(now);
+        self.joining.signs.record(now, Sign::Greeting(from));
         if self.state != MemberState::Joining {
             if let Refusal::Differs(field) = reason {
                 self.warn_shared(by, field);
@@ -261,12 +247,21 @@ impl Membership {
         }
     }
 
-    fn send_state(&mut self, to: SocketAddr) {
+    /// An active member's greeting shows that the cluster runs, even if no other datagram passes.
+    fn note_greeting(&mut self, now: Instant, from: SocketAddr, greeting: &Greeting) {
+        if greeting.state == MemberState::Active {
+            self.joining.signs.record(now, Sign::Greeting(from));
+        }
+    }
+
+    /// Sends the members' items, and that of the receiver's previous process, which it may have to supersede.
+    fn send_state(&mut self, to: Identity) {
         const CAPACITY: usize = MAX_DATAGRAM_BYTES - ENCRYPTION_OVERHEAD - PREFIX_BYTES - 8;
         let mut batches = vec![Vec::new()];
         let mut space = CAPACITY;
         let items = self.items.lock();
-        for item in items.iter().filter(|item| self.view.get(item.head.id).is_some()) {
+        for item in items.iter().filter(|item| item.head.id == to.id || self.view.get(item.head.id).is_some())
+        {
             // Each metadata item has a length prefix of at most two bytes.
             let length = item.bytes.len() + 2;
             if length > space {
@@ -283,7 +278,7 @@ impl Membership {
         }
         drop(items);
         for batch in batches {
-            self.send_contact(to, &Contact::State(batch));
+            self.send_contact(to.address, &Contact::State(batch));
         }
     }
 
@@ -309,12 +304,17 @@ impl Membership {
         if same_boot {
             self.counters.renewals += 1;
             self.change_identity(now, own.renewed_beyond(you.generation));
-        } else if you.boot > own.boot && self.state == MemberState::Joining {
-            // An earlier start had a higher boot number. Either the clock ran backwards, or the adopted flow table
-            // predates that start and is useless.
-            self.config.boot = you.boot.saturating_add(1);
+        }
+        self.supersede_boot(now, you.boot);
+    }
+
+    /// Continues above `known`, if a peer knows that later boot of this member and would ignore the current one. Either
+    /// the clock ran backwards, or the adopted flow table predates that boot and is useless.
+    pub(super) fn supersede_boot(&mut self, now: Instant, known: u64) {
+        if known > self.config.boot && !self.departed {
+            self.config.boot = identity::boot_after(known);
             self.config.resume = false;
-            self.change_identity(now, Identity { boot: self.config.boot, generation: 0, ..own });
+            self.change_identity(now, Identity { boot: self.config.boot, generation: 0, ..self.identity() });
             self.publish(now);
         }
     }
@@ -325,76 +325,5 @@ impl Membership {
             self.tasks.remove(&key);
         }
         self.schedule(now, Task::Hello);
-    }
-
-    /// Reports that flow table memory is reserved for the records that peers will transfer. See
-    /// [`crate::Config::waits_for_table_memory`].
-    pub fn report_table_reserved(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.joining.is_table_reserved, true) {
-            self.update(now);
-        }
-    }
-
-    /// Requests to join, or bootstraps a cluster, if it is time. Returns true if anything changed.
-    pub(super) fn advance_join(&mut self, now: Instant) -> bool {
-        if self.state != MemberState::Joining
-            || self.config.hold_joining
-            || self.frozen.is_some()
-            || self.departed
-        {
-            return false;
-        }
-        let own = self.config.id;
-        let others = || self.view.members.iter().filter(|member| member.id != own);
-        let all_known = others().all(|member| member.known);
-        // The joiner with the lowest ID bootstraps. A resuming member goes first, because the joiners see it as active.
-        let may_bootstrap = self.is_resuming() || others().all(|member| member.id > own);
-        if others().any(|member| member.known && member.state != MemberState::Joining) {
-            if self.joining.met_active.is_none() {
-                self.joining.met_active = Some(now);
-                self.request_push_pull();
-            }
-            let met = self.joining.met_active.unwrap_or(now);
-            let waited = now.saturating_duration_since(met);
-            // A resuming member's row table covers the whole cluster, so it waits to learn about all members before
-            // replacing it.
-            let has_heard =
-                !self.is_resuming() || waited >= self.config.timing.gossip_interval * RESUME_ROUNDS;
-            if self.change_request.is_some() || !(all_known && has_heard || waited >= METADATA_WAIT) {
-                return false;
-            }
-            if self.is_resuming() {
-                // Peers already see this member as active. If they have removed it, they merge with it as with a
-                // partition.
-                self.activate_alone(now);
-                return true;
-            }
-            let is_table_reserved = !self.config.waits_for_table_memory
-                || self.joining.is_table_reserved
-                || waited >= TABLE_MEMORY_WAIT;
-            let is_ready =
-                is_table_reserved && self.config.metadata.catalog.is_none_or(|own| own.has_caught_up);
-            if is_ready {
-                self.request_join(now);
-            }
-            return is_ready;
-        }
-        self.joining.met_active = None;
-        if self.change_request.take().is_some() {
-            // All active members are gone, so withdraw the join request.
-            self.publish(now);
-        }
-        let waited = now.saturating_duration_since(self.started);
-        let wait = self.config.bootstrap_wait;
-        let answered = self
-            .joining
-            .answered
-            .is_some_and(|at| now.saturating_duration_since(at) < BOOTSTRAP_HOLD_OFF.max(wait));
-        // A member whose metadata is missing may be active, so wait twice as long.
-        if answered || waited < wait || !all_known && waited < wait * 2 || !may_bootstrap {
-            return false;
-        }
-        self.activate_alone(now);
-        true
     }
 }

@@ -17,10 +17,11 @@ use crate::{
 impl Membership {
     /// Updates the view, the lease and this member's state. It runs after every input.
     pub(super) fn update(&mut self, now: Instant) {
-        let newer_session = self.items.lock().take_newer_session();
-        if let Some(session) = newer_session {
+        let (boot, session) = self.items.lock().take_relayed();
+        if session != 0 {
             self.supersede_session(now, session);
         }
+        self.supersede_boot(now, boot);
         // Each further round follows a local change: three states, a request before each, and the admission of a
         // partition.
         for _ in 0..8 {

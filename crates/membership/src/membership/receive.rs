@@ -11,8 +11,9 @@ use super::{
     swim::{self, UpdateVerdict},
 };
 use crate::{
+    cluster_signs::Sign,
     config::SharedField,
-    crypto::{DecryptError, Decrypted},
+    crypto::{DecryptError, Decrypted, starting_notice},
     digest::Digest,
     event::Warning,
     identity::Identity,
@@ -32,6 +33,10 @@ impl Membership {
             Err(DecryptError::OtherKey) => self.receive_foreign(now, from, Incompatibility::OtherKey),
             Err(DecryptError::OtherVersion(version)) => {
                 self.receive_foreign(now, from, Incompatibility::OtherVersion(version));
+            }
+            Err(DecryptError::Starting(sender)) => {
+                self.counters.foreign += 1;
+                self.handle_starting(now, from, sender);
             }
             Err(DecryptError::Damaged) => {
                 self.counters.damaged += 1;
@@ -57,7 +62,14 @@ impl Membership {
     /// peer detects the mismatch too.
     pub(super) fn record_incompatible(&mut self, now: Instant, from: SocketAddr, why: Incompatibility) {
         let is_seed = self.config.seeds.contains(&from);
+        if is_seed && why.is_undecryptable() {
+            self.joining.signs.record(now, Sign::Gossip(IncompatiblePeer { address: from, is_seed, why }));
+        }
         if self.incompatible_peers.record_rejected(now, from, is_seed, why) {
+            // Only a member that heeds the peer as a seed can promise to wait for it.
+            if is_seed && self.state == MemberState::Joining {
+                self.transmit(from, starting_notice(self.config.id));
+            }
             let nonce = self.rng.random();
             let hello = Contact::Hello(self.greeting(nonce, from, None));
             self.send_contact(from, &hello);

@@ -221,6 +221,8 @@ impl Membership {
         }
         let io = std::mem::take(&mut self.io);
         for (number, to) in io.pings {
+            // Probe numbers wrap after 256 probes. An unanswered probe must not take the acknowledgement of a later one.
+            self.pings.retain(|ping| ping.number != number);
             self.pings.push_back(Ping { number, to, at: now });
             if self.pings.len() > PINGS_KEPT {
                 self.pings.pop_front();

@@ -17,29 +17,29 @@ fn epoch() -> Instant {
     Instant::now()
 }
 
-fn lan(id: u32) -> Config {
+pub(crate) fn lan(id: u32) -> Config {
     config(id, &Timing::lan())
 }
 
-fn empty(seed: u64) -> Cluster {
+pub(crate) fn empty(seed: u64) -> Cluster {
     Cluster::new(epoch(), seed, Network::lan(0.01))
 }
 
-fn started(members: u32, seed: u64) -> Cluster {
+pub(crate) fn started(members: u32, seed: u64) -> Cluster {
     let mut cluster =
         detection_trial::started(epoch(), &Timing::lan(), Network::lan(0.01), members, seed).unwrap();
     clear_events(&mut cluster);
     cluster
 }
 
-fn clear_events(cluster: &mut Cluster) {
+pub(crate) fn clear_events(cluster: &mut Cluster) {
     for node in &mut cluster.nodes {
         node.events.clear();
     }
 }
 
 /// Returns true if any of `nodes` emitted a matching event.
-fn emitted(
+pub(crate) fn emitted(
     cluster: &Cluster,
     nodes: impl IntoIterator<Item = usize>,
     wanted: impl Fn(&Event) -> bool,
@@ -59,7 +59,7 @@ fn down(event: &Event) -> bool {
     matches!(event, Event::MemberDown { .. })
 }
 
-fn agrees_within(cluster: &mut Cluster, within: Duration) -> Duration {
+pub(crate) fn agrees_within(cluster: &mut Cluster, within: Duration) -> Duration {
     cluster.run_until(within, Cluster::agrees).unwrap_or_else(|| {
         let views: Vec<_> = (0..cluster.nodes.len())
             .filter_map(|node| cluster.membership(node))
@@ -70,7 +70,7 @@ fn agrees_within(cluster: &mut Cluster, within: Duration) -> Duration {
 }
 
 /// Returns the configuration for a restart that lost the flow table.
-fn restarted(id: u32) -> Config {
+pub(crate) fn restarted(id: u32) -> Config {
     Config { boot: 2, session: 2, ..lan(id) }
 }
 
@@ -953,5 +953,9 @@ fn member_with_outdated_tables_does_not_resume() {
     cluster.kill(1);
     cluster.start(1, Config { boot: 3, session: 8, resume: true, ..lan(2) }).unwrap();
     agrees_within(&mut cluster, 20 * SECOND);
-    assert_eq!(cluster.membership(1).unwrap().identity().boot, 8);
+    assert_eq!(
+        cluster.membership(1).unwrap().identity().boot,
+        1_000_000,
+        "the next whole second after boot 7"
+    );
 }

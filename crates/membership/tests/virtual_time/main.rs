@@ -7,3 +7,4 @@ mod incompatible_peers;
 mod invalid_datagrams;
 mod lifecycle;
 mod planned_changes;
+mod starting;

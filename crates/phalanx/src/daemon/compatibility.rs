@@ -1,16 +1,22 @@
-//! Reports what prevents members from forming one cluster: incompatible peers and wrong clocks.
+//! Reports what prevents members from forming one cluster: incompatible peers, a join that does not end, and wrong
+//! clocks.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_flow::MemberId;
-use phalanx_membership::{Incompatibility, MemberState, Membership, Warning};
+use phalanx_membership::{Incompatibility, JoinWait, MemberState, Membership, Warning, start_time};
 
 use super::clock_steps::{Step, WallClock};
 use phalanx_status::{Notices, Severity, notice};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
+
+/// A join normally ends within this time. After it, the member reports what it waits for.
+const USUAL_JOIN: Duration = Duration::from_secs(10);
+
+const JOIN_TOPIC: &str = "join";
 
 /// Keeps the notices about incompatible peers and wrong clocks in step with the membership.
 pub(super) struct CompatibilityMonitor {
@@ -19,12 +25,13 @@ pub(super) struct CompatibilityMonitor {
     /// The topics of the active operator warnings about incompatible peers and wrong clocks.
     active_topics: BTreeSet<String>,
     clock: WallClock,
+    started: Instant,
 }
 
 impl CompatibilityMonitor {
     pub(super) fn new(local: MemberId, notices: Notices) -> Self {
         let clock = WallClock::new(Instant::now(), SystemTime::now());
-        Self { local, notices, active_topics: BTreeSet::new(), clock }
+        Self { local, notices, active_topics: BTreeSet::new(), clock, started: Instant::now() }
     }
 
     /// Returns the clock step since the previous call, if there was one.
@@ -32,6 +39,32 @@ impl CompatibilityMonitor {
         let (at, wall) = (Instant::now(), SystemTime::now());
         // The thread may have been preempted between the two reads.
         if at.elapsed() >= MAX_SAMPLE_GAP { None } else { self.clock.detect_step(at, wall) }
+    }
+
+    /// Reports why this member is still joining. Call it on every tick, because the notice keeps the member not ready.
+    pub(super) fn update_join(&self, membership: &Membership, now: Instant) {
+        let notices = &self.notices;
+        match membership.join_wait(now) {
+            Some(wait @ JoinWait::Cluster(_)) => {
+                notice!(
+                    notices,
+                    JOIN_TOPIC,
+                    Severity::NotReady,
+                    "cannot reach the running cluster",
+                    &wait.to_string()
+                );
+            }
+            Some(wait) if now >= self.started + USUAL_JOIN => {
+                notice!(
+                    notices,
+                    JOIN_TOPIC,
+                    Severity::NotReady,
+                    "member is still joining",
+                    &wait.to_string()
+                );
+            }
+            _ => notices.clear(JOIN_TOPIC),
+        }
     }
 
     /// Sets a notice for each current problem, and clears those that no longer apply.
@@ -54,7 +87,9 @@ impl CompatibilityMonitor {
             topics.insert(topic);
         }
         for member in membership.view().members.iter().filter(|member| member.id != self.local) {
-            if let Some(detail) = self.clock.warning_about(member.id, member.boot) {
+            if let Some(detail) =
+                start_time(member.boot).and_then(|at| self.clock.warning_about(member.id, at))
+            {
                 let (topic, summary) =
                     (format!("clock of member {}", member.id), "clocks differ between members");
                 notice!(notices, &topic, Severity::Warning, summary, &detail, member = %member.id);

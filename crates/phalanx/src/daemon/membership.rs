@@ -16,11 +16,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
+use phalanx_advertise::ClusterProbe;
 use phalanx_flow::{MemberId, MemberSlot};
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{
-    Config, Counters, Digest, Echoes, Event, KeyRing, Membership, Metadata, PushPullError, Refusal,
-    SharedSettings, View, Warning,
+    Config, Counters, Digest, Echoes, Event, KeyRing, MemberState, Membership, Metadata, PushPullError,
+    Refusal, SharedSettings, View, Warning,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -105,6 +106,7 @@ impl MembershipDriver {
     /// `longest_lease`, while `lease` receives the full duration. Incompatible peers are reported in `notices`.
     pub fn start(
         config: Config,
+        probe: ClusterProbe,
         forwarder: Arc<dyn Forwarder>,
         longest_lease: Duration,
         notices: Notices,
@@ -127,6 +129,7 @@ impl MembershipDriver {
         let (commands, inbox) = std_mpsc::channel();
         let mut worker = Worker {
             membership,
+            probe: Some(probe),
             socket,
             forwarder,
             longest_lease,
@@ -162,6 +165,8 @@ impl Drop for MembershipDriver {
 
 struct Worker {
     membership: Membership,
+    /// Looks for a running cluster while this member is joining.
+    probe: Option<ClusterProbe>,
     socket: UdpSocket,
     forwarder: Arc<dyn Forwarder>,
     longest_lease: Duration,
@@ -206,10 +211,12 @@ impl Worker {
             }
             let now = Instant::now();
             self.watch_forwarder(now);
+            self.follow_probe(now);
             if self.membership.poll_timeout().is_some_and(|due| due <= now) {
                 self.membership.handle_timeout(now);
             }
             self.echo(now);
+            self.compatibility.update_join(&self.membership, now);
             self.drain();
             self.renew_lease();
             if report_at <= now {
@@ -287,6 +294,13 @@ impl Worker {
             }
         }
         self.membership.set_forwarder_alive(now, alive);
+    }
+
+    fn follow_probe(&mut self, now: Instant) {
+        self.probe.take_if(|_| self.membership.state() != MemberState::Joining);
+        for sign in self.probe.iter().flat_map(ClusterProbe::poll_signs) {
+            self.membership.handle_sign(now, sign);
+        }
     }
 
     fn renew_lease(&self) {

@@ -51,7 +51,7 @@ use self::state_snapshot::{DaemonState, DriverCounters, Status};
 use self::status::Source;
 use self::stored_state::StoredState;
 use crate::limits;
-use phalanx_advertise::{Advertiser, L2Announcer, Routes};
+use phalanx_advertise::{Advertiser, ClusterProbe, L2Announcer, Routes};
 use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
 use phalanx_health::{HealthDriver, HealthTable, ProbeSender};
 use phalanx_host::pool_blackhole::PoolBlackhole;
@@ -234,6 +234,7 @@ async fn run_member(
     let lease = Arc::new(Lease::default());
     let membership = MembershipDriver::start(
         settings,
+        ClusterProbe::start(&config, &config.services, Arc::clone(&forwarder))?,
         Arc::clone(&forwarder),
         longest_lease,
         notices.clone(),

@@ -150,7 +150,7 @@ impl World {
             drift_ppm: rng.random_range(-settings.drift_ppm..=settings.drift_ppm),
             skew_ms: {
                 let most = settings.skew.as_millis() as i64;
-                rng.random_range(-most..=most)
+                rng.random_range(-most..=most) + settings.clock_lead_ms(node::WALL_MS).cast_signed()
             },
             usable: Vec::new(),
             dead: Vec::new(),

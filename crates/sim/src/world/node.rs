@@ -359,8 +359,9 @@ pub(super) fn start(
             }
             let wall_ms = WALL_MS.saturating_add_signed(node.skew_ms);
             let plan = planner.plan();
-            let new = SimForwarder::new(node.id, plan, limits, settings.fault, wall_ms)
-                .map_err(|error| error.to_string())?;
+            let new =
+                SimForwarder::new(node.id, plan, limits, settings.fault, wall_ms, settings.clock_lead_ms(0))
+                    .map_err(|error| error.to_string())?;
             Arc::new(new)
         }
     };

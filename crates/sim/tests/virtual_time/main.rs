@@ -6,3 +6,4 @@ mod random_seeds;
 mod service_features;
 mod sites;
 mod stale_records;
+mod wrapping_clocks;

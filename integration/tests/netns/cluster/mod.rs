@@ -10,5 +10,6 @@ mod join_leave_reload;
 mod overload;
 mod packets;
 mod rootless;
+mod starting;
 mod table_rebuild;
 mod udp;

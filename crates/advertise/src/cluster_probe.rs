@@ -1,0 +1,199 @@
+//! Looks for members that a starting member's gossip does not reach (docs/contributing/design/advertising.md).
+//!
+//! It listens for the seeds' hello frames, and pings the VIPs. Neither needs the cluster key or UDP, and both use packet
+//! sockets, which the host's firewall does not filter.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, mpsc};
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use phalanx_config::{Config, Seed, ServiceSpec};
+use phalanx_flow::decide::Outcome;
+use phalanx_forwarder::Forwarder;
+use phalanx_membership::Sign;
+use phalanx_netlink::{DiscoverySocket, EthernetSocket, Family, Hop, Link, Lookup, Netlink, RouteKind};
+
+use crate::l2_announcer::hello_frame::{self, Hello};
+
+mod ping;
+
+use ping::Ping;
+
+/// A round resolves the next hops, pings, and collects what has arrived. These are the waits after each of the first two
+/// steps. Several rounds fit into the default `cluster.bootstrap_wait`.
+const RESOLUTION_TIME: Duration = Duration::from_millis(100);
+const REPLY_TIME: Duration = Duration::from_millis(250);
+
+/// A ping that a router returns to this host has been answered and counted within this time.
+const OWN_REPLY_TIME: Duration = Duration::from_millis(50);
+
+/// The most VIPs that are pinged. Any one of a running cluster's VIPs would do.
+const MAX_VIPS: usize = 8;
+/// The pings to each VIP in a round. They must outnumber the other echoes that this host answers in [`OWN_REPLY_TIME`].
+const PINGS_PER_VIP: usize = 4;
+
+/// The most frames read from a socket in a round, so that a flood cannot hold the thread.
+const FRAMES_AT_ONCE: usize = 1024;
+/// The headers of a ping and a hello fit into this many bytes.
+const FRAME_BYTES: usize = 128;
+
+/// Owns the thread that looks for signs. The thread ends within a round after this is dropped.
+pub struct ClusterProbe(mpsc::Receiver<Vec<Sign>>);
+
+impl ClusterProbe {
+    /// Starts looking. A member that does not advertise pings no VIP, because another load balancer is meant to have it.
+    pub fn start(
+        config: &Config,
+        services: &[ServiceSpec],
+        forwarder: Arc<dyn Forwarder>,
+    ) -> anyhow::Result<Self> {
+        let vips: BTreeSet<IpAddr> = services.iter().map(|service| service.address).collect();
+        let step = vips.len().div_ceil(MAX_VIPS).max(1);
+        let hellos = DiscoverySocket::open().context("cannot open the ARP socket")?;
+        // The filter passes hellos only if it selects an address.
+        hellos.select(&BTreeSet::from([config.member.address]), hello_frame::MAGIC)?;
+        let open = |family| EthernetSocket::open_icmp(family).context("cannot open a packet socket");
+        let mut worker = Worker {
+            cluster: hello_frame::cluster_hash(&config.cluster.name),
+            seeds: config.member.seeds.clone(),
+            interfaces: config.forwarder.interfaces.clone(),
+            vips: vips.into_iter().step_by(step).filter(|_| config.member.advertise).collect(),
+            forwarder,
+            netlink: Netlink::open()?,
+            hellos,
+            icmp: [open(Family::V4)?, open(Family::V6)?],
+        };
+        let (sender, receiver) = mpsc::channel();
+        std::thread::Builder::new()
+            .name("cluster-probe".to_owned())
+            .spawn(move || while sender.send(worker.look()).is_ok() {})?;
+        Ok(Self(receiver))
+    }
+
+    /// Returns the signs that were seen since the last call.
+    pub fn poll_signs(&self) -> impl Iterator<Item = Sign> {
+        self.0.try_iter().flatten()
+    }
+}
+
+struct Worker {
+    cluster: u32,
+    seeds: Vec<Seed>,
+    interfaces: Vec<String>,
+    vips: Vec<IpAddr>,
+    forwarder: Arc<dyn Forwarder>,
+    netlink: Netlink,
+    hellos: DiscoverySocket,
+    /// The sockets for ICMP and ICMPv6.
+    icmp: [EthernetSocket; 2],
+}
+
+impl Worker {
+    /// Runs one round.
+    fn look(&mut self) -> Vec<Sign> {
+        let links = self.netlink.links().unwrap_or_default();
+        let is_usable = |link: &&Link| link.up && link.running && self.interfaces.contains(&link.name);
+        let usable: Vec<u32> = links.iter().filter(is_usable).map(|link| link.index).collect();
+        if usable.is_empty() {
+            sleep(RESOLUTION_TIME);
+            return vec![Sign::NoCarrier];
+        }
+        let paths: Vec<_> = self
+            .vips
+            .clone()
+            .into_iter()
+            .filter_map(|vip| Some((vip, self.resolve(vip, &usable)?)))
+            .collect();
+        sleep(RESOLUTION_TIME);
+
+        let answered_before = self.answered_here();
+        let pings: Vec<_> =
+            paths.iter().filter_map(|(vip, hop)| Some((self.ping(*vip, hop, &links)?, hop))).collect();
+        sleep(OWN_REPLY_TIME);
+        let own_replies = self.answered_here().wrapping_sub(answered_before);
+        sleep(REPLY_TIME - OWN_REPLY_TIME);
+
+        let (mut signs, mut routed) = (self.hello_signs(&links), Vec::new());
+        for frame in self.icmp_frames() {
+            if let Some((ping, hop)) = pings.iter().find(|(ping, _)| ping.is_reflected_in(&frame)) {
+                let is_on_link = hop.gateway.is_none();
+                let sign = Sign::Answer { vip: ping.vip, is_on_link };
+                if is_on_link { &mut signs } else { &mut routed }.push(sign);
+            }
+        }
+        // A static or outdated route may lead back to this host, whose forwarder then answers.
+        if routed.len() as u64 > own_replies {
+            signs.extend(routed);
+        }
+        signs
+    }
+
+    /// Finds the route to a VIP, and has the kernel resolve its next hop.
+    fn resolve(&mut self, vip: IpAddr, interfaces: &[u32]) -> Option<Hop> {
+        // A member that is also a backend has the VIP itself. A lookup for an interface passes over that local route.
+        let hop = [0].iter().chain(interfaces).find_map(|&index| {
+            let hop = self.netlink.lookup(&Lookup { index, ..Lookup::to(vip) }).ok()?;
+            (hop.kind == RouteKind::Unicast).then_some(hop)
+        })?;
+        let next_hop = hop.gateway.unwrap_or(vip);
+        let known = self.netlink.neighbour(hop.index, next_hop).ok()?;
+        if !known.is_some_and(|entry| entry.is_fixed()) {
+            // The VIP's entry may name a member that has restarted since. Its forwarder would answer while it is joining.
+            if known.is_some() && hop.gateway.is_none() {
+                self.netlink.delete_neighbour(hop.index, vip).ok()?;
+            }
+            self.netlink.resolve_neighbour(hop.index, next_hop).ok()?;
+        }
+        Some(hop)
+    }
+
+    /// Pings a VIP, unless its next hop has not replied.
+    fn ping(&mut self, vip: IpAddr, hop: &Hop, links: &[Link]) -> Option<Ping> {
+        let to = self.netlink.neighbour(hop.index, hop.gateway.unwrap_or(vip)).ok()??.usable_mac()?;
+        let from = links.iter().find(|link| link.index == hop.index)?.mac?;
+        let ping = Ping::new(hop.source?, vip);
+        let frame = ping.frame(from, to)?;
+        for _ in 0..PINGS_PER_VIP {
+            self.icmp[usize::from(vip.is_ipv6())].send(hop.index, &frame).ok()?;
+        }
+        Some(ping)
+    }
+
+    /// The number of pings and hand-off echoes that this host's forwarder has answered.
+    fn answered_here(&self) -> u64 {
+        self.forwarder.counters().outcome(Outcome::Echo)
+    }
+
+    fn icmp_frames(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.icmp.iter().flat_map(|socket| {
+            std::iter::from_fn(|| Some(socket.receive(&mut [0; FRAME_BYTES]).ok()?.1.to_vec()))
+                .take(FRAMES_AT_ONCE)
+        })
+    }
+
+    /// Only the seeds' hellos count, because other clusters on the LAN may have the same name.
+    fn hello_signs(&self, links: &[Link]) -> Vec<Sign> {
+        let mut buffer = [0; FRAME_BYTES];
+        let mut signs = Vec::new();
+        for _ in 0..FRAMES_AT_ONCE {
+            let Some(received) = self.hellos.receive(&mut buffer) else { break };
+            let packet = &buffer[..received.length.min(FRAME_BYTES)];
+            let Some(hello) = Hello::parse(packet).filter(|hello| hello.cluster == self.cluster) else {
+                continue;
+            };
+            let is_sender = |seed: &Seed| {
+                seed.member_id() == hello.member || Some(seed.address.ip()) == hello_frame::sender(packet)
+            };
+            if let Some(link) = links.iter().find(|link| link.index == received.index)
+                && self.seeds.iter().any(is_sender)
+            {
+                let Hello { member, is_starting, .. } = hello;
+                signs.push(Sign::Hello { member, interface: link.name.clone(), is_starting });
+            }
+        }
+        signs
+    }
+}

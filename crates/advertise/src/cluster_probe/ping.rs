@@ -1,0 +1,106 @@
+//! A ping whose reply shows whether a forwarder or a kernel has answered it.
+//!
+//! The forwarders of all releases turn a request into its reply in place, so the reply keeps the IPv4 identification or
+//! the IPv6 flow label. A kernel builds a new header. A host that has the VIP under keepalived is therefore not taken for
+//! a member.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
+
+use phalanx_flow::checksum;
+use phalanx_flow::key::{ICMP, ICMPV6};
+use phalanx_netlink::Mac;
+
+const ETHERNET_BYTES: usize = 14;
+const TTL: u8 = 64;
+
+/// The ICMP types (RFC 792) and the ICMPv6 types (RFC 4443 §4).
+const REQUEST_V4: u8 = 8;
+const REPLY_V4: u8 = 0;
+const REQUEST_V6: u8 = 128;
+const REPLY_V6: u8 = 129;
+
+/// An echo request to a VIP.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ping {
+    source: IpAddr,
+    pub(super) vip: IpAddr,
+    /// The identification or the flow label. It is random, and never 0, which kernels use.
+    mark: [u8; 2],
+}
+
+impl Ping {
+    pub(super) fn new(source: IpAddr, vip: IpAddr) -> Self {
+        let [high, low, ..] = RandomState::new().hash_one(vip).to_be_bytes();
+        Self { source, vip, mark: [high | 0x80, low] }
+    }
+
+    /// Builds the frame, unless the addresses are of different families.
+    pub(super) fn frame(&self, from: Mac, to: Mac) -> Option<Vec<u8>> {
+        let [high, low] = self.mark;
+        // The identifier repeats the mark, and the sequence number is 0.
+        let message = |kind, pseudo_header: u64| {
+            let sum = checksum::of(&[kind, 0, 0, 0, high, low, 0, 0]).wrapping_add(pseudo_header);
+            let [c0, c1] = checksum::finish(sum).to_be_bytes();
+            [kind, 0, c0, c1, high, low, 0, 0]
+        };
+        let packet = match (self.source, self.vip) {
+            (IpAddr::V4(source), IpAddr::V4(vip)) => {
+                let start = [0x45, 0, 0, 28, high, low, 0, 0, TTL, ICMP, 0, 0];
+                let mut header = [&start[..], &source.octets(), &vip.octets()].concat();
+                let sum = checksum::finish(checksum::of_slice(&header));
+                header[10..12].copy_from_slice(&sum.to_be_bytes());
+                [&[0x08, 0x00][..], &header, &message(REQUEST_V4, 0)].concat()
+            }
+            (IpAddr::V6(source), IpAddr::V6(vip)) => {
+                let (source, vip) = (source.octets(), vip.octets());
+                let message = message(REQUEST_V6, checksum::pseudo_header(6, &source, &vip, ICMPV6, 8));
+                [&[0x86, 0xdd][..], &[0x60, 0, high, low, 0, 8, ICMPV6, TTL], &source, &vip, &message]
+                    .concat()
+            }
+            _ => return None,
+        };
+        Some([&to.0[..], &from.0, &packet].concat())
+    }
+
+    /// Returns true if `frame`, which carries ICMP or ICMPv6, is a forwarder's reply to this ping.
+    pub(super) fn is_reflected_in(&self, frame: &[u8]) -> bool {
+        let has = |offset: usize, bytes: &[u8]| {
+            frame.get(ETHERNET_BYTES + offset..).is_some_and(|rest| rest.starts_with(bytes))
+        };
+        match self.vip {
+            IpAddr::V4(vip) => {
+                has(4, &self.mark) && has(12, &vip.octets()) && has(20, &[REPLY_V4]) && has(24, &self.mark)
+            }
+            IpAddr::V6(vip) => {
+                has(2, &self.mark) && has(8, &vip.octets()) && has(40, &[REPLY_V6]) && has(44, &self.mark)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_flow::encap::echo_reply;
+    use phalanx_flow::packet::{FrameBuf, Link, parse};
+
+    use super::*;
+
+    #[test]
+    fn only_a_forwarders_reply_is_recognized() {
+        for (source, vip, mark_at) in [("192.0.2.11", "192.0.2.100", 4), ("2001:db8::b", "2001:db8::64", 2)] {
+            let ping = Ping::new(source.parse().unwrap(), vip.parse().unwrap());
+            let request = ping.frame(Mac([2; 6]), Mac([4; 6])).unwrap();
+            assert!(!ping.is_reflected_in(&request), "a request that a router returns");
+
+            let mut reply = request.clone();
+            let packet = parse(&request[..], Link::Ethernet).unwrap();
+            echo_reply(&mut FrameBuf::new(&mut reply, 0, request.len()).unwrap(), &packet, None).unwrap();
+            assert!(ping.is_reflected_in(&reply), "{vip}");
+            assert!(!ping.is_reflected_in(&reply[..reply.len() - 4]));
+
+            reply[ETHERNET_BYTES + mark_at..][..2].fill(0);
+            assert!(!ping.is_reflected_in(&reply), "a kernel's reply");
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Decides when a joining member asks to join, or forms a cluster, and what it waits for until then.
+
+use std::{
+    fmt,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use phalanx_flow::MemberId;
+
+use super::Membership;
+use crate::{cluster_signs::Sign, item::MemberState, view::MemberView};
+
+/// The number of gossip rounds that a resuming member waits after finding its first peer, to learn about the others.
+const RESUME_ROUNDS: u32 = 4;
+
+/// How long a joiner waits for missing metadata of other members before it proceeds.
+const METADATA_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a joiner waits for its flow table memory to be reserved. Kernels zero at least 400 MB, or two million
+/// flows, per second.
+const TABLE_MEMORY_WAIT: Duration = Duration::from_secs(10);
+
+/// What a joining member waits for. It displays as one sentence for the operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JoinWait {
+    /// A reply from a seed, until [`crate::Config::bootstrap_wait`] has passed.
+    Seeds,
+    /// The end of a sign that the cluster is running without this member.
+    Cluster(Sign),
+    /// This joiner with a lower ID, which is the one to form the cluster.
+    Founder(MemberId),
+    /// The metadata of other members.
+    Metadata,
+    /// The reservation of the flow table's memory.
+    TableMemory,
+    /// The catalog of the active members.
+    Catalog,
+    /// The flow transfers of the active members.
+    Transfers,
+}
+
+impl fmt::Display for JoinWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const QUIC: &str = "check that firewalls allow UDP on cluster.transfer_port in both directions";
+        match self {
+            Self::Seeds => f.write_str(
+                "no active member has replied yet; this member forms a cluster when cluster.bootstrap_wait has passed",
+            ),
+            Self::Cluster(sign) => write!(f, "this member forms no cluster of its own and takes no traffic: {sign}"),
+            Self::Founder(id) => write!(
+                f,
+                "no member is active, and member {id} has not formed the cluster yet; its status says why"
+            ),
+            Self::Metadata => f.write_str("this member waits for the gossip of other members"),
+            Self::TableMemory => f.write_str("this member is reserving memory for its flow table"),
+            Self::Catalog => write!(f, "this member does not have the cluster's service catalog in force yet; {QUIC}"),
+            Self::Transfers => write!(f, "the active members are transferring flows to this member; if that does not end, {QUIC}"),
+        }
+    }
+}
+
+/// The next step of a joining member.
+enum Step {
+    RequestJoin,
+    /// Become active without a planned change.
+    Activate,
+    Wait(JoinWait),
+}
+
+impl Membership {
+    /// Returns what this member waits for, or `None` if it is not joining.
+    pub fn join_wait(&self, now: Instant) -> Option<JoinWait> {
+        match (self.state, self.next_step(now)) {
+            (MemberState::Joining, Step::Wait(wait)) => Some(wait),
+            _ => None,
+        }
+    }
+
+    /// Handles a sign of other members that the driver has observed.
+    pub fn handle_sign(&mut self, now: Instant, sign: Sign) {
+        self.catch_up(now);
+        let is_harmless = match sign {
+            Sign::Hello { member, is_starting, .. } => {
+                self.is_member(member) || is_starting && self.goes_before(member)
+            }
+            _ => false,
+        };
+        if !is_harmless {
+            self.joining.signs.record(now, sign);
+        }
+    }
+
+    /// Handles a notice from a process that cannot decrypt this member's gossip, and is starting too.
+    pub(super) fn handle_starting(&mut self, now: Instant, from: SocketAddr, sender: MemberId) {
+        if self.config.seeds.contains(&from) && self.goes_before(sender) {
+            self.joining.signs.record_waiting_seed(now, from);
+        }
+    }
+
+    /// Of starting members, the one with the lowest ID forms the cluster, even if they cannot communicate. Otherwise each
+    /// would take the other for a running cluster, and none would serve.
+    fn goes_before(&self, other: MemberId) -> bool {
+        self.config.id <= other
+    }
+
+    /// Reports that flow table memory is reserved for the records that peers will transfer. See
+    /// [`crate::Config::waits_for_table_memory`].
+    pub fn report_table_reserved(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.joining.is_table_reserved, true) {
+            self.update(now);
+        }
+    }
+
+    /// Requests to join, or forms a cluster, if it is time. Returns true if anything changed.
+    pub(super) fn advance_join(&mut self, now: Instant) -> bool {
+        if self.state != MemberState::Joining
+            || self.config.hold_joining
+            || self.frozen.is_some()
+            || self.departed
+        {
+            return false;
+        }
+        if !self.peers().any(|member| member.known && member.state != MemberState::Joining) {
+            self.joining.met_active = None;
+            if self.change_request.take().is_some() {
+                // All active members are gone, so withdraw the join request.
+                self.publish(now);
+            }
+        } else if self.joining.met_active.is_none() {
+            self.joining.met_active = Some(now);
+            self.request_push_pull();
+        }
+        match self.next_step(now) {
+            Step::RequestJoin => self.request_join(now),
+            Step::Activate => self.activate_alone(now),
+            Step::Wait(_) => return false,
+        }
+        true
+    }
+
+    fn next_step(&self, now: Instant) -> Step {
+        match self.joining.met_active {
+            Some(met) => self.step_into_cluster(now.saturating_duration_since(met)),
+            None => self.step_without_cluster(now),
+        }
+    }
+
+    /// `waited` is the time since this member met the first active one.
+    fn step_into_cluster(&self, waited: Duration) -> Step {
+        // A resuming member's row table covers the whole cluster, so it waits to learn about all members before
+        // replacing it.
+        let has_heard = !self.is_resuming() || waited >= self.config.timing.gossip_interval * RESUME_ROUNDS;
+        let knows_all = has_heard && self.peers().all(|member| member.known);
+        let awaits_memory = self.config.waits_for_table_memory && !self.joining.is_table_reserved;
+        if self.change_request.is_some() {
+            Step::Wait(JoinWait::Transfers)
+        } else if !knows_all && waited < METADATA_WAIT {
+            Step::Wait(JoinWait::Metadata)
+        } else if self.is_resuming() {
+            // Peers already see this member as active. If they have removed it, they merge with it as with a partition.
+            Step::Activate
+        } else if awaits_memory && waited < TABLE_MEMORY_WAIT {
+            Step::Wait(JoinWait::TableMemory)
+        } else if self.config.metadata.catalog.is_some_and(|own| !own.has_caught_up) {
+            Step::Wait(JoinWait::Catalog)
+        } else {
+            Step::RequestJoin
+        }
+    }
+
+    fn step_without_cluster(&self, now: Instant) -> Step {
+        let (waited, wait) = (now.saturating_duration_since(self.started), self.config.bootstrap_wait);
+        // A resuming member goes first, because the joiners see it as active.
+        let founder = self.peers().next().filter(|lowest| lowest.id < self.config.id && !self.is_resuming());
+        if waited < wait {
+            Step::Wait(JoinWait::Seeds)
+        } else if let Some(sign) = self.joining.signs.current(now).find(|sign| self.counts(now, sign)) {
+            Step::Wait(JoinWait::Cluster(sign.clone()))
+        } else if waited < wait * 2 && self.peers().any(|member| !member.known) {
+            // A member whose metadata is missing may be active.
+            Step::Wait(JoinWait::Metadata)
+        } else if let Some(founder) = founder {
+            Step::Wait(JoinWait::Founder(founder.id))
+        } else {
+            Step::Activate
+        }
+    }
+
+    /// An answer through a router is weak evidence. A static route may lead to a fellow joiner, and an anycast VIP to
+    /// another cluster. It therefore counts only for a member that expects peers and has found none.
+    fn counts(&self, now: Instant, sign: &Sign) -> bool {
+        let expects_peers = || {
+            self.config.seeds.iter().any(|seed| *seed != self.config.address)
+                || !self.incompatible_peers(now).is_empty()
+        };
+        let has_found_none = self.peers().next().is_none() && !self.joining.signs.has_waiting_seed(now);
+        !matches!(sign, Sign::Answer { is_on_link: false, .. }) || has_found_none && expects_peers()
+    }
+
+    /// The other members in the view, by ascending ID.
+    fn peers(&self) -> impl Iterator<Item = &MemberView> {
+        self.view.members.iter().filter(|member| member.id != self.config.id)
+    }
+}

@@ -1,0 +1,118 @@
+//! A starting member stays out while its cluster runs without it, and starts alone if it does not.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use phalanx::lab::network::CLIENT_INTERFACE;
+use phalanx::lab::{Action, Lab, LabOptions, Mistake, Topology, metrics};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{PrintLogsOnPanic, SOON, configuration, ip, poll_until, site};
+use tempfile::TempDir;
+
+/// How long a mistake lasts: three times `cluster.bootstrap_wait`. The lab then checks that the member is not ready.
+const UNCORRECTED: Duration = Duration::from_secs(6);
+
+/// One machine of two must be serving this long after a power failure.
+const STARTS_ALONE: Duration = Duration::from_secs(10);
+
+/// Two members without traffic.
+struct Pair {
+    lab: Lab,
+    _logs: PrintLogsOnPanic,
+    directory: TempDir,
+}
+
+impl Pair {
+    fn start(topology: Topology, ipv6: bool, forwarder: ForwarderKind) -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let keep = Some(directory.path().to_owned());
+        let forwarder_lines = "max_flows = 65536".to_owned();
+        let options =
+            LabOptions { members: 2, topology, ipv6, forwarder, forwarder_lines, keep, ..site(0, &[]) };
+        let mut lab = Lab::new(LabOptions { traffic: false, ..options }).expect("a site");
+        lab.start_members().expect("a cluster");
+        Self { lab, _logs: PrintLogsOnPanic(directory.path().to_owned()), directory }
+    }
+
+    /// Waits until member 2 answers `/healthz` with this status, and a body that contains `words`.
+    fn await_health(&mut self, within: Duration, status: u16, words: &str) {
+        poll_until(&mut self.lab, within, &format!("status {status} with {words:?}"), |lab| {
+            let health = metrics::get(&lab.world().members[1].netns, "/healthz");
+            health.is_ok_and(|(found, body)| found == status && body.contains(words))
+        });
+    }
+
+    /// Restarts member 2 with a mistake. It must name the cause, and join once the mistake is corrected.
+    fn assert_stays_out(&mut self, mistake: Mistake, cause: &str) {
+        self.lab.carry_out(Action::RestartWith(mistake, 2, UNCORRECTED)).expect("a restart");
+        self.await_health(UNCORRECTED, 503, cause);
+        self.await_health(SOON, 200, "");
+        assert_eq!(self.lab.problems(), [""; 0]);
+    }
+
+    /// Kills both members, runs `meanwhile`, and starts member 2, which must become ready.
+    fn assert_starts_alone(mut self, meanwhile: impl FnOnce(&Lab)) {
+        for id in [1, 2] {
+            self.lab.carry_out(Action::Kill(id)).expect("a kill");
+        }
+        // Let the router remove its next hops.
+        sleep(Duration::from_secs(1));
+        self.lab.poll().expect("poll");
+        meanwhile(&self.lab);
+        self.lab.carry_out(Action::Join(Some(2))).expect("a start");
+        self.await_health(STARTS_ALONE, 200, "");
+    }
+}
+
+#[test]
+fn member_with_a_wrong_key_or_behind_a_firewall_stays_out() {
+    for (topology, ipv6, forwarder) in [
+        (Topology::Arp, false, ForwarderKind::Rawsock),
+        (Topology::Arp, true, ForwarderKind::Xdp),
+        (Topology::Bgp, false, ForwarderKind::Xdp),
+        (Topology::Routed, true, ForwarderKind::Rawsock),
+    ] {
+        let mut pair = Pair::start(topology, ipv6, forwarder);
+        pair.assert_stays_out(Mistake::WrongKey, "different cluster key");
+        pair.assert_stays_out(Mistake::Firewall, "another member serves the VIP");
+    }
+}
+
+#[test]
+fn member_that_has_the_vip_as_a_backend_stays_out() {
+    for (topology, ipv6) in [(Topology::Arp, false), (Topology::Lan, true)] {
+        let mut pair = Pair::start(topology, ipv6, ForwarderKind::Rawsock);
+        let (host, vip) = (&pair.lab.world().members[1].netns, pair.lab.world().service());
+        host.sysctl(&[("net/ipv4/conf/all/arp_ignore", "1")]).expect("sysctl");
+        ip(host, &format!("address add {vip} dev lo"));
+        pair.assert_stays_out(Mistake::Firewall, "another member serves the VIP");
+    }
+}
+
+/// A member that does not advertise pings no VIP, so only the hellos are left.
+#[test]
+fn hellos_of_a_seed_keep_a_member_out() {
+    let mut pair = Pair::start(Topology::Arp, false, ForwarderKind::Rawsock);
+    configuration(pair.directory.path(), 2, "seeds = [\"", "advertise = false\nseeds = [\"1@");
+    pair.assert_stays_out(Mistake::Firewall, "member 1 is running on the LAN");
+}
+
+#[test]
+fn member_starts_alone_although_a_kernel_answers_for_the_vip() {
+    for ipv6 in [false, true] {
+        Pair::start(Topology::Arp, ipv6, ForwarderKind::Rawsock).assert_starts_alone(|lab| {
+            let vip = lab.world().service();
+            ip(&lab.world().members[0].netns, &format!("address add {vip} dev {CLIENT_INTERFACE} nodad"));
+        });
+    }
+}
+
+#[test]
+fn member_starts_alone_although_the_router_returns_its_pings() {
+    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
+        Pair::start(Topology::Lan, false, forwarder).assert_starts_alone(|lab| {
+            let world = lab.world();
+            ip(&world.router, &format!("route replace {} via {}", world.service(), world.members[1].v4));
+        });
+    }
+}

@@ -154,7 +154,12 @@ impl Worker {
     fn ping(&mut self, vip: IpAddr, hop: &Hop, links: &[Link]) -> Option<Ping> {
         let to = self.netlink.neighbour(hop.index, hop.gateway.unwrap_or(vip)).ok()??.usable_mac()?;
         let from = links.iter().find(|link| link.index == hop.index)?.mac?;
-        let ping = Ping::new(hop.source?, vip);
+        // A host that has the VIP prefers it as the source, and a forwarder does not answer that.
+        let source = hop.source.filter(|source| *source != vip).or_else(|| {
+            let own = self.netlink.addresses().ok()?.into_iter().filter(|own| own.index == hop.index);
+            own.map(|own| own.address).find(|own| own.is_ipv6() == vip.is_ipv6() && *own != vip)
+        })?;
+        let ping = Ping::new(source, vip);
         let frame = ping.frame(from, to)?;
         for _ in 0..PINGS_PER_VIP {
             self.icmp[usize::from(vip.is_ipv6())].send(hop.index, &frame).ok()?;

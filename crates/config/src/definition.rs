@@ -123,8 +123,7 @@ pub struct ServiceDefinition {
     pub local_percent: Option<u32>,
     /// What happens when no backend is healthy. With `use`, all backends are used (fail open). With `withdraw`, the VIP
     /// is also withdrawn, and packets that still arrive go to all backends. It is also withdrawn when all backends are
-    /// drained or removed and the last connection has ended. With `refuse`, new connections get a RST or an ICMP error,
-    /// and the VIP stays advertised.
+    /// drained or removed and the last connection has ended.
     ///
     /// Default: `"use"`.
     #[serde(skip_serializing_if = "Option::is_none")]

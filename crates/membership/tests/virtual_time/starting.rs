@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use phalanx_flow::MemberId;
 use phalanx_membership::{
-    CatalogSummary, Config, Event, Incompatibility, JoinWait, KeyRing, MemberState, Sign, Warning,
-    harness::{Cluster, address},
-    start_time,
+    CatalogSummary, Config, Event, Incompatibility, JoinWait, KeyRing, MemberState, Sign, Warning, start_time,
 };
+use phalanx_testkit::harness::{Cluster, address};
 
 use crate::lifecycle::{agrees_within, clear_events, emitted, empty, lan, restarted, started};
 

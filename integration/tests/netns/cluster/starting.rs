@@ -15,7 +15,7 @@ const UNCORRECTED: Duration = Duration::from_secs(6);
 /// One machine of two must be serving this long after a power failure.
 const STARTS_ALONE: Duration = Duration::from_secs(10);
 
-/// Two members without traffic.
+/// Two members without clients.
 struct Pair {
     lab: Lab,
     _logs: PrintLogsOnPanic,
@@ -29,7 +29,7 @@ impl Pair {
         let forwarder_lines = "max_flows = 65536".to_owned();
         let options =
             LabOptions { members: 2, topology, ipv6, forwarder, forwarder_lines, keep, ..site(0, &[]) };
-        let mut lab = Lab::new(LabOptions { traffic: false, ..options }).expect("a site");
+        let mut lab = Lab::new(options).expect("a site");
         lab.start_members().expect("a cluster");
         Self { lab, _logs: PrintLogsOnPanic(directory.path().to_owned()), directory }
     }

@@ -68,6 +68,8 @@ export interface MemberStatus {
   view_digest: string;
   /** The member's pending change: `to join`, `to leave`, `weight N`, or `to merge` after a partition. */
   waits: string | null;
+  /** The new weight, if the pending change is one of weight. */
+  pending_weight?: number;
   /** During a planned membership change, whether the member has sent all its records for that change. */
   ready: boolean;
   /** The number of flows that the member holds, as it last reported. */
@@ -342,6 +344,8 @@ export interface Health {
   safe_to_lose: boolean;
   /** The reasons why the member is not ready, followed by those why it is not safe to lose. Each is one sentence. */
   reasons: string[];
+  /** True if one of the reasons is that backups have not acknowledged some flows yet. */
+  awaits_acknowledgements: boolean;
   /** Further information that affects neither `ready` nor `safe_to_lose`. */
   notes: string[];
 }
@@ -350,8 +354,10 @@ export interface Health {
 export interface ErrorBody {
   /** One sentence that says what is wrong and what to do. */
   error: string;
-  /** The offending parameter, if there is one. */
+  /** The offending parameter, if there is one. With status 404, it is absent only if the route itself is unknown. */
   parameter?: string;
+  /** Present if `force` would override the refusal: the same sentence without its advice to use `--force`. */
+  forcible?: string;
 }
 
 /** Connections and rates. Each connection is counted once, although several members have its record. */
@@ -572,6 +578,16 @@ export interface EditResult {
   lagging: LaggingMember[];
   /** Warnings of one sentence each. */
   warnings: string[];
+  /** The same warnings, each with its line as a field. */
+  warning_details?: EditWarning[];
+}
+
+/** A warning about a change to the catalog. */
+export interface EditWarning {
+  /** The line in the request body, starting at 1, or 0 if the warning concerns no particular line. */
+  line: number;
+  /** The warning, without its line. */
+  message: string;
 }
 
 /** The difference in one service. */
@@ -635,6 +651,8 @@ export interface FieldError {
   line: number;
   /** What is wrong and what to do. */
   message: string;
+  /** True for a last entry that is no error itself, but counts those that were omitted. Absent before version 0.4. */
+  counts_omitted?: boolean;
 }
 
 /** The progress of one service's takeover, in the whole cluster. */

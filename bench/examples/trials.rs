@@ -19,7 +19,6 @@ const TRIALS: u64 = 100;
 fn main() -> ExitCode {
     let mode = env::args().nth(1).unwrap_or_else(|| "all".to_owned());
     let only = env::args().nth(2).and_then(|members| members.parse().ok());
-    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     let epoch = Instant::now();
     let result = match mode.as_str() {
         "kill" => kills(epoch, only),

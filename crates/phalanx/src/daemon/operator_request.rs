@@ -21,7 +21,6 @@ pub enum Request {
     /// Put these applied services in force, and reply with the reason if they are refused.
     Install(Arc<Vec<ServiceSpec>>, oneshot::Sender<Result<(), String>>),
     /// Put these Kubernetes services in force, and reply with the reason if they are refused.
-    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "only the controller sends it"))]
     Kubernetes(Arc<KubernetesServices>, oneshot::Sender<Result<(), String>>),
     /// The configuration file is invalid, so nothing changes. Holds the first error. All have already been logged.
     ReloadRefused(String),

@@ -14,8 +14,8 @@ const MAX_CORE_SHARE: f64 = 0.25;
 
 /// Everything that determines a check's packets, timing and result. Services whose checks have equal keys share one.
 ///
-/// A checked VIP is part of the key, because a backend may have one VIP and lack another. `rise`, `fall` and `on_failure` are
-/// not, because each service applies them to the results.
+/// A checked VIP is part of the key, because a backend may have one VIP and lack another. The thresholds and
+/// actions are not, because each service applies them to the results.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckKey {
     /// The address and port that the check is sent to. For a script, the address is the VIP.
@@ -28,8 +28,23 @@ pub struct CheckKey {
     pub kind: HealthKind,
     /// The time between checks.
     pub interval: Duration,
+    /// The time between checks after a result that differs from the backend's state.
+    pub retry_interval: Duration,
     /// The time limit of a check.
     pub timeout: Duration,
+}
+
+impl CheckKey {
+    /// Returns the approximate CPU time of one check, from `cargo xtask bench checks`. DNS counts as HTTP, and the
+    /// figure for scripts is an allowance for starting a small program.
+    pub const fn cost(&self) -> Duration {
+        Duration::from_micros(match self.kind {
+            HealthKind::Tcp => 80,
+            HealthKind::Http { tls: false, .. } | HealthKind::Dns(_) => 140,
+            HealthKind::Script { .. } => 2000,
+            HealthKind::Http { tls: true, .. } => 730,
+        })
+    }
 }
 
 impl ServiceSpec {
@@ -44,6 +59,7 @@ impl ServiceSpec {
             backend: self.backend_id(backend),
             kind: health.kind.clone(),
             interval: health.interval,
+            retry_interval: health.retry_interval,
             timeout: health.timeout,
         })
     }
@@ -56,7 +72,7 @@ pub(super) fn excess(services: &[ServiceSpec]) -> Option<(usize, String)> {
     let mut shares = vec![0.0; services.len()];
     for (service, share) in services.iter().zip(&mut shares) {
         for key in service.backends.iter().filter_map(|backend| service.check_key(backend)) {
-            let (cost, interval) = (cost(&key.kind), key.interval);
+            let (cost, interval) = (key.cost(), key.interval);
             if seen.insert(key) {
                 per_second += interval.as_secs_f64().recip();
                 *share += cost.div_duration_f64(interval);
@@ -72,17 +88,6 @@ pub(super) fn excess(services: &[ServiceSpec]) -> Option<(usize, String)> {
         MAX_CORE_SHARE * 100.0
     );
     (total > MAX_CORE_SHARE).then_some((largest, message))
-}
-
-/// The approximate CPU time of one check, from `cargo xtask bench checks`. DNS counts as HTTP, and the figure
-/// for scripts is an allowance for starting a small program.
-const fn cost(kind: &HealthKind) -> Duration {
-    Duration::from_micros(match kind {
-        HealthKind::Tcp => 80,
-        HealthKind::Http { tls: false, .. } | HealthKind::Dns(_) => 140,
-        HealthKind::Script { .. } => 2000,
-        HealthKind::Http { tls: true, .. } => 730,
-    })
 }
 
 #[cfg(test)]
@@ -113,6 +118,7 @@ mod tests {
             |service| service.health.as_mut().unwrap().port += 1,
             |service| service.health.as_mut().unwrap().target = CheckTarget::Backend,
             |service| service.health.as_mut().unwrap().interval *= 2,
+            |service| service.health.as_mut().unwrap().retry_interval /= 2,
             |service| service.health.as_mut().unwrap().timeout /= 2,
             |service| {
                 service.health.as_mut().unwrap().kind = HealthKind::Http {

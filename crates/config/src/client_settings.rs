@@ -1,16 +1,18 @@
-//! Reads the settings of a service that depend on the client's address: affinity and allowed sources.
+//! Reads the settings of a service that depend on the client's address: affinity, allowed sources and direct
+//! clients.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use phalanx_flow::Method;
 use toml::de::DeValue;
 
-use crate::Affinity;
 use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
 use crate::service_spec::defaults;
 use crate::toml_reader::Section;
 use crate::values::{self, INVALID_ADDRESS, Read};
+use crate::{Affinity, method_name};
 
 /// Reads `affinity` and `affinity_prefix`. Returns the prefix length if the service has affinity.
 pub(super) fn affinity(section: &mut Section<'_, '_>, vip: IpAddr) -> Option<u8> {
@@ -39,7 +41,30 @@ pub(super) fn allowed_sources(section: &mut Section<'_, '_>, vip: IpAddr) -> Vec
     sources.into_iter().map(|at| at.value).collect()
 }
 
-/// Formats an allowed source as it is written: a single address has no prefix length.
+/// Reads `direct_clients`. `method` is `None` if that field is invalid.
+pub(super) fn direct_clients(
+    section: &mut Section<'_, '_>,
+    vip: IpAddr,
+    method: Option<Method>,
+) -> Vec<IpNet> {
+    const FIELD: &str = "direct_clients";
+    let clients = section.list(FIELD, |text| source(text, vip)).unwrap_or_default();
+    if let (Some(first), Some(method)) = (clients.first(), method.filter(|method| *method != Method::Nat)) {
+        let message =
+            format!("applies only with method = \"nat\", not \"{}\": remove it", method_name(method));
+        section.fail(first.line, FIELD, Kind::Conflict, message);
+    } else if let Some(all) = clients.iter().find(|client| client.value.prefix_len() == 0) {
+        let message = format!(
+            "{} covers every client, so no reply would be translated: list only the hosts that connect to the \
+             backends' own addresses",
+            all.value
+        );
+        section.fail(all.line, FIELD, Kind::Range, message);
+    }
+    clients.into_iter().map(|at| at.value).collect()
+}
+
+/// Formats a prefix of clients as it is written: a single address has no prefix length.
 pub(super) fn source_text(source: &IpNet) -> String {
     if source.prefix_len() == source.max_prefix_len() {
         source.addr().to_string()

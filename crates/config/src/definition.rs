@@ -9,7 +9,7 @@ use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{AllDown, CheckTarget, OnFailure, Protocol, RecordType};
+use crate::{AllDown, CheckTarget, OnFailure, OnRecovery, Protocol, RecordType};
 
 /// A document with service definitions, as `phalanx apply` accepts it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -59,6 +59,12 @@ pub struct ServiceDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
+    /// `nat` only: the hosts to which a backend's packets are routed without translation, because they connect to the
+    /// backend's own address. A prefix of length 0 is an error.
+    ///
+    /// Value: a list of addresses and prefixes of the VIP's family. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub direct_clients: Option<Vec<String>>,
     /// With `client`, all connections of a client go to one backend.
     ///
     /// Default: `"none"`.
@@ -200,6 +206,11 @@ pub struct HealthDefinition {
     /// Default: `"1s"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interval: Option<String>,
+    /// The time between checks after a result that differs from the backend's state.
+    ///
+    /// Default: the value of `interval`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_interval: Option<String>,
     /// The time limit of a check.
     ///
     /// Default: `"1s"`, or `interval` if that is shorter.
@@ -223,6 +234,12 @@ pub struct HealthDefinition {
     /// Default: `"keep"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_failure: Option<OnFailure>,
+    /// What happens when a backend that failed passes its checks again. With `auto` it takes new connections. With
+    /// `manual` it stays drained until `phalanx undrain`.
+    ///
+    /// Default: `"auto"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_recovery: Option<OnRecovery>,
 }
 
 /// A backend, with the fields of `[[service.backend]]` in the configuration file.

@@ -11,8 +11,8 @@ use crate::service_spec::defaults;
 use crate::toml_reader::{At, Section};
 use crate::values::{self, MINUTE, MS, Read};
 use crate::{
-    CheckTarget, DnsQuery, ExpectedResponse, HealthKind, HealthSpec, OnFailure, Protocol, dns_check,
-    expected_response, http_check, script_check, server_name,
+    CheckTarget, DnsQuery, ExpectedResponse, HealthKind, HealthSpec, OnFailure, OnRecovery, Protocol,
+    dns_check, expected_response, http_check, script_check, server_name,
 };
 
 const KINDS: &[(&str, CheckProtocol)] =
@@ -62,10 +62,13 @@ pub(super) fn read(
         target: target.map_or(default_target, |at| at.value),
         port,
         interval: interval.value,
+        retry_interval: section.duration("retry_interval", 100 * MS..=10 * MINUTE, interval.value).value,
         timeout: timeout.value,
         rise: section.integer("rise", 1..=100, defaults::RISE),
         fall: section.integer("fall", 1..=100, defaults::FALL),
         on_failure: section.choice("on_failure", &[("keep", OnFailure::Keep), ("reset", OnFailure::Reset)]),
+        on_recovery: section
+            .choice("on_recovery", &[("auto", OnRecovery::Auto), ("manual", OnRecovery::Manual)]),
     };
     section.finish();
     Some(health)

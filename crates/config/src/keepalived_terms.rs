@@ -47,6 +47,7 @@ const FIELDS: &[(&[&str], &str)] = &[
     (&["regex", "receive"], "write expect_body, which takes plain text, in [service.health]"),
     (&["connect_ip"], "write target = \"backend\" in [service.health] to check the backend's own address"),
     (&["delay_loop", "inter"], "write interval, in [service.health]"),
+    (&["delay_before_retry", "fastinter"], "write retry_interval, in [service.health]"),
     (&["connect_timeout", "misc_timeout"], "write timeout, in [service.health]"),
     (&["connect_port", "check_port", "checkport"], "write port, in [service.health]"),
     (&["retry", "retries", "nb_get_retry"], "write fall, in [service.health]"),

@@ -95,8 +95,8 @@ pub use phalanx_forwarder::ForwarderKind;
 pub use restart_required::RELOADABLE;
 pub use server_name::server_name;
 pub use service_spec::{
-    AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, Previous, Protocol, ServiceSpec,
-    method_name,
+    AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous, Protocol,
+    ServiceSpec, method_name,
 };
 pub use settings::{
     AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,

@@ -1,41 +1,78 @@
-//! Finds the settings that a member of version 0.1 or 0.2 would misread.
+//! Finds the settings that a member of an earlier release would misread.
 
 use std::net::IpAddr;
 
-use crate::ServiceSpec;
+use phalanx_flow::Method;
+
+use crate::{AllDown, ServiceSpec};
+
+/// The major and minor number of a version.
+type Release = (u32, u32);
+
+impl ServiceSpec {
+    /// Returns the settings in use that a member of some earlier release would misread, as they are written in the file.
+    pub fn new_features(&self) -> impl Iterator<Item = &'static str> + use<> {
+        self.features_by_release().map(|(_, setting)| setting)
+    }
+
+    /// Returns [`Self::new_features`], each with the release that introduced it.
+    fn features_by_release(&self) -> impl Iterator<Item = (Release, &'static str)> + use<> {
+        let features = [
+            ((0, 3), self.port == 0, "port = \"all\""),
+            ((0, 3), self.port != 0 && self.port < self.last_port, "port = \"FIRST-LAST\""),
+            ((0, 3), self.method == Method::Nat, "method = \"nat\""),
+            ((0, 3), self.affinity.is_some(), "affinity = \"client\""),
+            ((0, 3), !self.allowed_sources.is_empty(), "allowed_sources"),
+            ((0, 3), self.previous.is_some(), "previous"),
+            ((0, 3), self.backends.iter().any(|backend| backend.spare), "spare = true"),
+            ((0, 4), self.all_down == AllDown::Refuse, "all_down = \"refuse\""),
+            ((0, 4), !self.direct_clients.is_empty(), "direct_clients"),
+            ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
+            ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
+        ];
+        features.into_iter().filter_map(|(release, is_used, setting)| is_used.then_some((release, setting)))
+    }
+}
 
 /// Returns one sentence, without a full stop, if `services` has a setting that one of `members` does not support. A
 /// member is given by its ID, address and version.
-pub fn unsupported_setting<'a>(
-    services: &[ServiceSpec],
+pub fn unsupported_setting<'a, 's>(
+    services: impl IntoIterator<Item = &'s ServiceSpec>,
     members: impl Iterator<Item = (u32, IpAddr, &'a str)>,
 ) -> Option<String> {
-    let old: Vec<_> = members
-        .filter(|(.., version)| ["0.1.", "0.2."].iter().any(|old| version.starts_with(old)))
-        .map(|(id, address, version)| format!("member {id} ({address}) runs version {version}"))
-        .collect();
-    let service = services.iter().find(|service| service.new_features().next().is_some())?;
-    let settings: Vec<_> = service.new_features().collect();
-    (!old.is_empty()).then(|| {
-        format!(
-            "service {} uses {}, which needs version 0.3 on all members, but {}: upgrade first",
+    let members: Vec<_> = members.filter_map(|member| Some((release(member.2)?, member))).collect();
+    let oldest = members.iter().map(|(release, _)| *release).min()?;
+    services.into_iter().find_map(|service| {
+        let (releases, settings): (Vec<_>, Vec<_>) =
+            service.features_by_release().filter(|(release, _)| *release > oldest).unzip();
+        let needed @ (major, minor) = releases.into_iter().max()?;
+        let old = members.iter().filter(|(release, _)| *release < needed);
+        let old =
+            old.map(|(_, (id, address, version))| format!("member {id} ({address}) runs version {version}"));
+        Some(format!(
+            "service {} uses {}, which needs version {major}.{minor} on all members, but {}: upgrade first",
             service.name,
             settings.join(" and "),
-            old.join(", and ")
-        )
+            old.collect::<Vec<_>>().join(", and ")
+        ))
     })
+}
+
+fn release(version: &str) -> Option<Release> {
+    let mut numbers = version.split('.').map_while(|number| number.parse().ok());
+    numbers.next().zip(numbers.next())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::small;
+    use crate::fixtures::{checked, small};
 
     #[test]
     fn only_a_new_setting_with_an_old_member_is_unsupported() {
         let plain = small("").services;
         let sticky = [ServiceSpec { affinity: Some(32), ..plain[0].clone() }];
-        let with = |services, version| {
+        let with = |services: &[ServiceSpec], version| {
             let members = [(1, [10, 0, 0, 1].into(), "0.3.0"), (2, [10, 0, 0, 2].into(), version)];
             unsupported_setting(services, members.into_iter())
         };
@@ -47,6 +84,34 @@ mod tests {
             let message = with(&sticky, version).expect("a refusal");
             assert!(message.contains("affinity") && message.contains("member 2 (10.0.0.2)"), "{message}");
             assert!(!message.contains("member 1"), "{message}");
+        }
+    }
+
+    #[test]
+    fn settings_of_0_4_are_held_back_from_0_3() {
+        let changes: [(&str, fn(&mut ServiceSpec)); _] = [
+            ("all_down", |service| service.all_down = AllDown::Refuse),
+            ("direct_clients", |service| service.direct_clients = vec![IpAddr::from([10, 0, 0, 9]).into()]),
+            ("on_recovery", |service| {
+                service.health.as_mut().unwrap().on_recovery = crate::OnRecovery::Manual
+            }),
+            ("retry_interval", |service| {
+                let mut check = service.health.clone().unwrap();
+                check.retry_interval /= 2;
+                service.backends[0].health = Some(Box::new(check));
+            }),
+        ];
+        let with = |service: &ServiceSpec, version| {
+            unsupported_setting([service], [(2, [10, 0, 0, 2].into(), version)].into_iter())
+        };
+        for (setting, change) in changes {
+            let mut service = ServiceSpec { affinity: Some(32), ..checked().services.remove(0) };
+            assert_eq!(with(&service, "0.3.0"), None);
+            change(&mut service);
+            assert_eq!(with(&service, env!("CARGO_PKG_VERSION")), None);
+            let message = with(&service, "0.3.0").expect(setting);
+            assert!(message.contains(setting) && message.contains("version 0.4 on all"), "{message}");
+            assert!(!message.contains("affinity"), "{message}");
         }
     }
 }

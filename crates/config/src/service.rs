@@ -74,7 +74,10 @@ pub(super) fn service(
     let fragment = section.boolean("fragment", false);
     let local_percent = section.integer("local_percent", 1..=100, defaults::LOCAL_PERCENT);
     let all_down = section.take("all_down", |value| {
-        values::choice(value, &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw)])
+        values::choice(
+            value,
+            &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw), ("refuse", AllDown::Refuse)],
+        )
     });
     let parent = Parent {
         name: &name,
@@ -96,6 +99,7 @@ pub(super) fn service(
         method: method.unwrap_or(Method::IpIp),
         gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
         gateway,
+        direct_clients: client_settings::direct_clients(section, address, method),
         affinity: client_settings::affinity(section, address),
         allowed_sources: client_settings::allowed_sources(section, address),
         previous,
@@ -109,9 +113,8 @@ pub(super) fn service(
         health,
         backends,
     };
-    if let Some(At { value: AllDown::Withdraw, line }) = all_down
-        && service.health.is_none()
-        && service.backends.iter().all(|backend| backend.health.is_none())
+    if let Some(At { value: AllDown::Withdraw | AllDown::Refuse, line }) = all_down
+        && service.checks().next().is_none()
     {
         let message = "cannot detect failed backends without health checks: add [service.health]";
         section.warn(line, "all_down", message);

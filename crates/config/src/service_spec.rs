@@ -73,6 +73,8 @@ pub struct ServiceSpec {
     pub gue_port: u16,
     /// The floating address that the backends use as their gateway, default none. For method nat only.
     pub gateway: Option<IpAddr>,
+    /// The prefixes to which a backend's packets are routed without translation, default none. For method nat only.
+    pub direct_clients: Vec<IpNet>,
     /// With `affinity = "client"`, the length of the client's prefix that chooses the backend: default 32 or 128.
     pub affinity: Option<u8>,
     /// The clients whose packets are forwarded, in the order of their definition. If empty (the default), all are.
@@ -153,6 +155,8 @@ pub enum AllDown {
     /// The route to the VIP is withdrawn, which affects every service on it. Packets that still arrive use all
     /// backends.
     Withdraw,
+    /// New connections get a RST or an ICMP error, and the VIP stays advertised.
+    Refuse,
 }
 
 impl AllDown {
@@ -161,6 +165,7 @@ impl AllDown {
         match self {
             Self::Use => "use",
             Self::Withdraw => "withdraw",
+            Self::Refuse => "refuse",
         }
     }
 }
@@ -211,6 +216,8 @@ pub struct HealthSpec {
     pub port: u16,
     /// Time between checks of one backend: 100 ms to 10 min, default 1 s; jittered by up to a tenth.
     pub interval: Duration,
+    /// Time between checks after a result that differs from the backend's state: 100 ms to 10 min, default `interval`.
+    pub retry_interval: Duration,
     /// The time limit of a check: 10 ms to 1 min, default the lesser of 1 s and the interval.
     pub timeout: Duration,
     /// Consecutive successful checks after which a backend is healthy again: 1 to 100, default 2.
@@ -219,6 +226,8 @@ pub struct HealthSpec {
     pub fall: u32,
     /// The treatment of an unhealthy backend's existing connections, default keep. New connections always go elsewhere.
     pub on_failure: OnFailure,
+    /// Whether a backend that failed takes connections again by itself, default auto.
+    pub on_recovery: OnRecovery,
 }
 
 impl HealthSpec {
@@ -258,6 +267,17 @@ pub enum OnFailure {
     Reset,
 }
 
+/// The values of `health.on_recovery`: what happens when a backend that failed passes its checks again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum OnRecovery {
+    /// The backend takes new connections again.
+    #[default]
+    Auto,
+    /// The backend stays drained until an operator undrains it.
+    Manual,
+}
+
 /// `health.kind` and the fields that depend on it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum HealthKind {
@@ -295,6 +315,7 @@ impl ServiceSpec {
             method,
             gue_port: crate::GUE_PORT,
             gateway: None,
+            direct_clients: Vec::new(),
             affinity: None,
             allowed_sources: Vec::new(),
             previous: None,
@@ -354,18 +375,14 @@ impl ServiceSpec {
         self.method == Method::Gue || self.previous.is_some_and(|previous| previous.method == Method::Gue)
     }
 
-    /// Returns the settings in use that a member of release 0.2 would misread, as they are written in the file.
-    pub fn new_features(&self) -> impl Iterator<Item = &'static str> + use<> {
-        let features = [
-            (self.port == 0, "port = \"all\""),
-            (self.port != 0 && self.port < self.last_port, "port = \"FIRST-LAST\""),
-            (self.method == Method::Nat, "method = \"nat\""),
-            (self.affinity.is_some(), "affinity = \"client\""),
-            (!self.allowed_sources.is_empty(), "allowed_sources"),
-            (self.previous.is_some(), "previous"),
-            (self.backends.iter().any(|backend| backend.spare), "spare = true"),
-        ];
-        features.into_iter().filter_map(|(is_used, setting)| is_used.then_some(setting))
+    /// Iterates over the health checks of the service and of its backends.
+    pub fn checks(&self) -> impl Iterator<Item = &HealthSpec> {
+        self.health.iter().chain(self.backends.iter().filter_map(|backend| backend.health.as_deref()))
+    }
+
+    /// Returns true if a backend that failed may stay drained.
+    pub fn has_manual_recovery(&self) -> bool {
+        self.checks().any(|health| health.on_recovery == OnRecovery::Manual)
     }
 
     /// Returns the health check of one of the service's backends.

@@ -6,7 +6,7 @@ use phalanx_flow::Method;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
-use super::{BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
+use super::{AllDown, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
 
 /// The digests of a configuration, which members exchange by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,10 +118,12 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
     digest("backends", &backends)
 }
 
-/// Describes a service without its backends. The text is that of release 0.2 exactly if the service has no
-/// [new features](ServiceSpec::new_features), so a member of that release cannot join a cluster that uses one.
+/// Describes a service without its backends. The text is that of earlier releases unless the service has a
+/// [new feature](ServiceSpec::new_features) on which members must agree, so a member of release 0.2 cannot join a
+/// cluster that uses one.
 fn service(service: &ServiceSpec) -> String {
     let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
+    let direct = lines(service.direct_clients.iter().map(ToString::to_string));
     let parts = [
         Some(format!("{} {}", service.protocol.as_str(), service.socket_text())),
         (service.method == Method::Nat).then(|| "nat".to_owned()),
@@ -133,6 +135,9 @@ fn service(service: &ServiceSpec) -> String {
         service.previous.map(|Previous { address, method }| {
             format!("previous {address} {} {}", method_name(method), service.gue_port)
         }),
+        (!direct.is_empty()).then(|| format!("direct {:016x}", digest("direct", &direct))),
+        (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
+        service.has_manual_recovery().then(|| "manual".to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use ipnet::IpNet;
 use phalanx_flow::Method;
 
 use crate::client_settings::source_text;
@@ -12,7 +13,7 @@ use crate::expected_response::range_text;
 use crate::service_spec::defaults;
 use crate::{
     Affinity, AllDown, BackendDefinition, BackendSpec, CheckProtocol, DEFAULT_WEIGHT, GUE_PORT,
-    HealthDefinition, HealthKind, HealthSpec, OnFailure, Protocol, RecordType, ServiceDefinition,
+    HealthDefinition, HealthKind, HealthSpec, OnFailure, OnRecovery, Protocol, RecordType, ServiceDefinition,
     ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
 };
 
@@ -31,6 +32,10 @@ impl ServiceSpec {
 /// Formats a duration as it is written in the configuration file.
 pub(crate) fn duration_text(time: Duration) -> String {
     humantime::format_duration(time).to_string().replace(' ', "")
+}
+
+fn prefix_list(prefixes: &[IpNet]) -> Option<Vec<String>> {
+    (!prefixes.is_empty()).then(|| prefixes.iter().map(source_text).collect())
 }
 
 fn status_list(statuses: &Statuses) -> StatusList {
@@ -75,13 +80,13 @@ impl Defaults {
             method: service.method.into(),
             gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
             gateway: service.gateway,
+            direct_clients: prefix_list(&service.direct_clients),
             affinity: self
                 .field(service.affinity.map_or(Affinity::None, |_| Affinity::Client), Affinity::None),
             affinity_prefix: service
                 .affinity
                 .and_then(|prefix| self.field(prefix, defaults::affinity_prefix(service.address))),
-            allowed_sources: (!service.allowed_sources.is_empty())
-                .then(|| service.allowed_sources.iter().map(source_text).collect()),
+            allowed_sources: prefix_list(&service.allowed_sources),
             previous: service.previous.map(|previous| previous.address),
             previous_method: service
                 .previous
@@ -114,10 +119,12 @@ impl Defaults {
             // Port 0 is a default that cannot be written.
             port: port.filter(|port| *port != 0),
             interval: self.duration(health.interval, defaults::CHECK_INTERVAL),
+            retry_interval: self.duration(health.retry_interval, health.interval),
             timeout: self.duration(health.timeout, defaults::check_timeout(health.interval)),
             rise: self.field(health.rise, defaults::RISE),
             fall: self.field(health.fall, defaults::FALL),
             on_failure: self.field(health.on_failure, OnFailure::default()),
+            on_recovery: self.field(health.on_recovery, OnRecovery::default()),
             ..HealthDefinition::default()
         };
         match &health.kind {

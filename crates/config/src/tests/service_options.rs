@@ -219,6 +219,22 @@ fn allowed_sources_are_exact_prefixes_of_the_vips_family() {
 }
 
 #[test]
+fn direct_clients_are_prefixes_of_a_nat_service() {
+    let lines = |list: &str| format!("{NAT}\ndirect_clients = {list}");
+    let clients = service(&lines("[\"10.0.9.9\", \"10.8.0.0/16\"]")).direct_clients;
+    assert_eq!(clients, ["10.0.9.9/32".parse().unwrap(), "10.8.0.0/16".parse().unwrap()]);
+    assert_eq!(service(&lines("[]")), service(NAT));
+    for (list, words) in [
+        ("[\"10.0.0.1/8\"]", "host bits"),
+        ("[\"fd00::/8\"]", "address family"),
+        ("[\"0.0.0.0/0\"]", "every client"),
+    ] {
+        assert_refused(&[&lines(list)], "direct_clients", words);
+    }
+    assert_refused(&["direct_clients = [\"10.0.9.9\"]"], "direct_clients", "only with method = \"nat\"");
+}
+
+#[test]
 fn previous_is_another_machine_of_a_tcp_service() {
     let previous = |address: &str| format!("previous = \"{address}\"");
     let valid = previous("10.0.1.5");
@@ -275,6 +291,8 @@ fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
         ("previous = \"10.0.1.5\"", Some("previous")),
         ("previous = \"10.0.1.5\"\nprevious_method = \"ipip\"", Some("previous")),
         ("backend = [{ address = \"10.0.2.21\", spare = true }]", Some("spare = true")),
+        ("all_down = \"refuse\"", Some("all_down = \"refuse\"")),
+        ("health = { kind = \"tcp\", on_recovery = \"manual\" }", Some("on_recovery = \"manual\"")),
     ] {
         let config = config(lines);
         assert_eq!(config.services[0].new_features().collect::<Vec<_>>(), feature.as_slice(), "{lines}");
@@ -285,6 +303,7 @@ fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
     }
     let other_port = config(&nat("", &["address = \"10.0.2.21\", port = 81"]));
     assert_ne!(digests(&other_port)[1], digests(&config(NAT))[1]);
+    assert_ne!(digests(&config(&format!("{NAT}\ndirect_clients = [\"10.0.9.9\"]"))), digests(&config(NAT)));
     let sources = |list: &str| digests(&config(&format!("allowed_sources = [{list}]")));
     assert_eq!(sources("\"10.0.0.1\", \"10.0.0.2\""), sources("\"10.0.0.2/32\", \"10.0.0.1\""));
 }

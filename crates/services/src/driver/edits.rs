@@ -1,9 +1,10 @@
 //! Carries out an operator's edit, and waits until the other members have it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use phalanx_admin::{EditRefusal, EditRequest, EditResult, Refusal, Tagged};
-use phalanx_config::{ServiceSpec, System, Validator, counted, first};
+use phalanx_config::{ServiceSpec, System, Validator, counted, first, unsupported_setting};
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{MemberState, View};
 use tokio::task::{JoinSet, block_in_place};
@@ -42,6 +43,7 @@ impl CatalogDriver {
         let changes = block_in_place(|| difference::between(&self.applied.catalog, &applied.catalog));
 
         let mut obstacles = self.obstacles(&view);
+        obstacles.extend(self.unsupported_setting(&view, &applied.services));
         let is_forcible = obstacles.is_empty();
         let risks = if request.force { Vec::new() } else { connections_at_risk(daemon, &at_risk).await };
         obstacles.extend(first(risks.iter().map(|risk| format!("{risk}, or use --force"))));
@@ -107,6 +109,14 @@ impl CatalogDriver {
         let is_starting = !self.has_caught_up && self.progress.not_in_force.is_none();
         let starting = "this member has not joined the cluster yet: repeat the command after `phalanx wait`";
         first(old.chain(is_starting.then(|| starting.to_owned())))
+    }
+
+    /// Returns why an older member would leave out one of the services that an edit changes, if it would.
+    fn unsupported_setting(&self, view: &View, edited: &[ServiceSpec]) -> Option<String> {
+        let members = view.members.iter().filter(|member| member.metadata.catalog.is_some());
+        let members = members.map(|member| (member.id.0, member.address.ip(), &*member.metadata.version));
+        let before: HashMap<_, _> = self.applied.services.iter().map(|one| (one.key(), one)).collect();
+        unsupported_setting(edited.iter().filter(|one| before.get(&one.key()) != Some(one)), members)
     }
 
     /// Asks every member to pull from this one, and collects the answers of the active ones, including this one's.

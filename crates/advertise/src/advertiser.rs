@@ -69,10 +69,10 @@ pub struct Fetch {
 
 impl Advertiser {
     /// Creates the advertiser of a member that has not joined yet. `digest` is as for [`Self::set_services`].
-    pub fn new(config: &Config, digest: Digest, readiness: Arc<Readiness>) -> Self {
+    pub fn new(config: &Config, services: &[ServiceSpec], digest: Digest, readiness: Arc<Readiness>) -> Self {
         let inputs = Inputs {
-            services: service_digests(&config.services),
-            gateways: gateways(&config.services),
+            services: service_digests(services),
+            gateways: gateways(services),
             backends_digest: digest,
             disabled: !config.member.advertise,
             answer_arp: config.member.answer_arp,

@@ -183,7 +183,7 @@ impl Config {
             cluster: Cluster {
                 name: &cluster.name,
                 key_file: cluster.key_file.display().to_string(),
-                hash_seed: format!("(not shown; digest {:016x})", self.shared_settings().hash_seed.0),
+                hash_seed: format!("(not shown; digest {:016x})", self.shared_settings(&[]).hash_seed.0),
                 scoring: cluster.scoring.as_str(),
                 profile: cluster.profile.as_str(),
                 gossip_port: cluster.gossip_port,

@@ -92,7 +92,7 @@ pub use kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, 
 pub use lookalike_characters::{counted, printable, shown};
 pub use old_members::unsupported_setting;
 pub use phalanx_forwarder::ForwarderKind;
-pub use restart_required::RELOADABLE;
+pub use restart_required::is_reloadable;
 pub use server_name::server_name;
 pub use service_spec::{
     AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous, Protocol,
@@ -216,37 +216,9 @@ impl Config {
         ClusterDigests::of(self)
     }
 
-    /// Returns the digests that gossip compares: see [`ClusterDigests::shared`].
-    pub fn shared_settings(&self) -> phalanx_membership::SharedSettings {
-        settings_digest::shared(&settings_digest::must_match(self))
-    }
-
-    /// Returns the sections in which `new` has changes that a reload (SIGHUP) cannot apply. A reload changes only
-    /// services, their backends, the member's weight, `member.advertise`, the SYN flood rate and the cluster keys.
-    pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
-        let MemberConfig { weight, advertise, .. } = self.member;
-        let new_member = MemberConfig { weight, advertise, ..new.member.clone() };
-        let new_cluster = ClusterConfig {
-            keys: self.cluster.keys.clone(),
-            key_file: self.cluster.key_file.clone(),
-            ..new.cluster.clone()
-        };
-        let new_forwarder =
-            ForwarderConfig { syn_flood_rate: self.forwarder.syn_flood_rate, ..new.forwarder.clone() };
-        let mut fields = Vec::new();
-        for (same, field) in [
-            (self.member == new_member, "[member]"),
-            (self.cluster == new_cluster, "[cluster]"),
-            (self.forwarder == new_forwarder, "[forwarder]"),
-            (self.admin == new.admin, "[admin]"),
-            (self.log == new.log, "[log]"),
-            (self.kubernetes == new.kubernetes, "[kubernetes]"),
-        ] {
-            if !same {
-                fields.push(field);
-            }
-        }
-        fields
+    /// Returns the digests that gossip compares while `services` are in force: see [`ClusterDigests::shared`].
+    pub fn shared_settings(&self, services: &[ServiceSpec]) -> phalanx_membership::SharedSettings {
+        settings_digest::shared(&settings_digest::must_match(self, services))
     }
 }
 

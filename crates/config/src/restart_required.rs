@@ -1,14 +1,56 @@
-//! Names the changed settings that a reload cannot apply.
+//! Which settings a reload applies, and which need a restart.
 
 use serde_json::{Map, Value};
 
 use crate::Config;
 
+/// Copies a setting into the running configuration from the reloaded file.
+type CopySetting = fn(&mut Config, &Config);
+
 /// The settings outside the services that a reload applies.
-pub const RELOADABLE: [&str; 4] =
-    ["member.weight", "member.advertise", "cluster.key_file", "forwarder.syn_flood_rate"];
+const RELOADABLE: [(&str, CopySetting); 4] = [
+    ("member.weight", |to, from| to.member.weight = from.member.weight),
+    ("member.advertise", |to, from| to.member.advertise = from.member.advertise),
+    ("cluster.key_file", |to, from| {
+        to.cluster.key_file.clone_from(&from.cluster.key_file);
+        to.cluster.keys.clone_from(&from.cluster.keys);
+    }),
+    ("forwarder.syn_flood_rate", |to, from| to.forwarder.syn_flood_rate = from.forwarder.syn_flood_rate),
+];
+
+/// Returns true if a reload applies the setting with this name, such as `member.weight`.
+pub fn is_reloadable(setting: &str) -> bool {
+    setting.starts_with("service.") || RELOADABLE.iter().any(|(name, _)| *name == setting)
+}
 
 impl Config {
+    /// Returns the configuration that is in force after a reload of `new`. Settings that need a restart keep their values.
+    #[must_use]
+    pub fn reloaded(&self, new: Self) -> Self {
+        let settings = self.with_reloadable_settings_of(&new);
+        Self { services: new.services, ..settings }
+    }
+
+    /// Returns the sections in which `new` has changes that a reload cannot apply.
+    pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
+        let reloaded = self.with_reloadable_settings_of(new);
+        let sections = [
+            (reloaded.member == new.member, "[member]"),
+            (reloaded.cluster == new.cluster, "[cluster]"),
+            (reloaded.forwarder == new.forwarder, "[forwarder]"),
+            (reloaded.admin == new.admin, "[admin]"),
+            (reloaded.log == new.log, "[log]"),
+            (reloaded.kubernetes == new.kubernetes, "[kubernetes]"),
+        ];
+        sections.into_iter().filter_map(|(is_applied, section)| (!is_applied).then_some(section)).collect()
+    }
+
+    fn with_reloadable_settings_of(&self, new: &Self) -> Self {
+        let mut reloaded = self.clone();
+        RELOADABLE.iter().for_each(|(_, copy)| copy(&mut reloaded, new));
+        reloaded
+    }
+
     /// Returns the settings, such as `admin.listen`, behind [`needs_restart`](Self::needs_restart). A section is named
     /// as a whole if its text is unchanged, as when a seed's host name resolves to another address.
     pub fn settings_that_need_restart(&self, new: &Self) -> Vec<String> {
@@ -24,7 +66,7 @@ impl Config {
             changed.extend(old.into_iter().map(|(key, _)| key));
             let before = settings.len();
             let changed = changed.iter().map(|key| format!("{name}.{key}"));
-            settings.extend(changed.filter(|setting| !RELOADABLE.contains(&setting.as_str())));
+            settings.extend(changed.filter(|setting| !is_reloadable(setting)));
             if settings.len() == before {
                 settings.push(section.to_owned());
             }
@@ -41,7 +83,34 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use crate::ClusterKey;
     use crate::fixtures::small;
+
+    #[test]
+    fn reload_applies_only_reloadable_settings() {
+        let old = small("");
+        let mut new = old.clone();
+        new.member.address = "10.9.1.99".parse().expect("an address");
+        new.member.weight += 1;
+        new.member.advertise = false;
+        new.cluster.gossip_port += 1;
+        new.cluster.keys = vec![ClusterKey([9; 32])];
+        new.forwarder.max_flows += 1;
+        new.forwarder.syn_flood_rate += 1;
+        new.admin.listen.set_port(1);
+        new.log.level = "error".to_owned();
+        new.services[0].backends[0].weight += 1;
+        let waiting = old.needs_restart(&new);
+        let reloaded = old.reloaded(new.clone());
+        assert_eq!(waiting, ["[member]", "[cluster]", "[forwarder]", "[admin]", "[log]"]);
+        assert_eq!(old.needs_restart(&reloaded), [""; 0]);
+        assert_eq!(reloaded.member.address, old.member.address);
+        assert_eq!(reloaded.member.weight, new.member.weight);
+        assert!(!reloaded.member.advertise);
+        assert_eq!(reloaded.cluster.keys, new.cluster.keys);
+        assert_eq!(reloaded.forwarder.syn_flood_rate, new.forwarder.syn_flood_rate);
+        assert_eq!(reloaded.services, new.services);
+    }
 
     #[test]
     fn only_settings_that_a_reload_ignores_are_named() {

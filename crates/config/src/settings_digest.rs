@@ -29,7 +29,7 @@ pub struct FieldDigest {
 
 impl ClusterDigests {
     pub(super) fn of(config: &Config) -> Self {
-        Self { must_match: must_match(config), backends: backends_digest(&config.services) }
+        Self { must_match: must_match(config, &config.services), backends: backends_digest(&config.services) }
     }
 
     /// Returns the digests that the gossip protocol compares. It checks the cluster name and the profile by other
@@ -51,7 +51,7 @@ impl ClusterDigests {
 }
 
 /// Returns [`ClusterDigests::must_match`].
-pub(super) fn must_match(config: &Config) -> Vec<FieldDigest> {
+pub(super) fn must_match(config: &Config, services: &[ServiceSpec]) -> Vec<FieldDigest> {
     let cluster = &config.cluster;
     let rows = cluster.scoring.rows().to_string();
     let seed = format!("{:016x}{:016x}", cluster.hash_seed.0[0], cluster.hash_seed.0[1]);
@@ -63,7 +63,7 @@ pub(super) fn must_match(config: &Config) -> Vec<FieldDigest> {
     };
     let backups = cluster.backups.to_string();
     let handoff = cluster.handoff_port.to_string();
-    let services = lines(config.services.iter().map(service));
+    let services = lines(services.iter().map(service));
     [
         ("cluster.name", cluster.name.as_str()),
         ("cluster.hash_seed", seed.as_str()),

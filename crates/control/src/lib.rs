@@ -8,6 +8,8 @@
 //! - [`planner`] builds the forwarder's plan from views, services and usable backends.
 //! - [`nat_reply_exchange`] collects the NAT backends that only other members know.
 //! - [`overrides`] merges the drains and weights that operators set at runtime.
+//! - [`reset_agreement`] decides when the members agree that a backend has failed.
+//! - [`leave_sequence`] orders the steps of a graceful leave.
 //! - [`self_demotion`] decides when a member that cannot reach the backends gives up its flows.
 //!
 //! ```text
@@ -21,9 +23,11 @@
 
 mod compat_v0_1;
 pub mod control;
+pub mod leave_sequence;
 pub mod nat_reply_exchange;
 pub mod overrides;
 mod partition_guard;
+pub mod peer_replies;
 pub mod planned_change;
 pub mod planner;
 pub mod reset_agreement;

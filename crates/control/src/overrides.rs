@@ -8,6 +8,7 @@
 //! This module is sans-io: times are arguments. Deadlines are sent as remaining durations, because the members' clocks
 //! differ.
 
+mod exchange;
 mod names;
 mod wire;
 
@@ -19,6 +20,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 
+pub use exchange::{OverrideEvent, OverrideExchange};
 use names::ServiceNames;
 use wire::WireSubject;
 pub use wire::{WireIdentity, WireNatOverride, WireOverride, WireOverrides};

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 
+use crate::peer_replies::{NoReply, Replies};
+
 /// For this long after a backend fails, queries are frequent and a peer that does not reply blocks the agreement. The
 /// peers' checks usually fail within this time, and a peer that is only busy replies.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -34,17 +36,6 @@ pub enum Vote {
     NotUnhealthy,
     /// The member's configuration lacks the backend.
     Abstain,
-}
-
-/// A peer's reply to a query.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// One vote for each backend of the query.
-    Votes(Vec<Vote>),
-    /// The peer's version does not support the query.
-    Unsupported,
-    /// The peer did not reply.
-    Silent,
 }
 
 /// The peers' agreement on each backend that this member would reset.
@@ -91,17 +82,18 @@ impl ResetAgreement {
         self.pending.clone()
     }
 
-    /// Handles the replies of all queried peers. Returns the backends whose agreement began or ended.
-    pub fn handle_replies(&mut self, now: Instant, replies: &[Reply]) -> Vec<ServiceBackend> {
+    /// Handles the replies of all queried peers, which have one vote for each backend of the query. Returns the backends
+    /// whose agreement began or ended.
+    pub fn handle_replies(&mut self, now: Instant, replies: &Replies<Vec<Vote>>) -> Vec<ServiceBackend> {
         let mut changed = Vec::new();
         for (index, backend) in self.pending.take().into_iter().flatten().enumerate() {
             // Replies to a query from before the backend's latest failure do not count.
             let entry = self.backends.get_mut(&backend).filter(|entry| Some(entry.since) <= self.queried_at);
             let Some(entry) = entry else { continue };
-            let is_agreed = replies.iter().all(|reply| match reply {
-                Reply::Votes(votes) => matches!(votes.get(index), Some(Vote::Unhealthy | Vote::Abstain)),
-                Reply::Unsupported => true,
-                Reply::Silent => now >= entry.since + PATIENCE,
+            let is_agreed = replies.iter().all(|(_, reply)| match reply {
+                Ok(votes) => matches!(votes.get(index), Some(Vote::Unhealthy | Vote::Abstain)),
+                Err(NoReply::Unsupported) => true,
+                Err(NoReply::Silent(_)) => now >= entry.since + PATIENCE,
             });
             if std::mem::replace(&mut entry.is_agreed, is_agreed) != is_agreed {
                 changed.push(backend);
@@ -113,7 +105,15 @@ impl ResetAgreement {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_flow::MemberId;
+
     use super::*;
+
+    type Reply = Result<Vec<Vote>, NoReply>;
+
+    fn numbered(replies: &[Reply]) -> Replies<Vec<Vote>> {
+        (2..).map(MemberId).zip(replies.iter().cloned()).collect()
+    }
 
     fn backend(last: u8) -> ServiceBackend {
         (
@@ -131,12 +131,12 @@ mod tests {
     /// Runs one query, and returns whether backend 1 may then be reset.
     fn ask(agreement: &mut ResetAgreement, now: Instant, replies: &[Reply]) -> bool {
         agreement.poll_query(now).expect("a query is due");
-        agreement.handle_replies(now, replies);
+        agreement.handle_replies(now, &numbered(replies));
         agreement.is_agreed(&backend(1))
     }
 
     fn vote(vote: Vote) -> Reply {
-        Reply::Votes(vec![vote])
+        Ok(vec![vote])
     }
 
     #[test]
@@ -147,10 +147,10 @@ mod tests {
         for (reply, at_first, later) in [
             (vote(Vote::Unhealthy), true, true),
             (vote(Vote::Abstain), true, true),
-            (Reply::Unsupported, true, true),
-            (Reply::Silent, false, true),
+            (Err(NoReply::Unsupported), true, true),
+            (Err(NoReply::Silent(String::new())), false, true),
             (vote(Vote::NotUnhealthy), false, false),
-            (Reply::Votes(Vec::new()), false, false),
+            (Ok(Vec::new()), false, false),
         ] {
             let (mut agreement, replies) = (failed(now), [vote(Vote::Unhealthy), reply]);
             assert_eq!(ask(&mut agreement, now, &replies), at_first, "{replies:?}");
@@ -163,13 +163,9 @@ mod tests {
         let now = crate::test_epoch();
         let mut agreement = failed(now);
         agreement.handle_unhealthy(now, [backend(1), backend(2)].into());
-        assert!(ask(&mut agreement, now, &[Reply::Votes(vec![Vote::Unhealthy, Vote::NotUnhealthy])]));
+        assert!(ask(&mut agreement, now, &[Ok(vec![Vote::Unhealthy, Vote::NotUnhealthy])]));
         assert!(!agreement.is_agreed(&backend(2)));
-        assert!(!ask(
-            &mut agreement,
-            now + SLOW_INTERVAL,
-            &[Reply::Votes(vec![Vote::NotUnhealthy, Vote::Unhealthy])]
-        ));
+        assert!(!ask(&mut agreement, now + SLOW_INTERVAL, &[Ok(vec![Vote::NotUnhealthy, Vote::Unhealthy])]));
         agreement.handle_unhealthy(now + SLOW_INTERVAL, BTreeSet::new());
         assert!(!agreement.is_agreed(&backend(2)));
         assert_eq!(agreement.poll_query(now + PATIENCE), None);
@@ -184,7 +180,7 @@ mod tests {
         agreement.handle_unhealthy(later, BTreeSet::new());
         agreement.handle_unhealthy(later, [backend(1)].into());
         assert_eq!(agreement.poll_query(later), None, "one query at a time");
-        assert_eq!(agreement.handle_replies(later, &[vote(Vote::Unhealthy)]), []);
+        assert_eq!(agreement.handle_replies(later, &numbered(&[vote(Vote::Unhealthy)])), []);
         assert!(ask(&mut agreement, later, &[vote(Vote::Unhealthy)]));
         assert_eq!(
             agreement.poll_query(later + FAST_INTERVAL),

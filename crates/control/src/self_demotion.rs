@@ -16,16 +16,120 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
+use phalanx_membership::{MemberState, View};
 use serde::{Deserialize, Serialize};
+
+use crate::peer_replies::{NoReply, Replies};
 
 /// The most services listed in a query or reply. A member with more unserved services sets a flag, and is compared only
 /// by whether it serves anything.
-pub const MAX_NAMED: usize = 64;
+const MAX_NAMED: usize = 64;
 
 /// A demoted member is restored after no peer has served more for this long. The delay prevents flapping, because each
 /// change moves flows.
 const RECOVERY_DELAY: Duration = Duration::from_secs(5);
+
+/// The number of members queried per round, in rotation, so that the cost does not grow with the cluster.
+const QUERY_FANOUT: usize = 8;
+
+/// The interval between queries to peers while this member cannot reach some service's backends.
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Decides whether this member demotes itself (sans-io).
+///
+/// Call [`handle_outage`](Self::handle_outage) several times per second, and then [`poll_query`](Self::poll_query).
+/// Pass the results of each query to [`handle_replies`](Self::handle_replies).
+#[derive(Debug, Default)]
+pub struct SelfDemotion {
+    state: DemotionState,
+    outage: Outage,
+    /// The live peers that own flows. Empty unless this member may own flows too.
+    owners: Vec<MemberId>,
+    query: Option<Query>,
+    awaits_replies: bool,
+    /// The replies that the next [`Self::handle_outage`] evaluates.
+    replies: Replies<Serves>,
+    turn: usize,
+}
+
+impl SelfDemotion {
+    /// Whether the member is demoted.
+    pub const fn state(&self) -> DemotionState {
+        self.state
+    }
+
+    /// The services that this member cannot serve.
+    pub const fn outage(&self) -> &Outage {
+        &self.outage
+    }
+
+    /// Builds the reply to a peer's query. `passed_ms` returns a value of [`Serves::answered_ms`].
+    pub fn serves(&self, asked: &[ServiceKey], passed_ms: impl Fn(&ServiceKey) -> Option<u64>) -> Serves {
+        let Outage { blocked, services, .. } = &self.outage;
+        let answered = |key| if services.contains_key(key) { None } else { passed_ms(key) };
+        Serves {
+            blocked: *blocked,
+            answered_ms: asked.iter().take(MAX_NAMED).map(answered).collect(),
+            lacks: services.keys().take(MAX_NAMED).copied().collect(),
+            lacks_more: services.len() > MAX_NAMED,
+        }
+    }
+
+    /// Handles what member `local` currently cannot serve. `wants_flows` is false if it is leaving or has weight 0.
+    pub fn handle_outage(
+        &mut self,
+        now: Instant,
+        outage: Outage,
+        view: &View,
+        local: MemberId,
+        wants_flows: bool,
+    ) {
+        self.outage = outage;
+        let replies = std::mem::take(&mut self.replies);
+        self.owners.clear();
+        if !wants_flows || view.get(local).is_none_or(|own| own.state != MemberState::Active) {
+            // A member that owns no flows, such as a director, need not reach any backend.
+            self.state = DemotionState::Serving;
+            return;
+        }
+        let others = || view.ranked().map(|(member, _)| member).filter(|member| member.id != local);
+        self.owners
+            .extend(others().filter(|member| member.liveness == Liveness::Alive).map(|member| member.id));
+        // A suspected member keeps its rows until it is confirmed dead.
+        let has_others = others().next().is_some();
+        // All peers may have been too busy to reply, which proves nothing.
+        let has_reply = replies.iter().any(|(_, reply)| !matches!(reply, Err(NoReply::Silent(_))));
+        if has_reply || self.outage.is_empty() || !has_others {
+            let better = self.query.as_ref().and_then(|query| {
+                replies
+                    .iter()
+                    .find(|(_, reply)| is_better(reply, &self.outage, query))
+                    .map(|(member, _)| *member)
+            });
+            self.state = self.state.next(now, better, has_others);
+        }
+    }
+
+    /// Handles the results of the last query.
+    pub fn handle_replies(&mut self, replies: Replies<Serves>) {
+        (self.replies, self.awaits_replies) = (replies, false);
+    }
+
+    /// Returns the members to ask, and the services to ask them about, if a query is due.
+    pub fn poll_query(&mut self, now: Instant) -> Option<(Vec<MemberId>, Vec<ServiceKey>)> {
+        let is_due = self.query.as_ref().is_none_or(|query| now.duration_since(query.at) >= QUERY_INTERVAL);
+        if self.outage.is_empty() || self.owners.is_empty() || self.awaits_replies || !is_due {
+            return None;
+        }
+        let count = self.owners.len().min(QUERY_FANOUT);
+        let asked = self.owners.iter().cycle().skip(self.turn).take(count).copied().collect();
+        self.turn = (self.turn + count) % self.owners.len();
+        self.awaits_replies = true;
+        Some((asked, self.query.insert(self.outage.query(now)).services.clone()))
+    }
+}
 
 /// The services that this member cannot serve.
 #[derive(Clone, Debug, Default)]
@@ -46,18 +150,18 @@ impl Outage {
     }
 
     /// Builds the query for the peers.
-    pub fn query(&self, now: Instant) -> Query {
+    fn query(&self, now: Instant) -> Query {
         Query { services: self.services.keys().take(MAX_NAMED).copied().collect(), at: now }
     }
 }
 
 /// A query that was sent to the peers.
 #[derive(Clone, Debug)]
-pub struct Query {
+struct Query {
     /// The services that the query lists.
-    pub services: Vec<ServiceKey>,
+    services: Vec<ServiceKey>,
     /// When the query was sent. Ages in the replies count back from this time, because their transit time is unknown.
-    pub at: Instant,
+    at: Instant,
 }
 
 /// A peer's report of the services that it reaches.
@@ -68,43 +172,30 @@ pub struct Serves {
     /// For each queried service, the age of the latest check that one of its backends passed, from the check's start,
     /// in milliseconds rounded up. `None` if the peer reaches no backend of the service.
     pub answered_ms: Vec<Option<u64>>,
-    /// The services with no backend that the peer reaches, at most [`MAX_NAMED`].
+    /// The services with no backend that the peer reaches, at most 64.
     pub lacks: Vec<ServiceKey>,
     /// The `lacks` list is truncated.
     pub lacks_more: bool,
 }
 
-/// A peer's reply to a query.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerReply {
-    /// The peer reported what it serves.
-    Serves(Serves),
-    /// The peer's version does not support the query. It is only known to own flows.
-    Unknown,
-}
-
-impl PeerReply {
-    /// Returns true if the peer serves everything that this member does, and more.
-    pub fn is_better(&self, outage: &Outage, query: &Query) -> bool {
-        match self {
-            // A member that forwards nothing loses nothing by yielding.
-            Self::Unknown => outage.blocked,
-            Self::Serves(theirs) => {
-                let has_ours = outage.all
-                    || outage.blocked
-                    || !theirs.lacks_more && theirs.lacks.iter().all(|key| outage.services.contains_key(key));
-                // Only a check that passed after our outage began counts. Otherwise the backend may have died since.
-                let mut proofs = query.services.iter().zip(&theirs.answered_ms);
-                let has_more = proofs.any(|(key, answered)| match (outage.services.get(key), answered) {
-                    (Some(since), Some(ago)) => {
-                        query.at.saturating_duration_since(*since) > Duration::from_millis(*ago)
-                    }
-                    _ => false,
-                });
-                !theirs.blocked && has_ours && (outage.blocked || has_more)
-            }
-        }
-    }
+/// Returns true if a peer's reply shows that it serves everything that this member does, and more.
+fn is_better(reply: &Result<Serves, NoReply>, outage: &Outage, query: &Query) -> bool {
+    let theirs = match reply {
+        Ok(theirs) => theirs,
+        // An old peer is only known to own flows. A member that forwards nothing loses nothing by yielding to it.
+        Err(NoReply::Unsupported) => return outage.blocked,
+        Err(NoReply::Silent(_)) => return false,
+    };
+    let has_ours = outage.all
+        || outage.blocked
+        || !theirs.lacks_more && theirs.lacks.iter().all(|key| outage.services.contains_key(key));
+    // Only a check that passed after our outage began counts. Otherwise the backend may have died since.
+    let mut proofs = query.services.iter().zip(&theirs.answered_ms);
+    let has_more = proofs.any(|(key, answered)| match (outage.services.get(key), answered) {
+        (Some(since), Some(ago)) => query.at.saturating_duration_since(*since) > Duration::from_millis(*ago),
+        _ => false,
+    });
+    !theirs.blocked && has_ours && (outage.blocked || has_more)
 }
 
 /// The state machine of self-demotion, as in the diagram above.
@@ -125,7 +216,7 @@ pub enum DemotionState {
 impl DemotionState {
     /// Returns the next state. `better` is a peer that serves more, and `others` is true if any other member owns flows.
     #[must_use]
-    pub fn next(self, now: Instant, better: Option<MemberId>, others: bool) -> Self {
+    fn next(self, now: Instant, better: Option<MemberId>, others: bool) -> Self {
         match (self, better) {
             _ if !others => Self::Serving,
             (_, Some(better)) => Self::Demoted { better, recovering_since: None },
@@ -151,98 +242,4 @@ impl DemotionState {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn key(port: u16) -> ServiceKey {
-        ServiceKey { address: [192, 0, 2, 1].into(), port, protocol: 6 }
-    }
-
-    /// Returns an outage of these services that began ten seconds ago.
-    fn outage(now: Instant, ports: &[u16], all: bool) -> Outage {
-        let since = now - Duration::from_secs(10);
-        Outage { blocked: false, services: ports.iter().map(|port| (key(*port), since)).collect(), all }
-    }
-
-    fn serves(answered_ms: &[Option<u64>], lacks: &[u16]) -> Serves {
-        Serves {
-            blocked: false,
-            answered_ms: answered_ms.to_vec(),
-            lacks: lacks.iter().map(|port| key(*port)).collect(),
-            lacks_more: false,
-        }
-    }
-
-    fn better(answer: Serves, outage: &Outage, now: Instant) -> bool {
-        PeerReply::Serves(answer).is_better(outage, &outage.query(now))
-    }
-
-    #[test]
-    fn peer_is_better_only_if_it_serves_a_strict_superset() {
-        let now = crate::test_epoch() + Duration::from_secs(100);
-        let ours = outage(now, &[80], false);
-        assert!(better(serves(&[Some(500)], &[]), &ours, now));
-        assert!(!better(serves(&[None], &[80]), &ours, now), "the backend is dead for both");
-        assert!(!better(serves(&[Some(500)], &[443]), &ours, now), "each serves what the other lacks");
-        assert!(!better(Serves { lacks_more: true, ..serves(&[Some(500)], &[]) }, &ours, now));
-        assert!(!better(Serves { blocked: true, ..serves(&[Some(500)], &[]) }, &ours, now));
-        // A member that serves nothing loses nothing by yielding.
-        assert!(better(serves(&[Some(500)], &[443]), &outage(now, &[80], true), now));
-    }
-
-    #[test]
-    fn recently_dead_backend_causes_no_demotion() {
-        let now = crate::test_epoch() + Duration::from_secs(100);
-        let ours = outage(now, &[80], true);
-        assert!(!better(serves(&[Some(10_500)], &[]), &ours, now));
-        assert!(better(serves(&[Some(9_500)], &[]), &ours, now), "it has answered since");
-    }
-
-    #[test]
-    fn blocked_member_yields_to_unblocked_peer_of_any_version() {
-        let now = crate::test_epoch() + Duration::from_secs(100);
-        let blocked = Outage { blocked: true, ..outage(now, &[], false) };
-        assert!(better(serves(&[], &[80]), &blocked, now));
-        assert!(!better(Serves { blocked: true, ..serves(&[], &[]) }, &blocked, now));
-        assert!(PeerReply::Unknown.is_better(&blocked, &blocked.query(now)));
-        let ours = outage(now, &[80], true);
-        assert!(!PeerReply::Unknown.is_better(&ours, &ours.query(now)), "nothing shows that it is");
-    }
-
-    #[test]
-    fn two_members_never_yield_to_each_other() {
-        let now = crate::test_epoch() + Duration::from_secs(100);
-        let sets: [&[u16]; 5] = [&[], &[1], &[2], &[1, 2], &[1, 2, 3]];
-        let answer = |own: &[u16], blocked, query: &[ServiceKey]| Serves {
-            blocked,
-            answered_ms: query.iter().map(|key| (!own.contains(&key.port)).then_some(0)).collect(),
-            lacks: own.iter().map(|port| key(*port)).collect(),
-            lacks_more: false,
-        };
-        for (a, b) in sets.iter().flat_map(|a| sets.iter().map(move |b| (a, b))) {
-            for (a_blocked, b_blocked) in [(false, false), (false, true), (true, false), (true, true)] {
-                let of = |ports: &[u16], blocked| Outage { blocked, ..outage(now, ports, ports.len() == 3) };
-                let (ours, theirs) = (of(a, a_blocked), of(b, b_blocked));
-                let a_yields = better(answer(b, b_blocked, &ours.query(now).services), &ours, now);
-                let b_yields = better(answer(a, a_blocked, &theirs.query(now).services), &theirs, now);
-                assert!(!(a_yields && b_yields), "{a:?} {a_blocked} {b:?} {b_blocked}");
-            }
-        }
-    }
-
-    #[test]
-    fn member_is_restored_after_the_delay_or_when_alone() {
-        let now = crate::test_epoch();
-        let other = MemberId(2);
-        let demoted = DemotionState::Serving.next(now, Some(other), true);
-        assert_eq!((demoted.weight(100), DemotionState::Serving.weight(100)), (0, 100));
-        let waits = demoted.next(now, None, true);
-        assert_eq!(waits.next(now + RECOVERY_DELAY / 2, None, true).weight(100), 0);
-        assert_eq!(waits.next(now + RECOVERY_DELAY, None, true), DemotionState::Serving);
-        // The fault returns, which restarts the delay.
-        let again =
-            waits.next(now + RECOVERY_DELAY / 2, Some(other), true).next(now + RECOVERY_DELAY, None, true);
-        assert_eq!(again.weight(100), 0);
-        assert_eq!(demoted.next(now, Some(other), false), DemotionState::Serving);
-    }
-}
+mod tests;

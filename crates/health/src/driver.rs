@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use phalanx_config::{CheckKey, CheckTarget, Config};
+use phalanx_config::{CheckKey, CheckTarget, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::Notices;
@@ -92,10 +92,11 @@ pub struct HealthDriver {
 }
 
 impl HealthDriver {
-    /// Starts the checks. Each backend is in use until it rejects a check or times out `fall` times in a row.
+    /// Starts the checks, with `address` as their source. Each backend is in use until it rejects a check or times out `fall` times in a row.
     /// Local problems that prevent checks are reported in `notices`.
     pub fn start(
-        config: &Config,
+        address: IpAddr,
+        services: &[ServiceSpec],
         sender: Arc<dyn ProbeSender>,
         changes: mpsc::UnboundedSender<HealthChange>,
         notices: Notices,
@@ -103,7 +104,7 @@ impl HealthDriver {
         let mut driver = Self {
             sender,
             changes,
-            address: config.member.address,
+            address,
             local_errors: Arc::new(LocalErrorReporter::new(notices)),
             ports: Arc::default(),
             schedule: Arc::new(Schedule::new(tokio::time::Instant::now())),
@@ -115,7 +116,7 @@ impl HealthDriver {
             board: HealthStatusHandle::default(),
             thread: None,
         };
-        driver.apply(config, true)?;
+        driver.apply(services, true)?;
         Ok(driver)
     }
 
@@ -126,14 +127,14 @@ impl HealthDriver {
     }
 
     /// Applies a new configuration. Unchanged checks keep running. After an error nothing has changed.
-    pub fn reload(&mut self, config: &Config) -> Result<(), HealthError> {
-        self.apply(config, false)
+    pub fn reload(&mut self, services: &[ServiceSpec]) -> Result<(), HealthError> {
+        self.apply(services, false)
     }
 
     /// Returns the health that each checked backend would have after [`Self::reload`].
-    pub fn health_after_reload(&self, config: &Config) -> Vec<(ServiceKey, BackendId, Health)> {
+    pub fn health_after_reload(&self, services: &[ServiceSpec]) -> Vec<(ServiceKey, BackendId, Health)> {
         let health = |target: Target| (target.id.0, target.id.1, self.status_after_reload(&target).health());
-        targets(config).map(health).collect()
+        targets(services).map(health).collect()
     }
 
     /// Returns the health of each checked backend.
@@ -142,8 +143,8 @@ impl HealthDriver {
     }
 
     /// Does the part of [`Self::reload`] that can fail, without changing any check.
-    pub fn prepare(&mut self, config: &Config) -> Result<(), HealthError> {
-        if self.thread.is_none() && targets(config).next().is_some() {
+    pub fn prepare(&mut self, services: &[ServiceSpec]) -> Result<(), HealthError> {
+        if self.thread.is_none() && targets(services).next().is_some() {
             let sockets = tap::open().map_err(HealthError::Sockets)?;
             self.thread =
                 Some(CheckThread::start(sockets, Arc::clone(&self.ports)).map_err(HealthError::Thread)?);
@@ -161,11 +162,11 @@ impl HealthDriver {
         self.board.clone()
     }
 
-    fn apply(&mut self, config: &Config, is_start: bool) -> Result<(), HealthError> {
-        self.prepare(config)?;
+    fn apply(&mut self, services: &[ServiceSpec], is_start: bool) -> Result<(), HealthError> {
+        self.prepare(services)?;
         let (mut tracked, mut board) = (HashMap::new(), Vec::new());
         let mut checks: HashMap<Arc<CheckKey>, Vec<Subscriber>> = HashMap::new();
-        for target in targets(config) {
+        for target in targets(services) {
             let status = match self.tracked.get(&target.id) {
                 Some(old) if *old.key == target.key => Arc::clone(&old.status),
                 _ if is_start => {
@@ -193,8 +194,7 @@ impl HealthDriver {
             }
         }
         self.board.0.store(Arc::new(board));
-        self.unchecked = config
-            .services
+        self.unchecked = services
             .iter()
             .flat_map(|service| {
                 let unchecked =
@@ -283,8 +283,8 @@ impl std::fmt::Debug for HealthDriver {
 }
 
 /// Lists the backends that have a health check.
-fn targets(config: &Config) -> impl Iterator<Item = Target> {
-    config.services.iter().flat_map(|service| {
+fn targets(services: &[ServiceSpec]) -> impl Iterator<Item = Target> {
+    services.iter().flat_map(|service| {
         service.backends.iter().filter_map(|backend| {
             let (health, key) = (service.health_of(backend)?, service.check_key(backend)?);
             let thresholds = Thresholds { rise: health.rise, fall: health.fall };

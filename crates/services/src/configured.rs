@@ -75,7 +75,7 @@ impl Configured {
 
     /// Returns the services with the active overrides applied. Kubernetes services also drain the nodes of the members
     /// with the addresses `lost`.
-    pub fn effective(&self, overrides: &Overrides, now: Instant, lost: &[IpAddr]) -> Vec<ServiceSpec> {
+    pub(crate) fn effective(&self, overrides: &Overrides, now: Instant, lost: &[IpAddr]) -> Vec<ServiceSpec> {
         let mut services = with_overrides(overrides, now, &self.services);
         self.kubernetes.drain_lost_nodes(&mut services[self.first_of_kubernetes..], lost);
         services

@@ -15,6 +15,7 @@ mod configured;
 mod difference;
 mod driver;
 mod edit;
+mod effective;
 mod handle;
 mod kubernetes;
 mod lag;
@@ -25,6 +26,7 @@ mod store;
 
 pub use configured::{Configured, format_value};
 pub use driver::{CatalogDriver, Daemon};
+pub use effective::Effective;
 pub use handle::CatalogHandle;
 pub use kubernetes::KubernetesServices;
 pub use override_store::OverrideStore;

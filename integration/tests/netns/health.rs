@@ -12,7 +12,7 @@ use phalanx_config::keys::KeyFileError;
 use phalanx_config::{ClusterKey, Config, Environment, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
-use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, ProbeSender};
+use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, HealthError, ProbeSender};
 use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
 use phalanx_status::Notices;
 use tokio::sync::mpsc;
@@ -189,6 +189,14 @@ async fn next(changes: &mut mpsc::UnboundedReceiver<HealthChange>) -> HealthChan
     }
 }
 
+fn start_checks(
+    config: &Config,
+    link: Arc<dyn ProbeSender>,
+    changes: mpsc::UnboundedSender<HealthChange>,
+) -> Result<HealthDriver, HealthError> {
+    HealthDriver::start(config.member.address, &config.services, link, changes, Notices::default())
+}
+
 fn is_healthy(check: &BackendCheck) -> bool {
     check.health() == Health::Healthy
 }
@@ -201,13 +209,8 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
     in_runtime(&member, async || {
         let http = "kind = \"http\"\npath = \"/up\"";
         let (sender, mut changes) = mpsc::unbounded_channel();
-        let mut driver = HealthDriver::start(
-            &config(&["10.0.0.2", "10.0.0.3"], http),
-            link("10.0.0.2"),
-            sender,
-            Notices::default(),
-        )
-        .expect("start");
+        let mut driver =
+            start_checks(&config(&["10.0.0.2", "10.0.0.3"], http), link("10.0.0.2"), sender).expect("start");
 
         // 10.0.0.3 receives no probes and becomes unhealthy. 10.0.0.2 stays healthy, so it causes no change.
         let change = next(&mut changes).await;
@@ -227,7 +230,7 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
         assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.2"), true), "{change:?}");
 
         // A reload with a different check keeps the backend in use, and forgets removed backends.
-        driver.reload(&config(&["10.0.0.2"], "kind = \"tcp\"")).expect("reload");
+        driver.reload(&config(&["10.0.0.2"], "kind = \"tcp\"").services).expect("reload");
         let statuses = driver.statuses();
         assert_eq!(statuses.len(), 1);
         assert_eq!(statuses[0].health(), Health::Unknown { in_use: true });
@@ -240,7 +243,7 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
 async fn assert_only_dead_backend_fails() {
     let (sender, mut changes) = mpsc::unbounded_channel();
     let config = config(&["10.0.0.2", "10.0.0.3"], "kind = \"tcp\"");
-    let start = || HealthDriver::start(&config, link("10.0.0.2"), sender.clone(), Notices::default());
+    let start = || start_checks(&config, link("10.0.0.2"), sender.clone());
     // Two members on one host must not interfere with each other.
     let drivers = [start().expect("start"), start().expect("start")];
     for _ in &drivers {
@@ -272,16 +275,15 @@ fn udp_service_is_checked_on_a_tcp_port() {
     in_runtime(&member, async || {
         let dns = "port = 53\nprotocol = \"udp\"";
         let (sender, _changes) = mpsc::unbounded_channel();
-        let mut driver = HealthDriver::start(
+        let mut driver = start_checks(
             &config_of(dns, &["10.0.0.2"], "kind = \"http\"\nport = 80"),
             link("10.0.0.2"),
             sender,
-            Notices::default(),
         )
         .expect("start");
         until(|| driver.statuses()[0].good >= 2).await;
         // No server listens on port 81.
-        driver.reload(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81")).expect("reload");
+        driver.reload(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81").services).expect("reload");
         until(|| driver.statuses()[0].last_bad.contains("refused")).await;
     });
 }
@@ -299,8 +301,7 @@ fn services_share_a_check_only_on_the_same_vip() {
                 config.services.push(ServiceSpec { address: ip(vip), ..web.clone().with_port(port) });
             }
             let (link, (sender, _changes)) = (link("10.0.0.2"), mpsc::unbounded_channel());
-            let driver =
-                HealthDriver::start(&config, link.clone(), sender, Notices::default()).expect("start");
+            let driver = start_checks(&config, link.clone(), sender).expect("start");
             let board = driver.board();
             until(|| board.statuses().iter().all(|check| check.good + check.bad >= 10)).await;
             drop(driver);
@@ -352,11 +353,9 @@ fn https_check_sends_sni() {
         let (sender, _changes) = mpsc::unbounded_channel();
         let kind = |host: &str| format!("kind = \"https\"\nport = 443\nhost = \"{host}\"");
         let config = |host: &str| config(&["10.0.0.2"], &kind(host));
-        let mut driver =
-            HealthDriver::start(&config("www.example.org"), link("10.0.0.2"), sender, Notices::default())
-                .expect("start");
+        let mut driver = start_checks(&config("www.example.org"), link("10.0.0.2"), sender).expect("start");
         until(|| driver.statuses()[0].good >= 2).await;
-        driver.reload(&config("other.example.org")).expect("reload");
+        driver.reload(&config("other.example.org").services).expect("reload");
         until(|| driver.statuses()[0].last_bad == "status 404 instead of 200").await;
     });
 }

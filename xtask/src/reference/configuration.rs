@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
-use phalanx_config::RELOADABLE;
+use phalanx_config::is_reloadable;
 
 use super::doc_comments::{Item, items, split_label};
 use super::markdown::code_list;
@@ -120,7 +120,7 @@ fn entry(header: &str, item: &Item, path: &str, probe: &Probe) -> Result<String,
             return Err(format!("end the doc comment with \"Default: {default}.\""));
         }
     };
-    let reloads = path.starts_with("service.") || RELOADABLE.contains(&path);
+    let reloads = is_reloadable(path);
     let mut entry = format!("### `{header} {}`\n\n- Value: {value}\n- {default}\n", item.names.join("`, `"));
     entry += match (is_cluster_wide, reloads) {
         (true, _) => "- Cluster-wide; a change needs a restart\n",

@@ -275,7 +275,9 @@ fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
         let backend = if lines.contains("backend") { "" } else { "backend = [{ address = \"10.0.2.21\" }]" };
         good(&file(&[&format!("{lines}\n{backend}")]))
     };
-    let digests = |config: &Config| [config.shared_settings().services.0, config.cluster_digests().backends];
+    let digests = |config: &Config| {
+        [config.shared_settings(&config.services).services.0, config.cluster_digests().backends]
+    };
     let mut seen = Vec::new();
     for (lines, feature) in [
         ("affinity = \"none\"", None),
@@ -313,7 +315,7 @@ fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
 fn digests_without_new_settings_are_those_of_the_last_release() {
     let digests = |text: &str| {
         let config = good(text);
-        (config.shared_settings().services.0, config.cluster_digests().backends)
+        (config.shared_settings(&config.services).services.0, config.cluster_digests().backends)
     };
     assert_eq!(digests(SMALL), (0xe801_a76d_e753_0904, 0x255f_98f8_1370_850b));
     assert_eq!(

@@ -1,6 +1,6 @@
 use std::time::Instant;
 
-use phalanx_config::{BackendSpec, OnFailure, ServiceSpec};
+use phalanx_config::{BackendSpec, Config, OnFailure};
 use phalanx_testkit::config::{checked, small};
 
 use super::*;
@@ -18,8 +18,15 @@ impl ProbeSender for Nowhere {
 
 /// Starts a driver without checks. The tests never yield to the runtime, so no check runs.
 fn start() -> HealthDriver {
-    HealthDriver::start(&small(""), Arc::new(Nowhere), mpsc::unbounded_channel().0, Notices::default())
-        .unwrap()
+    let file = small("");
+    HealthDriver::start(
+        file.member.address,
+        &file.services,
+        Arc::new(Nowhere),
+        mpsc::unbounded_channel().0,
+        Notices::default(),
+    )
+    .unwrap()
 }
 
 /// Reloads, and returns the health of the checked backends, which must be as predicted.
@@ -27,8 +34,8 @@ fn reload(driver: &mut HealthDriver, config: &Config) -> Vec<Health> {
     // With a thread in place, `prepare` opens no packet socket, which would need privileges.
     driver.thread.get_or_insert_with(CheckThread::current);
     let predicted: Vec<Health> =
-        driver.health_after_reload(config).into_iter().map(|(.., health)| health).collect();
-    driver.reload(config).unwrap();
+        driver.health_after_reload(&config.services).into_iter().map(|(.., health)| health).collect();
+    driver.reload(&config.services).unwrap();
     assert_eq!(driver.statuses().iter().map(BackendCheck::health).collect::<Vec<_>>(), predicted);
     predicted
 }

@@ -1,178 +1,124 @@
-//! The control task: drives [`phalanx_control::Control`] with events from membership, peers, health checks and the
-//! operator.
+//! The control task: passes inputs to the parts that own the member's state, and their outputs on to each other.
 //!
 //! ```text
-//!   MembershipEvent ─┐                        ┌─► forwarder: plans, tables (by the core itself)
-//!   PeerEvent ───────┼─► ControlDriver ───────┤
-//!   HealthChange ────┤   (one task) owns      ├─► Peers: frames
-//!   Request ─────────┘   the Control core     └─► next hops, membership, status
+//!   MembershipEvent ─┐                       ┌─ Control, Rebuilds, Backends ─► forwarder, next hops
+//!   PeerEvent ───────┤                       ├─ OverrideDriver, Reachability, Leave ─► peers, membership
+//!   HealthChange ────┼─► ControlDriver ◄────►├─ Advertising ─► ARP, NDP, routes
+//!   Request ─────────┤    (one task)         └─ EventLog, Monitors ─► log, notices, status
+//!   Finished ────────┘
 //! ```
+//! This file decides nothing. Each part is a type in a module below it, and none of them knows the driver.
+//!
 //! All channels are unbounded. Their senders are either infrequent (views, health changes) or limited by the
 //! replicator's windows (frames). Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_control::Control;
+use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
+use phalanx_config::Config;
+use phalanx_control::leave_sequence::LeaveStep;
+use phalanx_control::nat_reply_exchange::NatReplyExchange;
+use phalanx_control::overrides::OverrideRequest;
+use phalanx_control::peer_replies::{Replies, live_peers};
+use phalanx_control::{Control, Event as ControlEvent};
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::Forwarder;
-use phalanx_membership::{Metadata, View};
+use phalanx_host::NextHopDriver;
+use phalanx_membership::{Digest, Event as MemberEvent, MemberState, Metadata, View};
+use phalanx_services::{CatalogHandle, Effective};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::operator_request::{FlowFacts, Reply, Request};
-use super::peer_rpc::{HeldFlow, PeerRequest, answer};
-use super::peers::{Link, Peer, PeerEvent, Peers};
+use super::peer_rpc::{self, HeldFlow, Incoming, Opaque, OverridesReply};
+use super::peers::PeerEvent;
 use super::restart_checkpoint;
-use super::state_snapshot::{DaemonState, DriverCounters};
-use phalanx_advertise::L2Announcer;
-use phalanx_advertise::{Routes, WITHDRAWN_FOR};
-use phalanx_config::{Config, ServiceSpec};
-use phalanx_health::{HealthChange, HealthDriver, HealthTable};
-use phalanx_host::NextHopDriver;
-use phalanx_services::{CatalogHandle, Configured, OverrideStore};
-use phalanx_status::{OverloadMonitor, SynFloodMonitor, TableFullMonitor};
+use super::state_snapshot::{DaemonState, Status};
+use super::status::Source;
 
 mod actions;
-mod advertising;
-mod backends;
-mod events;
+pub(super) mod advertising;
+pub(super) mod backends;
+pub(super) mod events;
 mod explain;
+pub(super) mod inboxes;
+pub(super) mod leave;
+pub(super) mod links;
 mod name_lookup;
-mod nat_replies;
-mod overrides;
-mod reachability;
-mod rebuild;
+pub(super) mod overrides;
+pub(super) mod reachability;
+pub(super) mod rebuild;
 mod reload;
-mod report;
+pub(super) mod report;
 mod resets;
 
-pub use backends::services;
-use overrides::OverrideSync;
+use actions::Actions;
+use advertising::Advertising;
+use backends::{Backends, Selection};
+use events::EventLog;
+use inboxes::{Finished, Inboxes, with_waiting};
+use leave::Leave;
+use links::Links;
+use overrides::{Confirmation, OverrideDriver};
 use reachability::Reachability;
-use reload::NewSource;
+use rebuild::{Rebuild, Rebuilds};
+use reload::{NewSource, Reload};
+use report::Monitors;
 
 /// The refresh intervals of the admin API's status and of the gossiped metadata.
 const STATUS_EVERY: Duration = Duration::from_millis(250);
 const METADATA_EVERY: Duration = Duration::from_secs(1);
 
-/// Frames for a peer are sent without waiting for the rest of the flush once they have this size.
-const JOINED_BYTES: usize = 16 << 10;
+/// The most events from peers that are handled before the timers get a turn.
+const PEER_EVENT_BATCH: usize = 256;
 
-/// The reason why the control task ended.
+/// The reason why the daemon exited.
 #[derive(Debug)]
-pub enum End {
-    /// The member left the cluster.
+pub enum Ended {
+    /// The member left the cluster on request.
     Left,
-    /// The cluster refused this member, for the given reason.
+    /// The cluster refused the member. The message gives the cause and the remedy. The exit status is 2.
     Refused(String),
 }
 
 /// Everything the control task owns.
-pub struct ControlDriver {
-    /// The effective configuration, with overrides applied.
-    pub config: Config,
-    /// The values of the configuration file and the catalog, without overrides.
-    pub configured: Arc<Configured>,
-    /// The service catalog.
-    pub catalog: CatalogHandle,
-    /// Writes the overrides to the state directory.
-    pub override_store: OverrideStore,
-    /// The sans-io control logic.
-    pub core: Control,
-    /// The forwarder, which handles the packets.
-    pub forwarder: Arc<dyn Forwarder>,
-    /// Resolves the next hops to members and backends.
-    pub next_hops: NextHopDriver,
-    /// The QUIC connections to other members.
-    pub peers: Peers,
-    /// Runs the gossip protocol that tracks the cluster's members.
-    pub membership: MembershipDriver,
+pub(super) struct ControlDriver {
+    /// The configuration file, as far as reloads have put it in force.
+    pub(super) file: Arc<Config>,
+    pub(super) effective: Effective,
+    pub(super) core: Control,
+    pub(super) forwarder: Arc<dyn Forwarder>,
+    pub(super) next_hops: NextHopDriver,
+    pub(super) links: Links,
+    pub(super) membership: MembershipDriver,
     /// The metadata that this member gossips about itself.
-    pub metadata: Metadata,
+    pub(super) metadata: Metadata,
+    pub(super) catalog: CatalogHandle,
     /// The state shared with the admin API.
-    pub shared: Arc<DaemonState>,
+    pub(super) shared: Arc<DaemonState>,
     /// Answers the peers that count connections.
-    pub source: Arc<super::status::Source>,
-    /// Runs the backend health checks.
-    pub checks: HealthDriver,
-    /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
-    pub routes: Option<Routes>,
-    /// The ARP and NDP responder for the VIPs, if `member.answer_arp` is set.
-    pub l2_announcer: Option<L2Announcer>,
-    /// The health of the backends.
-    pub health: Arc<HealthTable>,
-    /// The control task's private state.
-    pub state: State,
-}
-
-/// The private state of the control task.
-#[derive(Default)]
-pub struct State {
-    links: HashMap<MemberId, Link>,
-    /// Recent warnings, and when each last occurred.
-    warnings: BTreeMap<String, Instant>,
-    /// Problems that the view currently shows, by notice topic, and when each began.
-    view_problems: BTreeMap<String, Instant>,
-    /// When the services from Kubernetes last changed.
-    kubernetes_changed_at: Option<Instant>,
-    /// The restart checkpoint that was last stored with the forwarder's flow table.
-    checkpoint: Vec<u8>,
-    counters: DriverCounters,
-    reach: Reachability,
-    /// The members that failed without leaving gracefully, each with the time at which gossip confirmed it dead.
-    lost: BTreeMap<MemberId, Instant>,
-    /// When each peer's refusal of records was last logged.
-    peer_full_logged: HashMap<MemberId, Instant>,
-    /// The addresses of all members seen, including those that are gone.
-    addresses: HashMap<MemberId, IpAddr>,
-    /// A backend in use has passed its first check, which `health` does not show yet.
-    is_health_stale: bool,
-    /// The names under which services are reported as failing open.
-    fail_open_reported: HashMap<phalanx_forwarder::ServiceKey, String>,
-    /// The names of the services that have a warning because they use their spares.
-    spares_reported: BTreeSet<String>,
-    resets: resets::Resets,
-    nat_replies: nat_replies::NatReplies,
-    rebuilds: rebuild::Rebuilds,
-    /// A copy of the services for other tasks. A reload or an override clears it.
-    shared_services: Option<Arc<Vec<ServiceSpec>>>,
-    table_full: TableFullMonitor,
-    syn_flood: SynFloodMonitor,
-    overload: OverloadMonitor,
-    /// When to begin leaving. It is set when the VIPs are withdrawn.
-    leaves_at: Option<Instant>,
-    /// The VIPs that no other member could advertise when this one withdrew them.
-    abandoned_vips: BTreeSet<IpAddr>,
-    /// The admin API clients that wait for the result of this member's graceful leave.
-    leave_waiters: Vec<Reply>,
-    exchange: OverrideSync,
-}
-
-/// The channels the control task listens on.
-pub struct Inboxes {
-    /// Events from the membership driver.
-    pub membership: mpsc::UnboundedReceiver<MembershipEvent>,
-    /// Messages and connection events from other members.
-    pub peers: mpsc::UnboundedReceiver<PeerEvent>,
-    /// Changes in the backends' health.
-    pub health: mpsc::UnboundedReceiver<HealthChange>,
-    /// Requests from the operator.
-    pub requests: mpsc::UnboundedReceiver<Request>,
+    pub(super) source: Arc<Source>,
+    pub(super) overrides: OverrideDriver,
+    pub(super) backends: Backends,
+    pub(super) rebuilds: Rebuilds,
+    pub(super) reachability: Reachability,
+    pub(super) advertising: Advertising,
+    pub(super) nat_replies: NatReplyExchange,
+    pub(super) leave: Leave,
+    pub(super) log: EventLog,
+    pub(super) monitors: Monitors,
+    pub(super) checkpoint: restart_checkpoint::Writer,
+    pub(super) finished: mpsc::UnboundedSender<Finished>,
 }
 
 impl ControlDriver {
     /// Runs until the member has left or is refused. `clock` is the runtime that the calling thread drives.
-    pub async fn run(mut self, mut inboxes: Inboxes, clock: &Handle) -> End {
-        let (reply_sender, mut replies) = mpsc::unbounded_channel();
-        let mut status_at = Instant::now();
-        let mut metadata_at = Instant::now();
-        // The advertiser must know the backends before the first view can make this member active.
-        self.update_advertiser(status_at);
+    pub(super) async fn run(mut self, mut inboxes: Inboxes, clock: &Handle) -> Ended {
         let mut ran_at = Instant::now();
+        let (mut status_at, mut metadata_at) = (ran_at, ran_at);
+        self.start(ran_at);
         loop {
             let sleep = {
                 let _clock = clock.enter();
@@ -180,19 +126,13 @@ impl ControlDriver {
             };
             tokio::select! {
                 Some(event) = inboxes.membership.recv() => {
-                    if let Some(end) = self.handle_membership(event, &reply_sender) {
-                        return self.end(end).await;
+                    if let Some(ended) = self.handle_membership(event) {
+                        return self.end(ended).await;
                     }
                 }
                 Some(event) = inboxes.peers.recv() => {
-                    self.handle_peer(event);
                     // Frames arrive in bursts. Batching lets one round of the replicator serve many of them.
-                    for _ in 0..256 {
-                        match inboxes.peers.try_recv() {
-                            Ok(event) => self.handle_peer(event),
-                            Err(_) => break,
-                        }
-                    }
+                    with_waiting(event, &mut inboxes.peers).take(PEER_EVENT_BATCH).for_each(|event| self.handle_peer(event));
                     // The forwarder's events are cheaper in one batch per poll interval.
                     let now = Instant::now();
                     if now < ran_at + self.core.poll_interval() {
@@ -200,12 +140,13 @@ impl ControlDriver {
                         continue;
                     }
                 }
-                Some(reply) = replies.recv() => self.membership.command(Command::PushPullReply(reply)),
-                Some(change) = inboxes.health.recv() => self.handle_health(change, &mut inboxes.health),
-                Some(replies) = self.state.resets.inbox.recv() => self.handle_votes(&replies),
-                Some(answers) = self.state.exchange.inbox.recv() => self.handle_sync_results(answers),
-                Some(Ok(rebuild)) = self.state.rebuilds.running.join_next() => self.finish_rebuild(rebuild),
-                Some(Ok(list)) = self.state.nat_replies.requests.join_next() => self.handle_nat_replies(list),
+                Some(change) = inboxes.health.recv() => {
+                    // The tables are rebuilt once when many backends fail together.
+                    if self.backends.handle_changes(with_waiting(change, &mut inboxes.health)) {
+                        self.update_backends();
+                    }
+                }
+                Some(finished) = inboxes.finished.recv() => self.handle_finished(finished),
                 () = self.catalog.changed() => self.publish_metadata(),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
                 () = sleep => {}
@@ -217,12 +158,14 @@ impl ControlDriver {
             self.core.handle_timeout(now);
             ran_at = now;
             self.drain(now);
-            if self.state.leaves_at.is_some_and(|at| at <= now) {
-                self.begin_leave();
-            }
+            let steps = self.leave.sequence.handle_timeout(now);
+            self.take_leave_steps(steps);
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
-                self.poll_health(now);
+                if self.backends.has_deferred_changes() {
+                    self.update_backends();
+                }
+                self.query_votes(now);
                 self.update_reachability(now);
                 self.exchange_nat_replies(now);
                 self.publish_status(now);
@@ -231,223 +174,565 @@ impl ControlDriver {
             if metadata_at <= now {
                 metadata_at = now + METADATA_EVERY;
                 self.publish_metadata();
-                self.check_paths(now);
-                self.report_view_problems(now);
-                self.forget_lost(now);
-                self.poll_overrides(now);
+                report::check_paths(now, &self.file, &self.links, &mut self.log);
+                self.monitors.check_view(
+                    now,
+                    self.core.view(),
+                    &self.metadata,
+                    &self.shared.advertiser.current(),
+                );
+                if self.log.forget_lost(now) {
+                    self.update_lost_nodes();
+                }
+                self.overrides.exchange.handle_timeout(now);
             }
         }
     }
 
-    async fn end(mut self, end: End) -> End {
-        let broken = self.count_broken_on_exit();
-        self.peers.shutdown().await;
+    /// Installs this process's first selection of backends, before the first view can make the member active.
+    fn start(&mut self, now: Instant) {
+        self.overrides.name_services(&self.effective.services);
+        let selection = self.backends.select(&self.file, &self.effective.services);
+        self.core.set_usable(now, &selection.usable);
+        self.apply_backends(selection);
+        // This prepares the tables of the other sites.
+        self.update_backends();
+        self.update_advertising(now);
+    }
+
+    async fn end(self, ended: Ended) -> Ended {
+        let broken = self.leave.count_broken(&self.file, &self.core, &*self.forwarder);
+        self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
-        if matches!(end, End::Left) {
-            phalanx_host::drop_after_leave::install_drop_filter(
-                &self.config,
-                &self.core.planner().plan(),
-                self.next_hops.l2_peers(),
+        if matches!(ended, Ended::Left) {
+            let (plan, local) = (self.core.planner().plan(), self.file.member.id);
+            phalanx_host::drop_after_leave::install_drop_filter(&self.file, &plan, self.next_hops.l2_peers());
+            self.leave.notify_waiters(
+                &self.log.name_of(local),
+                leave::has_successor(self.core.view(), local),
+                broken,
             );
-            self.notify_leave_waiters(broken);
         }
-        end
+        ended
     }
 
-    // Handling of membership events.
+    // Inputs.
 
-    fn handle_membership(
-        &mut self,
-        event: MembershipEvent,
-        replies: &mpsc::UnboundedSender<Vec<u8>>,
-    ) -> Option<End> {
+    fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
             MembershipEvent::View(view) => self.handle_view(view),
-            MembershipEvent::PushPull(with, request) => {
-                let (peers, replies) = (self.peers.clone(), replies.clone());
-                tokio::spawn(async move {
-                    let Ok(body) = postcard::to_stdvec(&PeerRequest::PushPull(request)) else { return };
-                    match peers.request(with, &body).await {
-                        Ok(reply) => drop(replies.send(reply)),
-                        Err(error) => {
-                            tracing::debug!(%with, error = format!("{error:#}"), "push-pull request failed")
-                        }
-                    }
-                });
+            MembershipEvent::PushPull(with, state) => {
+                self.ask(vec![with], peer_rpc::PushPull(state), Finished::PushPull)
             }
             MembershipEvent::Counters(counters, echoes_lost) => {
-                self.state.counters.membership = counters;
-                self.state.counters.echoes_lost = echoes_lost.into_iter().collect();
+                self.log.counters.membership = counters;
+                self.log.counters.echoes_lost = echoes_lost.into_iter().collect();
             }
             MembershipEvent::ClockSet(wall_ms) => self.core.raise_clock(Instant::now(), wall_ms),
-            MembershipEvent::Event(event) => return self.handle_member_event(event),
+            MembershipEvent::Event(MemberEvent::Refused { by, reason }) => {
+                return Some(Ended::Refused(reason.message(by)));
+            }
+            MembershipEvent::Event(MemberEvent::Left) => return Some(Ended::Left),
+            MembershipEvent::Event(event) => {
+                if matches!(event, MemberEvent::ProbesUnanswered) {
+                    self.core.handle_isolation(Instant::now());
+                }
+                if self.log.handle_member_event(event) {
+                    self.update_lost_nodes();
+                }
+            }
         }
         None
     }
 
     fn handle_view(&mut self, view: Arc<View>) {
-        let local = self.config.member.id;
-        let peers: Vec<Peer> = view
-            .members
-            .iter()
-            .filter(|member| member.id != local && member.known)
-            .filter_map(|member| {
-                Some(Peer {
-                    id: member.id,
-                    address: member.metadata.transfer_address?,
-                    fingerprint: member.metadata.fingerprint,
-                })
-            })
-            .collect();
-        self.peers.set_peers(&peers);
-        self.state.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
-        self.shared.advertiser.set_view(&view);
+        self.links.set_view(&view, self.file.member.id);
+        self.log.set_view(&view);
+        self.advertising.set_view(&view);
         self.catalog.set_view(Arc::clone(&view));
-        self.fetch_offers();
-        if let Some(l2_announcer) = &self.l2_announcer {
-            l2_announcer.set_view(Arc::clone(&view));
-        }
         self.core.handle_view(Instant::now(), view);
         self.exchange_nat_replies(Instant::now());
     }
-
-    // Handling of events from other members.
 
     fn handle_peer(&mut self, event: PeerEvent) {
         let now = Instant::now();
         match event {
             PeerEvent::Connected(peer, link) => {
-                tracing::debug!(%peer, "peer connected");
-                self.state.links.insert(peer, link);
+                self.links.handle_connected(peer, link);
                 self.core.handle_connected(now, peer);
-                self.sync_new_peer(now, peer);
+                self.overrides.exchange.handle_connected(peer);
             }
             PeerEvent::Disconnected(peer, link) => {
-                if self.state.links.get(&peer) == Some(&link) {
-                    self.state.links.remove(&peer);
+                if self.links.handle_disconnected(peer, link) {
                     self.core.handle_disconnected(now, peer);
+                    self.overrides.exchange.handle_disconnected(peer);
                 }
             }
             PeerEvent::Frame(from, link, bytes) => {
-                if self.state.links.get(&from) == Some(&link)
-                    && let Err(error) = self.core.handle_data(now, from, &bytes)
-                {
-                    tracing::warn!(%from, %error, "invalid replication data from peer; reconnecting");
-                    self.peers.reset(from);
-                }
+                self.links.receive(now, from, link, &bytes, &mut self.core)
             }
-            PeerEvent::Request { from, body, reply } => match postcard::from_bytes(&body) {
-                Ok(PeerRequest::PushPull(request)) => {
-                    self.membership.command(Command::PushPull(request, reply))
-                }
-                Ok(PeerRequest::Flow { source, destination, protocol }) => {
-                    let held = FlowKey::new(
-                        protocol,
-                        (source.ip(), source.port()),
-                        (destination.ip(), destination.port()),
-                    )
-                    .and_then(|key| self.forwarder.get(&key))
-                    .map(|record| HeldFlow::of(&record));
-                    answer(reply, &held);
-                }
-                Ok(PeerRequest::Overrides(records)) => self.handle_peer_overrides(records, &body, reply),
-                Ok(PeerRequest::Health(backends)) => answer(reply, &self.votes(&backends)),
-                Ok(PeerRequest::Serves(services)) => answer(reply, &self.serves(&services)),
-                Ok(PeerRequest::Offer) => answer(reply, &**self.shared.advertiser.current().offer()),
-                Ok(PeerRequest::Usage(absent)) => self.source.answer_census(absent, reply),
-                Ok(PeerRequest::Catalog(request)) => self.catalog.handle_request(from, request, reply),
-                Ok(PeerRequest::Connections(absent, selection)) => {
-                    self.source.answer_connections(absent, selection, reply)
-                }
-                Ok(PeerRequest::NatReplies) => answer(reply, &self.state.nat_replies.exchange.own_list()),
+            PeerEvent::Request { from, body, reply } => match Incoming::decode(&body, reply) {
+                Ok(request) => self.answer_peer(now, from, request),
                 Err(error) => tracing::debug!(%error, "cannot decode peer request"),
             },
         }
     }
 
-    // Handling of operator requests.
+    fn answer_peer(&mut self, now: Instant, from: MemberId, request: Incoming) {
+        let services = &self.effective.services;
+        match request {
+            Incoming::PushPull(request, reply) => {
+                self.membership.command(Command::PushPull(request.0, reply.into_sender()))
+            }
+            Incoming::Flow(peer_rpc::Flow(client, vip, protocol), reply) => {
+                let key = FlowKey::new(protocol, (client.ip(), client.port()), (vip.ip(), vip.port()));
+                reply.send(&key.and_then(|key| self.forwarder.get(&key)).map(|record| HeldFlow::of(&record)));
+            }
+            Incoming::Serves(request, reply) => {
+                reply.send(&self.reachability.serves(&request.0, services, &self.backends, &self.next_hops));
+            }
+            Incoming::Overrides(request, reply) => {
+                self.overrides.exchange.handle_request(now, request.into());
+                self.drain_overrides(now);
+                let (own, stored) = (self.overrides.current().to_wire(now), self.overrides_in_force());
+                tokio::spawn(async move { reply.send(&OverridesReply::new(own, stored.await.err())) });
+            }
+            Incoming::Votes(request, reply) => {
+                reply.send(&resets::votes(&request.0, services, self.backends.health()))
+            }
+            Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
+            Incoming::Usage(request, reply) => self.source.answer_census(request.0, reply),
+            Incoming::Catalog(request, reply) => {
+                self.catalog.handle_request(from, request.0, reply.into_sender())
+            }
+            Incoming::Connections(request, reply) => {
+                self.source.answer_connections(request.0, request.1, reply)
+            }
+            Incoming::NatReplies(_, reply) => {
+                reply.send(&self.nat_replies.own_list().map(|(digest, list)| (digest, list.to_vec())));
+            }
+        }
+    }
+
+    fn handle_finished(&mut self, finished: Finished) {
+        let now = Instant::now();
+        match finished {
+            Finished::PushPull(replies) => {
+                for (with, reply) in replies {
+                    match reply {
+                        Ok(Opaque(state)) => self.membership.command(Command::PushPullReply(state)),
+                        Err(error) => tracing::debug!(%with, %error, "push-pull request failed"),
+                    }
+                }
+            }
+            Finished::Overrides(replies) => {
+                for (peer, reply) in replies {
+                    self.overrides.exchange.handle_reply(
+                        now,
+                        peer,
+                        reply.map(OverridesReply::into_overrides),
+                    );
+                }
+            }
+            Finished::Votes(replies) => {
+                if self.backends.resets.handle_votes(now, &replies, self.overrides.current()) {
+                    self.update_backends();
+                }
+            }
+            Finished::Serves(replies) => self.reachability.demotion.handle_replies(replies),
+            Finished::NatReplies(replies) => {
+                for (digest, list) in replies.into_iter().filter_map(|(_, reply)| reply.ok().flatten()) {
+                    self.nat_replies.handle_list(now, digest, list);
+                    self.exchange_nat_replies(now);
+                }
+            }
+            Finished::Rebuild(rebuild) => self.finish_rebuild(*rebuild),
+        }
+    }
 
     fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Reload(config, reply) => self.reload(NewSource::File(config), reply),
-            Request::Install(applied, reply) => self.reload(NewSource::Applied(applied), reply),
-            Request::Kubernetes(services, reply) => self.reload(NewSource::Kubernetes(services), reply),
-            Request::ReloadRefused(error) => {
-                self.state.counters.reloads_refused += 1;
-                self.add_to_history(phalanx_admin::ChangeLevel::Error, &format!("reload refused: {error}"));
+            Request::Reload(config, reply) => self.rebuilds.queue_reload(NewSource::File(config), reply),
+            Request::Install(applied, reply) => {
+                self.rebuilds.queue_reload(NewSource::Applied(applied), reply)
             }
-            Request::Leave => self.leave(),
+            Request::Kubernetes(services, reply) => {
+                self.rebuilds.queue_reload(NewSource::Kubernetes(services), reply)
+            }
+            Request::ReloadRefused(error) => self.log.count_refused_reload(&error),
+            Request::Leave => self.request_leave(),
             Request::Act(action, reply) => self.act(action, reply),
             Request::Explain(key, reply) => {
-                let facts = FlowFacts::of(self, &key);
-                let _ = reply.send(facts);
+                drop(reply.send(FlowFacts::of(
+                    &self.core,
+                    &self.file.cluster,
+                    &self.effective.services,
+                    &key,
+                )));
             }
         }
+        self.begin_rebuild();
     }
 
-    /// Withdraws the VIPs, and begins to leave once routers and neighbours have had time to stop sending. A second
-    /// request skips all waiting.
-    fn leave(&mut self) {
-        let is_repeated = self.core.leaving() || self.state.leaves_at.is_some();
-        if is_repeated {
-            tracing::warn!("second leave request; exiting without waiting for flow transfers");
-            if !self.core.leaving() {
-                self.begin_leave();
-            }
-            self.core.begin_leave(Instant::now());
-            return;
-        }
-        if self.withdraw_vips() {
-            self.state.leaves_at = Some(Instant::now() + WITHDRAWN_FOR);
-        } else {
-            self.begin_leave();
-        }
-    }
-
-    fn begin_leave(&mut self) {
-        tracing::info!("leaving the cluster; transferring flows to other members");
-        self.state.leaves_at = None;
-        self.membership.command(Command::BeginLeave);
-        self.core.begin_leave(Instant::now());
-    }
-
-    /// Sends the core's pending messages to peers, and handles its events.
-    fn drain(&mut self, now: Instant) {
-        // Small frames for one peer are joined, so that they share a datagram.
-        let mut joined: BTreeMap<MemberId, Vec<u8>> = BTreeMap::new();
-        let send = |to, bytes| self.state.links.get(&to).map(|link| self.peers.send(to, *link, bytes));
-        while let Some((to, frame)) = self.core.poll_message(now) {
-            let bytes = joined.remove(&to).map(|earlier| [&earlier[..], &frame].concat()).unwrap_or(frame);
-            if bytes.len() < JOINED_BYTES {
-                joined.insert(to, bytes);
-            } else {
-                send(to, bytes);
-            }
-        }
-        for (to, bytes) in joined {
-            send(to, bytes);
-        }
-        while let Some(event) = self.core.poll_event() {
-            self.handle_core(event);
-        }
-    }
-
-    /// Stores the checkpoint that a restart needs in order to adopt the pinned tables.
-    fn store_checkpoint(&mut self) {
-        let Some(own) = self.core.view().get(self.config.member.id) else { return };
-        let Some(checkpoint) = restart_checkpoint::checkpoint(&self.config, self.core.planner(), own.boot)
-        else {
-            return;
+    /// Performs or refuses an operator's action. The reply may be delayed until the action completes.
+    fn act(&mut self, action: Action, reply: Reply) {
+        let actions = Actions {
+            local: self.file.member.id,
+            view: self.core.view(),
+            effective: &self.effective,
+            exchange: &self.overrides.exchange,
+            health: self.backends.health(),
+            log: &self.log,
         };
-        if checkpoint != self.state.checkpoint {
-            self.forwarder.save_checkpoint(&checkpoint);
-            self.state.checkpoint = checkpoint;
+        let prepared = match action {
+            Action::Leave(order) => {
+                return match self.order_leave(&order) {
+                    Ok(_) if order.wait => self.leave.add_waiter(reply),
+                    result => drop(reply.send(result)),
+                };
+            }
+            Action::Drain(order) => actions.prepare_drain(&order),
+            Action::Undrain(order) => actions.prepare_undrain(&order),
+            Action::Weight(order) => actions.prepare_weight(&order),
+        };
+        match prepared {
+            Ok((requests, done)) => self.set_overrides(requests, done, reply),
+            Err(refusal) => drop(reply.send(Err(refusal))),
         }
     }
 
-    /// The current membership view.
-    pub fn view(&self) -> &View {
-        self.core.view()
+    // Outputs.
+
+    /// Passes on the pending outputs of the overrides and the core.
+    fn drain(&mut self, now: Instant) {
+        self.drain_overrides(now);
+        self.links.flush(now, &mut self.core);
+        while let Some(event) = self.core.poll_event() {
+            self.log.handle_core_event(&event, self.core.view());
+            match event {
+                ControlEvent::Installed(destinations) => {
+                    self.next_hops.set_destinations(destinations);
+                    self.checkpoint.store(&self.file, &self.effective.services, &self.core, &*self.forwarder);
+                }
+                ControlEvent::Slots(slots) => self.membership.command(Command::Slots(slots)),
+                ControlEvent::Preallocated => self.membership.command(Command::Preallocated),
+                ControlEvent::ReadyFor(view) | ControlEvent::StuckFor(view, _) => {
+                    self.membership.command(Command::Done(view))
+                }
+                ControlEvent::ReadyToLeave => self.membership.command(Command::Leave),
+                _ => {}
+            }
+        }
+    }
+
+    /// Sends a request to `members`. Their replies return through [`Self::handle_finished`].
+    fn ask<R: peer_rpc::Request + 'static>(
+        &self,
+        members: Vec<MemberId>,
+        request: R,
+        then: fn(Replies<R::Reply>) -> Finished,
+    ) {
+        let (replies, finished) = (self.links.peers().ask_all(members, request), self.finished.clone());
+        tokio::spawn(async move { drop(finished.send(then(replies.await))) });
+    }
+
+    fn query_votes(&mut self, now: Instant) {
+        if let Some(backends) = self.backends.resets.poll_query(now) {
+            self.ask(
+                live_peers(self.core.view(), self.file.member.id),
+                peer_rpc::Votes(backends),
+                Finished::Votes,
+            );
+        }
+    }
+
+    fn update_reachability(&mut self, now: Instant) {
+        let wants_flows = !self.core.leaving() && self.effective.weight > 0;
+        let (services, view) = (&self.effective.services, self.core.view());
+        let outage = self.reachability.find_outage(now, services, &self.backends, &self.next_hops);
+        let before = self.reachability.demotion.state();
+        self.reachability.demotion.handle_outage(now, outage, view, self.file.member.id, wants_flows);
+        if self.reachability.report(before, services, self.backends.health()) {
+            self.publish_metadata();
+        }
+        if let Some((members, services)) = self.reachability.demotion.poll_query(now) {
+            self.ask(members, peer_rpc::Serves(services), Finished::Serves);
+        }
+    }
+
+    /// Gossips a change of this member's list of NAT backends, and requests the peers' unknown lists.
+    fn exchange_nat_replies(&mut self, now: Instant) {
+        self.nat_replies.set_own(self.core.nat_replies());
+        let others = self.core.view().members.iter().filter(|member| member.id != self.file.member.id);
+        let digests: Vec<_> =
+            others.filter_map(|member| Some((member.id, member.metadata.nat_replies?))).collect();
+        for member in self.nat_replies.handle_digests(now, &digests) {
+            self.ask(vec![member], peer_rpc::NatReplies(), Finished::NatReplies);
+        }
+        if let Some(union) = self.nat_replies.poll_union() {
+            self.core.set_peer_nat_replies(now, union);
+        }
+        if self.metadata.nat_replies != self.nat_replies.digest() {
+            self.metadata.nat_replies = self.nat_replies.digest();
+            self.publish_metadata();
+        }
+    }
+
+    fn update_advertising(&mut self, now: Instant) {
+        let (overrides, health) = (self.overrides.current(), self.backends.health());
+        self.advertising.update(now, &self.file, &self.effective, overrides, health, self.core.view());
+    }
+
+    /// Gossips at once if the list of VIPs that this member can advertise has changed.
+    fn publish_offer(&mut self) {
+        if self.advertising.write_offer(&mut self.metadata) {
+            self.publish_metadata();
+        }
+    }
+
+    fn publish_metadata(&mut self) {
+        let counters = self.forwarder.counters();
+        self.monitors.check_counters(Instant::now(), &counters);
+        self.metadata.weight = self.reachability.demotion.state().weight(self.effective.weight);
+        self.metadata.flows = counters.flows;
+        self.metadata.unprotected = self.core.replicator().unprotected() as u64;
+        self.metadata.backends = Digest(self.effective.configured.backends_digest);
+        self.metadata.catalog = Some(self.catalog.summary_with(&self.effective.configured));
+        self.membership.command(Command::Metadata(self.metadata.clone()));
+    }
+
+    fn publish_status(&mut self, now: Instant) {
+        self.log.counters.evicted_flows = self.core.evicted_flows();
+        self.log.counters.is_behind = self.monitors.check_load(now, self.core.is_behind(now));
+        let status = Status {
+            warnings: self.log.recent_warnings(now),
+            counters: self.log.counters.clone(),
+            lost: self.log.lost().collect(),
+            overrides: Arc::clone(self.overrides.current()),
+            health: Arc::clone(self.backends.health()),
+            unresolved: self.next_hops.unresolved(),
+            ..Status::of(now, &self.core, &self.effective)
+        };
+        self.update_advertising(now);
+        self.shared.publish(status, self.file.member.id);
+    }
+
+    // Overrides.
+
+    /// Sets overrides, sends them to all members, and replies when they are in force here and each has answered or
+    /// timed out.
+    fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
+        let (now, local) = (Instant::now(), self.file.member.id);
+        self.overrides.exchange.set(now, phalanx_forwarder::engine::wall_ms(), local, requests);
+        self.drain_overrides(now);
+        let confirmation = Confirmation::new(self.core.view(), local, &self.log);
+        let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
+        let replies = self.links.peers().ask_all(confirmation.members(), request);
+        let (stored, finished) = (self.overrides_in_force(), self.finished.clone());
+        tokio::spawn(async move {
+            let replies = replies.await;
+            done.warnings.extend(confirmation.warnings(stored.await, &replies));
+            let _ = reply.send(Ok(done));
+            let _ = finished.send(Finished::Overrides(replies));
+        });
+    }
+
+    /// Completes when the current overrides are in force, with the result of storing them.
+    fn overrides_in_force(&self) -> impl Future<Output = Result<(), String>> + use<> {
+        let (in_force, saved) = (self.rebuilds.in_force(), self.overrides.saved());
+        async move {
+            in_force.await;
+            saved.await
+        }
+    }
+
+    fn drain_overrides(&mut self, now: Instant) {
+        if self.overrides.poll_changes(now) {
+            self.update_effective(now);
+            self.update_backends();
+            self.publish_metadata();
+        }
+        for peer in self.overrides.exchange.poll_peers() {
+            self.ask(
+                vec![peer],
+                peer_rpc::Overrides::from(self.overrides.current().to_wire(now)),
+                Finished::Overrides,
+            );
+        }
+    }
+
+    fn update_effective(&mut self, now: Instant) {
+        let (configured, lost) = (Arc::clone(&self.effective.configured), self.log.lost_addresses());
+        self.effective =
+            Effective::new(configured, self.file.member.id, self.overrides.current(), now, &lost);
+    }
+
+    /// Drains the Kubernetes nodes of the lost members, and restores the others.
+    fn update_lost_nodes(&mut self) {
+        if !self.effective.configured.kubernetes.nodes.is_empty() {
+            self.update_effective(Instant::now());
+            self.update_backends();
+        }
+    }
+
+    // Rebuilds and reloads. The module `rebuild` has the sequence.
+
+    /// Has the backend tables updated from the effective services and their health.
+    fn update_backends(&mut self) {
+        self.rebuilds.request();
+        self.backends.forget_deferred_changes();
+        self.begin_rebuild();
+    }
+
+    fn begin_rebuild(&mut self) {
+        while let Some(job) = self.rebuilds.poll_job() {
+            let (selection, reload) = match job {
+                rebuild::Job::Backends => (self.backends.select(&self.file, &self.effective.services), None),
+                rebuild::Job::Reload(new, reply) => {
+                    let is_of_file = matches!(new, NewSource::File(_));
+                    match self.begin_reload(new) {
+                        Ok((reload, selection)) => (selection, Some((reload, reply))),
+                        Err(error) => {
+                            let _ = reply.send(Err(reload::refuse(is_of_file, &error, &mut self.log)));
+                            continue;
+                        }
+                    }
+                }
+            };
+            let services = reload.as_ref().map(|(reload, _)| &reload.planned[..]);
+            let draft = self.core.draft(Instant::now(), services, &selection.usable, &selection.by_site);
+            let rebuild = self.rebuilds.begin(selection, draft, self.backends.take_unreported(), reload);
+            let (forwarder, finished) = (Arc::clone(&self.forwarder), self.finished.clone());
+            tokio::task::spawn_blocking(move || {
+                forwarder.prepare(&rebuild.draft);
+                let _ = finished.send(Finished::Rebuild(Box::new(rebuild)));
+            });
+        }
+    }
+
+    /// Runs the steps of a reload that can fail before its tables are built, and selects its backends.
+    fn begin_reload(&mut self, new: NewSource) -> anyhow::Result<(Reload, Selection)> {
+        let (now, local, view) = (Instant::now(), self.file.member.id, self.core.view());
+        let reload = Reload::new(&self.file, &self.effective.configured, new, view)?;
+        let (configured, lost) = (Arc::clone(&reload.configured), self.log.lost_addresses());
+        let effective = Effective::new(configured, local, self.overrides.current(), now, &lost);
+        let is_joining = view.get(local).is_none_or(|own| own.state == MemberState::Joining);
+        let selection = self.backends.select_for_reload(&reload.file, &effective.services, is_joining)?;
+        Ok((reload, selection))
+    }
+
+    /// Puts a rebuild in force, and begins the next one if anything has changed meanwhile.
+    fn finish_rebuild(&mut self, rebuild: Rebuild) {
+        let Rebuild { selection, draft, includes, unreported, reload } = rebuild;
+        self.backends.report_changes(unreported, self.overrides.current());
+        let (reload, reply) = reload.unzip();
+        let result = if let Some(reload) = reload {
+            let is_of_file = reload.is_of_file;
+            self.finish_reload(reload, selection)
+                .map_err(|error| reload::refuse(is_of_file, &error, &mut self.log))
+        } else {
+            self.apply_backends(selection);
+            Ok(())
+        };
+        drop(draft);
+        if result.is_ok() {
+            // Publish first, so that a client that reads the status right after its command sees the change.
+            self.publish_status(Instant::now());
+        }
+        self.rebuilds.finish(result.is_ok().then_some(includes));
+        if let Some(reply) = reply {
+            let _ = reply.send(result);
+        }
+        self.begin_rebuild();
+    }
+
+    /// Puts a reload in force. After an error nothing has changed.
+    fn finish_reload(&mut self, reload: Reload, selection: Selection) -> anyhow::Result<()> {
+        let (now, new) = (Instant::now(), Arc::clone(&reload.configured));
+        self.core.reconfigure(now, &reload.planned, &selection.usable)?;
+        let old_file = std::mem::replace(&mut self.file, Arc::clone(&reload.file));
+        let old = std::mem::replace(&mut self.effective.configured, Arc::clone(&new));
+        self.overrides.handle_reload(now, self.file.member.id, &old, &new, reload.is_of_file);
+        self.backends.reload_checks(&new.services);
+        if !Arc::ptr_eq(&old.kubernetes, &new.kubernetes) {
+            self.monitors.handle_kubernetes_change(now);
+            self.core.end_flows_of(new.kubernetes.terminated_since(&old.kubernetes));
+        }
+        self.update_effective(now);
+        self.apply_backends(selection);
+        self.exchange_nat_replies(now);
+        self.membership.command(Command::SharedSettings(self.file.shared_settings(&new.services)));
+        if reload.is_of_file {
+            if old_file.forwarder.syn_flood_rate != self.file.forwarder.syn_flood_rate {
+                self.forwarder.set_syn_flood_rate(self.file.forwarder.syn_flood_rate);
+            }
+            // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
+            self.membership.command(Command::Keys(reload.keys.clone()));
+            if old_file.cluster.keys != self.file.cluster.keys {
+                self.core.set_keys(&reload.keys);
+            }
+            self.advertising.set_keys(&reload.keys);
+        }
+        self.publish_metadata();
+        reload.report_applied(&mut self.log);
+        Ok(())
+    }
+
+    fn apply_backends(&mut self, selection: Selection) {
+        let now = Instant::now();
+        self.backends.apply(
+            now,
+            selection,
+            &self.effective.services,
+            self.overrides.current(),
+            &mut self.core,
+        );
+        self.query_votes(now);
+    }
+
+    // Leaving.
+
+    fn order_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
+        let local = self.file.member.id;
+        let has_successor = leave::has_successor(self.core.view(), local);
+        let done = self.leave.check(
+            order,
+            &self.log.name_of(local),
+            has_successor,
+            &self.shared.advertiser.current(),
+        )?;
+        if !self.leave.sequence.is_requested() {
+            self.request_leave();
+        }
+        Ok(done)
+    }
+
+    fn request_leave(&mut self) {
+        let steps = self.leave.sequence.handle_request();
+        self.take_leave_steps(steps);
+    }
+
+    fn take_leave_steps(&mut self, steps: &[LeaveStep]) {
+        for step in steps {
+            match step {
+                LeaveStep::Withdraw => {
+                    let withdrawn = self.advertising.withdraw();
+                    self.publish_offer();
+                    let steps =
+                        self.leave.handle_withdrawn(Instant::now(), &withdrawn, &self.effective.services);
+                    self.take_leave_steps(steps);
+                }
+                LeaveStep::Transfer => {
+                    tracing::info!("leaving the cluster; transferring flows to other members");
+                    self.membership.command(Command::BeginLeave);
+                    self.core.begin_leave(Instant::now());
+                }
+                LeaveStep::Hurry => {
+                    tracing::warn!("second leave request; exiting without waiting for flow transfers");
+                    self.core.begin_leave(Instant::now());
+                }
+            }
+        }
     }
 }

@@ -1,56 +1,247 @@
 //! The requests that members send each other over QUIC, apart from the replication stream.
+//!
+//! Each request is a type that names its reply. [`Peers::ask`] sends one, and [`Incoming`] is how it arrives.
 
-use phalanx_flow::Record;
+use std::marker::PhantomData;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use phalanx_control::overrides::WireOverride;
-use phalanx_control::reset_agreement::ServiceBackend;
-use phalanx_forwarder::ServiceKey;
+use phalanx_control::overrides::{WireIdentity, WireNatOverride, WireOverride, WireOverrides};
+use phalanx_control::peer_replies::{NoReply, Replies};
+use phalanx_control::reset_agreement::{ServiceBackend, Vote};
+use phalanx_flow::{MemberId, Record};
+use phalanx_forwarder::{NatReply, ServiceKey};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
-/// A request to another member, sent with `Peers::request`.
-#[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub(super) enum PeerRequest {
-    /// A membership push-pull exchange. It carries the sender's full state, and the reply carries the receiver's.
-    PushPull(Vec<u8>),
-    /// Asks for the receiver's record of a flow.
-    Flow {
-        /// The client's address and port.
-        source: std::net::SocketAddr,
-        /// The VIP and service port.
-        destination: std::net::SocketAddr,
-        /// IP protocol number.
-        protocol: u8,
-    },
-    /// Asks whether the receiver reaches backends of these services. Legacy members (0.1) end the stream without a reply.
-    Serves(Vec<ServiceKey>),
-    /// Carries all of the sender's overrides, and the reply carries the receiver's. Older versions end the stream
-    /// without a reply. In both directions the records are followed by their service identities: see
-    /// [`WireOverrides`](phalanx_control::overrides::WireOverrides).
-    Overrides(Vec<WireOverride>),
-    /// Asks for the receiver's vote on each of these backends. Versions 0.1 and 0.2 end the stream without a reply.
-    Health(Vec<ServiceBackend>),
-    /// Asks for the receiver's [`Offer`](phalanx_advertise::Offer). It is sent only to members that gossip one.
-    Offer,
-    /// Asks for the receiver's [`phalanx_status::Report`], given the IDs of the members that send none. Versions before
-    /// 0.3 end the stream without a reply.
-    Usage(Vec<u32>),
-    /// Synchronizes the service catalog. It is sent only to members that gossip a catalog.
-    Catalog(phalanx_services::CatalogRequest),
-    /// Asks for the receiver's [`phalanx_status::Share`] of a selection, given the IDs of the members that send none. The
-    /// reply is `None` if the receiver is busy. Versions before 0.3 end the stream without a reply.
-    Connections(Vec<u32>, phalanx_status::Selection),
-    /// Asks for the receiver's list of NAT backends, with its digest. It is sent only to members that gossip one.
-    NatReplies,
+use super::peers::{MAX_FRAME_BYTES, Peers, REQUEST_TIMEOUT, is_unsupported};
+
+/// Defines a type for each request, its encoding, and its variant of [`Incoming`].
+macro_rules! requests {
+    ($($(#[$doc:meta])* $name:ident($($field:ty),*) -> $reply:ty;)*) => {
+        $(
+            $(#[$doc])*
+            #[derive(Debug, Serialize, Deserialize)]
+            pub(super) struct $name($(pub(super) $field),*);
+
+            impl Request for $name {
+                type Reply = $reply;
+
+                fn encode(self) -> postcard::Result<Vec<u8>> {
+                    postcard::to_stdvec(&Tagged::$name(self))
+                }
+            }
+        )*
+
+        #[derive(Serialize, Deserialize)]
+        enum Tagged {
+            $($name($name)),*
+        }
+
+        /// A peer's request, with the means to reply to it.
+        pub(super) enum Incoming {
+            $($name($name, Responder<$reply>)),*
+        }
+
+        impl Incoming {
+            /// Decodes a request. After an error `stream` is dropped, so the peer sees [`NoReply::Unsupported`].
+            pub(super) fn decode(body: &[u8], stream: oneshot::Sender<Vec<u8>>) -> postcard::Result<Self> {
+                Ok(match postcard::from_bytes(body)? {
+                    $(Tagged::$name(request) => Self::$name(request, Responder(stream, PhantomData))),*
+                })
+            }
+        }
+    };
 }
 
-/// Encodes and sends the reply to a peer's request.
-pub(super) fn answer(reply: tokio::sync::oneshot::Sender<Vec<u8>>, value: &impl serde::Serialize) {
-    if let Ok(bytes) = postcard::to_stdvec(value) {
-        let _ = reply.send(bytes);
+// A request's position in this list is its tag on the wire, so new ones go at the end.
+requests! {
+    /// A membership push-pull exchange. It carries the sender's full state, and the reply carries the receiver's.
+    PushPull(Vec<u8>) -> Opaque;
+    /// Asks for the receiver's record of the flow with this client, VIP and IP protocol number.
+    Flow(SocketAddr, SocketAddr, u8) -> Option<HeldFlow>;
+    /// Asks whether the receiver reaches backends of these services. Since version 0.2.
+    Serves(Vec<ServiceKey>) -> phalanx_control::self_demotion::Serves;
+    /// Carries all of the sender's overrides: see [`WireOverrides`]. Since version 0.2.
+    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>) -> OverridesReply;
+    /// Asks for the receiver's vote on each of these backends. Since version 0.3.
+    Votes(Vec<ServiceBackend>) -> Vec<Vote>;
+    /// Asks which VIPs the receiver can advertise. It is sent only to members that gossip an offer.
+    Offer() -> phalanx_advertise::Offer;
+    /// Asks for the receiver's connection counts, given the IDs of the members that send none. Since version 0.3.
+    Usage(Vec<u32>) -> phalanx_status::Report;
+    /// Synchronizes the service catalog. It is sent only to members that gossip a catalog.
+    Catalog(phalanx_services::CatalogRequest) -> Opaque;
+    /// Asks for the receiver's share of a selection of connections, given the IDs of the members that send none. The
+    /// reply is `None` if the receiver is busy. Since version 0.3.
+    Connections(Vec<u32>, phalanx_status::Selection) -> Option<phalanx_status::Share>;
+    /// Asks for the receiver's list of NAT backends, with its digest. It is sent only to members that gossip one.
+    NatReplies() -> Option<(u32, Vec<NatReply>)>;
+}
+
+/// A request to another member.
+pub(super) trait Request {
+    type Reply: Reply + Send + 'static;
+
+    fn encode(self) -> postcard::Result<Vec<u8>>;
+}
+
+/// The reply to a [`Request`].
+pub(super) trait Reply: Sized {
+    fn decode(bytes: Vec<u8>) -> postcard::Result<Self>;
+}
+
+impl<T: DeserializeOwned> Reply for T {
+    fn decode(bytes: Vec<u8>) -> postcard::Result<Self> {
+        postcard::from_bytes(&bytes)
     }
 }
 
-/// The reply of a flow's owner or backup to [`PeerRequest::Flow`].
-#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+/// A reply that another crate encodes and decodes.
+pub(super) struct Opaque(pub(super) Vec<u8>);
+
+impl Reply for Opaque {
+    fn decode(bytes: Vec<u8>) -> postcard::Result<Self> {
+        Ok(Self(bytes))
+    }
+}
+
+/// A value that a later version has appended to a message. Older versions send none, which decodes as the default.
+#[derive(Debug, Serialize)]
+pub(super) struct Appended<T>(T);
+
+impl<'de, T: Default + Deserialize<'de>> Deserialize<'de> for Appended<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self(T::deserialize(deserializer).unwrap_or_default()))
+    }
+}
+
+/// Sends the reply to one request.
+pub(super) struct Responder<T>(oneshot::Sender<Vec<u8>>, PhantomData<fn(T)>);
+
+impl<T: Serialize> Responder<T> {
+    pub(super) fn send(self, reply: &T) {
+        match postcard::to_stdvec(reply) {
+            Ok(bytes) => drop(self.0.send(bytes)),
+            Err(error) => tracing::error!(%error, "cannot encode reply to peer"),
+        }
+    }
+}
+
+impl Responder<Opaque> {
+    /// Returns the channel for the encoded reply.
+    pub(super) fn into_sender(self) -> oneshot::Sender<Vec<u8>> {
+        self.0
+    }
+}
+
+/// How long a reply may take, and how large it may be.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) timeout: Duration,
+    pub(super) max_bytes: usize,
+}
+
+impl Limits {
+    pub(super) const DEFAULT: Self = Self { timeout: REQUEST_TIMEOUT, max_bytes: MAX_FRAME_BYTES };
+}
+
+impl Peers {
+    /// Sends a request to a peer, and returns its reply.
+    pub(super) async fn ask<R: Request>(
+        &self,
+        to: MemberId,
+        request: R,
+        limits: Limits,
+    ) -> Result<R::Reply, NoReply> {
+        self.ask_encoded(to, &request.encode(), limits).await
+    }
+
+    /// Sends a request to several peers at once. The future completes when each has replied or timed out.
+    pub(super) fn ask_all<R: Request>(
+        &self,
+        members: Vec<MemberId>,
+        request: R,
+    ) -> impl Future<Output = Replies<R::Reply>> + Send + use<R> {
+        let (body, mut requests) = (Arc::new(request.encode()), JoinSet::new());
+        for to in members {
+            let (peers, body) = (self.clone(), Arc::clone(&body));
+            requests
+                .spawn(async move { (to, peers.ask_encoded::<R::Reply>(to, &body, Limits::DEFAULT).await) });
+        }
+        async move {
+            let mut replies = Replies::new();
+            // A task fails only when the runtime shuts down.
+            while let Some(Ok(reply)) = requests.join_next().await {
+                replies.push(reply);
+            }
+            replies.sort_unstable_by_key(|(member, _)| *member);
+            replies
+        }
+    }
+
+    async fn ask_encoded<T: Reply>(
+        &self,
+        to: MemberId,
+        body: &postcard::Result<Vec<u8>>,
+        limits: Limits,
+    ) -> Result<T, NoReply> {
+        let body =
+            body.as_ref().map_err(|error| NoReply::Silent(format!("cannot encode the request: {error}")))?;
+        match self.request(to, body, limits.timeout, limits.max_bytes).await {
+            // A version that does not know a request resets the stream, or finishes it without a reply.
+            Ok(bytes) if bytes.is_empty() => Err(NoReply::Unsupported),
+            Err(error) if is_unsupported(&error) => Err(NoReply::Unsupported),
+            Ok(bytes) => T::decode(bytes)
+                .map_err(|error| NoReply::Silent(format!("member {to} sent an invalid reply: {error}"))),
+            Err(error) => Err(NoReply::Silent(format!("{error:#}"))),
+        }
+    }
+}
+
+impl From<WireOverrides> for Overrides {
+    fn from(WireOverrides { records, identities, nat }: WireOverrides) -> Self {
+        Self(records, Appended(identities), Appended(nat))
+    }
+}
+
+impl From<Overrides> for WireOverrides {
+    fn from(Overrides(records, Appended(identities), Appended(nat)): Overrides) -> Self {
+        Self { records, identities, nat }
+    }
+}
+
+/// The reply to [`Overrides`], which the receiver sends once it has the sender's overrides in force.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct OverridesReply {
+    records: Vec<WireOverride>,
+    identities: Appended<Vec<Option<WireIdentity>>>,
+    not_stored: Appended<Option<String>>,
+    nat: Appended<Vec<WireNatOverride>>,
+}
+
+impl OverridesReply {
+    pub(super) fn new(own: WireOverrides, not_stored: Option<String>) -> Self {
+        let Overrides(records, identities, nat) = own.into();
+        Self { records, identities, not_stored: Appended(not_stored), nat }
+    }
+
+    /// The reason why the receiver could not store the overrides.
+    pub(super) fn not_stored(&self) -> Option<&str> {
+        self.not_stored.0.as_deref()
+    }
+
+    /// The receiver's overrides.
+    pub(super) fn into_overrides(self) -> WireOverrides {
+        Overrides(self.records, self.identities, self.nat).into()
+    }
+}
+
+/// The reply of a flow's owner or backup to [`Flow`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct HeldFlow {
     /// The flow's backend.
     pub backend: phalanx_forwarder::BackendKey,
@@ -74,5 +265,38 @@ impl HeldFlow {
             protected: record.flags.has(phalanx_flow::FlowFlags::PROTECTED),
             idle_ms: record.idle_ms,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_keep_their_released_encoding() {
+        let (client, vip) = (([10, 0, 0, 1], 2).into(), ([10, 0, 0, 3], 4).into());
+        for (encoded, released) in [
+            (PushPull(vec![7]).encode(), &[0, 1, 7][..]),
+            (Flow(client, vip, 6).encode(), &[1, 0, 10, 0, 0, 1, 2, 0, 10, 0, 0, 3, 4, 6]),
+            (Serves(Vec::new()).encode(), &[2, 0]),
+            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0]),
+            (Votes(Vec::new()).encode(), &[4, 0]),
+            (Offer().encode(), &[5]),
+            (Usage(vec![9]).encode(), &[6, 1, 9]),
+            (NatReplies().encode(), &[9]),
+        ] {
+            assert_eq!(encoded.as_deref(), Ok(released));
+        }
+    }
+
+    #[test]
+    fn overrides_of_version_0_2_lack_the_appended_values() {
+        let decode = |body: &[u8]| Incoming::decode(body, oneshot::channel().0);
+        assert!(matches!(decode(&[3, 0]), Ok(Incoming::Overrides(..))));
+        assert!(decode(&[3]).is_err() && decode(&[99]).is_err());
+        let not_stored =
+            |bytes: &[u8]| OverridesReply::decode(bytes.to_vec()).map(|reply| reply.not_stored.0);
+        assert_eq!(not_stored(&[0]), Ok(None));
+        assert_eq!(not_stored(&[0, 0, 1, 1, b'x', 0]), Ok(Some("x".to_owned())));
     }
 }

@@ -232,13 +232,8 @@ impl Peers {
         }
     }
 
-    /// Sends a request to a connected peer, and returns its reply.
-    pub async fn request(&self, to: MemberId, body: &[u8]) -> anyhow::Result<Vec<u8>> {
-        self.request_within(to, body, REQUEST_TIMEOUT, MAX_FRAME_BYTES).await
-    }
-
-    /// Like [`Self::request`], for a reply that takes up to `timeout` and has up to `max_bytes`.
-    pub async fn request_within(
+    /// Sends an encoded request to a connected peer. The reply may take up to `timeout` and have up to `max_bytes`.
+    pub async fn request(
         &self,
         to: MemberId,
         body: &[u8],

@@ -13,8 +13,8 @@ use super::operator_request::Request;
 
 /// Performs the reloads that SIGHUP and the admin API request.
 pub struct Reloader {
-    /// The configuration at startup without its services, which has the settings that need a restart.
-    running: Config,
+    /// The file at startup, which has the settings that need a restart.
+    running: Arc<Config>,
     /// The admin API's certificate and tokens, if it has TLS.
     credentials: Option<Credentials>,
     requests: mpsc::UnboundedSender<Request>,
@@ -25,13 +25,12 @@ pub struct Reloader {
 
 impl Reloader {
     pub(super) fn new(
-        config: &Config,
+        running: Arc<Config>,
         requests: mpsc::UnboundedSender<Request>,
     ) -> anyhow::Result<Arc<Self>> {
-        let credentials = Credentials::of(&config.admin).map_err(|errors| {
+        let credentials = Credentials::of(&running.admin).map_err(|errors| {
             anyhow::anyhow!(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
         })?;
-        let running = Config { services: Vec::new(), ..config.clone() };
         let (turn, latest) = Default::default();
         Ok(Arc::new(Self { running, credentials, requests, turn, latest }))
     }

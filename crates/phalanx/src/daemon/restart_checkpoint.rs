@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 use std::hash::Hasher as _;
 
-use phalanx_config::{Config, OwnerSite};
-use phalanx_control::{Planner, Snapshot};
+use phalanx_config::{Config, OwnerSite, ServiceSpec};
+use phalanx_control::{Control, Planner, Snapshot};
 use phalanx_flow::{BackendId, MemberId};
-use phalanx_forwarder::NatReply;
+use phalanx_forwarder::{Forwarder, NatReply};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 
@@ -46,8 +46,32 @@ pub(super) struct Resumed {
     pub(super) alone: bool,
 }
 
+/// Stores the checkpoint that a restart needs in order to adopt the pinned tables.
+#[derive(Default)]
+pub(super) struct Writer {
+    stored: Vec<u8>,
+}
+
+impl Writer {
+    /// Stores the current checkpoint with the forwarder's flow table, if it has changed.
+    pub(super) fn store(
+        &mut self,
+        config: &Config,
+        services: &[ServiceSpec],
+        core: &Control,
+        forwarder: &dyn Forwarder,
+    ) {
+        let own = core.view().get(config.member.id);
+        let checkpoint = own.and_then(|own| checkpoint(config, services, core.planner(), own.boot));
+        if let Some(checkpoint) = checkpoint.filter(|checkpoint| *checkpoint != self.stored) {
+            forwarder.save_checkpoint(&checkpoint);
+            self.stored = checkpoint;
+        }
+    }
+}
+
 /// Encodes the current checkpoint. Returns `None` while there is no row table to resume from.
-pub(super) fn checkpoint(config: &Config, planner: &Planner, boot: u64) -> Option<Vec<u8>> {
+fn checkpoint(config: &Config, services: &[ServiceSpec], planner: &Planner, boot: u64) -> Option<Vec<u8>> {
     let checkpoint = Checkpoint {
         version: VERSION,
         local: config.member.id.0,
@@ -58,15 +82,15 @@ pub(super) fn checkpoint(config: &Config, planner: &Planner, boot: u64) -> Optio
     let bytes = postcard::to_stdvec(&checkpoint).ok()?;
     let room = MAX_BYTES.saturating_sub(bytes.len()) / NAT_REPLY_BYTES;
     // Earlier releases ignore the bytes that follow the checkpoint.
-    postcard::to_extend(&nat_replies(config, planner, room), bytes).ok()
+    postcard::to_extend(&nat_replies(services, planner, room), bytes).ok()
 }
 
 /// The NAT reply entries that the next process needs before it has its peers' lists. If there are more than
 /// `room`, the configured ones are left out.
-fn nat_replies(config: &Config, planner: &Planner, room: usize) -> Vec<NatReply> {
+fn nat_replies(services: &[ServiceSpec], planner: &Planner, room: usize) -> Vec<NatReply> {
     let mut entries = planner.nat_reply_table().to_vec();
     if entries.len() > room {
-        let backends = config.services.iter().flat_map(|service| {
+        let backends = services.iter().flat_map(|service| {
             service
                 .backends
                 .iter()
@@ -151,13 +175,13 @@ mod tests {
             .collect();
 
         planner.set_peer_nat_replies(entries[..2].to_vec());
-        let bytes = checkpoint(&config, &planner, 1).unwrap();
+        let bytes = checkpoint(&config, &config.services, &planner, 1).unwrap();
         assert_eq!(restored(bytes.clone()), entries[..2]);
         let as_in_earlier_releases: Checkpoint = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(restored(postcard::to_stdvec(&as_in_earlier_releases).unwrap()), []);
 
         planner.set_peer_nat_replies(entries);
-        let bytes = checkpoint(&config, &planner, 1).unwrap();
+        let bytes = checkpoint(&config, &config.services, &planner, 1).unwrap();
         assert!(bytes.len() <= MAX_BYTES + 2 && restored(bytes).len() > 1_500);
     }
 }

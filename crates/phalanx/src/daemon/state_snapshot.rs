@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use phalanx_advertise::{Advertiser, Routes};
+use phalanx_advertise::{Advertisements, Advertiser, Routes};
 use phalanx_config::{ServiceSpec, counted};
-use phalanx_control::TableRanking;
 use phalanx_control::overrides::Overrides;
+use phalanx_control::{Control, TableRanking};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Record};
 use phalanx_health::{HealthStatusHandle, HealthTable};
@@ -17,7 +17,7 @@ use phalanx_membership::View;
 use phalanx_replication::{Ranking as _, TransferProgress};
 use phalanx_status::{Holders, Lease, Notices, Readiness};
 
-use phalanx_services::Configured;
+use phalanx_services::{Configured, Effective};
 
 /// The counters that the daemon's tasks and threads maintain for the admin API.
 #[derive(Clone, Debug, Default)]
@@ -36,8 +36,6 @@ pub struct DriverCounters {
     pub transfers_given_up: u64,
     /// Flows found by a scan, after events were lost or a restart.
     pub found_by_scan: u64,
-    /// Members that failed without leaving, and have not returned.
-    pub lost_members: u64,
     /// Ended flows that were removed early to make room in the flow table.
     pub evicted_flows: u64,
     /// Replication lags behind the traffic.
@@ -85,6 +83,31 @@ pub struct Status {
 }
 
 impl Status {
+    /// Takes the values that the core and the services have. The others are empty.
+    pub(super) fn of(now: Instant, core: &Control, effective: &Effective) -> Self {
+        let replicator = core.replicator();
+        Self {
+            at: now,
+            view: Arc::clone(core.view()),
+            warnings: Vec::new(),
+            services: Arc::clone(&effective.services),
+            configured: Arc::clone(&effective.configured),
+            overrides: Arc::default(),
+            health: Arc::default(),
+            unresolved: Vec::new(),
+            table: core.planner().rows.current(),
+            unprotected: replicator.unprotected() as u64,
+            lacks_backups: replicator.lacks_backups(now),
+            repair: *core.repair_counters(),
+            replication: *replicator.counters(),
+            replication_pending: replicator.pending() as u64,
+            transfers: replicator.transfers().collect(),
+            view_changes: core.view_changes(),
+            counters: DriverCounters::default(),
+            lost: Vec::new(),
+        }
+    }
+
     /// The digest of the view, or `None` while the member sends or awaits transfer tables.
     pub(super) fn settled_view(&self) -> Option<u64> {
         (self.view.pending.is_none() && self.transfers.is_empty()).then_some(self.view.digest.0)
@@ -114,6 +137,24 @@ pub struct DaemonState {
     pub advertiser: Arc<Advertiser>,
     /// The state of the Kubernetes controller, if it runs.
     pub kubernetes: ArcSwapOption<KubernetesStatus>,
+}
+
+impl DaemonState {
+    /// Replaces the snapshot of member `local`, and updates the readiness and the advertised VIPs from it.
+    pub(super) fn publish(&self, status: Status, local: MemberId) {
+        let report = |vips: &Advertisements| {
+            let risks = loss_risks(&status, local).into_iter().chain(vips.loss_risk());
+            self.readiness.update(status.at, Arc::clone(&status.view), risks.collect());
+        };
+        // Advertising depends on the readiness, and the loss risks depend on advertising.
+        let before = self.advertiser.current();
+        report(&before);
+        let after = self.advertiser.poll(status.at);
+        if !Arc::ptr_eq(&before, &after) {
+            report(&after);
+        }
+        self.status.store(Arc::new(status));
+    }
 }
 
 /// The state of the Kubernetes controller.

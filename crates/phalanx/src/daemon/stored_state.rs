@@ -6,7 +6,7 @@ use std::time::Instant;
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_services::{
-    CatalogDriver, CatalogHandle, Configured, KubernetesServices, OverrideStore, StateDirectory,
+    CatalogDriver, CatalogHandle, Configured, Effective, KubernetesServices, OverrideStore, StateDirectory,
 };
 use phalanx_status::Notices;
 
@@ -28,18 +28,14 @@ impl StoredState {
         Self { notices, catalog, catalog_driver, overrides, override_store, kubernetes: Arc::default() }
     }
 
-    /// Combines the file with the other sources and the overrides. Returns the effective configuration, and its values without
-    /// the overrides.
+    /// Combines the file with the other sources and the overrides.
     pub(super) fn effective(
         &self,
         file: &Config,
         applied: Arc<Vec<ServiceSpec>>,
         kubernetes: Arc<KubernetesServices>,
-    ) -> (Config, Arc<Configured>) {
-        let (now, configured, mut config) =
-            (Instant::now(), Configured::new(file, applied, kubernetes), file.clone());
-        config.services = configured.effective(&self.overrides, now, &[]);
-        config.member.weight = self.overrides.weight_of(now, file.member.id, file.member.weight);
-        (config, Arc::new(configured))
+    ) -> Effective {
+        let configured = Arc::new(Configured::new(file, applied, kubernetes));
+        Effective::new(configured, file.member.id, &self.overrides, Instant::now(), &[])
     }
 }

@@ -1,23 +1,24 @@
-//! Validates and performs the actions that an operator requests over the Unix socket.
+//! Validates the drains and weights that an operator requests, and turns them into overrides.
 
 use std::time::Duration;
 
-use phalanx_admin::{Action, Done, LeaveOrder, Order, Refusal};
+use phalanx_admin::{Done, Order, Refusal};
+use phalanx_config::{MAX_WEIGHT, Protocol, ServiceSpec};
+use phalanx_control::overrides::{
+    MAX_DURATION, MAX_NAME, OverrideExchange, OverrideRequest, OverrideValue, Subject,
+};
+use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{FlowState, MemberId};
-use phalanx_forwarder::{BackendKey, RowSet};
+use phalanx_forwarder::BackendKey;
+use phalanx_health::HealthTable;
+use phalanx_membership::View;
+use phalanx_services::Effective;
 
-use super::overrides::deadline_effect;
-use super::{ControlDriver, Reply, name_lookup};
-use phalanx_config::counted;
-use phalanx_config::{MAX_WEIGHT, ServiceSpec};
-use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject};
+use super::events::EventLog;
+use super::name_lookup;
 
 /// Ends a refusal that `force` overrides.
 const FORCE_HINT: &str = "; use --force to proceed anyway";
-
-/// The same hint, after other advice.
-const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";
 
 /// What a request names.
 enum Target<'a> {
@@ -37,32 +38,23 @@ impl Target<'_> {
     }
 }
 
-impl ControlDriver {
-    /// Performs or refuses an action. The reply may be delayed until the action completes.
-    pub(super) fn act(&mut self, action: Action, reply: Reply) {
-        let set = match action {
-            Action::Leave(order) => {
-                return match self.handle_leave(&order) {
-                    Ok(_) if order.wait => self.state.leave_waiters.push(reply),
-                    answer => drop(reply.send(answer)),
-                };
-            }
-            Action::Drain(order) => self.prepare_drain(&order),
-            Action::Undrain(order) => self.prepare_undrain(&order),
-            Action::Weight(order) => self.prepare_weight(&order),
-        };
-        match set {
-            Ok((requests, done)) => self.set_overrides(requests, done, reply),
-            Err(refusal) => drop(reply.send(Err(refusal))),
-        }
-    }
+/// The state against which an action is validated.
+pub(super) struct Actions<'a> {
+    pub(super) local: MemberId,
+    pub(super) view: &'a View,
+    pub(super) effective: &'a Effective,
+    pub(super) exchange: &'a OverrideExchange,
+    pub(super) health: &'a HealthTable,
+    pub(super) log: &'a EventLog,
+}
 
-    fn prepare_drain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+impl Actions<'_> {
+    pub(super) fn prepare_drain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.weight.is_some(), "weight", "a drain takes no weight; omit it")?;
         self.prepare_override(order, OverrideValue::Drain)
     }
 
-    fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub(super) fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
             Refusal::Invalid(
@@ -97,7 +89,7 @@ impl ControlDriver {
                 if takes_none && !order.force {
                     self.refuse_last_member(*id)?;
                 }
-                let name = self.name_of(*id);
+                let name = self.log.name_of(*id);
                 match value {
                     OverrideValue::Weight(weight) if weight > 0 => {
                         format!(
@@ -112,7 +104,9 @@ impl ControlDriver {
                     self.refuse_last_backend(service, backends)?;
                 }
                 let name = match backends[..] {
-                    [backend] => self.describe(&Subject::Backend(service.key(), backend)),
+                    [backend] => {
+                        self.exchange.overrides().describe(&Subject::Backend(service.key(), backend))
+                    }
                     _ => format!("each of the backends {} of service {}", names(backends), service.name),
                 };
                 match value {
@@ -145,7 +139,7 @@ impl ControlDriver {
         Ok((requests, Done { done, warnings: warning.into_iter().collect(), ..Done::default() }))
     }
 
-    fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub(super) fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         for (is_present, field) in [
             (order.weight.is_some(), "weight"),
             (order.deadline_ms.is_some(), "deadline_ms"),
@@ -158,7 +152,7 @@ impl ControlDriver {
             )?;
         }
         let now = std::time::Instant::now();
-        let overrides = &self.state.exchange.overrides;
+        let overrides = self.exchange.overrides();
         let overridden = name_lookup::overridden_subjects(overrides, now, order);
         let subjects = match self.target(order).map(|target| target.subjects()) {
             // Of several backends on one address, those without an override need no change.
@@ -168,8 +162,8 @@ impl ControlDriver {
         };
         let mut results = Vec::new();
         for subject in &subjects {
-            let name = self.describe(subject);
-            let file = self.configured.value_of(self.config.member.id, subject);
+            let name = self.exchange.overrides().describe(subject);
+            let file = self.effective.configured.value_of(self.local, subject);
             let is_set = overrides.get(now, subject).is_some();
             if !is_set && file.as_deref() == Some("drain") {
                 return Err(Refusal::Conflict(format!(
@@ -197,11 +191,11 @@ impl ControlDriver {
     fn target(&self, order: &Order) -> Result<Target<'_>, Refusal> {
         match (order.member, &order.backend) {
             (Some(id), None) if order.service.is_none() => {
-                let member = name_lookup::member(self.core.view(), id)?;
-                if self.is_override_unsupported(member.id) {
+                let member = name_lookup::member(self.view, id)?;
+                if self.exchange.is_unsupported_by(member.id) {
                     return Err(Refusal::Conflict(format!(
                         "{} runs version {}, which does not support overrides; set member.weight in its configuration file and reload",
-                        self.name_of(member.id),
+                        self.log.name_of(member.id),
                         member.metadata.version
                     )));
                 }
@@ -209,7 +203,7 @@ impl ControlDriver {
             }
             (None, Some(backend)) => {
                 let (service, backends) =
-                    name_lookup::backends(&self.config.services, order.service.as_deref(), backend)?;
+                    name_lookup::backends(&self.effective.services, order.service.as_deref(), backend)?;
                 Ok(Target::Backends(service, backends))
             }
             _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),
@@ -256,8 +250,8 @@ impl ControlDriver {
     /// Returns the live members that would own connections without member `id`.
     fn owners_without(&self, id: MemberId) -> Vec<MemberId> {
         let now = std::time::Instant::now();
-        let overrides = &self.state.exchange.overrides;
-        let others = self.core.view().pending_ranked().filter(|(member, weight)| {
+        let overrides = self.exchange.overrides();
+        let others = self.view.pending_ranked().filter(|(member, weight)| {
             // A member that was just drained may not have gossiped its new weight yet.
             member.id != id
                 && member.liveness == Liveness::Alive
@@ -272,7 +266,7 @@ impl ControlDriver {
         Some(format!(
             "only {} owns connections now, so they have no backup and can break if it fails; \
              `phalanx undrain --member {id}` restores the backups",
-            self.name_of(last)
+            self.log.name_of(last)
         ))
     }
 
@@ -282,88 +276,12 @@ impl ControlDriver {
             return Ok(());
         }
         Err(Refusal::forcible(
-            format!("{} is the last member that owns connections, so nothing was changed", self.name_of(id)),
+            format!(
+                "{} is the last member that owns connections, so nothing was changed",
+                self.log.name_of(id)
+            ),
             FORCE_HINT,
         ))
-    }
-
-    fn handle_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
-        let name = self.name_of(self.config.member.id);
-        if self.core.leaving() || self.state.leaves_at.is_some() {
-            return Ok(Done { done: format!("{name} is already leaving"), ..Done::default() });
-        }
-        if !order.force && !self.has_live_successor() {
-            return Err(Refusal::forcible(
-                format!(
-                    "no other member can take over from {name}, so its connections would break; nothing was changed; \
-                     start another member first"
-                ),
-                OR_FORCE_HINT,
-            ));
-        }
-        if let Some(risk) = self.shared.advertiser.current().loss_risk().filter(|_| !order.force) {
-            return Err(Refusal::forcible(
-                format!(
-                    "{risk}, so clients would lose it; nothing was changed; check member.answer_arp or member.route_table \
-                     and `phalanx status` on the other members"
-                ),
-                OR_FORCE_HINT,
-            ));
-        }
-        self.leave();
-        let done =
-            format!("{name} is leaving: it will exit once its connections have moved to other members");
-        Ok(Done { done, ..Done::default() })
-    }
-
-    /// Returns true if another live member can take over this member's flows.
-    fn has_live_successor(&self) -> bool {
-        let local = self.config.member.id;
-        self.core.view().ranked().any(|(member, _)| member.id != local && member.liveness == Liveness::Alive)
-    }
-
-    /// Counts the connections that break when this member exits, because no other member has acknowledged their
-    /// records. Returns 0 without counting if no client waits for the result.
-    pub(super) fn count_broken_on_exit(&self) -> u64 {
-        if self.state.leave_waiters.is_empty() {
-            return 0;
-        }
-        let replicator = self.core.replicator();
-        let all = !self.has_live_successor() || !self.config.cluster.replication;
-        let (mut held, mut unreplicated) = (0, 0);
-        self.forwarder.visit(&RowSet::All, &mut |record| {
-            if record.state == FlowState::Established {
-                held += 1;
-                let is_unreachable = self.state.abandoned_vips.contains(&record.key.destination_address());
-                unreplicated += u64::from(all || is_unreachable || replicator.is_unprotected(&record.key));
-            }
-        });
-        // A record in transfer to two holders counts twice, so the sum is capped.
-        let in_transfer: usize =
-            replicator.transfers().map(|transfer| transfer.total - transfer.acked + transfer.refused).sum();
-        held.min(unreplicated + in_transfer as u64)
-    }
-
-    /// Sends the result of the leave to the waiting clients.
-    pub(super) fn notify_leave_waiters(&mut self, broken: u64) {
-        let name = self.name_of(self.config.member.id);
-        let is_abandoned = !self.state.abandoned_vips.is_empty() && self.has_live_successor();
-        let done = match broken {
-            _ if is_abandoned => {
-                let connections = counted(broken as usize, "connection broke", "connections broke");
-                format!("{name} has left the cluster; no other member advertises its VIPs, and {connections}")
-            }
-            0 => format!("{name} has left the cluster; no connections broke"),
-            _ => {
-                let connections = counted(broken as usize, "connection broke", "connections broke");
-                format!(
-                    "{name} has left the cluster; {connections} because no other member had the flow records"
-                )
-            }
-        };
-        for waiter in std::mem::take(&mut self.state.leave_waiters) {
-            let _ = waiter.send(Ok(Done { done: done.clone(), broken: Some(broken), ..Done::default() }));
-        }
     }
 }
 
@@ -391,4 +309,12 @@ fn author(order: &Order) -> String {
     let name: String = order.author.chars().filter(|character| !character.is_control()).collect();
     let end = name.floor_char_boundary(MAX_NAME);
     if name.trim().is_empty() { "unknown".to_owned() } else { name[..end].to_owned() }
+}
+
+/// Describes what happens to a backend's connections at its drain deadline.
+const fn deadline_effect(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "are reset",
+        Protocol::Udp => "move to other backends",
+    }
 }

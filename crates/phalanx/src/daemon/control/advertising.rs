@@ -1,39 +1,101 @@
-//! Connects the [`Advertiser`](phalanx_advertise::Advertiser) to the services, gossip and the peers.
+//! Connects the [`Advertiser`] to the services, gossip and the peers.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_advertise::L2Announcer;
-use phalanx_membership::Digest;
-use phalanx_status::{Severity, notice};
+use phalanx_advertise::{Advertisements, Advertiser, L2Announcer, Routes};
+use phalanx_config::Config;
+use phalanx_control::overrides::Overrides;
+use phalanx_health::HealthTable;
+use phalanx_membership::{Digest, KeyRing, Metadata, View};
+use phalanx_services::Effective;
+use phalanx_status::{Notices, Severity, notice};
 
-use super::{ControlDriver, PeerRequest};
+use crate::daemon::peer_rpc::{self, Limits};
+use crate::daemon::peers::Peers;
 
 const GATEWAY_TOPIC: &str = "ARP and NDP thread";
 
-impl ControlDriver {
+/// The advertiser, and the drivers that carry out its result.
+pub(crate) struct Advertising {
+    pub(crate) advertiser: Arc<Advertiser>,
+    /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
+    pub(crate) routes: Option<Routes>,
+    /// The ARP and NDP responder, if `member.answer_arp` is set or a service has a gateway.
+    pub(crate) l2_announcer: Option<L2Announcer>,
+    pub(crate) peers: Peers,
+    pub(crate) notices: Notices,
+}
+
+impl Advertising {
+    pub(super) fn set_view(&self, view: &Arc<View>) {
+        self.advertiser.set_view(view);
+        self.fetch_offers();
+        if let Some(l2_announcer) = &self.l2_announcer {
+            l2_announcer.set_view(Arc::clone(view));
+        }
+    }
+
+    pub(crate) fn set_keys(&self, keys: &KeyRing) {
+        if let Some(l2_announcer) = &self.l2_announcer {
+            l2_announcer.set_keys(keys);
+        }
+    }
+
     /// Passes the services, their health and this member's drain to the advertiser.
-    pub(super) fn update_advertiser(&mut self, now: Instant) {
-        let (services, digest) = (self.shared_services(), Digest(self.configured.backends_digest));
-        let advertiser = &self.shared.advertiser;
-        advertiser.set_services(now, &services, digest, &self.health);
-        advertiser.set_enabled(self.config.member.advertise);
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        file: &Config,
+        effective: &Effective,
+        overrides: &Overrides,
+        health: &HealthTable,
+        view: &Arc<View>,
+    ) {
+        self.advertiser.set_services(
+            now,
+            &effective.services,
+            Digest(effective.configured.backends_digest),
+            health,
+        );
+        self.advertiser.set_enabled(file.member.advertise);
         // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
-        advertiser.set_drained(self.state.exchange.overrides.weight_of(now, self.config.member.id, 1) == 0);
+        self.advertiser.set_drained(overrides.weight_of(now, file.member.id, 1) == 0);
         self.fetch_offers();
         if self.l2_announcer.is_none() {
-            self.start_l2_announcer();
+            self.start_l2_announcer(file, view);
         }
+    }
+
+    /// Updates `metadata` with the list of VIPs that this member can advertise. Returns true if it has changed.
+    pub(super) fn write_offer(&self, metadata: &mut Metadata) -> bool {
+        let current = self.advertiser.current();
+        let offer = current.offer();
+        let has_changed = metadata.offer.is_none_or(|published| published.serial != offer.serial());
+        if has_changed {
+            metadata.offer = Some(offer.summary());
+            metadata.answers = offer.exceptions();
+        }
+        has_changed
+    }
+
+    /// Withdraws all VIPs permanently. Returns what the member advertised until now.
+    pub(super) fn withdraw(&self) -> Arc<Advertisements> {
+        let before = self.advertiser.leave();
+        if let Some(routes) = &self.routes {
+            routes.update(&self.advertiser);
+        }
+        before
     }
 
     /// Starts answering ARP and NDP once a reload has added the first gateway. Without `member.answer_arp` the thread
     /// forwards no packets, so it needs no keys.
-    fn start_l2_announcer(&mut self) {
-        let notices = &self.shared.notices;
-        match L2Announcer::start(&self.config, &self.shared.advertiser, notices) {
+    fn start_l2_announcer(&mut self, file: &Config, view: &Arc<View>) {
+        let notices = &self.notices;
+        match L2Announcer::start(file, &self.advertiser, notices) {
             Ok(None) => {}
             Ok(Some(l2_announcer)) => {
-                l2_announcer.set_view(Arc::clone(self.core.view()));
+                l2_announcer.set_view(Arc::clone(view));
                 self.l2_announcer = Some(l2_announcer);
                 notices.clear(GATEWAY_TOPIC);
             }
@@ -45,43 +107,13 @@ impl ControlDriver {
     }
 
     /// Fetches the list of advertisable VIPs from each peer whose list has changed.
-    pub(super) fn fetch_offers(&self) {
-        for fetch in self.shared.advertiser.poll_fetches() {
-            let (peers, advertiser) = (self.peers.clone(), Arc::clone(&self.shared.advertiser));
+    fn fetch_offers(&self) {
+        for fetch in self.advertiser.poll_fetches() {
+            let (peers, advertiser) = (self.peers.clone(), Arc::clone(&self.advertiser));
             tokio::spawn(async move {
-                let request = postcard::to_stdvec(&PeerRequest::Offer).unwrap_or_default();
-                let reply = peers.request(fetch.member, &request).await.ok();
-                advertiser.handle_offer(&fetch, reply.and_then(|bytes| postcard::from_bytes(&bytes).ok()));
+                let offer = peers.ask(fetch.member, peer_rpc::Offer(), Limits::DEFAULT).await;
+                advertiser.handle_offer(&fetch, offer.ok());
             });
         }
-    }
-
-    /// Gossips at once if the list of VIPs that this member can advertise has changed.
-    pub(super) fn publish_offer(&mut self) {
-        let current = self.shared.advertiser.current();
-        let offer = current.offer();
-        if self.metadata.offer.is_none_or(|published| published.serial != offer.serial()) {
-            self.metadata.offer = Some(offer.summary());
-            self.metadata.answers = offer.exceptions();
-            self.publish_metadata();
-        }
-    }
-
-    /// Withdraws all VIPs permanently. Returns true if this member advertised any.
-    pub(super) fn withdraw_vips(&mut self) -> bool {
-        let before = self.shared.advertiser.leave();
-        self.state.abandoned_vips = before.irreplaceable().collect();
-        // A NAT service is lost with its gateway.
-        let abandoned = &mut self.state.abandoned_vips;
-        for service in &self.config.services {
-            if service.gateway.is_some_and(|gateway| abandoned.contains(&gateway)) {
-                abandoned.insert(service.address);
-            }
-        }
-        if let Some(routes) = &self.routes {
-            routes.update(&self.shared.advertiser);
-        }
-        self.publish_offer();
-        before.advertises_any()
     }
 }

@@ -1,21 +1,25 @@
-//! Handles the events of the membership and the control core, and reports them to the operator.
+//! Reports the events of the membership and the control core to the operator, and remembers what messages need.
 
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::ChangeLevel::{self, Info, Warning as Warn};
+use phalanx_config::counted;
 use phalanx_control::Event as ControlEvent;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, Warning};
+use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, View, Warning};
 use phalanx_replication::Event as ReplicationEvent;
+use phalanx_status::{Notices, Severity, notice};
 use tracing::field::DisplayValue;
 
-use super::{ControlDriver, End, name_lookup};
-use crate::daemon::membership::Command;
-use phalanx_config::counted;
-use phalanx_status::{Severity, notice};
+use super::name_lookup;
+use crate::daemon::state_snapshot::DriverCounters;
+
+/// How long a one-off warning stays in the member's status in the admin API.
+const WARNING_KEPT: Duration = Duration::from_secs(60);
 
 /// How long a dead member stays listed if it does not return.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);
@@ -44,19 +48,63 @@ pub(super) const fn summarize(warning: &Warning) -> (&'static str, Option<Member
     }
 }
 
-impl ControlDriver {
-    pub(super) fn handle_member_event(&mut self, event: MemberEvent) -> Option<End> {
+/// Writes events to the log, the history and the counters.
+#[derive(Default)]
+pub(crate) struct EventLog {
+    pub(super) counters: DriverCounters,
+    notices: Notices,
+    /// Recent warnings, and when each last occurred.
+    warnings: BTreeMap<String, Instant>,
+    /// The members that failed without leaving gracefully, each with the time at which gossip confirmed it dead.
+    lost: BTreeMap<MemberId, Instant>,
+    /// The addresses of all members seen, including those that are gone.
+    addresses: HashMap<MemberId, IpAddr>,
+    /// When each peer's refusal of records was last logged.
+    peer_full_logged: HashMap<MemberId, Instant>,
+}
+
+impl EventLog {
+    pub(crate) fn new(notices: Notices) -> Self {
+        Self { notices, ..Self::default() }
+    }
+
+    pub(super) fn set_view(&mut self, view: &View) {
+        self.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
+    }
+
+    /// Iterates over the members that are confirmed dead, each with its address and the time of its failure.
+    pub(super) fn lost(&self) -> impl Iterator<Item = (MemberId, Option<IpAddr>, Instant)> {
+        self.lost.iter().map(|(id, at)| (*id, self.addresses.get(id).copied(), *at))
+    }
+
+    /// Keeps a warning in the status for [`WARNING_KEPT`]. Returns true if it is new.
+    pub(super) fn add_warning(&mut self, now: Instant, detail: String) -> bool {
+        self.warnings.insert(detail, now).is_none()
+    }
+
+    pub(super) fn recent_warnings(&mut self, now: Instant) -> Vec<String> {
+        self.warnings.retain(|_, at| now.duration_since(*at) < WARNING_KEPT);
+        self.warnings.keys().cloned().collect()
+    }
+
+    /// Counts a refused reload of the file, which the caller has logged.
+    pub(super) fn count_refused_reload(&mut self, error: &str) {
+        self.counters.reloads_refused += 1;
+        self.add_to_history(ChangeLevel::Error, &format!("reload refused: {error}"));
+    }
+
+    /// Returns true if the [lost](Self::lost) members have changed.
+    pub(super) fn handle_member_event(&mut self, event: MemberEvent) -> bool {
+        let lost = self.lost.len();
         match event {
-            MemberEvent::Refused { by, reason } => return Some(End::Refused(reason.message(by))),
-            MemberEvent::Left => return Some(End::Left),
-            // Most of these clear before an operator could react. `report_view_problems` reports those that persist.
+            // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.
             MemberEvent::Warning(
                 Warning::BackendsDiffer(_) | Warning::EchoFails(_) | Warning::LocalFaultAssumed,
             ) => {}
             MemberEvent::Warning(warning) => {
                 let ((summary, member), detail) = (summarize(&warning), warning.to_string());
                 tracing::warn!(member = member.map(tracing::field::display), detail, "{summary}");
-                self.state.warnings.insert(detail, Instant::now());
+                self.warnings.insert(detail, Instant::now());
             }
             MemberEvent::MemberUp(id) => self.handle_member_up(id),
             MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason),
@@ -68,21 +116,20 @@ impl ControlDriver {
                     Warn,
                     "no peer is responding: this member may be partitioned, so it asks its peers before it serves their connections",
                 );
-                self.core.handle_isolation(Instant::now());
             }
             other => tracing::debug!(?other, "membership event"),
         }
-        None
+        self.lost.len() != lost
     }
 
     /// Adds a sentence to the history that `/v1/changes` serves. The caller logs the matching event.
     pub(super) fn add_to_history(&self, level: ChangeLevel, text: &str) {
-        self.shared.notices.history().add(level, text);
+        self.notices.history().add(level, text);
     }
 
     /// Formats a member's ID and address for messages.
     pub(super) fn name_of(&self, id: MemberId) -> String {
-        match self.state.addresses.get(&id) {
+        match self.addresses.get(&id) {
             Some(address) => format!("member {id} ({address})"),
             None => format!("member {id}"),
         }
@@ -90,15 +137,13 @@ impl ControlDriver {
 
     /// Returns a member's address as a log field, which is omitted while the address is unknown.
     fn address_of(&self, id: MemberId) -> Option<DisplayValue<IpAddr>> {
-        self.state.addresses.get(&id).copied().map(tracing::field::display)
+        self.addresses.get(&id).copied().map(tracing::field::display)
     }
 
     fn handle_member_up(&mut self, id: MemberId) {
         let name = self.name_of(id);
-        if self.state.lost.remove(&id).is_some() {
-            self.update_lost_nodes();
-        }
-        let rejoined = self.shared.notices.resolve(&topic_of(id), &format!("{name} is up again"));
+        self.lost.remove(&id);
+        let rejoined = self.notices.resolve(&topic_of(id), &format!("{name} is up again"));
         if !rejoined {
             self.add_to_history(Info, &format!("{name} is up"));
         }
@@ -120,12 +165,11 @@ impl ControlDriver {
                 );
             }
             DownReason::Confirmed => {
-                self.state.lost.insert(id, Instant::now());
-                self.update_lost_nodes();
+                self.lost.insert(id, Instant::now());
                 let detail = format!(
                     "{name} is down, and its connections failed over to its backups; check its host and its daemon"
                 );
-                if self.shared.notices.set(&topic_of(id), Severity::Warning, "member down", &detail) {
+                if self.notices.set(&topic_of(id), Severity::Warning, "member down", &detail) {
                     tracing::warn!(member = %id, address, ?reason, detail, "member down");
                 }
             }
@@ -170,9 +214,10 @@ impl ControlDriver {
     }
 
     /// Forgets members that have been dead for [`LOST_KEPT`]. One that was replaced under a new ID never returns.
-    pub(super) fn forget_lost(&mut self, now: Instant) {
-        let (notices, before) = (&self.shared.notices, self.state.lost.len());
-        self.state.lost.retain(|id, at| {
+    /// Returns true if there were any.
+    pub(super) fn forget_lost(&mut self, now: Instant) -> bool {
+        let (notices, before) = (&self.notices, self.lost.len());
+        self.lost.retain(|id, at| {
             let kept = now.duration_since(*at) < LOST_KEPT;
             if !kept
                 && notices.resolve(
@@ -184,38 +229,24 @@ impl ControlDriver {
             }
             kept
         });
-        if self.state.lost.len() != before {
-            self.update_lost_nodes();
-        }
+        self.lost.len() != before
     }
 
     /// The addresses of the members that are confirmed dead. Suspected ones do not count: their backups first recover
     /// the unreplicated flows, which needs the hashed backends to stay as they were.
     pub(super) fn lost_addresses(&self) -> Vec<IpAddr> {
-        self.state.lost.keys().filter_map(|id| self.state.addresses.get(id).copied()).collect()
+        self.lost().filter_map(|(_, address, _)| address).collect()
     }
 
-    /// Drains the Kubernetes nodes of the lost members, and restores the others.
-    fn update_lost_nodes(&mut self) {
-        if !self.configured.kubernetes.nodes.is_empty() {
-            self.apply_to_config(Instant::now());
-            self.update_backends();
-        }
-    }
-
-    pub(super) fn handle_core(&mut self, event: ControlEvent) {
+    pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View) {
         match event {
-            ControlEvent::Installed(destinations) => {
-                self.shared.notices.clear(REFUSED_PLAN);
-                self.next_hops.set_destinations(destinations);
-                self.store_checkpoint();
-            }
+            ControlEvent::Installed(_) => self.notices.clear(REFUSED_PLAN),
             ControlEvent::NotInstalled(error) => {
                 // Later plans will be refused too. A notice logs the error only once.
                 let detail =
                     format!("the forwarder rejected new tables and keeps using the previous ones: {error}");
                 notice!(
-                    self.shared.notices,
+                    self.notices,
                     REFUSED_PLAN,
                     Severity::Warning,
                     "cannot update forwarding tables",
@@ -226,7 +257,6 @@ impl ControlDriver {
                 tracing::error!(%error, "cannot assign flow owners for the cluster view")
             }
             ControlEvent::ViewChanged => {
-                let view = self.core.view();
                 let digest = format!("{:016x}", view.digest.0);
                 let owners = view.ranked().count();
                 let message = match owners {
@@ -242,30 +272,29 @@ impl ControlDriver {
                 );
                 self.add_to_history(Info, &message);
             }
-            ControlEvent::Slots(slots) => self.membership.command(Command::Slots(slots)),
-            ControlEvent::Planned(0) => {}
+            ControlEvent::Slots(_)
+            | ControlEvent::Preallocated
+            | ControlEvent::ReadyToLeave
+            | ControlEvent::Planned(0) => {}
             ControlEvent::Planned(records) => {
                 tracing::info!(records, "copying flow records to their new owners and backups");
-                let records = counted(records, "flow record", "flow records");
+                let records = counted(*records, "flow record", "flow records");
                 self.add_to_history(Info, &format!("transferring {records} to new owners and backups"));
             }
-            ControlEvent::Preallocated => self.membership.command(Command::Preallocated),
             ControlEvent::ReadyFor(name) => {
                 tracing::info!(
                     pending = format!("{:016x}", name.0),
                     "finished sending the flow records that a planned join or leave needs"
                 );
-                self.membership.command(Command::Done(name));
             }
-            ControlEvent::StuckFor(name, peers) => {
+            ControlEvent::StuckFor(_, peers) => {
                 let peers = name_lookup::list(&peers.iter().map(MemberId::to_string).collect::<Vec<_>>());
                 let detail = format!(
                     "a membership change proceeded although these members did not acknowledge their flow transfers: {peers}; \
                      check that their cluster.transfer_port is reachable"
                 );
                 tracing::warn!(peers, detail, "flow transfer timed out");
-                self.state.warnings.insert(detail, Instant::now());
-                self.membership.command(Command::Done(name));
+                self.warnings.insert(detail, Instant::now());
             }
             ControlEvent::Replication(event) => self.handle_replication(event),
             ControlEvent::Resynchronised(peer, records) => {
@@ -274,7 +303,7 @@ impl ControlDriver {
             // A restart adopted a flow table whose flows were all replicated, so there is nothing to report.
             ControlEvent::EventsLost(0) => {}
             ControlEvent::EventsLost(flows) => {
-                self.state.counters.found_by_scan += flows as u64;
+                self.counters.found_by_scan += *flows as u64;
                 tracing::warn!(flows, "table scan found flows that may not be replicated");
             }
             ControlEvent::PartitionSuspected(true) => {
@@ -290,26 +319,25 @@ impl ControlDriver {
             ControlEvent::HandoverEnded(dropped) => {
                 tracing::info!(dropped, "handover complete; released records now held by other members")
             }
-            ControlEvent::ReadyToLeave => self.membership.command(Command::Leave),
         }
     }
 
-    pub(super) fn handle_replication(&mut self, event: ReplicationEvent) {
+    fn handle_replication(&mut self, event: &ReplicationEvent) {
         match event {
             ReplicationEvent::AllDone => tracing::debug!("all flow transfers complete"),
             ReplicationEvent::TransferDone { to, .. } => {
-                self.state.counters.transfers_done += 1;
+                self.counters.transfers_done += 1;
                 tracing::debug!(%to, "flow transfer complete");
             }
             ReplicationEvent::TransferDropped { to, records } => {
-                self.state.counters.transfers_given_up += 1;
+                self.counters.transfers_given_up += 1;
                 tracing::info!(%to, records, "flow transfer cancelled; receiver is no longer a member");
             }
             ReplicationEvent::PeerFull { peer, refused } => {
                 let now = Instant::now();
-                let logged = &mut self.state.peer_full_logged;
+                let logged = &mut self.peer_full_logged;
                 logged.retain(|_, at| now.duration_since(*at) < PEER_FULL_LOG_INTERVAL);
-                if let Entry::Vacant(entry) = logged.entry(peer) {
+                if let Entry::Vacant(entry) = logged.entry(*peer) {
                     entry.insert(now);
                     tracing::warn!(%peer, refused, "peer refused flow records; those flows have no backup");
                 }

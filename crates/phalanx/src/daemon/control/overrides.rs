@@ -1,335 +1,119 @@
-//! Applies overrides on this member and synchronizes them with the other members.
-//!
-//! Two members exchange all their overrides when they connect, when an operator sets one, and periodically in case an
-//! update was missed.
+//! Stores the overrides that the [`OverrideExchange`] holds, and reports their changes to the operator.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use phalanx_admin::ChangeLevel::{Info, Warning as Warn};
-use phalanx_admin::Done;
-use phalanx_flow::{BackendId, MemberId, Method};
+use phalanx_config::ServiceSpec;
+use phalanx_control::overrides::{OverrideEvent, OverrideExchange, OverrideValue, Overrides, Subject};
+use phalanx_control::peer_replies::{NoReply, Replies};
+use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
-use phalanx_forwarder::engine::wall_ms;
-use serde::de::DeserializeOwned;
-use tokio::sync::{mpsc, oneshot};
+use phalanx_membership::View;
+use phalanx_services::{Configured, OverrideStore, format_value};
+use phalanx_status::History;
 use tracing::field::{DisplayValue, display};
 
+use super::events::EventLog;
 use super::name_lookup;
-use super::{ControlDriver, PeerRequest, Reply};
-use crate::daemon::peer_rpc::answer;
-use crate::daemon::peers::{Peers, is_unsupported};
-use phalanx_config::{Protocol, ServiceSpec};
-use phalanx_control::overrides::{
-    Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, WireOverrides,
-};
-use phalanx_services::format_value;
+use crate::daemon::peer_rpc::OverridesReply;
 
-/// The interval of the periodic exchange, which goes to one peer at a time.
-const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
-
-/// The result of exchanging runtime overrides (drains and weights) with one member.
-enum SyncResult {
-    /// The member has our overrides, and replied with its own. Holds the reason if it could not store them.
-    Synced(WireOverrides, Option<String>),
-    /// The member's version does not support overrides.
-    Unsupported,
-    /// The member sent no valid reply to the exchange of overrides.
-    NoReply,
+/// The overrides (drains and weights), with their file in the state directory.
+pub(crate) struct OverrideDriver {
+    pub(crate) exchange: OverrideExchange,
+    pub(crate) store: OverrideStore,
+    pub(crate) history: History,
 }
 
-/// The runtime overrides (drains and weights), and the state of their synchronization with other members.
-pub(super) struct OverrideSync {
-    pub(super) overrides: Arc<Overrides>,
-    /// Members whose version does not support overrides.
-    unsupported: BTreeSet<MemberId>,
-    /// The ignored overrides of version 0.2 that were last logged.
-    unresolved: Vec<(String, IpAddr)>,
-    turn: usize,
-    synced_at: Option<Instant>,
-    results: mpsc::UnboundedSender<SyncResults>,
-    pub(super) inbox: mpsc::UnboundedReceiver<SyncResults>,
-}
+impl OverrideDriver {
+    pub(super) const fn current(&self) -> &Arc<Overrides> {
+        self.exchange.overrides()
+    }
 
-/// The results of one exchange of runtime overrides (drains and weights), by member.
-pub(super) struct SyncResults(Vec<(MemberId, SyncResult)>);
+    /// Completes with the result of storing the current overrides.
+    pub(super) fn saved(&self) -> impl Future<Output = Result<(), String>> + use<> {
+        self.store.saved()
+    }
 
-impl Default for OverrideSync {
-    fn default() -> Self {
-        let (results, inbox) = mpsc::unbounded_channel();
-        Self {
-            overrides: Arc::default(),
-            unsupported: BTreeSet::new(),
-            unresolved: Vec::new(),
-            turn: 0,
-            synced_at: None,
-            results,
-            inbox,
+    pub(super) fn name_services(&mut self, services: &[ServiceSpec]) {
+        self.exchange.set_services(services.iter().map(|service| (service.key(), service.name.clone())));
+    }
+
+    /// Follows a reload from `old` to `new` on member `local`, and warns where overrides may surprise the operator.
+    pub(super) fn handle_reload(
+        &mut self,
+        now: Instant,
+        local: MemberId,
+        old: &Configured,
+        new: &Configured,
+        is_of_file: bool,
+    ) {
+        let name = |service: &ServiceSpec| (service.key(), service.name.clone());
+        if is_of_file || !old.services.iter().map(name).eq(new.services.iter().map(name)) {
+            self.name_services(&new.services);
+        }
+        self.warn_left_behind(now, &old.services, &new.services);
+        if is_of_file {
+            self.warn_overridden(now, local, new);
         }
     }
-}
 
-impl ControlDriver {
-    /// Takes over the overrides from the state directory. The configuration must already have them applied.
-    pub fn restore_overrides(&mut self, overrides: Overrides) {
-        let (now, overrides) = (Instant::now(), Arc::new(overrides));
-        self.state.exchange.overrides = Arc::clone(&overrides);
-        self.name_services();
-        overrides.active(now).for_each(|(subject, _)| self.report_override(now, subject));
-    }
-
-    /// Passes the names of the configured services to the overrides. Call this at the start and after each reload.
-    pub(super) fn name_services(&mut self) {
-        let services = self.config.services.iter().map(|service| (service.key(), service.name.clone()));
-        Arc::make_mut(&mut self.state.exchange.overrides).set_services(services);
-        // Members of version 0.2 match overrides by name, so they need the new names, and theirs may now resolve.
-        let now = Instant::now();
-        self.state.links.keys().for_each(|peer| self.exchange_with(now, *peer));
-    }
-
-    /// Returns a service's name for messages.
-    pub(super) fn service_name(&self, service: phalanx_forwarder::ServiceKey) -> &str {
-        self.state.exchange.overrides.service_name(service)
-    }
-
-    /// Formats the backend or member that an override applies to, for messages.
-    pub(super) fn describe(&self, subject: &Subject) -> String {
-        self.state.exchange.overrides.describe(subject)
-    }
-
-    /// Sets overrides, sends them to all members, and replies when they are in force here and each has answered or
-    /// timed out.
-    pub(super) fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
-        let now = Instant::now();
-        let subjects: Vec<Subject> = requests.iter().map(|request| request.subject.clone()).collect();
-        let overrides = Arc::make_mut(&mut self.state.exchange.overrides);
-        for request in requests {
-            overrides.set(now, wall_ms(), self.config.member.id, request);
-        }
-        self.apply_overrides(now);
-        subjects.iter().for_each(|subject| self.report_override(now, subject));
-        let others = self.core.view().members.iter().filter(|member| member.id != self.config.member.id);
-        let others: Vec<(MemberId, String)> = others
-            .map(|member| {
-                (member.id, format!("{} runs version {}", self.name_of(member.id), member.metadata.version))
-            })
-            .collect();
-        let pending = self.send_overrides(now, others.iter().map(|(id, _)| *id).collect());
-        let names: Vec<String> = others.iter().map(|(id, _)| self.name_of(*id)).collect();
-        let results = self.state.exchange.results.clone();
-        let (in_force, saved) = (self.state.rebuilds.in_force(), self.override_store.saved());
-        tokio::spawn(async move {
-            let outcome = pending.await;
-            in_force.await;
-            if let Err(error) = saved.await {
-                done.warnings.push(not_stored("this member", &error));
-            }
-            for (id, result) in &outcome {
-                let Some(index) = others.iter().position(|(other, _)| other == id) else { continue };
-                match result {
-                    SyncResult::Synced(_, None) => {}
-                    SyncResult::Synced(_, Some(error)) => {
-                        done.warnings.push(not_stored(&names[index], error))
-                    }
-                    SyncResult::Unsupported => done.warnings.push(format!(
-                        "{}, which does not support overrides; it keeps using its configuration file",
-                        others[index].1
-                    )),
-                    SyncResult::NoReply => done.warnings.push(format!(
-                        "{} did not respond; it will receive the change when it is reachable again",
-                        names[index]
-                    )),
-                }
-            }
-            let _ = reply.send(Ok(done));
-            let _ = results.send(SyncResults(outcome));
-        });
-    }
-
-    /// Exchanges overrides with a member that has just connected.
-    pub(super) fn sync_new_peer(&mut self, now: Instant, peer: MemberId) {
-        self.state.exchange.unsupported.remove(&peer);
-        self.exchange_with(now, peer);
-    }
-
-    /// Handles expiries and drain deadlines, and runs the periodic exchange. Called about once per second.
-    pub(super) fn poll_overrides(&mut self, now: Instant) {
-        let due = if self.state.exchange.overrides.is_empty() {
-            Vec::new()
-        } else {
-            Arc::make_mut(&mut self.state.exchange.overrides).poll_due(now)
-        };
-        if !due.is_empty() {
-            self.apply_overrides(now);
-        }
-        for (subject, due) in due {
-            match due {
-                Due::Ends => self.report_override(now, &subject),
-                Due::Resets => {
-                    let (service, backend, _) = log_fields(&self.state.exchange.overrides, &subject);
+    /// Stores and reports what has changed. Returns true if the overrides must be put in force.
+    pub(super) fn poll_changes(&mut self, now: Instant) -> bool {
+        let mut has_changed = false;
+        while let Some(event) = self.exchange.poll_event() {
+            match event {
+                OverrideEvent::Changed => has_changed = true,
+                OverrideEvent::Replaced(subject) => self.report_override(now, &subject),
+                OverrideEvent::DeadlineReached(subject) => {
+                    let (service, backend, _) = log_fields(self.current(), &subject);
                     tracing::info!(
                         service,
                         backend,
                         "drain deadline reached; evicting remaining connections"
                     );
-                    let name = self.describe(&subject);
-                    self.add_to_history(
+                    let name = self.current().describe(&subject);
+                    self.history.add(
                         Info,
                         &format!("{name} reached its drain deadline; evicting its remaining connections"),
                     );
                 }
+                OverrideEvent::Unresolved(service, backend) => {
+                    let detail = format!(
+                        "a member of version 0.2 has an override for backend {backend} of service {service}, but this member \
+                         has no service of that name; if the service was renamed, repeat the command on this member"
+                    );
+                    tracing::warn!(service, %backend, detail, "override for unknown service ignored");
+                    self.history.add(Warn, &detail);
+                }
             }
         }
-        let exchange = &mut self.state.exchange;
-        let is_due = exchange.synced_at.is_none_or(|at| now.duration_since(at) >= EXCHANGE_EVERY);
-        let mut peers: Vec<MemberId> = self.state.links.keys().copied().collect();
-        peers.retain(|peer| !exchange.unsupported.contains(peer));
-        if !is_due || exchange.overrides.is_empty() || peers.is_empty() {
-            return;
+        if has_changed {
+            self.store.save(Arc::clone(self.current()));
         }
-        peers.sort_unstable();
-        exchange.synced_at = Some(now);
-        exchange.turn = exchange.turn.wrapping_add(1);
-        let peer = peers[exchange.turn % peers.len()];
-        self.exchange_with(now, peer);
-    }
-
-    fn exchange_with(&self, now: Instant, peer: MemberId) {
-        let (pending, results) = (self.send_overrides(now, vec![peer]), self.state.exchange.results.clone());
-        tokio::spawn(async move { results.send(SyncResults(pending.await)) });
-    }
-
-    /// Sends all overrides to `members`, and returns their replies.
-    fn send_overrides(
-        &self,
-        now: Instant,
-        members: Vec<MemberId>,
-    ) -> impl Future<Output = Vec<(MemberId, SyncResult)>> + use<> {
-        let WireOverrides { records, identities, nat } = self.state.exchange.overrides.to_wire(now);
-        let body = postcard::to_stdvec(&(PeerRequest::Overrides(records), identities, nat));
-        request_all(self.peers.clone(), members, body.unwrap_or_default())
-    }
-
-    /// Merges a peer's overrides, and replies with this member's once they are in force and stored. `request` is the encoded request.
-    pub(super) fn handle_peer_overrides(
-        &mut self,
-        records: Vec<WireOverride>,
-        request: &[u8],
-        reply: oneshot::Sender<Vec<u8>>,
-    ) {
-        let now = Instant::now();
-        let mut rest =
-            postcard::take_from_bytes::<PeerRequest>(request).map(|(_, rest)| rest).unwrap_or_default();
-        self.merge_overrides(
-            now,
-            WireOverrides { records, identities: take(&mut rest), nat: take(&mut rest) },
-        );
-        let WireOverrides { records, identities, nat } = self.state.exchange.overrides.to_wire(now);
-        let (in_force, saved) = (self.state.rebuilds.in_force(), self.override_store.saved());
-        tokio::spawn(async move {
-            in_force.await;
-            answer(reply, &(records, identities, saved.await.err(), nat));
-        });
-    }
-
-    pub(super) fn handle_sync_results(&mut self, SyncResults(results): SyncResults) {
-        for (member, outcome) in results {
-            match outcome {
-                SyncResult::Synced(records, _) => self.merge_overrides(Instant::now(), records),
-                SyncResult::Unsupported => drop(self.state.exchange.unsupported.insert(member)),
-                SyncResult::NoReply => {}
-            }
-        }
-    }
-
-    fn merge_overrides(&mut self, now: Instant, received: WireOverrides) {
-        if received.is_empty() {
-            return;
-        }
-        let overrides = Arc::make_mut(&mut self.state.exchange.overrides);
-        let before: BTreeSet<Subject> = overrides.active(now).map(|(subject, _)| subject.clone()).collect();
-        let Merged { changed, unresolved } = overrides.merge(now, received);
-        if !unresolved.is_empty() && unresolved != self.state.exchange.unresolved {
-            for (service, backend) in &unresolved {
-                let detail = format!(
-                    "a member of version 0.2 has an override for backend {backend} of service {service}, but this member \
-                     has no service of that name; if the service was renamed, repeat the command on this member"
-                );
-                tracing::warn!(service, %backend, detail, "override for unknown service ignored");
-                self.add_to_history(Warn, &detail);
-            }
-            self.state.exchange.unresolved = unresolved;
-        }
-        if changed.is_empty() {
-            return;
-        }
-        self.apply_overrides(now);
-        // A starting member also receives expired and cleared overrides. Those are not logged.
-        let overrides = Arc::clone(&self.state.exchange.overrides);
-        for subject in changed.iter().filter(|one| before.contains(one) || overrides.get(now, one).is_some())
-        {
-            self.report_override(now, subject);
-        }
-    }
-
-    /// Returns true if the member's version does not support overrides.
-    pub(super) fn is_override_unsupported(&self, member: MemberId) -> bool {
-        self.state.exchange.unsupported.contains(&member)
-    }
-
-    /// Stores the overrides, recomputes the effective configuration, and applies it.
-    pub(super) fn apply_overrides(&mut self, now: Instant) {
-        self.override_store.save(Arc::clone(&self.state.exchange.overrides));
-        self.apply_to_config(now);
-        self.update_backends();
-        self.publish_metadata();
-    }
-
-    pub(super) fn apply_to_config(&mut self, now: Instant) {
-        let overrides = &self.state.exchange.overrides;
-        self.config.services = self.configured.effective(overrides, now, &self.lost_addresses());
-        self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.configured.weight);
-        self.state.shared_services = None;
-    }
-
-    /// Returns the service's backends whose drain deadline has passed.
-    pub(super) fn overdue(&self, service: &ServiceSpec) -> Vec<BackendId> {
-        let id = |BackendKey { address, port }| match port {
-            Some(port) => Some(BackendId::new(address, Method::Nat, port)),
-            None => (service.method != Method::Nat)
-                .then(|| BackendId::new(address, service.method, service.gue_port)),
-        };
-        self.state
-            .exchange
-            .overrides
-            .overdue(Instant::now(), service.key())
-            .into_iter()
-            .filter_map(id)
-            .collect()
+        has_changed
     }
 
     /// Logs the runtime override that now applies to a backend or member, and who set it.
     fn report_override(&self, now: Instant, subject: &Subject) {
-        let name = self.describe(subject);
-        let (service, backend, member) = log_fields(&self.state.exchange.overrides, subject);
-        let active = self.state.exchange.overrides.get(now, subject);
+        let name = self.current().describe(subject);
+        let (service, backend, member) = log_fields(self.current(), subject);
+        let active = self.current().get(now, subject);
         let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
             tracing::info!(service, backend, member, "override cleared");
-            self.add_to_history(Info, &format!("{name} has no override; the configuration file applies"));
+            self.history.add(Info, &format!("{name} has no override; the configuration file applies"));
             return;
         };
         let (value, author, origin) = (format_value(set.value), &set.author, set.version.member);
         tracing::info!(service, backend, member, value, author, %origin, "override set");
-        self.add_to_history(Info, &format!("{name}: {value}, set by {author} on member {origin}"));
+        self.history.add(Info, &format!("{name}: {value}, set by {author} on member {origin}"));
     }
 
     /// Warns about each override that a reload leaves behind: its service keeps its name but gets another VIP, protocol
     /// or port, or its backend keeps its address but gets another port. `old` is the previous configuration.
-    pub(super) fn warn_left_behind(&self, old: &[ServiceSpec]) {
-        let services = &self.config.services;
-        for (subject, _) in self.state.exchange.overrides.active(Instant::now()) {
+    fn warn_left_behind(&self, now: Instant, old: &[ServiceSpec], services: &[ServiceSpec]) {
+        for (subject, _) in self.current().active(now) {
             let Subject::Backend(key, backend) = subject else { continue };
             let Some(before) = old.iter().find(|one| one.key() == *key) else { continue };
             let service = &before.name;
@@ -345,24 +129,24 @@ impl ControlDriver {
                      {backend} no longer applies; repeat the command if it is still needed"
                 );
                 tracing::warn!(service, %backend, detail, "override no longer applies");
-                self.add_to_history(Warn, &detail);
+                self.history.add(Warn, &detail);
             }
         }
     }
 
     /// Warns after a reload about each active override that differs from the file.
-    pub(super) fn warn_overridden(&self) {
-        for (subject, set) in self.state.exchange.overrides.active(Instant::now()) {
-            let Some(file) = self.configured.value_of(self.config.member.id, subject) else { continue };
+    fn warn_overridden(&self, now: Instant, local: MemberId, configured: &Configured) {
+        for (subject, set) in self.current().active(now) {
+            let Some(file) = configured.value_of(local, subject) else { continue };
             let active = format_value(set.value);
             if file != active {
-                let (service, backend, member) = log_fields(&self.state.exchange.overrides, subject);
+                let (service, backend, member) = log_fields(self.current(), subject);
                 let detail = format!(
                     "{}: the override ({active}, set by {}) takes precedence over the configuration file ({file}); \
                      clear it with `phalanx undrain {}`",
-                    self.describe(subject),
+                    self.current().describe(subject),
                     set.author,
-                    name_lookup::arguments(&self.state.exchange.overrides, subject)
+                    name_lookup::arguments(self.current(), subject)
                 );
                 tracing::warn!(
                     service,
@@ -371,9 +155,50 @@ impl ControlDriver {
                     detail,
                     "override differs from the configuration file"
                 );
-                self.add_to_history(Warn, &detail);
+                self.history.add(Warn, &detail);
             }
         }
+    }
+}
+
+/// The members that must confirm an operator's override, each with its name and version for messages.
+pub(super) struct Confirmation(BTreeMap<MemberId, (String, String)>);
+
+impl Confirmation {
+    pub(super) fn new(view: &View, local: MemberId, log: &EventLog) -> Self {
+        let others = view.members.iter().filter(|member| member.id != local);
+        Self(
+            others
+                .map(|member| (member.id, (log.name_of(member.id), member.metadata.version.clone())))
+                .collect(),
+        )
+    }
+
+    pub(super) fn members(&self) -> Vec<MemberId> {
+        self.0.keys().copied().collect()
+    }
+
+    /// Returns a warning for each member that lacks the override or has not stored it. `stored` is this member's result.
+    pub(super) fn warnings(
+        &self,
+        stored: Result<(), String>,
+        replies: &Replies<OverridesReply>,
+    ) -> Vec<String> {
+        let not_stored =
+            |name: &str, error: &str| format!("{name} has the change in force, but not on disk: {error}");
+        let of_peers = replies.iter().filter_map(|(member, reply)| {
+            let (name, version) = self.0.get(member)?;
+            Some(match reply {
+                Ok(reply) => not_stored(name, reply.not_stored()?),
+                Err(NoReply::Unsupported) => format!(
+                    "{name} runs version {version}, which does not support overrides; it keeps using its configuration file"
+                ),
+                Err(NoReply::Silent(_)) => {
+                    format!("{name} did not respond; it will receive the change when it is reachable again")
+                }
+            })
+        });
+        stored.err().map(|error| not_stored("this member", &error)).into_iter().chain(of_peers).collect()
     }
 }
 
@@ -396,48 +221,4 @@ fn has_new_port(backend: BackendKey, before: &ServiceSpec, after: &ServiceSpec) 
     has(before, backend)
         && !has(after, backend)
         && after.backends.iter().any(|one| one.address == backend.address && !has(before, one.key()))
-}
-
-/// Decodes the next of the values that later versions have appended to a message. Older versions send none.
-fn take<T: Default + DeserializeOwned>(bytes: &mut &[u8]) -> T {
-    let value;
-    (value, *bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
-    value
-}
-
-fn not_stored(member: &str, error: &str) -> String {
-    format!("{member} has the change in force, but not on disk: {error}")
-}
-
-/// Describes what happens to a backend's connections at its drain deadline.
-pub(super) const fn deadline_effect(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "are reset",
-        Protocol::Udp => "move to other backends",
-    }
-}
-
-async fn request_all(peers: Peers, members: Vec<MemberId>, body: Vec<u8>) -> Vec<(MemberId, SyncResult)> {
-    let mut requests = tokio::task::JoinSet::new();
-    for member in members {
-        let (peers, body) = (peers.clone(), body.clone());
-        requests.spawn(async move {
-            let outcome = match peers.request(member, &body).await {
-                // Some older versions finish the stream normally, without a reply.
-                Ok(bytes) if bytes.is_empty() => SyncResult::Unsupported,
-                Ok(bytes) => {
-                    postcard::take_from_bytes(&bytes).map_or(SyncResult::NoReply, |(records, mut rest)| {
-                        let (identities, error, nat) = (take(&mut rest), take(&mut rest), take(&mut rest));
-                        SyncResult::Synced(WireOverrides { records, identities, nat }, error)
-                    })
-                }
-                Err(error) if is_unsupported(&error) => SyncResult::Unsupported,
-                Err(_) => SyncResult::NoReply,
-            };
-            (member, outcome)
-        });
-    }
-    let mut outcome = requests.join_all().await;
-    outcome.sort_unstable_by_key(|(member, _)| *member);
-    outcome
 }

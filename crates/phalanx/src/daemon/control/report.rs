@@ -1,21 +1,17 @@
-//! Publishes this member's gossip metadata and admin API status, and reports problems that the view shows.
+//! Watches the view, the paths and the counters for problems that no single event reports.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_membership::{Digest, Warning};
-
-use super::ControlDriver;
-use super::events::summarize;
-use crate::daemon::membership::Command;
-use crate::daemon::state_snapshot::{DaemonState, Status, loss_risks};
 use phalanx_advertise::Advertisements;
-use phalanx_config::ServiceSpec;
-use phalanx_status::{Severity, notice};
+use phalanx_config::Config;
+use phalanx_flow::MemberId;
+use phalanx_forwarder::Counters;
+use phalanx_membership::{Metadata, View, Warning};
+use phalanx_status::{Notices, OverloadMonitor, Severity, SynFloodMonitor, TableFullMonitor, notice};
 
-/// How long a one-off warning stays in the member's status in the admin API.
-const WARNING_KEPT: Duration = Duration::from_secs(60);
+use super::events::{EventLog, summarize};
+use super::links::Links;
 
 /// The largest packet expected from a client: the Ethernet MTU.
 const CLIENT_MTU: u16 = 1500;
@@ -24,52 +20,46 @@ const CLIENT_MTU: u16 = 1500;
 /// its echoes, and a reload reaches the members one by one.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
-impl ControlDriver {
-    pub(super) fn publish_metadata(&mut self) {
-        let counters = self.forwarder.counters();
-        self.state.table_full.update(Instant::now(), counters.table_full, &self.shared.notices);
-        self.state.syn_flood.update(Instant::now(), counters.syns_unrecorded, &self.shared.notices);
-        self.metadata.weight = self.state.reach.weight(self.config.member.weight);
-        self.metadata.flows = counters.flows;
-        self.metadata.unprotected = self.core.replicator().unprotected() as u64;
-        self.metadata.backends = Digest(self.configured.backends_digest);
-        self.metadata.catalog = Some(self.catalog.summary_with(&self.configured));
-        self.membership.command(Command::Metadata(self.metadata.clone()));
+/// Raises a notice while a problem persists.
+pub(crate) struct Monitors {
+    local: MemberId,
+    notices: Notices,
+    /// Problems that the view currently shows, by notice topic, and when each began.
+    view_problems: BTreeMap<String, Instant>,
+    /// When the services from Kubernetes last changed.
+    kubernetes_changed_at: Option<Instant>,
+    table_full: TableFullMonitor,
+    syn_flood: SynFloodMonitor,
+    overload: OverloadMonitor,
+}
+
+impl Monitors {
+    pub(crate) fn new(local: MemberId, notices: Notices) -> Self {
+        let (view_problems, table_full, syn_flood, overload) = Default::default();
+        Self { local, notices, view_problems, kubernetes_changed_at: None, table_full, syn_flood, overload }
     }
 
-    /// Returns the services with the overrides applied. They are cached because a large configuration is slow to copy.
-    pub(super) fn shared_services(&mut self) -> Arc<Vec<ServiceSpec>> {
-        Arc::clone(self.state.shared_services.get_or_insert_with(|| Arc::new(self.config.services.clone())))
+    pub(super) const fn handle_kubernetes_change(&mut self, now: Instant) {
+        self.kubernetes_changed_at = Some(now);
     }
 
-    /// Warns if the path MTU to a peer is too small for hand-offs of full-size packets.
-    pub(super) fn check_paths(&mut self, now: Instant) {
-        if self.config.cluster.handoff_fragment != Some(false) {
-            return;
-        }
-        let family = if self.config.member.address.is_ipv4() { 4 } else { 6 };
-        let needed = CLIENT_MTU + phalanx_flow::encap::hand_off_overhead(family);
-        for peer in self.state.links.keys() {
-            let Some(mtu) = self.peers.path_mtu(*peer).filter(|mtu| *mtu < needed) else { continue };
-            let detail = format!(
-                "the path MTU to member {peer} is {mtu} bytes, but hand-offs of full-size packets need {needed}; \
-                 set the MTU between members to 1600, or remove cluster.handoff_fragment from the configuration"
-            );
-            if self.state.warnings.insert(detail.clone(), now).is_none() {
-                tracing::warn!(%peer, mtu, needed, detail, "path MTU too small for hand-offs");
-            }
-        }
+    pub(super) fn check_counters(&mut self, now: Instant, counters: &Counters) {
+        self.table_full.update(now, counters.table_full, &self.notices);
+        self.syn_flood.update(now, counters.syns_unrecorded, &self.notices);
+    }
+
+    /// Returns true while the member is reported as overloaded.
+    pub(super) fn check_load(&mut self, now: Instant, is_behind: bool) -> bool {
+        self.overload.update(now, is_behind, &self.notices)
     }
 
     /// Keeps a notice for each persistent problem that the view shows, and clears it when the problem ends.
-    pub(super) fn report_view_problems(&mut self, now: Instant) {
-        let view = Arc::clone(self.core.view());
+    pub(super) fn check_view(&mut self, now: Instant, view: &View, own: &Metadata, vips: &Advertisements) {
         let mut view_problems: BTreeMap<String, Warning> = BTreeMap::new();
-        for member in view.members.iter().filter(|member| member.id != self.config.member.id && member.known)
-        {
-            if member.metadata.backends == self.metadata.backends {
+        for member in view.members.iter().filter(|member| member.id != self.local && member.known) {
+            if member.metadata.backends == own.backends {
                 // Equal digests also mean equal services.
-            } else if let Some(vip) = self.shared.advertiser.current().vip_with_other_services(member.id) {
+            } else if let Some(vip) = vips.vip_with_other_services(member.id) {
                 let warning = Warning::ServicesDiffer { id: member.id, vip };
                 view_problems.insert(format!("services of member {}", member.id), warning);
             } else {
@@ -85,8 +75,8 @@ impl ControlDriver {
         if view.assumes_isolated {
             view_problems.insert("local network links".to_owned(), Warning::LocalFaultAssumed);
         }
-        let notices = &self.shared.notices;
-        self.state.view_problems.retain(|topic, _| {
+        let notices = &self.notices;
+        self.view_problems.retain(|topic, _| {
             let still = view_problems.contains_key(topic);
             if !still {
                 notices.clear(topic);
@@ -94,10 +84,10 @@ impl ControlDriver {
             still
         });
         for (topic, warning) in view_problems {
-            let mut since = *self.state.view_problems.entry(topic.clone()).or_insert(now);
+            let mut since = *self.view_problems.entry(topic.clone()).or_insert(now);
             if matches!(warning, Warning::BackendsDiffer(_) | Warning::ServicesDiffer { .. }) {
                 // During a rollout of pods, each comparison may catch another change on its way.
-                since = since.max(self.state.kubernetes_changed_at.unwrap_or(since));
+                since = since.max(self.kubernetes_changed_at.unwrap_or(since));
             }
             if now.duration_since(since) >= REPORT_AFTER {
                 let (summary, member) = summarize(&warning);
@@ -106,51 +96,22 @@ impl ControlDriver {
             }
         }
     }
+}
 
-    pub(super) fn publish_status(&mut self, now: Instant) {
-        self.state.warnings.retain(|_, at| now.duration_since(*at) < WARNING_KEPT);
-        self.state.counters.lost_members = self.state.lost.len() as u64;
-        self.state.counters.evicted_flows = self.core.evicted_flows();
-        self.state.counters.is_behind =
-            self.state.overload.update(now, self.core.is_behind(now), &self.shared.notices);
-        let status = Status {
-            at: now,
-            view: Arc::clone(self.core.view()),
-            warnings: self.state.warnings.keys().cloned().collect(),
-            services: self.shared_services(),
-            configured: Arc::clone(&self.configured),
-            overrides: Arc::clone(&self.state.exchange.overrides),
-            health: Arc::clone(&self.health),
-            unresolved: self.next_hops.unresolved(),
-            table: self.core.planner().rows.current(),
-            unprotected: self.core.replicator().unprotected() as u64,
-            lacks_backups: self.core.replicator().lacks_backups(now),
-            repair: *self.core.repair_counters(),
-            replication: *self.core.replicator().counters(),
-            replication_pending: self.core.replicator().pending() as u64,
-            transfers: self.core.replicator().transfers().collect(),
-            view_changes: self.core.view_changes(),
-            counters: self.state.counters.clone(),
-            lost: self
-                .state
-                .lost
-                .iter()
-                .map(|(id, at)| (*id, self.state.addresses.get(id).copied(), *at))
-                .collect(),
-        };
-        self.update_advertiser(now);
-        let DaemonState { readiness, advertiser, .. } = &*self.shared;
-        let report = |vips: &Advertisements| {
-            let risks = loss_risks(&status, self.config.member.id).into_iter().chain(vips.loss_risk());
-            readiness.update(now, Arc::clone(&status.view), risks.collect());
-        };
-        // Advertising depends on the readiness, and the loss risks depend on advertising.
-        let before = advertiser.current();
-        report(&before);
-        let after = advertiser.poll(now);
-        if !Arc::ptr_eq(&before, &after) {
-            report(&after);
+/// Warns if the path MTU to a peer is too small for hand-offs of full-size packets.
+pub(super) fn check_paths(now: Instant, file: &Config, links: &Links, log: &mut EventLog) {
+    if file.cluster.handoff_fragment != Some(false) {
+        return;
+    }
+    let family = if file.member.address.is_ipv4() { 4 } else { 6 };
+    let needed = CLIENT_MTU + phalanx_flow::encap::hand_off_overhead(family);
+    for (peer, mtu) in links.path_mtus().filter(|(_, mtu)| *mtu < needed) {
+        let detail = format!(
+            "the path MTU to member {peer} is {mtu} bytes, but hand-offs of full-size packets need {needed}; \
+                 set the MTU between members to 1600, or remove cluster.handoff_fragment from the configuration"
+        );
+        if log.add_warning(now, detail.clone()) {
+            tracing::warn!(%peer, mtu, needed, detail, "path MTU too small for hand-offs");
         }
-        self.shared.status.store(Arc::new(status));
     }
 }

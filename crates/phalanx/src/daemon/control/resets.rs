@@ -1,77 +1,108 @@
-//! Asks the other members before the connections of an unhealthy backend are reset. See [`ResetAgreement`].
+//! Finds the backends whose flows are evicted. The other members are asked before TCP connections are reset: see
+//! [`ResetAgreement`].
 
 use std::collections::HashMap;
 use std::time::Instant;
 
-use phalanx_control::reset_agreement::{Reply, ResetAgreement, ServiceBackend, Vote};
-use phalanx_flow::member::Liveness;
-use tokio::sync::mpsc;
+use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
+use phalanx_control::overrides::Overrides;
+use phalanx_control::peer_replies::Replies;
+use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
+use phalanx_flow::{BackendId, Method};
+use phalanx_forwarder::BackendKey;
+use phalanx_health::HealthTable;
 
-use super::{ControlDriver, PeerRequest};
-use crate::daemon::peers::is_unsupported;
-
-/// The members' agreement on resetting an unhealthy backend's connections, and the channel for peers' votes.
+/// The members' agreement on the backends that this member finds unhealthy.
+#[derive(Default)]
 pub(super) struct Resets {
-    pub(super) agreement: ResetAgreement,
-    replies: mpsc::UnboundedSender<Vec<Reply>>,
-    pub(super) inbox: mpsc::UnboundedReceiver<Vec<Reply>>,
+    agreement: ResetAgreement,
 }
 
-impl Default for Resets {
-    fn default() -> Self {
-        let (replies, inbox) = mpsc::unbounded_channel();
-        Self { agreement: ResetAgreement::default(), replies, inbox }
-    }
-}
-
-impl ControlDriver {
-    /// Sends a query to all live members, if one is due.
-    pub(super) fn query_health(&mut self, now: Instant) {
-        let Some(backends) = self.state.resets.agreement.poll_query(now) else { return };
-        let query = postcard::to_stdvec(&PeerRequest::Health(backends)).unwrap_or_default();
-        let mut requests = tokio::task::JoinSet::new();
-        let others = self.core.view().members.iter().filter(|member| member.id != self.config.member.id);
-        for member in others.filter(|member| member.liveness == Liveness::Alive) {
-            let (peers, query, id) = (self.peers.clone(), query.clone(), member.id);
-            requests.spawn(async move {
-                match peers.request(id, &query).await {
-                    // Some older versions finish the stream normally, without a reply.
-                    Ok(bytes) if bytes.is_empty() => Reply::Unsupported,
-                    Ok(bytes) => postcard::from_bytes(&bytes).map_or(Reply::Silent, Reply::Votes),
-                    Err(error) if is_unsupported(&error) => Reply::Unsupported,
-                    Err(_) => Reply::Silent,
-                }
-            });
-        }
-        let replies = self.state.resets.replies.clone();
-        tokio::spawn(async move { replies.send(requests.join_all().await) });
+impl Resets {
+    /// Returns the backends to ask all live peers about, if a query is due.
+    pub(super) fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
+        self.agreement.poll_query(now)
     }
 
-    pub(super) fn handle_votes(&mut self, replies: &[Reply]) {
-        let changed = self.state.resets.agreement.handle_replies(Instant::now(), replies);
+    /// Handles the replies to a query. Returns true if an agreement began or ended.
+    pub(super) fn handle_votes(
+        &mut self,
+        now: Instant,
+        replies: &Replies<Vec<Vote>>,
+        names: &Overrides,
+    ) -> bool {
+        let changed = self.agreement.handle_replies(now, replies);
         for backend @ (key, address) in &changed {
-            let service = self.service_name(*key);
-            if self.state.resets.agreement.is_agreed(backend) {
+            let service = names.service_name(*key);
+            if self.agreement.is_agreed(backend) {
                 tracing::info!(service, backend = %address, "members agree that backend is unhealthy; resetting its connections");
             } else {
                 tracing::info!(service, backend = %address, "members disagree that backend is unhealthy; keeping its connections");
             }
         }
-        if !changed.is_empty() {
-            self.update_backends();
-        }
+        !changed.is_empty()
     }
 
-    /// Builds the reply to [`PeerRequest::Health`].
-    pub(super) fn votes(&self, asked: &[ServiceBackend]) -> Vec<Vote> {
-        let services: HashMap<_, _> =
-            self.config.services.iter().map(|service| (service.key(), service)).collect();
-        let vote = |(key, address): &ServiceBackend| {
-            let service = services.get(key)?;
-            let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
-            let is_unhealthy = self.health.is_unhealthy(*key, service.backend_id(backend));
-            Some(if is_unhealthy { Vote::Unhealthy } else { Vote::NotUnhealthy })
+    /// Takes this member's own results, and returns each service's backends whose flows are evicted: those whose drain
+    /// deadline has passed, and the evictable ones. TCP connections are reset only if the other members agree.
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        services: &[ServiceSpec],
+        health: &HealthTable,
+        overrides: &Overrides,
+    ) -> Vec<Vec<BackendId>> {
+        let tcp = services.iter().filter(|service| service.protocol == Protocol::Tcp);
+        let to_reset = tcp.flat_map(|service| {
+            evictable(service, health).into_iter().map(|id| (service.key(), BackendKey::of(&id)))
+        });
+        self.agreement.handle_unhealthy(now, to_reset.collect());
+        let failed = |service: &ServiceSpec| {
+            let mut failed = overdue(now, service, overrides);
+            for id in evictable(service, health) {
+                let is_agreed = self.agreement.is_agreed(&(service.key(), BackendKey::of(&id)));
+                if (is_agreed || service.protocol == Protocol::Udp) && !failed.contains(&id) {
+                    failed.push(id);
+                }
+            }
+            failed
         };
-        asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
+        services.iter().map(failed).collect()
     }
+}
+
+/// Builds the reply to a peer's query.
+pub(super) fn votes(asked: &[ServiceBackend], services: &[ServiceSpec], health: &HealthTable) -> Vec<Vote> {
+    let services: HashMap<_, _> = services.iter().map(|service| (service.key(), service)).collect();
+    let vote = |(key, address): &ServiceBackend| {
+        let service = services.get(key)?;
+        let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
+        let is_unhealthy = health.is_unhealthy(*key, service.backend_id(backend));
+        Some(if is_unhealthy { Vote::Unhealthy } else { Vote::NotUnhealthy })
+    };
+    asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
+}
+
+/// Returns the unhealthy backends whose flows this member would evict. A UDP flow can move to another backend.
+/// Eviction ends a TCP connection, so a failed check causes it only with `on_failure = "reset"`.
+fn evictable(service: &ServiceSpec, health: &HealthTable) -> Vec<BackendId> {
+    let is_evictable = |backend: &&BackendSpec| {
+        let reset = service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
+        (reset || service.protocol == Protocol::Udp)
+            && health.is_unhealthy(service.key(), service.backend_id(backend))
+    };
+    let ids: Vec<_> =
+        service.backends.iter().filter(is_evictable).map(|one| service.backend_id(one)).collect();
+    if ids.is_empty() || health.usable(service).may_evict { ids } else { Vec::new() }
+}
+
+/// Returns the service's backends whose drain deadline has passed.
+fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
+    let id = |BackendKey { address, port }| match port {
+        Some(port) => Some(BackendId::new(address, Method::Nat, port)),
+        None => {
+            (service.method != Method::Nat).then(|| BackendId::new(address, service.method, service.gue_port))
+        }
+    };
+    overrides.overdue(now, service.key()).into_iter().filter_map(id).collect()
 }

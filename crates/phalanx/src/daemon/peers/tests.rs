@@ -46,7 +46,9 @@ async fn one_connection_carries_frames_and_requests_both_ways() {
 
     // Either side can send requests, although only the lower ID dials.
     let asking = b.peers.clone();
-    let answer = tokio::spawn(async move { asking.request(MemberId(1), b"question").await });
+    let answer = tokio::spawn(async move {
+        asking.request(MemberId(1), b"question", REQUEST_TIMEOUT, MAX_FRAME_BYTES).await
+    });
     match next(&mut a).await {
         PeerEvent::Request { from, body, reply } => {
             assert_eq!((from, body.as_slice()), (MemberId(2), &b"question"[..]));

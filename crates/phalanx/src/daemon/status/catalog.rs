@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::{Source, shutting_down};
 use crate::daemon::operator_request::Request;
-use crate::daemon::peer_rpc::PeerRequest;
+use crate::daemon::peer_rpc::{self, Limits};
 
 /// The time that a peer may take to fetch, install and store a large catalog. A dead peer is detected much earlier.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,8 +53,8 @@ impl CatalogSource for Source {
 
 impl Daemon for Source {
     async fn request(&self, to: MemberId, request: CatalogRequest) -> anyhow::Result<Vec<u8>> {
-        let body = postcard::to_stdvec(&PeerRequest::Catalog(request))?;
-        self.peers.request_within(to, &body, SYNC_TIMEOUT, MAX_CATALOG_BYTES).await
+        let limits = Limits { timeout: SYNC_TIMEOUT, max_bytes: MAX_CATALOG_BYTES };
+        Ok(self.peers.ask(to, peer_rpc::Catalog(request), limits).await?.0)
     }
 
     async fn install(&self, applied: Arc<Vec<ServiceSpec>>) -> Result<(), String> {

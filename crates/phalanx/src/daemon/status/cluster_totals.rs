@@ -9,11 +9,11 @@ use phalanx_admin::{Freshness, Rates};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::RowSet;
 use phalanx_status::{Census, ClusterTrend, FlowCounts, Report};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use super::Source;
 use super::services::{BackendFlows, service_directory};
-use crate::daemon::peer_rpc::{PeerRequest, answer};
+use crate::daemon::peer_rpc::{self, Responder};
 use crate::daemon::peers::REQUEST_TIMEOUT;
 
 /// A scan is reused for 20 times its duration, within these bounds.
@@ -100,16 +100,12 @@ impl Source {
         }
     }
 
-    /// Answers a peer's [`PeerRequest::Usage`] in the background.
-    pub(in crate::daemon) fn answer_census(
-        self: &Arc<Self>,
-        absent: Vec<u32>,
-        reply: oneshot::Sender<Vec<u8>>,
-    ) {
+    /// Answers a peer's [`peer_rpc::Usage`] in the background.
+    pub(in crate::daemon) fn answer_census(self: &Arc<Self>, absent: Vec<u32>, reply: Responder<Report>) {
         let source = Arc::clone(self);
         self.runtime.spawn_blocking(move || {
             let absent: Vec<MemberId> = absent.into_iter().map(MemberId).collect();
-            answer(reply, &source.report(&absent));
+            reply.send(&source.report(&absent));
         });
     }
 
@@ -151,8 +147,8 @@ impl Source {
                 if id == source.local {
                     return Ok(source.run_blocking(move |source| source.report(&absent)).await);
                 }
-                let request = PeerRequest::Usage(absent.iter().map(|id| id.0).collect());
-                source.ask_peer(id, &request, REQUEST_TIMEOUT).await
+                let request = peer_rpc::Usage(absent.iter().map(|id| id.0).collect());
+                source.ask_peer(id, request, REQUEST_TIMEOUT).await
             }
         };
         let reports = self.collect_reports(ask).await;

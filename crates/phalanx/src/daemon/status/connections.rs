@@ -6,11 +6,10 @@ use phalanx_admin::{ConnectionQuery, Connections, Refusal};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_status::{Absence, RowTable, Scanner, Selection};
-use tokio::sync::oneshot;
 
 use super::services::service_directory;
 use super::{DaemonState, Source};
-use crate::daemon::peer_rpc::{PeerRequest, answer};
+use crate::daemon::peer_rpc::{self, Responder};
 
 /// Starts the scanner of this member's flow table.
 pub(super) fn scanner(local: MemberId, forwarder: Arc<dyn Forwarder>, shared: Arc<DaemonState>) -> Scanner {
@@ -39,8 +38,8 @@ impl Source {
                 let share = if id == source.local {
                     source.scanner.share(selection, absent).await
                 } else {
-                    let request = PeerRequest::Connections(absent.iter().map(|id| id.0).collect(), selection);
-                    source.ask_peer(id, &request, Scanner::TIMEOUT).await?
+                    let request = peer_rpc::Connections(absent.iter().map(|id| id.0).collect(), selection);
+                    source.ask_peer(id, request, Scanner::TIMEOUT).await?
                 };
                 share.ok_or(Absence::NoReply)
             }
@@ -48,14 +47,14 @@ impl Source {
         Ok(self.lister.list(&selection, services, self.collect_reports(ask)).await)
     }
 
-    /// Answers a peer's [`PeerRequest::Connections`] in the background.
+    /// Answers a peer's [`peer_rpc::Connections`] in the background.
     pub(in crate::daemon) fn answer_connections(
         self: &Arc<Self>,
         absent: Vec<u32>,
         selection: Selection,
-        reply: oneshot::Sender<Vec<u8>>,
+        reply: Responder<Option<phalanx_status::Share>>,
     ) {
         let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
-        self.runtime.spawn(async move { answer(reply, &source.scanner.share(selection, absent).await) });
+        self.runtime.spawn(async move { reply.send(&source.scanner.share(selection, absent).await) });
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::Source;
 use super::explain_decision;
 use crate::daemon::operator_request::Request;
-use crate::daemon::peer_rpc::{HeldFlow, PeerRequest};
+use crate::daemon::peer_rpc::{self, HeldFlow};
 
 fn flow_state_name(state: u8) -> &'static str {
     phalanx_status::connection_state(FlowState::from_u8(state).unwrap_or(FlowState::HalfOpen)).as_str()
@@ -137,27 +137,14 @@ impl Source {
         flow: FlowQuery,
         members: Vec<MemberId>,
     ) -> (BTreeMap<MemberId, HeldFlow>, Vec<MemberId>) {
-        let request =
-            PeerRequest::Flow { source: flow.source, destination: flow.destination, protocol: flow.protocol };
-        let Ok(body) = postcard::to_stdvec(&request) else { return (BTreeMap::new(), members) };
-        let body = Arc::new(body);
-        let mut asked = tokio::task::JoinSet::new();
-        for id in members {
-            let (peers, body) = (self.peers.clone(), Arc::clone(&body));
-            asked.spawn(async move {
-                let answer = peers.request(id, &body).await.ok();
-                (id, answer.and_then(|bytes| postcard::from_bytes::<Option<HeldFlow>>(&bytes).ok()))
-            });
-        }
+        let request = peer_rpc::Flow(flow.source, flow.destination, flow.protocol);
         let (mut held, mut silent) = (BTreeMap::new(), Vec::new());
-        while let Some(Ok((id, answer))) = asked.join_next().await {
-            match answer {
-                Some(Some(flow)) => drop(held.insert(id, flow)),
-                Some(None) => {}
-                None => silent.push(id),
+        for (id, reply) in self.peers.ask_all(members, request).await {
+            match reply {
+                Ok(flow) => held.extend(flow.map(|flow| (id, flow))),
+                Err(_) => silent.push(id),
             }
         }
-        silent.sort_unstable();
         (held, silent)
     }
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_replication::Ranking as _;
 use phalanx_status::{Absence, Reports};
 
 use super::Source;
-use crate::daemon::peer_rpc::PeerRequest;
-use crate::daemon::peers::{MAX_FRAME_BYTES, is_unsupported};
+use crate::daemon::peer_rpc::{Limits, Request};
 
 impl Source {
     /// Collects a report from each member of the current view. See [`Reports::collect`].
@@ -29,22 +29,16 @@ impl Source {
     }
 
     /// Sends a request for a report to a peer.
-    pub(super) async fn ask_peer<T: serde::de::DeserializeOwned>(
+    pub(super) async fn ask_peer<R: Request>(
         &self,
         id: MemberId,
-        request: &PeerRequest,
+        request: R,
         timeout: Duration,
-    ) -> Result<T, Absence> {
-        let body = postcard::to_stdvec(request).unwrap_or_default();
-        match self.peers.request_within(id, &body, timeout, MAX_FRAME_BYTES).await {
-            Ok(bytes) if !bytes.is_empty() => postcard::from_bytes(&bytes).map_err(|_| Absence::NoReply),
-            Err(error) if !is_unsupported(&error) => Err(Absence::NoReply),
-            // Older versions reset the stream, or finish it without a reply.
-            _ => {
-                let version =
-                    self.shared.status.load().view.get(id).map(|peer| peer.metadata.version.clone());
-                Err(version.map_or(Absence::NoReply, Absence::Unsupported))
-            }
-        }
+    ) -> Result<R::Reply, Absence> {
+        let reply = self.peers.ask(id, request, Limits { timeout, ..Limits::DEFAULT }).await;
+        reply.map_err(|error| match (error, self.shared.status.load().view.get(id)) {
+            (NoReply::Unsupported, Some(peer)) => Absence::Unsupported(peer.metadata.version.clone()),
+            _ => Absence::NoReply,
+        })
     }
 }

@@ -37,7 +37,7 @@ impl Source {
             let count = status.view.members.iter().filter(|member| member.liveness == liveness).count();
             push(&metrics::MEMBERS, &[liveness_name(liveness)], count as u64);
         }
-        push(&metrics::MEMBERS, &[liveness_name(Liveness::Down)], status.counters.lost_members);
+        push(&metrics::MEMBERS, &[liveness_name(Liveness::Down)], status.lost.len() as u64);
         push(&metrics::VIEW_CHANGES, &[], status.view_changes);
         push(&metrics::LEASE_VALID, &[], u64::from(self.shared.lease.missing_for().is_zero()));
         push(&metrics::REPLICATED_RECORDS, &["out"], {

@@ -1,0 +1,136 @@
+//! A graceful leave as the operator sees it: whether it is safe, and how many connections it broke.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{Done, LeaveOrder, Refusal};
+use phalanx_advertise::{Advertisements, WITHDRAWN_FOR};
+use phalanx_config::{Config, ServiceSpec, counted};
+use phalanx_control::Control;
+use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{FlowState, MemberId};
+use phalanx_forwarder::{Forwarder, RowSet};
+use phalanx_membership::View;
+
+use crate::daemon::operator_request::Reply;
+
+/// Ends a refusal that gives other advice first, and that `force` overrides.
+const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";
+
+/// This member's leave.
+#[derive(Default)]
+pub(crate) struct Leave {
+    pub(super) sequence: LeaveSequence,
+    /// The VIPs that no other member could advertise when this one withdrew them.
+    abandoned_vips: BTreeSet<IpAddr>,
+    /// The admin API clients that wait for the result.
+    waiters: Vec<Reply>,
+}
+
+impl Leave {
+    /// Refuses a leave that would break connections, unless it is forced. `name` is this member's.
+    pub(super) fn check(
+        &self,
+        order: &LeaveOrder,
+        name: &str,
+        has_successor: bool,
+        vips: &Advertisements,
+    ) -> Result<Done, Refusal> {
+        if self.sequence.is_requested() {
+            return Ok(Done { done: format!("{name} is already leaving"), ..Done::default() });
+        }
+        if !order.force && !has_successor {
+            return Err(Refusal::forcible(
+                format!(
+                    "no other member can take over from {name}, so its connections would break; nothing was changed; \
+                     start another member first"
+                ),
+                OR_FORCE_HINT,
+            ));
+        }
+        if let Some(risk) = vips.loss_risk().filter(|_| !order.force) {
+            return Err(Refusal::forcible(
+                format!(
+                    "{risk}, so clients would lose it; nothing was changed; check member.answer_arp or member.route_table \
+                     and `phalanx status` on the other members"
+                ),
+                OR_FORCE_HINT,
+            ));
+        }
+        let done =
+            format!("{name} is leaving: it will exit once its connections have moved to other members");
+        Ok(Done { done, ..Done::default() })
+    }
+
+    pub(super) fn add_waiter(&mut self, reply: Reply) {
+        self.waiters.push(reply);
+    }
+
+    /// Handles the withdrawal of the VIPs. `before` is what the member advertised until then.
+    pub(super) fn handle_withdrawn(
+        &mut self,
+        now: Instant,
+        before: &Advertisements,
+        services: &[ServiceSpec],
+    ) -> &'static [LeaveStep] {
+        self.abandoned_vips = before.irreplaceable().collect();
+        // A NAT service is lost with its gateway.
+        for service in services {
+            if service.gateway.is_some_and(|gateway| self.abandoned_vips.contains(&gateway)) {
+                self.abandoned_vips.insert(service.address);
+            }
+        }
+        self.sequence
+            .handle_withdrawn(now, if before.advertises_any() { WITHDRAWN_FOR } else { Duration::ZERO })
+    }
+
+    /// Counts the connections that break when this member exits, because no other member has acknowledged their
+    /// records. Returns 0 without counting if no client waits for the result.
+    pub(super) fn count_broken(&self, file: &Config, core: &Control, forwarder: &dyn Forwarder) -> u64 {
+        if self.waiters.is_empty() {
+            return 0;
+        }
+        let replicator = core.replicator();
+        let all = !has_successor(core.view(), file.member.id) || !file.cluster.replication;
+        let (mut held, mut unreplicated) = (0, 0);
+        forwarder.visit(&RowSet::All, &mut |record| {
+            if record.state == FlowState::Established {
+                held += 1;
+                let is_unreachable = self.abandoned_vips.contains(&record.key.destination_address());
+                unreplicated += u64::from(all || is_unreachable || replicator.is_unprotected(&record.key));
+            }
+        });
+        // A record in transfer to two holders counts twice, so the sum is capped.
+        let in_transfer: usize =
+            replicator.transfers().map(|transfer| transfer.total - transfer.acked + transfer.refused).sum();
+        held.min(unreplicated + in_transfer as u64)
+    }
+
+    /// Sends the result of the leave to the waiting clients.
+    pub(super) fn notify_waiters(self, name: &str, has_successor: bool, broken: u64) {
+        let is_abandoned = !self.abandoned_vips.is_empty() && has_successor;
+        let done = match broken {
+            _ if is_abandoned => {
+                let connections = counted(broken as usize, "connection broke", "connections broke");
+                format!("{name} has left the cluster; no other member advertises its VIPs, and {connections}")
+            }
+            0 => format!("{name} has left the cluster; no connections broke"),
+            _ => {
+                let connections = counted(broken as usize, "connection broke", "connections broke");
+                format!(
+                    "{name} has left the cluster; {connections} because no other member had the flow records"
+                )
+            }
+        };
+        for waiter in self.waiters {
+            let _ = waiter.send(Ok(Done { done: done.clone(), broken: Some(broken), ..Done::default() }));
+        }
+    }
+}
+
+/// Returns true if another live member can take over the flows of member `local`.
+pub(super) fn has_successor(view: &View, local: MemberId) -> bool {
+    view.ranked().any(|(member, _)| member.id != local && member.liveness == Liveness::Alive)
+}

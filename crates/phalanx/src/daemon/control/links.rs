@@ -1,0 +1,85 @@
+//! The open connections to peers, which carry the frames of the control core.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Instant;
+
+use phalanx_control::Control;
+use phalanx_flow::MemberId;
+use phalanx_membership::View;
+
+use crate::daemon::peers::{Link, Peer, Peers};
+
+/// Frames for a peer are sent without waiting for the rest of the flush once they have this size.
+const JOINED_BYTES: usize = 16 << 10;
+
+/// The current link to each connected peer. Late events of earlier links are ignored.
+pub(crate) struct Links {
+    peers: Peers,
+    open: HashMap<MemberId, Link>,
+}
+
+impl Links {
+    pub(crate) fn new(peers: Peers) -> Self {
+        Self { peers, open: HashMap::new() }
+    }
+
+    pub(super) const fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    /// Iterates over the connected peers whose path MTU is known.
+    pub(super) fn path_mtus(&self) -> impl Iterator<Item = (MemberId, u16)> {
+        self.open.keys().filter_map(|peer| Some((*peer, self.peers.path_mtu(*peer)?)))
+    }
+
+    /// Connects to the members of the view, and disconnects from all others.
+    pub(super) fn set_view(&self, view: &View, local: MemberId) {
+        let others = view.members.iter().filter(|member| member.id != local && member.known);
+        let peers = others.filter_map(|member| {
+            Some(Peer {
+                id: member.id,
+                address: member.metadata.transfer_address?,
+                fingerprint: member.metadata.fingerprint,
+            })
+        });
+        self.peers.set_peers(&peers.collect::<Vec<_>>());
+    }
+
+    pub(super) fn handle_connected(&mut self, peer: MemberId, link: Link) {
+        tracing::debug!(%peer, "peer connected");
+        self.open.insert(peer, link);
+    }
+
+    /// Returns true if `link` was the peer's current one.
+    pub(super) fn handle_disconnected(&mut self, peer: MemberId, link: Link) -> bool {
+        self.open.get(&peer) == Some(&link) && self.open.remove(&peer).is_some()
+    }
+
+    /// Passes bytes of a peer's frame stream to the core.
+    pub(super) fn receive(&self, now: Instant, from: MemberId, link: Link, bytes: &[u8], core: &mut Control) {
+        if self.open.get(&from) == Some(&link)
+            && let Err(error) = core.handle_data(now, from, bytes)
+        {
+            tracing::warn!(%from, %error, "invalid replication data from peer; reconnecting");
+            self.peers.reset(from);
+        }
+    }
+
+    /// Sends the core's pending frames.
+    pub(super) fn flush(&self, now: Instant, core: &mut Control) {
+        // Small frames for one peer are joined, so that they share a datagram.
+        let mut joined: BTreeMap<MemberId, Vec<u8>> = BTreeMap::new();
+        let send = |to, bytes| self.open.get(&to).map(|link| self.peers.send(to, *link, bytes));
+        while let Some((to, frame)) = core.poll_message(now) {
+            let bytes = joined.remove(&to).map(|earlier| [&earlier[..], &frame].concat()).unwrap_or(frame);
+            if bytes.len() < JOINED_BYTES {
+                joined.insert(to, bytes);
+            } else {
+                send(to, bytes);
+            }
+        }
+        for (to, bytes) in joined {
+            send(to, bytes);
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Starts a member's drivers around its running forwarder, and hands them to the control task.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use arc_swap::{ArcSwap, ArcSwapOption};
+use phalanx_admin_server::AdminServer;
+use phalanx_advertise::{Advertiser, ClusterProbe, L2Announcer, Routes};
+use phalanx_config::{Config, ForwarderKind};
+use phalanx_control::nat_reply_exchange::NatReplyExchange;
+use phalanx_control::overrides::OverrideExchange;
+use phalanx_control::{Control, Planner};
+use phalanx_flow::BackendId;
+use phalanx_forwarder::engine::wall_ms;
+use phalanx_forwarder::{Forwarder, SendError};
+use phalanx_health::{HealthDriver, HealthStatusHandle, ProbeSender};
+use phalanx_host::pool_blackhole::PoolBlackhole;
+use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, tc_ingress_monitor};
+use phalanx_membership::{Digest, KeyRing, Metadata};
+use phalanx_replication::Replicator;
+use phalanx_services::Effective;
+use phalanx_status::{Lease, Notices, Readiness};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::control::advertising::Advertising;
+use super::control::backends::Backends;
+use super::control::events::EventLog;
+use super::control::leave::Leave;
+use super::control::links::Links;
+use super::control::overrides::OverrideDriver;
+use super::control::reachability::Reachability;
+use super::control::rebuild::Rebuilds;
+use super::control::report::Monitors;
+use super::control::{ControlDriver, Ended, inboxes};
+use super::kubernetes::Kubernetes;
+use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
+use super::peers::{Identity, Peers};
+use super::reloader::Reloader;
+use super::restart_checkpoint::{self, Resumed};
+use super::signals::{self, Termination};
+use super::state_snapshot::{DaemonState, Status, loss_risks};
+use super::status::Source;
+use super::stored_state::StoredState;
+use super::{core_settings, supervisor};
+
+/// The sources of requests that exist before the member does.
+pub(super) struct Requesters<'a> {
+    pub(super) termination: Termination,
+    pub(super) kubernetes: Option<&'a Kubernetes>,
+}
+
+/// A member whose forwarder runs, and whose other drivers have yet to start.
+pub(super) struct Member {
+    pub(super) file: Arc<Config>,
+    pub(super) effective: Effective,
+    pub(super) keys: KeyRing,
+    pub(super) forwarder: Arc<dyn Forwarder>,
+    pub(super) resumed: Option<Resumed>,
+}
+
+impl Member {
+    /// Runs until the member has left or is refused. `planner` has the forwarder's plan.
+    pub(super) async fn run(
+        self,
+        planner: Planner,
+        stored: StoredState,
+        requesters: Requesters<'_>,
+        clock: &Handle,
+    ) -> anyhow::Result<Ended> {
+        let Self { file, effective, keys, forwarder, .. } = &self;
+        let StoredState { notices, catalog, catalog_driver, overrides, override_store, .. } = stored;
+        let _blackhole = PoolBlackhole::install(file, &notices);
+        let routes = Routes::open(file, notices.clone()).context("member.route_table")?;
+        tc_ingress_monitor::watch(forwarder, notices.clone());
+        let interfaces = file.forwarder.interfaces.len();
+        let _interfaces =
+            InterfaceDriver::start(Arc::clone(forwarder), interfaces, file.member.address, notices.clone())?;
+        forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
+        let path_mtus = Arc::default();
+        let next_hops =
+            NextHopDriver::start(Arc::clone(forwarder), file, Arc::clone(&path_mtus), notices.clone())?;
+        let _path_mtus = PathMtuDriver::start(file, &next_hops, &path_mtus, &notices);
+
+        let (senders, inboxes) = inboxes::channels();
+        let identity = Identity::generate()?;
+        let peers = Peers::start(file.member.id, &identity, file.transfer_address(), senders.peers)?;
+        let metadata = Metadata {
+            catalog: Some(catalog.summary_with(&effective.configured)),
+            ..core_settings::metadata(file, effective, &identity)
+        };
+        let lease = Arc::new(Lease::default());
+        let membership = self.start_membership(metadata.clone(), &lease, &notices, senders.membership)?;
+        let probes = Arc::new(Probes(Arc::clone(forwarder)));
+        let checks = HealthDriver::start(
+            file.member.address,
+            &effective.services,
+            probes,
+            senders.health,
+            notices.clone(),
+        )?;
+        let core = self.core(planner);
+
+        let shared = self.shared_state(&core, lease, &notices, checks.board(), routes.clone());
+        let (advertiser, requests) = (Arc::clone(&shared.advertiser), senders.requests);
+        let reloader = Reloader::new(Arc::clone(file), requests.clone())?;
+        let source = Arc::new(Source::new(
+            file,
+            Arc::clone(&shared),
+            Arc::clone(forwarder),
+            peers.clone(),
+            requests.clone(),
+            Arc::clone(&reloader),
+            catalog.clone(),
+        ));
+        Source::spawn_meter(&source);
+        tokio::spawn(catalog_driver.run(Arc::clone(&source)));
+        let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;
+        if let Some(kubernetes) = requesters.kubernetes {
+            kubernetes.spawn(file, Arc::clone(&shared), requests.clone());
+        }
+        signals::spawn(reloader, requesters.termination, requests)?;
+        if let Some(routes) = &routes {
+            routes.clone().spawn(Arc::clone(&advertiser));
+        }
+        let l2_announcer =
+            L2Announcer::start(file, &advertiser, &notices).context("cannot answer ARP and NDP")?;
+        let advertising =
+            Advertising { advertiser, routes, l2_announcer, peers: peers.clone(), notices: notices.clone() };
+        advertising.set_keys(keys);
+        supervisor::spawn(Arc::clone(&shared.readiness));
+        tracing::info!(
+            member = %file.member.id,
+            address = %file.member.address,
+            services = effective.services.len(),
+            version = env!("CARGO_PKG_VERSION"),
+            "phalanx started"
+        );
+        let exchange = OverrideExchange::new(Instant::now(), overrides);
+        let control = ControlDriver {
+            monitors: Monitors::new(file.member.id, notices.clone()),
+            file: self.file,
+            effective: self.effective,
+            core,
+            forwarder: self.forwarder,
+            next_hops,
+            links: Links::new(peers),
+            membership,
+            metadata,
+            catalog,
+            shared,
+            source,
+            overrides: OverrideDriver { exchange, store: override_store, history: notices.history().clone() },
+            backends: Backends::new(checks, notices.clone()),
+            rebuilds: Rebuilds::default(),
+            reachability: Reachability::new(notices.clone()),
+            advertising,
+            nat_replies: NatReplyExchange::default(),
+            leave: Leave::default(),
+            log: EventLog::new(notices),
+            checkpoint: restart_checkpoint::Writer::default(),
+            finished: senders.finished,
+        };
+        Ok(control.run(inboxes, clock).await)
+    }
+
+    fn start_membership(
+        &self,
+        metadata: Metadata,
+        lease: &Arc<Lease>,
+        notices: &Notices,
+        events: mpsc::UnboundedSender<MembershipEvent>,
+    ) -> anyhow::Result<MembershipDriver> {
+        let longest_lease = match self.file.forwarder.kind {
+            // An XDP program outlives this process, so its lease must be short.
+            ForwarderKind::Xdp => XDP_LEASE,
+            ForwarderKind::Rawsock => Duration::MAX,
+        };
+        MembershipDriver::start(
+            core_settings::membership(&self.file, &self.effective, self.keys.clone(), metadata, self.resumed),
+            ClusterProbe::start(&self.file, &self.effective.services, Arc::clone(&self.forwarder))?,
+            Arc::clone(&self.forwarder),
+            longest_lease,
+            notices.clone(),
+            Arc::clone(lease),
+            events,
+        )
+    }
+
+    fn core(&self, planner: Planner) -> Control {
+        let replicator = Replicator::new(core_settings::replication(&self.file), Instant::now(), wall_ms());
+        let core = Control::new(
+            core_settings::control(&self.file),
+            planner,
+            replicator,
+            Arc::clone(&self.forwarder),
+        );
+        match self.resumed {
+            Some(Resumed { boot, .. }) => core.resumed(boot),
+            None => core,
+        }
+    }
+
+    fn shared_state(
+        &self,
+        core: &Control,
+        lease: Arc<Lease>,
+        notices: &Notices,
+        checks: HealthStatusHandle,
+        routes: Option<Routes>,
+    ) -> Arc<DaemonState> {
+        let Self { file, effective, forwarder, .. } = self;
+        let (local, confirm_after) = (file.member.id, file.cluster.profile.timing().confirm_after);
+        let readiness = Arc::new(Readiness::new(
+            local,
+            confirm_after,
+            Arc::clone(forwarder),
+            Arc::clone(&lease),
+            notices.clone(),
+        ));
+        let status = Status::of(Instant::now(), core, effective);
+        readiness.update(status.at, Arc::clone(&status.view), loss_risks(&status, local));
+        let digest = Digest(effective.configured.backends_digest);
+        let advertiser = Arc::new(Advertiser::new(file, &effective.services, digest, Arc::clone(&readiness)));
+        phalanx_advertise::watch_connections(Arc::clone(&advertiser), forwarder);
+        Arc::new(DaemonState {
+            status: ArcSwap::from_pointee(status),
+            readiness,
+            notices: notices.clone(),
+            lease,
+            checks,
+            routes,
+            advertiser,
+            kubernetes: ArcSwapOption::empty(),
+        })
+    }
+}
+
+/// Sends health check packets through the forwarder, on the same path as client traffic.
+struct Probes(Arc<dyn Forwarder>);
+
+impl ProbeSender for Probes {
+    fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
+        self.0
+            .send_probe(&backend, ip_packet)
+            .inspect_err(|error| tracing::debug!(?backend, %error, "cannot send health check"))
+    }
+}

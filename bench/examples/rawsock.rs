@@ -342,6 +342,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             earlier: None,
             remapped: None,
             failed: [].into(),
+            refuses: false,
             idle: life,
             linger: life,
             reset_linger: life,

@@ -45,6 +45,13 @@ groups:
         annotations:
           summary: "No backend of {{ $labels.service }} is healthy"
           description: "The service fails open and uses all backends. `phalanx services` shows why each health check fails."
+      - alert: PhalanxServiceRefusing
+        expr: max by (service) (phalanx_service_refusing) == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }} refuses new connections"
+          description: "No backend is usable. `phalanx services` shows which are unhealthy or drained."
       - alert: PhalanxBackendUnhealthy
         expr: max by (service, backend) (phalanx_backend_healthy) == 0
         for: 1m

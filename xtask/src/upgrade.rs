@@ -36,6 +36,8 @@ enum Release {
     V0_1,
     #[value(name = "0.2")]
     V0_2,
+    #[value(name = "0.3")]
+    V0_3,
 }
 
 impl Release {
@@ -43,6 +45,7 @@ impl Release {
         match self {
             Self::V0_1 => "c412739",
             Self::V0_2 => "c7b7256",
+            Self::V0_3 => "842021d0",
         }
     }
 }

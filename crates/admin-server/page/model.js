@@ -179,7 +179,7 @@ function healthState(backend) {
     return { tone: drained ? "warn" : "bad", text: `${drained ? "drained, " : ""}down${since}` };
   }
   if (drained) return { tone: "idle", text: backend.overridden ? `drained by ${backend.overridden.author}` : "drained" };
-  if (backend.health === "unknown") return { tone: "good", text: "not checked yet" };
+  if (backend.awaits_check) return { tone: "good", text: "not checked yet" };
   return { tone: "good", text: backend.health === "healthy" ? "healthy" : "not checked" };
 }
 
@@ -235,6 +235,7 @@ export function serviceState(service) {
   if (tones.length === 0) return { tone: "bad", text: "no backends" };
   const good = tones.filter((tone) => tone === "good").length;
   if (service.fail_open) return { tone: "bad", text: "no healthy backend: failing open to all" };
+  if (service.refuses) return { tone: "bad", text: "no usable backend: refusing connections" };
   if (good === 0) return { tone: "bad", text: "no backend accepts new connections" };
   if (service.uses_spares) return { tone: "warn", text: "no usable regular backend: using spares" };
   const down = tones.filter((tone) => tone === "bad" || tone === "warn").length;

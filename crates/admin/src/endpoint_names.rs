@@ -32,6 +32,7 @@ impl BackendStatus {
             removed: true,
             spare: false,
             health: BackendHealth::Unchecked,
+            awaits_check: false,
             reason: None,
             down_since_ms: None,
             flows: 0,

@@ -95,6 +95,7 @@ metrics! {
     BACKEND_BYTES = Counter "phalanx_backend_bytes" ["service", "backend"] "Bytes that this member forwarded to the backend, in IP packets as the clients sent them";
     BACKEND_CONNECTIONS = Counter "phalanx_backend_connections" ["service", "backend"] "New connections that this member forwarded to the backend";
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
+    SERVICE_REFUSING = Gauge "phalanx_service_refusing" ["service"] "1 while the service has no usable backend and refuses new connections, else 0";
     /// Absent while the members have not reported.
     TAKEOVER_CONNECTIONS = Gauge "phalanx_takeover_connections" ["service"] "Connections of the whole cluster that go to the service's previous load balancer";
     TAKEOVER_QUIET = Gauge "phalanx_takeover_quiet_seconds" ["service"] "Time for which the cluster has received the VIP's traffic and sent none to the previous load balancer";

@@ -212,6 +212,9 @@ pub struct ServiceStatus {
     pub takeover: Option<Takeover>,
     /// True if no backend is healthy, so that all of them are used.
     pub fail_open: bool,
+    /// True if no backend is usable, so that new connections get a RST or an ICMP error (`all_down = "refuse"`).
+    #[serde(default)]
+    pub refuses: bool,
     /// True if new flows go to the spare backends, because no regular one is usable.
     #[serde(default)]
     pub uses_spares: bool,
@@ -271,6 +274,9 @@ pub struct BackendStatus {
     pub spare: bool,
     /// The result of this member's health checks.
     pub health: BackendHealth,
+    /// True if the backend has a health check that has not decided yet. `health` is then `unchecked`.
+    #[serde(default)]
+    pub awaits_check: bool,
     /// The reason for the last failed check, while the backend is unhealthy.
     #[serde(default)]
     pub reason: Option<String>,
@@ -294,10 +300,10 @@ pub struct BackendStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendHealth {
-    /// The service has no health checks.
+    /// The backend has no health check, or its check has not decided yet.
+    // Version 0.3 sends "unknown" for the second case.
+    #[serde(alias = "unknown")]
     Unchecked,
-    /// The checks have not decided yet.
-    Unknown,
     /// The backend passes its checks.
     Healthy,
     /// The backend fails its checks.

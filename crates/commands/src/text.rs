@@ -120,6 +120,7 @@ pub(crate) fn services(answer: &Services) -> String {
         let open = match (service.fail_open, service.uses_spares) {
             (true, _) => " (failing open)",
             (false, true) => " (on spares)",
+            (false, false) if service.refuses => " (refusing)",
             (false, false) => "",
         };
         // Only a service's first row has these cells.
@@ -149,8 +150,8 @@ pub(crate) fn services(answer: &Services) -> String {
                 }
                 .to_owned(),
                 match backend.health {
+                    BackendHealth::Unchecked if backend.awaits_check => "unknown",
                     BackendHealth::Unchecked => "-",
-                    BackendHealth::Unknown => "unknown",
                     BackendHealth::Healthy => "healthy",
                     BackendHealth::Unhealthy => "UNHEALTHY",
                 }
@@ -334,6 +335,7 @@ mod tests {
             allowed_sources: Vec::new(),
             takeover: None,
             fail_open: false,
+            refuses: false,
             uses_spares: false,
             answered_by: None,
             announcement: Some(Announcement {

@@ -287,8 +287,8 @@ pub struct ServiceValue {
     pub affinity: u8,
     /// 1 if only the clients in `SOURCES` are allowed.
     pub filters_sources: u8,
-    /// Padding, always zero.
-    pub reserved: u8,
+    /// 1 if new flows are refused while the service has no backend. Releases before 0.4 write 0.
+    pub refuses: u8,
     /// 1 if the service has backends in `FAILED`, whose flows must be reset or moved.
     pub resets: u16,
     /// The port of the service's [`ServiceKey`].
@@ -306,7 +306,7 @@ impl ServiceValue {
         replicate_syn: 0,
         affinity: 0,
         filters_sources: 0,
-        reserved: 0,
+        refuses: 0,
         resets: 0,
         port_be: [0; 2],
     };

@@ -226,6 +226,7 @@ impl PuntHandler {
         let verdict = match head.why {
             punt::ECHO => Verdict::EchoReply,
             punt::RESET => Verdict::Reset,
+            punt::REFUSE => Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend),
             // Replies need no decision.
             punt::NAT_REPLY => Verdict::Pass,
             _ if head.member != u16::MAX => Verdict::HandOff(HandOff {

@@ -605,7 +605,7 @@ impl Writer {
                 replicate_syn: replicates_every_syn(service).into(),
                 affinity: service.slot_affinity().0,
                 filters_sources: (!service.allowed_sources.is_empty()).into(),
-                reserved: 0,
+                refuses: service.refuses.into(),
                 resets: (!service.failed.is_empty()).into(),
                 port_be: key.port_be,
             };

@@ -145,6 +145,8 @@ pub struct PlanService {
     pub remapped: Option<Arc<SlotSet>>,
     /// The failed backends whose TCP flows are reset (`on_failure = "reset"`). The list is short and unordered.
     pub failed: Arc<[BackendIndex]>,
+    /// While `slots` has no backend, answer a new flow with a RST or an ICMP error instead of dropping it.
+    pub refuses: bool,
     /// The idle timeout: a flow expires when no owner or backup has seen a packet for this long.
     pub idle: Duration,
     /// How long a closing flow is kept after its last packet.

@@ -24,6 +24,7 @@ use phalanx_flow::encap::{
     self, DecapError, EncapError, HandOffError, HandOffHeader, IcmpError, LinkHeader, Outer, icmp_error,
     parse_hand_off,
 };
+use phalanx_flow::packet::tcp_flags::{ACK, RST, SYN};
 use phalanx_flow::packet::{
     Fragment, Frame, FrameBuf, HEADROOM, Link, Packet, PacketKind, ParseError, parse,
 };
@@ -382,6 +383,14 @@ impl<S: Sink> Processor<'_, '_, S> {
             Target::Reset => {
                 self.reply(frame, packet, link, Offload::NONE, |frame| encap::tcp_reset(frame, packet, None));
             }
+            Target::Refuse => match packet.kind {
+                PacketKind::Tcp { flags } if flags & (SYN | ACK | RST) == SYN => {
+                    self.reply(frame, packet, link, Offload::NONE, |frame| encap::tcp_reset(frame, packet, None));
+                }
+                PacketKind::Datagram => self.send_error(frame, packet, IcmpError::PortUnreachable),
+                // Any other segment may belong to a connection whose record is on its way to this member.
+                _ => {}
+            },
             Target::Hold => self.hold(frame, packet, link, arrival),
             Target::Pass if arrival.hops == 0 => self.sink.pass(),
             // The member that handed the packet off has a service that this member's configuration lacks.
@@ -431,14 +440,21 @@ impl<S: Sink> Processor<'_, '_, S> {
         }
     }
 
-    /// Drops the packet, and sends an ICMP error from its destination if the packet permits one and the rate limit allows
-    /// it. Overwrites the frame.
+    /// Counts the packet as dropped, and sends an ICMP error.
     #[cold]
     fn refuse(&mut self, frame: &mut FrameBuf<'_>, packet: &Packet, error: IcmpError) {
         self.drop(match error {
             IcmpError::TooBig { .. } => Drop::TooBig,
             IcmpError::TimeExceeded => Drop::TtlExpired,
+            IcmpError::PortUnreachable => Drop::NoBackend,
         });
+        self.send_error(frame, packet, error);
+    }
+
+    /// Sends an ICMP error from the packet's destination, if the packet permits one and the rate limit allows it.
+    /// Overwrites the frame.
+    #[cold]
+    fn send_error(&mut self, frame: &mut FrameBuf<'_>, packet: &Packet, error: IcmpError) {
         if !self.batch.engine().may_send_error() {
             return;
         }

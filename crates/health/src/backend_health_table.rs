@@ -8,7 +8,7 @@ use phalanx_forwarder::ServiceKey;
 use super::Health;
 use super::usable_backends::{Candidate, Fallback, Usable, usable_backends};
 
-/// The health of every checked backend, and the services that fail open or use spares. In the default table nothing
+/// The health of every checked backend, and the services that fail open, refuse or use spares. In the default table nothing
 /// is checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthTable {
@@ -18,6 +18,15 @@ pub struct HealthTable {
 }
 
 impl HealthTable {
+    /// Returns the table of a daemon that has no result yet.
+    pub fn at_start(services: &[ServiceSpec]) -> Self {
+        let checked = services.iter().flat_map(|service| {
+            let checked = service.backends.iter().filter(|backend| service.health_of(backend).is_some());
+            checked.map(|backend| (service.key(), service.backend_id(backend), Health::Starting))
+        });
+        Self::default().next(services, checked)
+    }
+
     /// Returns the table that succeeds this one. `services` have their overrides applied, and `checked` is the health
     /// of their checked backends.
     #[must_use]
@@ -38,6 +47,21 @@ impl HealthTable {
     /// Returns a backend's health, or `None` if it is not checked.
     pub fn get(&self, service: ServiceKey, backend: BackendId) -> Option<Health> {
         self.backends.get(&service)?.get(&backend).copied()
+    }
+
+    /// Iterates over the checked backends.
+    pub fn iter(&self) -> impl Iterator<Item = (ServiceKey, BackendId, Health)> {
+        let services = self.backends.iter();
+        services.flat_map(|(service, backends)| backends.iter().map(|(backend, health)| (*service, *backend, *health)))
+    }
+
+    /// Returns true if one of `services` has no backend for new flows because a check has no first result.
+    pub fn awaits_first_results(&self, services: &[ServiceSpec]) -> bool {
+        services.iter().any(|service| {
+            let mut takers = service.backends.iter().filter(|backend| backend.effective_weight() > 0);
+            takers.any(|backend| self.get(service.key(), service.backend_id(backend)) == Some(Health::Starting))
+                && self.usable(service).weights.iter().all(|weight| *weight == 0)
+        })
     }
 
     /// Returns true if the backend fails its checks.
@@ -61,12 +85,17 @@ impl HealthTable {
         self.fallback(service).fail_open
     }
 
+    /// Returns true if the service refuses new flows because it has no usable backend.
+    pub fn refuses(&self, service: ServiceKey) -> bool {
+        self.fallback(service).refuses
+    }
+
     /// Returns true if the service's new flows go to its spares.
     pub fn uses_spares(&self, service: ServiceKey) -> bool {
         self.fallback(service).spares
     }
 
-    /// Returns true if any service fails open or uses spares.
+    /// Returns true if any service fails open, refuses or uses spares.
     pub fn any_falls_back(&self) -> bool {
         !self.fallbacks.is_empty()
     }
@@ -79,7 +108,7 @@ impl HealthTable {
             health: self.get(service.key(), service.backend_id(backend)).unwrap_or(Health::Healthy),
         };
         let candidates: Vec<Candidate> = service.backends.iter().map(candidate).collect();
-        usable_backends(&candidates, self.fallback(service.key()))
+        usable_backends(&candidates, service.all_down, self.fallback(service.key()))
     }
 
     fn fallback(&self, service: ServiceKey) -> Fallback {

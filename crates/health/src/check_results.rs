@@ -21,9 +21,9 @@ pub struct HealthChange {
     pub backend: BackendId,
     /// The backend's health before the change.
     pub before: Health,
-    /// True if the backend is now healthy, and false if it is unhealthy.
-    pub healthy: bool,
-    /// A short description of the last health check's result.
+    /// The backend's health now.
+    pub after: Health,
+    /// A short description of the last health check's result. Empty while the checks have not decided.
     pub reason: String,
 }
 
@@ -109,15 +109,25 @@ impl BackendCheck {
                 if bad.is_negative_reply() { Event::Rejected } else { Event::TimedOut }
             }
         };
+        self.advance(event, thresholds)
+    }
+
+    /// Sets whether the backend is used until its first check has a result. Returns the change of health, if any.
+    pub(crate) fn assume(&mut self, usable: bool) -> Option<HealthChange> {
+        self.advance(Event::Assumed { usable }, Thresholds { rise: 1, fall: 1 })
+    }
+
+    fn advance(&mut self, event: Event, thresholds: Thresholds) -> Option<HealthChange> {
         let before = self.health();
         self.tracker = self.tracker.next(event, thresholds);
-        if self.health() == before {
+        let after = self.health();
+        if after == before {
             return None;
         }
-        let healthy = self.health() == Health::Healthy;
-        self.down_since = (!healthy).then(SystemTime::now);
-        let reason = self.reason().unwrap_or_else(|| "health check passed".to_owned());
-        Some(HealthChange { service: self.service, backend: self.backend, before, healthy, reason })
+        self.down_since = (after == Health::Unhealthy).then(SystemTime::now);
+        let passed = || (after == Health::Healthy).then(|| "health check passed".to_owned());
+        let reason = self.reason().or_else(passed).unwrap_or_default();
+        Some(HealthChange { service: self.service, backend: self.backend, before, after, reason })
     }
 }
 

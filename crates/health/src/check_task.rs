@@ -24,6 +24,10 @@ use super::state_machine::Thresholds;
 /// them.
 pub(crate) const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(1);
 
+/// A first check whose packet cannot be sent is repeated after these delays, because the backend's next hop is usually
+/// still being resolved.
+const NEXT_HOP_WAITS_MS: [u64; 5] = [10, 20, 50, 150, 400];
+
 /// The minimum interval between connections to a failing backend's own address.
 const DIAGNOSE_EVERY: Duration = Duration::from_secs(10);
 
@@ -78,6 +82,7 @@ impl<N: Network> Task<N> {
         let mut diagnosis: Option<(Instant, JoinSet<()>)> = None;
         let first = |within| self.schedule.first(&self.key, Instant::now(), within, rand::random());
         let mut next = first(first_within);
+        let mut next_hop_waits = NEXT_HOP_WAITS_MS.iter().map(|ms| Duration::from_millis(*ms));
         loop {
             if tokio::time::timeout_at(next, self.subscribers.joined.notified()).await.is_ok() {
                 if next > Instant::now() + FIRST_CHECK_WITHIN {
@@ -89,22 +94,33 @@ impl<N: Network> Task<N> {
             }
             let began = Instant::now();
             // Boxed, so that the task is small between checks.
-            let Some((result, symptom)) = Box::pin(self.check_once(began)).await else { continue };
-            next = self.schedule.next(&self.key, began, rand::random());
-            if let Err(CheckFailure::Local(cause)) = &result {
-                self.local_errors.record_error(Instant::now().into_std(), cause);
-                continue;
+            let checked = tokio::select! {
+                checked = Box::pin(self.check_once(began)) => checked,
+                () = self.cannot_send_after(next_hop_waits.next()) => None,
+            };
+            let Some((result, symptom)) = checked else { continue };
+            next_hop_waits.by_ref().for_each(drop);
+            let is_local = matches!(result, Err(CheckFailure::Local(_)));
+            match &result {
+                Err(CheckFailure::Local(cause)) => self.local_errors.record_error(Instant::now().into_std(), cause),
+                _ => self.local_errors.record_check(Instant::now().into_std()),
             }
-            self.local_errors.record_check(Instant::now().into_std());
+            let mut interval = self.key.interval;
             for Subscriber { status, thresholds } in &*lock(&self.subscribers.list) {
-                let change = lock(status).record(&result, symptom, began.into_std(), *thresholds);
+                let mut status = lock(status);
+                // A fault of this host says nothing about the backend, but must end the wait for a first result.
+                let change = if is_local { status.assume(false) } else { status.record(&result, symptom, began.into_std(), *thresholds) };
                 if change.is_some_and(|change| self.changes.send(change).is_err()) {
                     return;
                 }
+                if status.tracker.is_in_doubt() {
+                    interval = self.key.retry_interval;
+                }
             }
+            next = self.schedule.next(&self.key, interval, began, rand::random());
             if result.is_ok() {
                 diagnosis = None;
-            } else if symptom.is_some()
+            } else if symptom.is_some() && !is_local
                 && diagnosis.as_ref().is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_EVERY)
             {
                 let mut tasks = diagnosis.map(|(_, tasks)| tasks).unwrap_or_default();
@@ -119,6 +135,17 @@ impl<N: Network> Task<N> {
                 diagnosis = Some((Instant::now(), tasks));
             }
         }
+    }
+
+    /// Completes after `wait` if the running check's last packet could not be sent, and otherwise never.
+    async fn cannot_send_after(&self, wait: Option<Duration>) {
+        if let Some(wait) = wait {
+            tokio::time::sleep(wait).await;
+            if lock(&self.send_error).is_some() {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Runs one check. Returns `None` if the host's firewall may have spoiled it and no longer can, so that it must be

@@ -37,6 +37,10 @@ pub enum HealthError {
     Thread(io::Error),
 }
 
+/// The first round of checks is spread over this multiple of its CPU time, so that no reply waits for the thread until it
+/// times out.
+const FIRST_ROUND_SLOWDOWN: u32 = 2;
+
 /// Identifies a backend of a service. The service's name is not part of it.
 type TargetId = (ServiceKey, BackendId);
 
@@ -92,7 +96,7 @@ pub struct HealthDriver {
 }
 
 impl HealthDriver {
-    /// Starts the checks, with `address` as their source. Each backend is in use until it rejects a check or times out `fall` times in a row.
+    /// Starts the checks, with `address` as their source. All backends are checked at once, and are [`Health::Starting`] until then.
     /// Local problems that prevent checks are reported in `notices`.
     pub fn start(
         address: IpAddr,
@@ -121,7 +125,7 @@ impl HealthDriver {
     }
 
     /// Sets whether the member is joining. Backends that a reload adds meanwhile are treated as at the start, because
-    /// the active members already use them.
+    /// the active members have had them for some time.
     pub const fn set_joining(&mut self, is_joining: bool) {
         self.is_joining = is_joining;
     }
@@ -140,6 +144,16 @@ impl HealthDriver {
     /// Returns the health of each checked backend.
     pub fn health(&self) -> impl Iterator<Item = (ServiceKey, BackendId, Health)> {
         self.tracked.iter().map(|(id, tracked)| (id.0, id.1, lock(&tracked.status).health()))
+    }
+
+    /// Takes a peer's results for the backends that are still [`Health::Starting`]. `is_usable` returns `None` if the peer
+    /// has no result. A peer's result never makes a backend unhealthy here, because its path may be the broken one.
+    pub fn adopt(&self, is_usable: impl Fn(ServiceKey, BackendId) -> Option<bool>) {
+        for ((service, backend), tracked) in &self.tracked {
+            if let Some(change) = is_usable(*service, *backend).and_then(|usable| lock(&tracked.status).assume(usable)) {
+                let _ = self.changes.send(change);
+            }
+        }
     }
 
     /// Does the part of [`Self::reload`] that can fail, without changing any check.
@@ -183,12 +197,13 @@ impl HealthDriver {
         }
         self.tracked = tracked;
         self.schedule.set_checks(checks.keys().map(Arc::as_ref));
+        let all_at_once = checks.keys().map(|key| key.cost()).sum::<Duration>() * FIRST_ROUND_SLOWDOWN;
         self.running.retain(|key, _| checks.contains_key(key));
         for (key, subscribers) in checks {
             if let Some(running) = self.running.get(&key) {
                 running.subscribers.replace(subscribers);
             } else if let Some(thread) = &self.thread {
-                let first_within = if is_start { key.interval } else { key.interval.min(FIRST_CHECK_WITHIN) };
+                let first_within = key.interval.min(if is_start || self.is_joining { all_at_once } else { FIRST_CHECK_WITHIN });
                 let running = self.spawn(thread, &key, subscribers, first_within);
                 self.running.insert(key, running);
             }

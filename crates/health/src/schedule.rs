@@ -45,17 +45,17 @@ impl Schedule {
         self.round_down(now + within.mul_f64(random), self.step(check))
     }
 
-    /// Returns the start of the check after the one that started at `began`. `random` is between 0 and 1.
-    pub(crate) fn next(&self, check: &CheckKey, began: Instant, random: f64) -> Instant {
+    /// Returns the start of the check after the one that started at `began`, about `interval` later. `random` is between 0 and 1.
+    pub(crate) fn next(&self, check: &CheckKey, interval: Duration, began: Instant, random: f64) -> Instant {
         let step = self.step(check);
         // The extra step keeps the rounded time within the jitter, and the average interval unchanged.
-        let shortest = check.interval.mul_f64(1.0 - JITTER) + step;
-        let range = check.interval.mul_f64(1.0 + JITTER).saturating_sub(shortest);
+        let shortest = interval.mul_f64(1.0 - JITTER) + step;
+        let range = interval.mul_f64(1.0 + JITTER).saturating_sub(shortest);
         self.round_down(began + shortest + range.mul_f64(random), step)
     }
 
     fn step(&self, check: &CheckKey) -> Duration {
-        let longest = (check.interval / STEPS_PER_INTERVAL).min(check.timeout / STEPS_PER_TIMEOUT);
+        let longest = (check.interval.min(check.retry_interval) / STEPS_PER_INTERVAL).min(check.timeout / STEPS_PER_TIMEOUT);
         let ms = self.batch_ms.load(Ordering::Relaxed).min(longest.as_millis() as u64);
         Duration::from_millis(1 << ms.max(1).ilog2())
     }
@@ -78,7 +78,7 @@ mod tests {
     fn check(interval_ms: u64, timeout_ms: u64) -> CheckKey {
         let service = checked().services.remove(0);
         let [interval, timeout] = [interval_ms, timeout_ms].map(Duration::from_millis);
-        CheckKey { interval, timeout, ..service.check_key(&service.backends[0]).unwrap() }
+        CheckKey { interval, retry_interval: interval, timeout, ..service.check_key(&service.backends[0]).unwrap() }
     }
 
     #[test]
@@ -88,7 +88,7 @@ mod tests {
             let mut began = Instant::now();
             let schedule = Schedule::new(began);
             let ratio = |_| {
-                let next = schedule.next(&check, began, random.random());
+                let next = schedule.next(&check, check.interval, began, random.random());
                 (next - std::mem::replace(&mut began, next)).div_duration_f64(check.interval)
             };
             let all: Vec<f64> = (0..1000).map(ratio).collect();
@@ -108,7 +108,7 @@ mod tests {
             let mut start = schedule.first(check, now, check.interval, random.random());
             while start < now + check.interval * 3 {
                 *batches.entry(start).or_default() += 1;
-                start = schedule.next(check, start, random.random());
+                start = schedule.next(check, check.interval, start, random.random());
             }
         }
         batches.into_values().collect()

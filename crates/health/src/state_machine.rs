@@ -7,10 +7,15 @@
 //!    │   └──── a different check ─────────┘   └───── `rise` successes in a row ──────┘    │
 //!    └────────────────────────────── `fall` failures in a row ────────────────────────────┘
 //! ```
+//!
+//! After the daemon's start a backend is `Starting`. Its first reply decides. A timeout or a peer's result makes it
+//! `Unknown`.
 
 /// The health of a backend whose service has a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
+    /// The daemon has just started, and has no result yet. The backend may have failed long ago, so it is never picked.
+    Starting,
     /// The checks have not decided yet. This state never evicts a flow, withdraws a VIP or raises a warning.
     Unknown {
         /// True if the backend was already taking new flows, and so continues to. A new backend waits for its first
@@ -41,6 +46,8 @@ pub(crate) enum Event {
     Rejected,
     /// A reload changed what the check tests, so earlier results no longer apply.
     CheckChanged,
+    /// There is no result of this member's own, and the backend is assumed to be usable or not.
+    Assumed { usable: bool },
 }
 
 /// The numbers of consecutive health check results that make a backend healthy or unhealthy.
@@ -61,9 +68,8 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// A backend at daemon start. It may already have connections, so it is in use. One rejection makes it unhealthy,
-    /// because a member that has just joined must not send new connections to a backend that all others avoid.
-    pub(crate) const AT_START: Self = Self { next_reply_decides: true, ..Self::IN_USE };
+    /// A backend at daemon start. One rejection makes it unhealthy, as it probably is on the other members.
+    pub(crate) const AT_START: Self = Self { next_reply_decides: true, ..Self::new(Health::Starting) };
 
     /// A backend that was in use without a check, until a reload added one.
     pub(crate) const IN_USE: Self = Self::new(Health::Unknown { in_use: true });
@@ -79,16 +85,25 @@ impl Tracker {
         self.health
     }
 
+    /// Returns true if the latest result differs from the state, or the state is not decided.
+    pub(crate) const fn is_in_doubt(self) -> bool {
+        self.streak > 0 || !matches!(self.health, Health::Healthy | Health::Unhealthy)
+    }
+
     /// Returns the backend's health state after `event`.
     #[must_use]
     pub(crate) fn next(self, event: Event, Thresholds { rise, fall }: Thresholds) -> Self {
-        use Event::{CheckChanged, Passed, Rejected, TimedOut};
-        use Health::{Healthy, Unhealthy, Unknown};
+        use Event::{Assumed, CheckChanged, Passed, Rejected, TimedOut};
+        use Health::{Healthy, Starting, Unhealthy, Unknown};
         let count = |needed, then| match self.streak.saturating_add(1) {
             streak if streak < needed => Self { streak, ..self },
             _ => Self::new(then),
         };
+        let unknown = |in_use| Self { health: Unknown { in_use }, ..self };
         match (self.health, event) {
+            (Starting, Assumed { usable }) => unknown(usable),
+            (Starting, CheckChanged) | (_, Assumed { .. }) => self,
+            (Starting, Passed | TimedOut | Rejected) => unknown(false).next(event, Thresholds { rise, fall }),
             (Unknown { .. } | Healthy, Passed) => Self::new(Healthy),
             (Unknown { .. }, Rejected) if self.next_reply_decides => Self::new(Unhealthy),
             (Unknown { .. } | Healthy, TimedOut | Rejected) => count(fall, Unhealthy),
@@ -111,17 +126,19 @@ mod tests {
     const UNHEALTHY: Tracker = Tracker::new(Health::Unhealthy);
 
     /// Returns the state after each event, with `rise = 2` and `fall = 3`. Events: `+` passed, `-` timed out, `x`
-    /// rejected, `c` check changed. States: `H` healthy, `U` unhealthy, `i` unknown and in use, `w` unknown and waiting.
+    /// rejected, `c` check changed, `u` assumed usable, `n` assumed not usable. States: `s` starting, `H` healthy, `U` unhealthy, `i` unknown and in use, `w` unknown and waiting.
     fn walk(mut tracker: Tracker, events: &str) -> String {
         let step = |event| {
             let event = match event {
                 '+' => Event::Passed,
                 '-' => Event::TimedOut,
                 'x' => Event::Rejected,
+                'u' | 'n' => Event::Assumed { usable: event == 'u' },
                 _ => Event::CheckChanged,
             };
             tracker = tracker.next(event, Thresholds { rise: 2, fall: 3 });
             match tracker.health() {
+                Health::Starting => 's',
                 Health::Healthy => 'H',
                 Health::Unhealthy => 'U',
                 Health::Unknown { in_use: true } => 'i',
@@ -134,7 +151,7 @@ mod tests {
     #[test]
     fn each_state_handles_each_event() {
         for (tracker, expected) in [
-            (Tracker::AT_START, ["HHH", "iiU", "UUU", "iii"]),
+            (Tracker::AT_START, ["HHH", "wwU", "UUU", "sss"]),
             (Tracker::IN_USE, ["HHH", "iiU", "iiU", "iii"]),
             (Tracker::ADDED, ["HHH", "wwU", "wwU", "www"]),
             (HEALTHY, ["HHH", "HHU", "HHU", "iii"]),
@@ -156,8 +173,16 @@ mod tests {
 
     #[test]
     fn single_rejection_decides_only_before_the_first_success() {
-        assert_eq!(walk(Tracker::AT_START, "-x++xx"), "iUUHHH");
+        assert_eq!(walk(Tracker::AT_START, "-x++xx"), "wUUHHH");
         assert_eq!(walk(Tracker::AT_START, "+xxx"), "HHHU");
+    }
+
+    #[test]
+    fn assumption_counts_only_without_an_own_result() {
+        assert_eq!(walk(Tracker::AT_START, "un---"), "iiiiU");
+        assert_eq!(walk(Tracker::AT_START, "ux"), "iU");
+        assert_eq!(walk(Tracker::AT_START, "nu+"), "wwH");
+        assert_eq!(walk(Tracker::AT_START, "xu"), "UU");
     }
 
     #[test]

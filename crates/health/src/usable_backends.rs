@@ -1,5 +1,7 @@
 //! Selects the backends that receive new flows.
 
+use phalanx_config::AllDown;
+
 use super::Health;
 
 /// The properties of a backend that decide whether it receives new flows.
@@ -20,6 +22,8 @@ pub struct Fallback {
     pub fail_open: bool,
     /// The backends that take new flows are spares.
     pub spares: bool,
+    /// No backend takes new flows, and their clients are told so (`all_down = "refuse"`).
+    pub refuses: bool,
 }
 
 /// Which of a service's backends take new flows, given their health.
@@ -29,8 +33,8 @@ pub struct Usable {
     pub weights: Vec<u32>,
     /// Whether the backends with a weight are unhealthy, or spares.
     pub fallback: Fallback,
-    /// Flows may be evicted from unhealthy backends. This is false until a backend in use has passed its check, because
-    /// a wrong check fails on all backends, one after the other.
+    /// Flows may be evicted from unhealthy backends. A service that can fail open waits until a backend in use has passed
+    /// its check, because a wrong check fails on all backends, one after the other.
     pub may_evict: bool,
 }
 
@@ -39,12 +43,15 @@ pub struct Usable {
 /// Unhealthy and new backends get none, unless no backend would remain. If all are unhealthy, health is ignored (fail
 /// open): the checking itself is probably broken, and a backend that may be dead is no worse than none. A new backend
 /// neither starts nor ends failing open before it is checked, so the fallback from `before` then stays in force.
-/// Drained backends never get new flows.
+/// Drained backends never get new flows, nor do any while one has no first result and none is usable.
+///
+/// With [`AllDown::Refuse`] only usable backends are selected. A new backend neither starts nor ends the refusal.
 ///
 /// Of the backends that these rules select, spares are used only if there is no regular one. A new regular backend
 /// neither starts nor ends their use either, so a new service does not begin on a spare that happens to be checked first.
-pub(crate) fn usable_backends(candidates: &[Candidate], before: Fallback) -> Usable {
-    let is_new = |health| health == Health::Unknown { in_use: false };
+pub(crate) fn usable_backends(candidates: &[Candidate], all_down: AllDown, before: Fallback) -> Usable {
+    let is_new = |health| matches!(health, Health::Unknown { in_use: false } | Health::Starting);
+    let may_refuse = all_down == AllDown::Refuse;
     let is_unhealthy = |health| health == Health::Unhealthy;
     let any_regular = |test: fn(Health) -> bool| {
         candidates.iter().any(|one| one.weight > 0 && !one.spare && test(one.health))
@@ -52,7 +59,7 @@ pub(crate) fn usable_backends(candidates: &[Candidate], before: Fallback) -> Usa
     let awaits_regular = before == Fallback::default() && any_regular(is_new);
     let is_eligible = |one: &Candidate| one.weight > 0 && !(one.spare && awaits_regular);
     let any = |test: fn(Health) -> bool| candidates.iter().any(|one| is_eligible(one) && test(one.health));
-    let (is_selected, fail_open): (fn(Health) -> bool, bool) = if any(Health::is_usable) {
+    let (is_selected, fail_open): (fn(Health) -> bool, bool) = if may_refuse || any(Health::is_usable) || any(|health| health == Health::Starting) {
         (Health::is_usable, false)
     } else if any(is_unhealthy) && (before.fail_open || !any(is_new)) {
         (is_unhealthy, true)
@@ -63,8 +70,8 @@ pub(crate) fn usable_backends(candidates: &[Candidate], before: Fallback) -> Usa
     let is_used = |one: &Candidate| one.weight > 0 && one.spare == spares && is_selected(one.health);
     Usable {
         weights: candidates.iter().map(|one| if is_used(one) { one.weight } else { 0 }).collect(),
-        fallback: Fallback { fail_open, spares },
-        may_evict: candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy)
+        fallback: Fallback { fail_open, spares, refuses: may_refuse && !any(Health::is_usable) && (before.refuses || !any(is_new)) },
+        may_evict: may_refuse || candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy)
             || !any(|_| true),
     }
 }
@@ -80,7 +87,7 @@ mod tests {
     fn select(candidates: &[(u32, Health)], was_open: bool) -> Usable {
         let candidates: Vec<Candidate> =
             candidates.iter().map(|&(weight, health)| Candidate { weight, spare: false, health }).collect();
-        usable_backends(&candidates, Fallback { fail_open: was_open, spares: false })
+        usable_backends(&candidates, AllDown::Use, Fallback { fail_open: was_open, ..NONE })
     }
 
     fn usable(candidates: &[(u32, Health)], was_open: bool) -> (Vec<u32>, bool) {
@@ -121,16 +128,17 @@ mod tests {
         assert_eq!(usable(&[], false), (vec![], false));
     }
 
-    const NONE: Fallback = Fallback { fail_open: false, spares: false };
-    const OPEN: Fallback = Fallback { fail_open: true, spares: false };
-    const SPARES: Fallback = Fallback { fail_open: false, spares: true };
-    const OPEN_SPARES: Fallback = Fallback { fail_open: true, spares: true };
+    const NONE: Fallback = Fallback { fail_open: false, spares: false, refuses: false };
+    const OPEN: Fallback = Fallback { fail_open: true, ..NONE };
+    const SPARES: Fallback = Fallback { spares: true, ..NONE };
+    const OPEN_SPARES: Fallback = Fallback { fail_open: true, ..SPARES };
 
     /// Selects among regular backends, followed by one spare.
     fn with_spare(regular: &[(u32, Health)], (weight, health): (u32, Health), before: Fallback) -> Usable {
         let regular = regular.iter().map(|&(weight, health)| Candidate { weight, spare: false, health });
         usable_backends(
             &regular.chain([Candidate { weight, spare: true, health }]).collect::<Vec<_>>(),
+            AllDown::Use,
             before,
         )
     }
@@ -176,6 +184,34 @@ mod tests {
                     [usable.weights[0] + usable.weights[1], usable.weights[2]].map(|sum| sum > 0);
                 assert_eq!(regular != spares, a.0 + b.0 + spare.0 > 0);
             }
+        }
+    }
+
+    #[test]
+    fn backend_without_a_first_result_is_never_used() {
+        use Health::Starting;
+        assert_eq!(usable(&[(9, Starting), (1, Healthy)], false), (vec![0, 1], false));
+        for other in [Starting, NEW, Unhealthy] {
+            assert_eq!(usable(&[(9, Starting), (1, other)], false), (vec![0, 0], false));
+        }
+        assert_eq!(with_spare(&[(9, Starting)], (1, Healthy), NONE).weights, [0, 0]);
+    }
+
+    #[test]
+    fn refusing_service_uses_only_usable_backends_and_refuses_only_when_it_knows() {
+        const REFUSES: Fallback = Fallback { refuses: true, ..NONE };
+        for (other, before, weight, after) in [
+            ((1, Healthy), REFUSES, 1, NONE),
+            ((1, IN_USE), NONE, 1, NONE),
+            ((1, Unhealthy), NONE, 0, REFUSES),
+            ((0, Healthy), NONE, 0, REFUSES),
+            ((1, Health::Starting), NONE, 0, NONE),
+            ((1, NEW), NONE, 0, NONE),
+            ((1, NEW), REFUSES, 0, REFUSES),
+        ] {
+            let candidates = [(9, Unhealthy), other].map(|(weight, health)| Candidate { weight, spare: false, health });
+            let expected = Usable { weights: vec![0, weight], fallback: after, may_evict: true };
+            assert_eq!(usable_backends(&candidates, AllDown::Refuse, before), expected, "{other:?}");
         }
     }
 

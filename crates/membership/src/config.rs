@@ -56,6 +56,8 @@ pub struct Config {
     /// Delay the request to join an active cluster until [`crate::Membership::report_table_reserved`] is called, for at most 10
     /// s. Default false.
     pub waits_for_table_memory: bool,
+    /// The initial value of [`crate::Membership::set_awaits_health_checks`].
+    pub awaits_health_checks: bool,
 }
 
 impl Config {
@@ -77,6 +79,7 @@ impl Config {
             resume: false,
             hold_joining: false,
             waits_for_table_memory: false,
+            awaits_health_checks: false,
         }
     }
 

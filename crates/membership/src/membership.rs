@@ -282,7 +282,7 @@ impl Membership {
             last_acked_probe: None,
             probes_unanswered: false,
             frozen: None,
-            joining: join::Joining::default(),
+            joining: join::Joining::new(now, config.awaits_health_checks),
             config,
         };
         this.publish(now);

@@ -176,14 +176,14 @@ fn resets() -> u64 {
     values.split(' ').nth(place).expect("a value").parse().expect("a number")
 }
 
-/// Returns the next change, other than the first success of a backend in use.
+/// Returns the next change, that begins or ends a failure.
 async fn next(changes: &mut mpsc::UnboundedReceiver<HealthChange>) -> HealthChange {
     loop {
         let change = timeout(Duration::from_secs(5), changes.recv())
             .await
             .expect("a change in time")
             .expect("a change");
-        if !(change.healthy && change.before.is_usable()) {
+        if change.after == Health::Unhealthy || change.before == Health::Unhealthy {
             return change;
         }
     }
@@ -214,7 +214,7 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
 
         // 10.0.0.3 receives no probes and becomes unhealthy. 10.0.0.2 stays healthy, so it causes no change.
         let change = next(&mut changes).await;
-        assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.3"), false), "{change:?}");
+        assert_eq!((change.backend.ip(), change.after), (ip("10.0.0.3"), Health::Unhealthy), "{change:?}");
         assert!(change.reason.contains("no response"), "{change:?}");
         let statuses = driver.statuses();
         assert!(is_healthy(&statuses[0]) && statuses[0].good > 0 && statuses[0].bad == 0, "{statuses:?}");
@@ -223,11 +223,11 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
         // A wrong status makes the backend unhealthy, and the right one makes it healthy again.
         good.store(false, Ordering::Relaxed);
         let change = next(&mut changes).await;
-        assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.2"), false), "{change:?}");
+        assert_eq!((change.backend.ip(), change.after), (ip("10.0.0.2"), Health::Unhealthy), "{change:?}");
         assert_eq!(change.reason, "status 503 instead of 200");
         good.store(true, Ordering::Relaxed);
         let change = next(&mut changes).await;
-        assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.2"), true), "{change:?}");
+        assert_eq!((change.backend.ip(), change.after), (ip("10.0.0.2"), Health::Healthy), "{change:?}");
 
         // A reload with a different check keeps the backend in use, and forgets removed backends.
         driver.reload(&config(&["10.0.0.2"], "kind = \"tcp\"").services).expect("reload");
@@ -248,7 +248,7 @@ async fn assert_only_dead_backend_fails() {
     let drivers = [start().expect("start"), start().expect("start")];
     for _ in &drivers {
         let change = next(&mut changes).await;
-        assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.3"), false), "{change:?}");
+        assert_eq!((change.backend.ip(), change.after), (ip("10.0.0.3"), Health::Unhealthy), "{change:?}");
     }
     for driver in &drivers {
         let [living, dead] = &driver.statuses()[..] else { panic!("two backends") };

@@ -20,6 +20,7 @@ mod lan;
 mod lan_protocol;
 mod nat;
 mod netlink;
+mod old_commands;
 mod operator_site;
 mod operator_status;
 mod quick_start;

@@ -133,10 +133,15 @@ impl OverrideExchange {
     pub fn set_services(&mut self, services: impl IntoIterator<Item = (ServiceKey, String)>) {
         Arc::make_mut(&mut self.overrides).set_services(services);
         // Members of version 0.2 match overrides by name, so they need the new names, and theirs may now resolve.
+        self.share();
+    }
+
+    /// Has the overrides sent to all connected peers.
+    pub fn share(&mut self) {
         self.due.extend(&self.connected);
     }
 
-    /// Sets overrides on member `local`. The caller sends them to all members, because it may wait for the replies.
+    /// Sets overrides on member `local`. The caller then calls [`Self::share`], or sends them itself to wait for the replies.
     pub fn set(&mut self, now: Instant, wall_ms: u64, local: MemberId, requests: Vec<OverrideRequest>) {
         self.events.push_back(OverrideEvent::Changed);
         for request in requests {

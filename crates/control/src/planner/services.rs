@@ -46,6 +46,7 @@ pub(super) struct ServicePlan {
     lost_slots: Option<Arc<Slots>>,
     remapped: Option<Remapped>,
     pub(super) failed: Vec<BackendId>,
+    pub(super) refuses: bool,
     /// Backends that flows still use but the configuration lacks.
     pub(super) removed_backends: Vec<BackendId>,
 }
@@ -93,6 +94,7 @@ impl ServicePlan {
             lost_slots: None,
             remapped: None,
             failed: Vec::new(),
+            refuses: false,
             removed_backends: Vec::new(),
         }
     }
@@ -217,6 +219,7 @@ impl ServicePlan {
                 .chain(&self.removed_backends)
                 .filter_map(|id| backends.index(id))
                 .collect(),
+            refuses: self.refuses,
             idle: config.idle,
             linger: config.linger,
             reset_linger: config.reset_linger,

@@ -25,6 +25,8 @@ pub enum IcmpError {
     },
     /// "Time to live exceeded in transit" (RFC 792, RFC 4443 §3.3).
     TimeExceeded,
+    /// "Port unreachable" (RFC 1122 §4.1.3.1, RFC 4443 §3.1).
+    PortUnreachable,
 }
 
 /// The reason why no reply was generated.
@@ -87,6 +89,8 @@ pub fn icmp_error<F: Frame>(
     let (kind, code, rest) = match (family, error) {
         (4, IcmpError::TooBig { mtu }) => (3u8, 4u8, u32::from(mtu)),
         (4, IcmpError::TimeExceeded) => (11, 0, 0),
+        (4, IcmpError::PortUnreachable) => (3, 3, 0),
+        (_, IcmpError::PortUnreachable) => (1, 4, 0),
         (_, IcmpError::TooBig { mtu }) => (2, 0, u32::from(mtu)),
         (_, IcmpError::TimeExceeded) => (3, 0, 0),
     };
@@ -143,21 +147,26 @@ pub fn echo_reply<F: Frame>(
 /// Length of a TCP header without options.
 const TCP_LENGTH: u16 = 20;
 
-/// Turns a TCP segment with an ACK into the RST that ends its connection. See [`icmp_error`] for `link`.
+/// Turns a TCP segment into the RST that ends or refuses its connection (RFC 9293 §3.10.7.1). See [`icmp_error`] for `link`.
 ///
-/// The RST has no ACK, and its sequence number is the segment's acknowledgment number (RFC 9293 §3.10.7.1). That is
-/// exactly the left edge of the client's window, so the client accepts it (RFC 5961 §3.2) although this member has seen
-/// none of the backend's packets.
+/// For a segment with an ACK, the RST's sequence number is the segment's acknowledgment number. That is exactly the left
+/// edge of the client's window, so the client accepts it (RFC 5961 §3.2) although this member has seen none of the
+/// backend's packets. For a SYN, the RST acknowledges the SYN.
 #[inline(always)]
 pub fn tcp_reset<F: Frame>(
     frame: &mut F,
     packet: &Packet,
     link: Option<&LinkHeader>,
 ) -> Result<(), ReplyError> {
-    let flags = packet.tcp_flags();
-    if flags & (tcp_flags::ACK | tcp_flags::RST) != tcp_flags::ACK || !has_unicast_source(packet) {
+    let received = packet.tcp_flags();
+    if received & tcp_flags::RST != 0 || received & (tcp_flags::ACK | tcp_flags::SYN) == 0 || !has_unicast_source(packet) {
         return Err(ReplyError::NotAllowed);
     }
+    let (sequence, acknowledgment, flags) = if received & tcp_flags::ACK == 0 {
+        (0, packet.tcp_sequence.wrapping_add(1), tcp_flags::RST | tcp_flags::ACK)
+    } else {
+        (packet.tcp_acknowledgment, 0, tcp_flags::RST)
+    };
     let family = packet.key.family;
     let (service, client) = (packet.key.destination, packet.key.source);
     let header = if family == 4 { 20usize } else { 40 };
@@ -170,8 +179,9 @@ pub fn tcp_reset<F: Frame>(
     let tcp = ip.wrapping_add(header);
     let [s0, s1] = packet.key.destination_port;
     let [c0, c1] = packet.key.source_port;
-    let [q0, q1, q2, q3] = packet.tcp_acknowledgment.to_be_bytes();
-    let words = [s0, s1, c0, c1, q0, q1, q2, q3, 0, 0, 0, 0, 5 << 4, tcp_flags::RST, 0, 0, 0, 0, 0, 0];
+    let [q0, q1, q2, q3] = sequence.to_be_bytes();
+    let [a0, a1, a2, a3] = acknowledgment.to_be_bytes();
+    let words = [s0, s1, c0, c1, q0, q1, q2, q3, a0, a1, a2, a3, 5 << 4, flags, 0, 0, 0, 0, 0, 0];
     if !frame.write(tcp, words) {
         return Err(ReplyError::NoRoom);
     }

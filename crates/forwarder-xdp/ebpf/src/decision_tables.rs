@@ -109,6 +109,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
     fn found_service(&self, value: &ServiceValue) -> ServiceMatch {
         self.lookups.block.set(value.block);
         self.lookups.earlier.set(value.earlier);
+        self.lookups.refuses.set(value.refuses);
         ServiceMatch::Service(Service {
             index: value.index,
             idle_ms: value.idle_ms,

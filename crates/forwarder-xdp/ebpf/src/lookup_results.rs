@@ -28,6 +28,8 @@ pub(crate) struct Lookups {
     pub(crate) passed_ms: Cell<u32>,
     /// The flow table that has that entry.
     pub(crate) found_in: Cell<FoundIn>,
+    /// The service's `ServiceValue::refuses`.
+    pub(crate) refuses: Cell<u8>,
 }
 
 // SAFETY: each CPU has its own, and an XDP program runs to its end on the CPU where it began.
@@ -41,6 +43,7 @@ impl Lookups {
             earlier: Cell::new(NO_BLOCK),
             passed_ms: Cell::new(0),
             found_in: Cell::new(FoundIn::Nowhere),
+            refuses: Cell::new(0),
         }
     }
 }

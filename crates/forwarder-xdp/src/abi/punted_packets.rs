@@ -14,6 +14,8 @@ pub mod punt {
     pub const NO_NEXT_HOP: u8 = 5;
     /// The flow's backend has failed. The daemon answers the segment with a RST.
     pub const RESET: u8 = 6;
+    /// The service has no backend, and refuses new flows. The daemon answers with a RST or an ICMP error.
+    pub const REFUSE: u8 = 16;
     /// A NAT backend's reply that the program cannot translate or send. The daemon does both.
     pub const NAT_REPLY: u8 = 7;
     /// A packet for a NAT backend is an ICMP error, or has an incomplete checksum.

@@ -44,6 +44,8 @@ pub enum Target {
     EchoReply,
     /// Answer the segment with a RST.
     Reset,
+    /// Tell the client of a new flow that the service has no backend. The drop has already been counted.
+    Refuse,
     /// Queue this non-first fragment until the first one arrives.
     Hold,
     /// Forward the packet to a backend.
@@ -335,6 +337,11 @@ impl Batch<'_> {
         let next_hops = self.next_hops();
         let target = match decision.verdict {
             Verdict::Pass => return Target::Pass,
+            Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend)
+                if plan.service(decision.service).is_some_and(|service| service.refuses) =>
+            {
+                return Target::Refuse;
+            }
             Verdict::Drop(_) => return Target::Drop,
             Verdict::EchoReply => return Target::EchoReply,
             Verdict::Reset => return Target::Reset,

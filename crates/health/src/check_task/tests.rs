@@ -91,11 +91,16 @@ impl Running {
     }
 
     fn with_interval(network: Mock, kind: HealthKind, interval: Duration) -> Self {
+        Self::with_retries(network, kind, interval, interval)
+    }
+
+    fn with_retries(network: Mock, kind: HealthKind, interval: Duration, retry_interval: Duration) -> Self {
         let service = checked().services.remove(0);
         let key = CheckKey {
             kind,
             interval,
-            timeout: interval,
+            retry_interval,
+            timeout: interval.min(retry_interval),
             ..service.check_key(&service.backends[0]).unwrap()
         };
         let (status, subscribers) = (status(), Arc::new(Subscribers::default()));
@@ -125,7 +130,7 @@ impl Running {
 async fn each_change_is_reported_with_its_reason_and_time() {
     let mut running = Running::start(mock(Vip::Accepts), HealthKind::Tcp);
     let change = running.change().await;
-    assert_eq!((change.before, change.healthy), (Health::Unknown { in_use: true }, true));
+    assert_eq!((change.before, change.after), (Health::Unknown { in_use: true }, Health::Healthy));
     let status = lock(&running.status).clone();
     assert!(
         status.last_success_at.is_some() && status.last_success_at <= *lock(&running.network.connected_at)
@@ -133,12 +138,12 @@ async fn each_change_is_reported_with_its_reason_and_time() {
 
     *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
     let change = running.change().await;
-    assert!(!change.healthy && change.reason.starts_with("connection failed"), "{change:?}");
+    assert!(change.after == Health::Unhealthy && change.reason.starts_with("connection failed"), "{change:?}");
     let status = lock(&running.status).clone();
     assert!(status.bad >= 3 && status.down_since.is_some() && status.reason() == Some(change.reason));
 
     *lock(&running.network.vip) = Vip::Accepts;
-    assert!(running.change().await.healthy);
+    assert!(running.change().await.after == Health::Healthy);
     let status = lock(&running.status).clone();
     assert_eq!((status.down_since, status.reason()), (None, None));
 }
@@ -175,7 +180,7 @@ async fn local_error_does_not_change_backend_health() {
     assert!(running.notices.of(Severity::Warning)[0].contains("file descriptor"));
     // Negative control: a connection that the backend refuses does make the backend unhealthy.
     *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
-    assert!(!running.change().await.healthy);
+    assert!(running.change().await.after == Health::Unhealthy);
 }
 
 #[tokio::test]
@@ -186,7 +191,7 @@ async fn services_that_share_a_check_keep_their_own_thresholds() {
     );
     let patient = status();
     running.subscribers.replace(vec![subscriber(&running.status, 3), subscriber(&patient, 30)]);
-    assert!(!running.change().await.healthy);
+    assert!(running.change().await.after == Health::Unhealthy);
     assert_eq!([&running.status, &patient].map(|status| lock(status).health().is_usable()), [false, true]);
     assert!(running.change().await.reason.contains("not on the VIP"), "both get the diagnosis");
     let connections = *lock(&running.network.connections);
@@ -205,4 +210,21 @@ async fn service_that_joins_a_check_does_not_wait_for_its_interval() {
     running.subscribers.replace(vec![subscriber(&running.status, 5), subscriber(&joined, 3)]);
     tokio::time::timeout(FIRST_CHECK_WITHIN * 20, running.change()).await.unwrap();
     assert_eq!((lock(&joined).good, *lock(&running.network.connections)), (1, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn results_that_differ_from_the_state_are_repeated_at_the_retry_interval() {
+    let [interval, retry] = [60, 1].map(Duration::from_secs);
+    // The first result after a change comes within an interval. `fall` needs two more, and `rise` one.
+    for (retry_interval, is_quick) in [(retry, true), (interval, false)] {
+        let mut running = Running::with_retries(mock(Vip::Accepts), HealthKind::Tcp, interval, retry_interval);
+        running.change().await;
+        for (vip, expected) in [(Vip::Fails(libc::ECONNREFUSED), Health::Unhealthy), (Vip::Accepts, Health::Healthy)] {
+            let since = Instant::now();
+            *lock(&running.network.vip) = vip;
+            assert_eq!(running.change().await.after, expected);
+            assert!(since.elapsed() > interval * 3 / 4, "a result that confirms the state is not repeated early");
+            assert_eq!(since.elapsed() < interval * 5 / 4, is_quick, "{:?}", since.elapsed());
+        }
+    }
 }

@@ -21,6 +21,9 @@ const METADATA_WAIT: Duration = Duration::from_secs(1);
 /// flows, per second.
 const TABLE_MEMORY_WAIT: Duration = Duration::from_secs(10);
 
+/// How long a joiner waits for the first results of its health checks. It bounds the effect of a check with a long timeout.
+const HEALTH_CHECK_WAIT: Duration = Duration::from_secs(5);
+
 /// What a joining member waits for. It displays as one sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinWait {
@@ -36,6 +39,8 @@ pub enum JoinWait {
     TableMemory,
     /// The catalog of the active members.
     Catalog,
+    /// The first results of the health checks.
+    HealthChecks,
     /// The flow transfers of the active members.
     Transfers,
 }
@@ -55,6 +60,7 @@ impl fmt::Display for JoinWait {
             Self::Metadata => f.write_str("this member waits for the gossip of other members"),
             Self::TableMemory => f.write_str("this member is reserving memory for its flow table"),
             Self::Catalog => write!(f, "this member does not have the cluster's service catalog in force yet; {QUIC}"),
+            Self::HealthChecks => f.write_str("this member waits for the first results of its health checks"),
             Self::Transfers => write!(f, "the active members are transferring flows to this member; if that does not end, {QUIC}"),
         }
     }
@@ -112,6 +118,15 @@ impl Membership {
         }
     }
 
+    /// Reports whether a service has no usable backend only because its checks have no result yet. A joiner waits
+    /// meanwhile, because it would drop that service's new flows.
+    pub fn set_awaits_health_checks(&mut self, now: Instant, awaits: bool) {
+        let since = awaits.then(|| self.joining.awaits_checks_since.unwrap_or(now));
+        if std::mem::replace(&mut self.joining.awaits_checks_since, since) != since {
+            self.update(now);
+        }
+    }
+
     /// Requests to join, or forms a cluster, if it is time. Returns true if anything changed.
     pub(super) fn advance_join(&mut self, now: Instant) -> bool {
         if self.state != MemberState::Joining
@@ -140,9 +155,15 @@ impl Membership {
     }
 
     fn next_step(&self, now: Instant) -> Step {
-        match self.joining.met_active {
+        let step = match self.joining.met_active {
             Some(met) => self.step_into_cluster(now.saturating_duration_since(met)),
             None => self.step_without_cluster(now),
+        };
+        let awaits_checks = self.joining.awaits_checks_since.is_some_and(|since| now < since + HEALTH_CHECK_WAIT);
+        match step {
+            // A resuming member has flows, which must not wait.
+            Step::RequestJoin | Step::Activate if awaits_checks && !self.is_resuming() => Step::Wait(JoinWait::HealthChecks),
+            step => step,
         }
     }
 

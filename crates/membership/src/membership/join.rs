@@ -51,6 +51,8 @@ pub(super) struct Joining {
     id_in_use_since: Option<Instant>,
     pub(super) may_answer_stale: bool,
     pub(super) is_table_reserved: bool,
+    /// See [`Membership::set_awaits_health_checks`].
+    pub(super) awaits_checks_since: Option<Instant>,
     /// The number of hellos sent since a peer was last known.
     hellos_alone: u32,
     /// The peers whose latest greeting admitted other services.
@@ -58,6 +60,10 @@ pub(super) struct Joining {
 }
 
 impl Joining {
+    pub(super) fn new(now: Instant, awaits_health_checks: bool) -> Self {
+        Self { awaits_checks_since: awaits_health_checks.then_some(now), ..Self::default() }
+    }
+
     /// Extends the running waits by the length of a pause.
     pub(super) fn postpone(&mut self, by: Duration) {
         for since in [&mut self.met_active, &mut self.id_in_use_since].into_iter().flatten() {

@@ -24,6 +24,7 @@ use phalanx_control::peer_replies::{Replies, live_peers};
 use phalanx_control::{Control, Event as ControlEvent};
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::Forwarder;
+use phalanx_forwarder::engine::wall_ms;
 use phalanx_host::NextHopDriver;
 use phalanx_membership::{Digest, Event as MemberEvent, MemberState, Metadata, View};
 use phalanx_services::{CatalogHandle, Effective};
@@ -48,6 +49,7 @@ pub(super) mod leave;
 pub(super) mod links;
 mod name_lookup;
 pub(super) mod overrides;
+mod peer_results;
 pub(super) mod reachability;
 pub(super) mod rebuild;
 mod reload;
@@ -165,7 +167,7 @@ impl ControlDriver {
                 if self.backends.has_deferred_changes() {
                     self.update_backends();
                 }
-                self.query_votes(now);
+                self.query_peers(now);
                 self.update_reachability(now);
                 self.exchange_nat_replies(now);
                 self.publish_status(now);
@@ -262,6 +264,7 @@ impl ControlDriver {
                 self.links.handle_connected(peer, link);
                 self.core.handle_connected(now, peer);
                 self.overrides.exchange.handle_connected(peer);
+                self.query_peers(now);
             }
             PeerEvent::Disconnected(peer, link) => {
                 if self.links.handle_disconnected(peer, link) {
@@ -301,6 +304,7 @@ impl ControlDriver {
             Incoming::Votes(request, reply) => {
                 reply.send(&resets::votes(&request.0, services, self.backends.health()))
             }
+            Incoming::CheckResults(_, reply) => reply.send(&peer_results::of(self.backends.health())),
             Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
             Incoming::Usage(request, reply) => self.source.answer_census(request.0, reply),
             Incoming::Catalog(request, reply) => {
@@ -339,7 +343,13 @@ impl ControlDriver {
                 if self.backends.resets.handle_votes(now, &replies, self.overrides.current()) {
                     self.update_backends();
                 }
+                let drains = self.backends.resets.poll_drains();
+                if !drains.is_empty() {
+                    self.overrides.exchange.set(now, wall_ms(), self.file.member.id, drains);
+                    self.overrides.exchange.share();
+                }
             }
+            Finished::CheckResults(replies) => self.backends.adopt(replies),
             Finished::Serves(replies) => self.reachability.demotion.handle_replies(replies),
             Finished::NatReplies(replies) => {
                 for (digest, list) in replies.into_iter().filter_map(|(_, reply)| reply.ok().flatten()) {
@@ -437,7 +447,11 @@ impl ControlDriver {
         tokio::spawn(async move { drop(finished.send(then(replies.await))) });
     }
 
-    fn query_votes(&mut self, now: Instant) {
+    /// Asks the peers about the health of backends, if that is due.
+    fn query_peers(&mut self, now: Instant) {
+        if let Some(peer) = self.backends.peer_results.poll_peer(&self.links.connected()) {
+            self.ask(vec![peer], peer_rpc::CheckResults(), Finished::CheckResults);
+        }
         if let Some(backends) = self.backends.resets.poll_query(now) {
             self.ask(
                 live_peers(self.core.view(), self.file.member.id),
@@ -524,7 +538,7 @@ impl ControlDriver {
     /// timed out.
     fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
         let (now, local) = (Instant::now(), self.file.member.id);
-        self.overrides.exchange.set(now, phalanx_forwarder::engine::wall_ms(), local, requests);
+        self.overrides.exchange.set(now, wall_ms(), local, requests);
         self.drain_overrides(now);
         let confirmation = Confirmation::new(self.core.view(), local, &self.log);
         let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
@@ -688,7 +702,9 @@ impl ControlDriver {
             self.overrides.current(),
             &mut self.core,
         );
-        self.query_votes(now);
+        let awaits_checks = self.backends.health().awaits_first_results(&self.effective.services);
+        self.membership.command(Command::AwaitsHealthChecks(awaits_checks));
+        self.query_peers(now);
     }
 
     // Leaving.

@@ -9,6 +9,7 @@ use phalanx_control::PlannerSettings;
 use phalanx_flow::row_table::SiteRule;
 use phalanx_flow::score::{Best, Scoring};
 use phalanx_forwarder::Handoff;
+use phalanx_health::HealthTable;
 use phalanx_membership::{Config as MembershipConfig, Digest, KeyRing, Metadata};
 use phalanx_replication::Policy;
 use phalanx_services::Effective;
@@ -117,6 +118,7 @@ pub(super) fn membership(
             _ => config.cluster.bootstrap_wait,
         },
         waits_for_table_memory: true,
+        awaits_health_checks: HealthTable::at_start(&effective.services).awaits_first_results(&effective.services),
         ..MembershipConfig::new(config.member.id, config.gossip_address(), keys)
     }
 }

@@ -62,6 +62,8 @@ pub enum Command {
     BeginLeave,
     /// Reports that flow table memory is reserved for transferred records. See [`Membership::report_table_reserved`].
     Preallocated,
+    /// See [`Membership::set_awaits_health_checks`].
+    AwaitsHealthChecks(bool),
     /// Reports that this member has done its part of a membership change. See [`Membership::report_done`].
     Done(Digest),
     /// Leaves the cluster. See [`Membership::leave`].
@@ -260,6 +262,7 @@ impl Worker {
             }
             Command::BeginLeave => self.membership.begin_leave(now),
             Command::Preallocated => self.membership.report_table_reserved(now),
+            Command::AwaitsHealthChecks(awaits) => self.membership.set_awaits_health_checks(now, awaits),
             Command::Done(name) => self.membership.report_done(now, name),
             Command::Leave => self.membership.leave(now),
             Command::Keys(keys) => self.membership.set_keys(&keys),

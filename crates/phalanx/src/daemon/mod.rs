@@ -148,10 +148,10 @@ fn first_planner(config: &Config, services: &[ServiceSpec], keys: &KeyRing) -> a
         planner = planner.fragmenting();
     }
     planner.set_services(&control::backends::planned(config, services));
-    // The forwarder handles packets as soon as it starts, so its first plan must have all backends.
-    let now = Instant::now();
+    // The forwarder handles packets as soon as it starts, so its first plan has the backends that need no check.
+    let (now, health) = (Instant::now(), HealthTable::at_start(services));
     for (index, service) in services.iter().enumerate() {
-        let usable = HealthTable::default().usable_at(config, service, &config.member.site);
+        let usable = health.usable_at(config, service, &config.member.site);
         planner.set_usable(index, &usable, now);
     }
     // No flows exist yet, so no slot of the first tables needs to count as remapped.

@@ -80,6 +80,8 @@ requests! {
     Connections(Vec<u32>, phalanx_status::Selection) -> Option<phalanx_status::Share>;
     /// Asks for the receiver's list of NAT backends, with its digest. It is sent only to members that gossip one.
     NatReplies() -> Option<(u32, Vec<NatReply>)>;
+    /// Asks whether each backend that the receiver has a check result for is usable. Since version 0.4.
+    CheckResults() -> Vec<(ServiceBackend, bool)>;
 }
 
 /// A request to another member.
@@ -284,6 +286,7 @@ mod tests {
             (Offer().encode(), &[5]),
             (Usage(vec![9]).encode(), &[6, 1, 9]),
             (NatReplies().encode(), &[9]),
+            (CheckResults().encode(), &[10]),
         ] {
             assert_eq!(encoded.as_deref(), Ok(released));
         }

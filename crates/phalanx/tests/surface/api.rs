@@ -55,6 +55,7 @@ fn released_json_fields_are_in_the_openapi_document() {
         "/v1/members pending_view string",
         "/v1/members members[].state string = no such state",
         "/v1/changes changes[].level string = fatal",
+        "/v1/services services[].backends[].health string = healthy, unhealthy",
     ];
     assert_kept("json", &controls, |entry| check_schema(&openapi, &source, &JsonField::parse(entry)));
 }
@@ -111,6 +112,9 @@ fn check_schema(openapi: &Value, source: &str, field: &JsonField<'_>) -> Checked
     )?;
     // Most enumerations are plain strings in the document, so the code that produces their values is searched instead.
     let declared = listed("enum");
+    // A released client fails to parse a value that it does not know, so new information needs a new field.
+    let added: Vec<_> = declared.iter().filter(|value| !field.values.is_empty() && !field.values.contains(value)).collect();
+    ensure(added.is_empty(), format!("the values {added:?} are new"))?;
     field.values.iter().try_for_each(|value| {
         let exists = if declared.is_empty() {
             source.contains(&format!("\"{value}\""))

@@ -215,6 +215,7 @@ impl World {
             earlier: self.earlier.map(slots),
             remapped: self.remapped.then(|| Arc::new(SlotSet::differing([slots(0), slots(1)]))),
             failed: self.failed.map(BackendIndex).into_iter().collect(),
+            refuses: false,
             idle: Duration::from_secs(60),
             linger: Duration::from_secs(10),
             reset_linger: Duration::from_secs(1),

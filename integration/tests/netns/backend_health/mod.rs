@@ -1,6 +1,7 @@
 //! Backend health and overrides in a running cluster: across reloads, between members, and on unusual hosts.
 
 mod checks;
+mod failures;
 mod kinds;
 mod reloads;
 mod spares;

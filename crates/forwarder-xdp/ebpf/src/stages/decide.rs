@@ -117,6 +117,11 @@ pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut W
         Verdict::Pass => drop(counters, drops::NO_SERVICE),
         Verdict::Drop(DropReason::NotJoined) => drop(counters, drops::NOT_JOINED),
         Verdict::Drop(DropReason::SourceNotAllowed) => drop(counters, drops::SOURCE_NOT_ALLOWED),
+        Verdict::Drop(DropReason::NoBackend) if work.lookups.refuses.get() != 0 => {
+            drop(counters, DropReason::NoBackend as usize);
+            work.why = punt::REFUSE;
+            tail_call(ctx, stage::PUNT)
+        }
         Verdict::Drop(reason) => drop(counters, reason as usize),
     }
 }

@@ -1,15 +1,20 @@
 //! Selects the backends that take new flows, by configuration and health.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_control::overrides::Overrides;
+use phalanx_control::peer_replies::Replies;
+use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_control::{Control, Service};
 use phalanx_flow::backend_slots::RankedBackend;
-use phalanx_health::{BackendCheck, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site};
+use phalanx_forwarder::BackendKey;
+use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site};
 use phalanx_status::Notices;
 
+use super::peer_results::PeerResults;
 use super::resets::Resets;
 
 mod report;
@@ -56,6 +61,7 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
 /// The health checks, and the results of theirs that are in force.
 pub(crate) struct Backends {
     pub(super) resets: Resets,
+    pub(super) peer_results: PeerResults,
     checks: HealthDriver,
     health: Arc<HealthTable>,
     /// A backend in use has passed its first check, which `health` does not show yet.
@@ -67,9 +73,10 @@ pub(crate) struct Backends {
 
 impl Backends {
     pub(crate) fn new(checks: HealthDriver, notices: Notices) -> Self {
-        let (resets, health, unreported) = Default::default();
+        let (resets, peer_results, health, unreported) = Default::default();
         Self {
             resets,
+            peer_results,
             checks,
             health,
             has_deferred_changes: false,
@@ -103,7 +110,7 @@ impl Backends {
         let mut affects_tables = false;
         for change in changes {
             // A backend that is already in use changes no table by passing a check.
-            if change.healthy && change.before.is_usable() {
+            if change.after == Health::Healthy && change.before.is_usable() {
                 self.has_deferred_changes = true;
             } else {
                 self.unreported.push(change);
@@ -111,6 +118,13 @@ impl Backends {
             }
         }
         affects_tables
+    }
+
+    /// Takes a peer's check results for the backends that have none here yet.
+    pub(super) fn adopt(&mut self, replies: Replies<Vec<(ServiceBackend, bool)>>) {
+        self.peer_results.handle_reply();
+        let results: HashMap<_, _> = replies.into_iter().filter_map(|(_, reply)| reply.ok()).flatten().collect();
+        self.checks.adopt(|service, backend| results.get(&(service, BackendKey::of(&backend))).copied());
     }
 
     /// Returns the changes to pass to [`Self::report_changes`] once the latest selection is in force.
@@ -164,12 +178,14 @@ impl Backends {
         core: &mut Control,
     ) {
         let Selection { health, usable, by_site } = selection;
-        self.health = Arc::new(health);
+        let before = std::mem::replace(&mut self.health, Arc::new(health));
+        self.peer_results.set_health(&self.health);
         if !core.planner().slots_that_would_change(&usable).is_empty() {
             core.set_usable(now, &usable);
         }
         core.set_usable_by_site(now, &by_site);
-        core.set_failed(&self.resets.update(now, services, &self.health, overrides));
-        self.report.services(services, &self.health);
+        core.set_failed(&self.resets.update(now, services, &before, &self.health, overrides));
+        core.set_refusing(services.iter().map(|service| self.health.refuses(service.key())));
+        self.report.services(now, services, &self.health, overrides);
     }
 }

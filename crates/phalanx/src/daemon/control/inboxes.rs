@@ -1,7 +1,7 @@
 //! The channels through which the control task receives its inputs.
 
 use phalanx_control::peer_replies::Replies;
-use phalanx_control::reset_agreement::Vote;
+use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_control::self_demotion::Serves;
 use phalanx_forwarder::NatReply;
 use phalanx_health::HealthChange;
@@ -37,6 +37,7 @@ pub(in crate::daemon) enum Finished {
     Overrides(Replies<OverridesReply>),
     Votes(Replies<Vec<Vote>>),
     Serves(Replies<Serves>),
+    CheckResults(Replies<Vec<(ServiceBackend, bool)>>),
     NatReplies(Replies<Option<(u32, Vec<NatReply>)>>),
     Rebuild(Box<Rebuild>),
 }

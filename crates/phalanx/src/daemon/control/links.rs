@@ -27,6 +27,10 @@ impl Links {
         &self.peers
     }
 
+    pub(super) fn connected(&self) -> Vec<MemberId> {
+        self.open.keys().copied().collect()
+    }
+
     /// Iterates over the connected peers whose path MTU is known.
     pub(super) fn path_mtus(&self) -> impl Iterator<Item = (MemberId, u16)> {
         self.open.keys().filter_map(|peer| Some((*peer, self.peers.path_mtu(*peer)?)))

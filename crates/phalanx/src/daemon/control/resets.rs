@@ -1,21 +1,29 @@
-//! Finds the backends whose flows are evicted. The other members are asked before TCP connections are reset: see
-//! [`ResetAgreement`].
+//! Finds the backends whose flows are evicted, and those that stay drained after a failure. The other members are asked
+//! before TCP connections are reset or a backend is drained: see [`ResetAgreement`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
-use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
-use phalanx_control::overrides::Overrides;
+use phalanx_config::{BackendSpec, OnFailure, OnRecovery, Protocol, ServiceSpec};
+use phalanx_control::overrides::{OverrideRequest, OverrideValue, Overrides, Subject};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::BackendKey;
-use phalanx_health::HealthTable;
+use phalanx_health::{Health, HealthTable};
+
+/// The author of the drains that `on_recovery = "manual"` sets.
+pub(super) const FAILURE_AUTHOR: &str = "on_recovery";
 
 /// The members' agreement on the backends that this member finds unhealthy.
 #[derive(Default)]
 pub(super) struct Resets {
     agreement: ResetAgreement,
+    /// The backends whose connections this member would reset.
+    to_reset: BTreeSet<ServiceBackend>,
+    /// The backends that this member would drain: they have failed while in use, and have `on_recovery = "manual"`. A
+    /// standby that never passed its check is not among them, so that it can still be promoted.
+    to_drain: BTreeSet<ServiceBackend>,
 }
 
 impl Resets {
@@ -32,7 +40,7 @@ impl Resets {
         names: &Overrides,
     ) -> bool {
         let changed = self.agreement.handle_replies(now, replies);
-        for backend @ (key, address) in &changed {
+        for backend @ (key, address) in changed.iter().filter(|backend| self.to_reset.contains(backend)) {
             let service = names.service_name(*key);
             if self.agreement.is_agreed(backend) {
                 tracing::info!(service, backend = %address, "members agree that backend is unhealthy; resetting its connections");
@@ -43,12 +51,26 @@ impl Resets {
         !changed.is_empty()
     }
 
-    /// Takes this member's own results, and returns each service's backends whose flows are evicted: those whose drain
+    /// Returns the drains of the failed backends on which the members agree.
+    pub(super) fn poll_drains(&mut self) -> Vec<OverrideRequest> {
+        let agreed = self.to_drain.extract_if(.., |backend| self.agreement.is_agreed(backend));
+        let drain = |(service, backend)| OverrideRequest {
+            subject: Subject::Backend(service, backend),
+            value: OverrideValue::Drain,
+            author: FAILURE_AUTHOR.to_owned(),
+            lasts: None,
+            deadline: None,
+        };
+        agreed.map(drain).collect()
+    }
+
+    /// Takes this member's own results, which follow `before`, and returns each service's backends whose flows are evicted: those whose drain
     /// deadline has passed, and the evictable ones. TCP connections are reset only if the other members agree.
     pub(super) fn update(
         &mut self,
         now: Instant,
         services: &[ServiceSpec],
+        before: &HealthTable,
         health: &HealthTable,
         overrides: &Overrides,
     ) -> Vec<Vec<BackendId>> {
@@ -56,7 +78,22 @@ impl Resets {
         let to_reset = tcp.flat_map(|service| {
             evictable(service, health).into_iter().map(|id| (service.key(), BackendKey::of(&id)))
         });
-        self.agreement.handle_unhealthy(now, to_reset.collect());
+        self.to_reset = to_reset.collect();
+        let earlier = std::mem::take(&mut self.to_drain);
+        for service in services.iter().filter(|service| service.has_manual_recovery()) {
+            for backend in &service.backends {
+                let (key, id) = (service.key(), service.backend_id(backend));
+                let is_manual = service.health_of(backend).is_some_and(|check| check.on_recovery == OnRecovery::Manual);
+                let was_in_use = earlier.contains(&(key, backend.key())) || before.get(key, id).is_some_and(Health::is_usable);
+                // Once any member has set the drain, a later `undrain` must be the last word.
+                let set = overrides.get(now, &Subject::Backend(key, backend.key()));
+                let stays_drained = set.is_some_and(|set| set.value == OverrideValue::Drain && set.ends.is_none());
+                if is_manual && was_in_use && health.is_unhealthy(key, id) && !stays_drained {
+                    self.to_drain.insert((key, backend.key()));
+                }
+            }
+        }
+        self.agreement.handle_unhealthy(now, &self.to_reset | &self.to_drain);
         let failed = |service: &ServiceSpec| {
             let mut failed = overdue(now, service, overrides);
             for id in evictable(service, health) {

@@ -31,8 +31,7 @@ impl Source {
     ) -> ServiceStatus {
         let key = service.key();
         let health = |id: &BackendId| match status.health.get(key, *id) {
-            None => BackendHealth::Unchecked,
-            Some(Health::Unknown { .. }) => BackendHealth::Unknown,
+            None | Some(Health::Starting | Health::Unknown { .. }) => BackendHealth::Unchecked,
             Some(Health::Healthy) => BackendHealth::Healthy,
             Some(Health::Unhealthy) => BackendHealth::Unhealthy,
         };
@@ -53,6 +52,7 @@ impl Source {
                     removed: false,
                     spare: backend.spare,
                     health: health(&id),
+                    awaits_check: matches!(status.health.get(key, id), Some(Health::Starting | Health::Unknown { .. })),
                     reason: failed.and_then(BackendCheck::reason),
                     down_since_ms: down_since.map(|time| time.as_millis() as u64),
                     flows: flows_to(&id),
@@ -82,6 +82,7 @@ impl Source {
             announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
             answered_by: vips.elected(service.address).map(|id| id.0),
             fail_open: status.health.fails_open(key),
+            refuses: status.health.refuses(key),
             uses_spares: status.health.uses_spares(key),
             usage: None,
             traffic: Some(traffic.of(key)),

@@ -1,12 +1,16 @@
 //! Reports failed backends, and the services that lack a healthy regular one.
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::Instant;
 
 use phalanx_admin::ChangeLevel;
 use phalanx_config::ServiceSpec;
+use phalanx_control::overrides::{Overrides, Subject};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{Health, HealthChange, HealthTable};
 use phalanx_status::{Notices, Severity, notice};
+
+use super::super::resets::FAILURE_AUTHOR;
 
 /// The warnings that services currently have.
 #[derive(Default)]
@@ -16,6 +20,8 @@ pub(super) struct Report {
     failing_open: HashMap<ServiceKey, String>,
     /// The names of the services that have a warning because they use their spares.
     on_spares: BTreeSet<String>,
+    /// The topics of the warnings about refusing services, and about backends that stay drained.
+    topics: BTreeSet<String>,
 }
 
 impl Report {
@@ -25,7 +31,12 @@ impl Report {
 
     /// Logs a change of a backend of the service with this name.
     pub(super) fn change(&self, service: &str, change: HealthChange) {
-        let HealthChange { backend, before, healthy, reason, .. } = change;
+        let HealthChange { backend, before, after, reason, .. } = change;
+        let healthy = match (before, after) {
+            // After a start, most backends are found healthy. That is no news.
+            (Health::Starting, Health::Healthy) | (_, Health::Starting | Health::Unknown { .. }) => return,
+            _ => after == Health::Healthy,
+        };
         // Log queries may match the `Debug` output in `backend`, so it must not change. `address` is the plain form.
         let address = BackendKey::of(&backend);
         let name = format!("backend {address} of service {service}");
@@ -38,7 +49,7 @@ impl Report {
                 tracing::warn!(%service, %address, ?backend, healthy, reason, "new backend not healthy yet");
                 (
                     ChangeLevel::Warning,
-                    format!("is new and gets no connections until it passes a health check: {reason}"),
+                    format!("has not passed a health check yet, and gets no connections until it does: {reason}"),
                 )
             }
             (false, _) => {
@@ -50,9 +61,33 @@ impl Report {
     }
 
     /// Raises and clears the warnings of all services.
-    pub(super) fn services(&mut self, services: &[ServiceSpec], health: &HealthTable) {
+    pub(super) fn services(&mut self, now: Instant, services: &[ServiceSpec], health: &HealthTable, overrides: &Overrides) {
         self.fail_open(services, health);
         self.spares(services, health);
+        let mut topics = BTreeSet::new();
+        for service in services.iter().filter(|service| health.refuses(service.key())).map(|service| &service.name) {
+            let topic = format!("refusal by service {service}");
+            let detail = format!(
+                "service {service} has no usable backend, so it refuses new connections; check that its backends are running and not drained"
+            );
+            notice!(self.notices, &topic, Severity::Warning, "no usable backend; refusing connections", &detail, %service);
+            topics.insert(topic);
+        }
+        for (subject, _) in overrides.active(now).filter(|(_, set)| set.author == FAILURE_AUTHOR) {
+            let Subject::Backend(key, backend) = subject else { continue };
+            if !services.iter().any(|service| service.key() == *key && service.backends.iter().any(|one| one.key() == *backend)) {
+                continue;
+            }
+            let (topic, service) = (overrides.describe(subject), overrides.service_name(*key));
+            let detail = format!(
+                "{topic} has failed, and stays drained because on_recovery is \"manual\"; run `phalanx undrain {service} {backend}` \
+                 when it may take connections again"
+            );
+            notice!(self.notices, &topic, Severity::Warning, "failed backend stays drained", &detail, %service, %backend);
+            topics.insert(topic);
+        }
+        self.topics.difference(&topics).for_each(|topic| self.notices.clear(topic));
+        self.topics = topics;
     }
 
     fn spares(&mut self, services: &[ServiceSpec], health: &HealthTable) {

@@ -1,0 +1,176 @@
+//! The settings for failed backends, and a member's start beside one. The backends are a database's primary and its
+//! replica: both accept connections, and a check passes only on the one that has the role.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{SOON, until};
+
+use crate::service_site::{FLOWS, Site, answers, udp_answers};
+
+const PORT: u16 = 5432;
+const FORWARDERS: [ForwarderKind; 2] = [ForwarderKind::Rawsock, ForwarderKind::Xdp];
+const QUICK: &str = "interval = \"200ms\"\nrise = 1\nfall = 1";
+
+/// Returns a site whose first backend is the primary.
+fn site(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Site {
+    let site = Site::new(members, forwarder, ipv6);
+    (0..2).for_each(|backend| site.serve(backend, PORT));
+    set_primary(&site, 0, true);
+    site
+}
+
+/// The file whose existence makes a backend pass its check.
+fn role(site: &Site, backend: usize) -> PathBuf {
+    site.directory.path().join(format!("primary-{}", site.world.backends[backend].address(site.vip(PORT).is_ipv6())))
+}
+
+fn set_primary(site: &Site, backend: usize, is_primary: bool) {
+    let role = role(site, backend);
+    if is_primary { std::fs::write(role, "") } else { std::fs::remove_file(role) }.expect("the role's file");
+}
+
+/// Returns a TCP and a UDP service with these lines, and with a check that has `check_lines`. The check is `script`,
+/// followed by a test of the role.
+fn services(site: &Site, lines: &str, script: &str, check_lines: &str) -> String {
+    let test = format!("{script} test -e {}/primary-$PHALANX_BACKEND", site.directory.path().display());
+    let check = format!("[service.health]\nkind = \"script\"\ncommand = [\"/bin/sh\", \"-c\", \"{test}\"]\ntimeout = \"20s\"\n{check_lines}");
+    ["tcp", "udp"].map(|protocol| site.service(protocol, PORT, &format!("protocol = \"{protocol}\"\n{lines}\n{check}"))).concat()
+}
+
+fn until_all(site: &Site, field: &str, expected: bool) {
+    until(&format!("{field} is {expected} on all members"), || {
+        (0..site.members.len()).all(|member| {
+            let services = site.ask(member, "/v1/services");
+            (0..2).all(|service| services["services"][service][field] == expected)
+        })
+    });
+}
+
+fn until_health(site: &Site, expected: [&str; 2]) {
+    for member in 0..site.members.len() {
+        (0..2).for_each(|service| site.until_health(member, service, expected));
+    }
+}
+
+fn is_refused(site: &Site) -> bool {
+    site.world.client.connect(site.vip(PORT), SOON).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
+fn warnings(site: &Site) -> String {
+    site.ask(0, "/v1/status")["warnings"].to_string()
+}
+
+#[test]
+fn service_without_a_primary_refuses_clients_and_ends_their_connections() {
+    for (forwarder, ipv6) in FORWARDERS.into_iter().flat_map(|forwarder| [(forwarder, false), (forwarder, true)]) {
+        let mut site = site(2, forwarder, ipv6);
+        site.start(&services(&site, "all_down = \"refuse\"", "", &format!("{QUICK}\non_failure = \"reset\"")));
+        let (connections, datagrams) = (site.connect(PORT), site.udp_flows(PORT));
+        assert_eq!((answers(&connections), udp_answers(&datagrams)), (vec![Some(0); FLOWS], vec![0; FLOWS]));
+
+        set_primary(&site, 0, false);
+        until_all(&site, "refuses", true);
+        assert!((0..FLOWS).all(|_| is_refused(&site)), "{forwarder:?}");
+        for socket in datagrams.iter().chain(&site.udp_flows(PORT)) {
+            until("a datagram is answered with an ICMP error", || {
+                let result = socket.send(&[0]).and_then(|_| socket.recv(&mut [0]));
+                result.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+            });
+        }
+        until("the connections are reset", || answers(&connections) == [None; FLOWS]);
+        assert!(warnings(&site).contains("refuses new connections"));
+        assert_eq!(site.metric(0, "phalanx_service_refusing", "tcp"), 1.0);
+
+        set_primary(&site, 1, true);
+        until_all(&site, "refuses", false);
+        assert_eq!((answers(&site.connect(PORT)), udp_answers(&datagrams)), (vec![Some(1); FLOWS], vec![1; FLOWS]));
+        assert!(!warnings(&site).contains("refuses"));
+    }
+}
+
+/// The negative control of the test above.
+#[test]
+fn service_that_fails_open_keeps_its_connections_and_reaches_the_replica() {
+    let mut site = site(2, ForwarderKind::Rawsock, false);
+    site.start(&services(&site, "", "", &format!("{QUICK}\non_failure = \"reset\"")));
+    let connections = site.connect(PORT);
+    set_primary(&site, 0, false);
+    until_all(&site, "fail_open", true);
+    assert!(answers(&site.connect(PORT)).contains(&Some(1)));
+    assert_eq!(answers(&connections), [Some(0); FLOWS]);
+}
+
+#[test]
+fn returning_primary_stays_drained_until_it_is_undrained() {
+    for (on_recovery, stays_drained) in [("manual", true), ("auto", false)] {
+        let mut site = site(2, ForwarderKind::Rawsock, false);
+        site.start("");
+        let document = site.directory.path().join("services.toml");
+        let check = format!("{QUICK}\non_recovery = \"{on_recovery}\"");
+        let text = services(&site, "all_down = \"refuse\"", "", &check);
+        // Only the file can define a script, so `apply` is tried with the same settings and another check.
+        let applied = site.service("applied", PORT + 1, &format!("all_down = \"refuse\"\n[service.health]\nkind = \"tcp\"\nretry_interval = \"100ms\"\n{check}"));
+        std::fs::write(&document, applied).expect("write");
+        (0..2).for_each(|member| site.reload(member, &text));
+        site.phalanx(&["apply", &document.to_string_lossy()]);
+        until("the applied service refuses", || site.ask(1, "/v1/services")["services"][2]["refuses"] == true);
+        assert_eq!(site.phalanx(&["export"]).contains("on_recovery = \"manual\""), stays_drained);
+        until_health(&site, ["healthy", "unhealthy"]);
+
+        set_primary(&site, 0, false);
+        until_all(&site, "refuses", true);
+        until("the failed primary is drained", || (0..2).all(|member| site.backend(member, 0, 0)["drain"] == stays_drained));
+        (0..2).for_each(|backend| set_primary(&site, backend, true));
+        until_health(&site, ["healthy"; 2]);
+        assert_eq!(answers(&site.connect(PORT)) == [Some(1); FLOWS], stays_drained, "the promoted replica is not drained");
+        assert_eq!(warnings(&site).contains("phalanx undrain tcp"), stays_drained);
+
+        site.phalanx(&["undrain", "tcp", &site.world.backends[0].v4.to_string()]);
+        assert!(answers(&site.connect(PORT)).contains(&Some(0)));
+        assert!(!warnings(&site).contains("phalanx undrain tcp"));
+    }
+}
+
+#[test]
+fn failure_that_only_one_member_sees_drains_nothing() {
+    let mut site = site(2, ForwarderKind::Rawsock, false);
+    let check = format!("{QUICK}\non_recovery = \"manual\"");
+    site.start(&services(&site, "", "", &check));
+    site.reload(0, &services(&site, "", "false &&", &check));
+    site.until_health(0, 0, ["unhealthy"; 2]);
+    // The member has asked its peer several times when it demotes itself.
+    until("the member is demoted", || site.ask(0, "/healthz")["ready"] == false);
+    assert!((0..2).all(|member| site.backend(member, 0, 0)["drain"] == false));
+}
+
+#[test]
+fn starting_member_never_picks_the_replica() {
+    for forwarder in FORWARDERS {
+        let mut site = site(1, forwarder, false);
+        // The replica's check has no result when the member becomes ready, and the next round is far away.
+        let replica = site.world.backends[1].v4;
+        let script = format!("sleep 1; [ $PHALANX_BACKEND != {replica} ] || sleep 15;");
+        site.file.cluster_lines = "bootstrap_wait = \"100ms\"".to_owned();
+        site.start(&services(&site, "", &script, "interval = \"5m\""));
+        let connect = |_| site.world.client.connect(site.vip(PORT), Duration::from_millis(900)).expect("no SYN is dropped");
+        assert_eq!(answers(&(0..FLOWS).map(connect).collect::<Vec<_>>()), [Some(0); FLOWS]);
+        let replica = site.backend(0, 0, 1);
+        assert_eq!((&replica["health"], &replica["awaits_check"]), (&"unchecked".into(), &true.into()));
+    }
+}
+
+#[test]
+fn joining_member_takes_the_results_of_its_peer() {
+    let mut site = site(2, ForwarderKind::Rawsock, false);
+    site.start(&services(&site, "", "", QUICK));
+    until_health(&site, ["healthy", "unhealthy"]);
+    site.members[1].kill().expect("SIGKILL");
+    site.configure(1, &services(&site, "", "sleep 18;", QUICK));
+    site.members[1].start().expect("start");
+    site.until_settled();
+    assert_eq!(answers(&site.connect(PORT)), [Some(0); FLOWS]);
+    assert_eq!(site.backend(1, 0, 0)["awaits_check"], true, "the member has no result of its own");
+}

@@ -3,15 +3,12 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use phalanx_config::{MAX_WEIGHT, Protocol, shown};
 
-use crate::Options;
-use crate::ipvs::{
-    Check, Director, FloatingAddress, Frontend, Method, Ports, Probe, RealServer, VirtualServer,
-};
+use crate::ipvs::{Check, Director, Frontend, Method, Ports, Probe, RealServer, VirtualServer};
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::service::{Backend, Service};
+use crate::{Options, gateway};
 
 /// The most services and backends together. More would not fit in a configuration file.
 const MAX_ENTRIES: usize = 200_000;
@@ -49,7 +46,7 @@ pub(crate) fn services(
                     continue;
                 }
                 claim_nat_backends(&mut service, &mut nat_backends, notes);
-                service.gateway = gateway(&service, &director.floating);
+                service.gateway = gateway::find(&service, &director.floating, notes);
             }
             if service.backends.is_empty() && !server.real_servers.is_empty() {
                 notes.left_out(&service.location, format!("service {name}"), "none of its backends is left");
@@ -101,7 +98,10 @@ fn frontends(server: &VirtualServer, options: &Options, notes: &mut Notes) -> Ve
                     let protocol = server.protocol.as_str();
                     notes.changed(
                         location,
-                        format!("fwmark {mark} becomes a {protocol} service for each --fwmark"),
+                        format!(
+                            "fwmark {mark} becomes a {protocol} service for each --fwmark, while IPVS balances every \
+                             protocol that has the mark"
+                        ),
                     );
                 }
             }
@@ -149,8 +149,13 @@ fn service(
             notes.left_out(&real.location, what, "the service already has it");
         }
     }
-    if server.real_servers.is_empty() {
+    if server.real_servers.iter().all(|real| real.is_sorry_server) {
         notes.review(&server.location, "there are no real servers, so add backends and set the method");
+    }
+    if server.protocol == Protocol::Udp && server.idle_timeout.is_none() {
+        // IPVS's default is not copied, because a DNS service would need five times the flow records.
+        let why = "flows expire after 1 minute instead of 5, and then keep their backend unless the backends change";
+        notes.harmless(&server.location, "UDP", why);
     }
     schedule(server, &mut service, notes);
     persist(server, &mut service, notes);
@@ -180,11 +185,23 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
         if matches!(check.probe, Probe::Dns { .. }) && service.protocol == Protocol::Tcp {
             notes.changed(&location, "the DNS query uses TCP, as the service does");
         }
+        match (service.protocol, check.ends_connections) {
+            (Protocol::Tcp, true) => notes.changed(
+                &location,
+                "a backend that fails has its connections reset, where IPVS by default drops their packets until it \
+                 returns: remove on_failure to keep them",
+            ),
+            (Protocol::Udp, false) => {
+                notes.changed(&location, "UDP flows leave a backend that fails, in spite of inhibit_on_failure");
+            }
+            _ => {}
+        }
+        let ends_connections = check.ends_connections && service.protocol == Protocol::Tcp;
         // A TCP check of a UDP service has no default port.
         let default =
             port.or(service.ports.single()).filter(|_| !uses_tcp || service.protocol == Protocol::Tcp);
         let port = check.port.or(own_port).filter(|port| Some(*port) != default);
-        At { value: Check { address, port, ..check }, location }
+        At { value: Check { address, port, ends_connections, ..check }, location }
     });
     Backend {
         location: real.location.clone(),
@@ -198,30 +215,39 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
 
 /// Approximates the scheduler with weights, spares and affinity.
 fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
-    let Some(At { value: name, location }) = &server.scheduler else { return };
+    let At { value: name, location } = &server.scheduler;
     let mut regular: Vec<&mut Backend> =
         service.backends.iter_mut().filter(|backend| !backend.is_spare && backend.weight > 0).collect();
     let highest = regular.iter().map(|backend| backend.weight).max().unwrap_or_default();
+    let has_choice = regular.len() > 1;
     regular.retain(|backend| backend.weight != highest);
-    let counterpart = match name.as_str() {
+    let ignores_weights = ["rr", "lc"].contains(&name.as_str()) && !regular.is_empty();
+    if ignores_weights {
+        regular.iter_mut().for_each(|backend| backend.weight = highest);
+    }
+    let hashing = if ignores_weights { "hashing with equal weights" } else { "weighted hashing" };
+    let becomes = |counterpart: &str| format!("scheduler {} becomes {counterpart}", shown(name));
+    let difference = match name.as_str() {
         "sh" | "mh" if !server.hashes_port => {
             service.has_affinity = true;
-            "client affinity, whose hash may give a client another backend than IPVS did"
+            Some(becomes("client affinity, whose hash may give a client another backend than IPVS did"))
         }
-        "rr" | "lc" if !regular.is_empty() => {
-            regular.iter_mut().for_each(|backend| backend.weight = highest);
-            "hashing with equal weights, because that scheduler ignores the weights"
-        }
+        "rr" | "wrr" | "sh" | "mh" => None,
         "fo" => {
             regular.iter_mut().for_each(|backend| backend.is_spare = true);
-            "hashing over the backends with the highest weight, and the others become spares"
+            Some(becomes("hashing over the backends with the highest weight, and the others become spares"))
         }
-        "lc" | "wlc" | "sed" | "nq" | "ovf" | "twos" | "lblc" | "lblcr" => {
-            "weighted hashing, which does not count connections"
+        "dh" | "lblc" | "lblcr" => {
+            Some(becomes("weighted hashing, which does not keep a VIP on one backend"))
         }
-        _ => "weighted hashing",
+        _ => Some(becomes(&format!("{hashing}, which does not count connections"))),
     };
-    notes.changed(location, format!("scheduler {} becomes {counterpart}", shown(name)));
+    match difference.filter(|_| has_choice) {
+        Some(what) => notes.changed(location, what),
+        None => {
+            notes.harmless(location, becomes(hashing), "the backends keep their shares of the connections")
+        }
+    }
 }
 
 fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
@@ -268,17 +294,4 @@ fn claim_nat_backends(
         }
         *owner == name
     });
-}
-
-/// Returns the floating address in the subnet of a NAT service's backends.
-fn gateway(service: &Service, floating: &[FloatingAddress]) -> Option<At<IpAddr>> {
-    let backend = service.backends.iter().min_by_key(|backend| backend.is_spare)?.address;
-    let is_neighbour = |candidate: &&FloatingAddress| {
-        // Floating addresses are often written without their subnet.
-        let (usual, whole) = if candidate.address.is_ipv4() { (24, 32) } else { (64, 128) };
-        let prefix = candidate.prefix.filter(|prefix| *prefix != whole).unwrap_or(usual);
-        IpNet::new(candidate.address, prefix).is_ok_and(|subnet| subnet.contains(&backend))
-    };
-    let found = floating.iter().filter(|candidate| !candidate.is_vip).find(is_neighbour)?;
-    Some(At { value: found.address, location: found.location.clone() })
 }

@@ -1,4 +1,4 @@
-//! An IPVS director as the input describes it. Both input formats are read into these types.
+//! An IPVS director as the input and its defaults describe it. Both input formats are read into these types.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -34,7 +34,7 @@ pub(crate) struct VirtualServer {
     /// A virtual server group has several.
     pub(crate) frontends: Vec<At<Frontend>>,
     pub(crate) protocol: Protocol,
-    pub(crate) scheduler: Option<At<String>>,
+    pub(crate) scheduler: At<String>,
     /// True if the `sh` or `mh` scheduler also hashes the client's port.
     pub(crate) hashes_port: bool,
     /// The persistence timeout, in seconds.
@@ -49,12 +49,14 @@ impl VirtualServer {
     /// The persistence timeout, in seconds, if persistence is enabled without one.
     pub(crate) const DEFAULT_PERSISTENCE: u32 = 360;
 
+    const DEFAULT_SCHEDULER: &str = "wlc";
+
     pub(crate) fn new(location: Location, frontends: Vec<At<Frontend>>, protocol: Protocol) -> Self {
         Self {
+            scheduler: location.with(Self::DEFAULT_SCHEDULER.to_owned()),
             location,
             frontends,
             protocol,
-            scheduler: None,
             hashes_port: false,
             persistence: None,
             granularity: None,
@@ -112,8 +114,11 @@ pub(crate) struct Check {
     /// `None` stands for the real server's port.
     pub(crate) port: Option<u16>,
     pub(crate) interval: Duration,
+    pub(crate) retry_interval: Duration,
     pub(crate) timeout: Duration,
     pub(crate) fall: u32,
+    /// True if a real server that fails is removed from IPVS, so that its connections carry nothing more.
+    pub(crate) ends_connections: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

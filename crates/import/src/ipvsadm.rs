@@ -159,7 +159,9 @@ impl Reader<'_> {
     fn add_service(&mut self, rule: &mut Rule<'_>, location: &Location) -> Result<(), String> {
         let (frontend, protocol) = self.service(rule)?;
         let mut server = VirtualServer::new(location.clone(), vec![location.with(frontend)], protocol);
-        server.scheduler = Some(location.with(rule.value("--scheduler").unwrap_or("wlc").to_owned()));
+        if let Some(name) = rule.value("--scheduler") {
+            name.clone_into(&mut server.scheduler.value);
+        }
         let flags = rule.value("--sched-flags").unwrap_or_default();
         server.hashes_port = flags.split(',').any(|flag| ["sh-port", "mh-port", "flag-2"].contains(&flag));
         let default = rule.flag("--persistent").then_some(VirtualServer::DEFAULT_PERSISTENCE);

@@ -1,9 +1,13 @@
-//! Reads `keepalived.conf`, as keepalived.conf(5) of version 2.2 describes it.
+//! Reads `keepalived.conf`, as keepalived 2.2 does.
+//!
+//! The result is complete: each setting that the file lacks has the value that keepalived inherits, implies or takes
+//! from `defaults`.
 //!
 //! Reading a statement or an argument marks it as used. At the end, `unused` adds a note for everything that has no
 //! mark, so a setting that this crate does not know cannot disappear in silence.
 
 use std::path::Path;
+use std::str::FromStr;
 
 use crate::Options;
 use crate::files::Files;
@@ -11,6 +15,7 @@ use crate::ipvs::{self, Director};
 use crate::notes::{At, Notes, Refusal};
 
 mod checks;
+mod defaults;
 mod frontends;
 mod http_check;
 mod includes;
@@ -18,6 +23,8 @@ mod loops;
 mod parser;
 mod passwords;
 mod preprocessor;
+mod quoting;
+mod scheduling;
 mod script_check;
 mod statement;
 mod tokenizer;
@@ -26,7 +33,7 @@ mod virtual_server;
 mod vrrp;
 
 use passwords::Passwords;
-use statement::Statement;
+use statement::{Scope, Statement};
 
 pub(crate) fn read(
     text: &str,
@@ -70,6 +77,38 @@ impl Reader<'_> {
         value.map(|value| statement.location.with(value))
     }
 
+    /// Like [`Self::setting_with`], for a setting whose value is its first argument.
+    fn setting<T>(
+        &mut self,
+        scope: Scope<'_>,
+        keywords: &[&str],
+        expected: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<At<T>> {
+        self.setting_with(scope, keywords, expected, |statement| statement.argument(0).and_then(&parse))
+    }
+
+    /// Returns the last valid value in the innermost block that has one. keepalived skips invalid values.
+    fn setting_with<T>(
+        &mut self,
+        scope: Scope<'_>,
+        keywords: &[&str],
+        expected: &str,
+        parse: impl Fn(&Statement) -> Option<T>,
+    ) -> Option<At<T>> {
+        scope.0.iter().find_map(|block| {
+            let mut statements: Vec<&Statement> = block.all(keywords).collect();
+            while let Some(statement) = statements.pop() {
+                if let Some(value) = parse(statement) {
+                    statements.into_iter().for_each(Statement::set_overridden);
+                    return Some(statement.location.with(value));
+                }
+                self.leave_out(statement, &format!("expected {expected}"));
+            }
+            None
+        })
+    }
+
     /// Returns a statement's first argument, which is a name.
     fn name(&mut self, statement: Option<&Statement>) -> Option<At<String>> {
         self.value(statement, "a name", |word| (!ipvs::has_variable(word)).then(|| word.to_owned()))
@@ -82,9 +121,22 @@ impl Reader<'_> {
         statement.dismiss();
     }
 
+    /// Leaves out a statement that makes no difference to the clients.
+    fn skip(&mut self, statement: &Statement, why: &'static str) {
+        self.notes.harmless(&statement.location, statement.label(), why);
+        statement.dismiss();
+    }
+
     fn refuse_if(&mut self, has_variable: bool, statement: &Statement) {
         if has_variable {
             self.refusal.get_or_insert_with(|| statement.location.refuse_template());
         }
     }
+}
+
+/// Parses the decimal number at the start of a word. For weights and retries, keepalived ignores the rest.
+fn leading_number<T: FromStr>(word: &str) -> Option<T> {
+    let end = word.find(|character: char| !character.is_ascii_digit() && character != '.');
+    let digits = &word[..end.unwrap_or(word.len())];
+    digits.parse().ok().or_else(|| digits.split('.').next()?.parse().ok())
 }

@@ -9,7 +9,8 @@
 //! Three rules hold for every input:
 //!
 //! - The configuration reader accepts the output on the given host, because it has judged every part of it.
-//! - Whatever was changed or left out has a [`Note`].
+//! - Whatever was changed or left out has a [`Note`]. The readers fill in the defaults of keepalived and `ipvsadm`, so
+//!   that also holds for behaviour that no line of the input mentions.
 //! - No password reaches the output, a note or a refusal.
 
 use std::net::IpAddr;
@@ -19,6 +20,7 @@ use phalanx_config::Environment;
 
 mod convert;
 mod files;
+mod gateway;
 mod ipvs;
 mod ipvsadm;
 mod keepalived;
@@ -85,7 +87,7 @@ pub struct Input<'a> {
 /// The result of an import.
 #[derive(Debug)]
 pub struct Outcome {
-    /// What was changed or left out, by file and line. After a refusal, they may explain its cause.
+    /// What was changed or left out, with the harmless notes last. After a refusal, they may explain its cause.
     pub notes: Vec<Note>,
     /// The configuration, or the reason why there is none.
     pub result: Result<Imported, Refusal>,

@@ -111,13 +111,16 @@ pub(crate) fn note_advertising(
         let (address, location) = (floating.address, &floating.location);
         if !used.contains(&address) {
             let why = "members advertise only the VIPs and NAT gateways of their services";
-            notes.left_out(location, format!("address {address}"), why);
+            notes.left_out(location, "this address", why);
         } else if floating.is_vip {
-            notes.changed(location, format!("the members advertise {address} without VRRP"));
+            let what = "members advertise a VIP without adding it to an interface: check whether a program on the \
+                        director uses its other ports";
+            notes.review(location, what);
         } else {
             let interface = floating.interface.as_ref().map(|name| format!(" on {}", shown(&name.value)));
             let interface = interface.unwrap_or_default();
-            notes.changed(location, format!("{address}{interface} becomes the gateway of the NAT backends"));
+            let what = format!("{address}{interface} becomes the gateway");
+            notes.harmless(location, what, "the NAT backends keep their route");
         }
     }
     let floating: HashSet<IpAddr> = director.floating.iter().map(|floating| floating.address).collect();

@@ -1,6 +1,6 @@
 //! Notes about what an import changed or left out, and the reasons for refusing one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -55,18 +55,26 @@ pub(crate) struct At<T> {
     pub(crate) location: Location,
 }
 
-/// One thing that an import changed or left out.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// One thing that an import changed or left out, or a summary of harmless ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// The setting that the note is about.
-    pub location: Location,
+    /// The settings that the note is about, in order. There is at least one, and only a summary spans files.
+    pub locations: Vec<Location>,
     /// One sentence, without the final full stop.
     pub message: String,
+    /// True for a summary of differences that do not affect the clients.
+    pub is_harmless: bool,
 }
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}.", self.location, printable(&self.message))
+        let Some((first, others)) = self.locations.split_first() else { return Ok(()) };
+        write!(f, "{first}: {}", printable(&self.message))?;
+        if !self.is_harmless && !others.is_empty() {
+            let lines: Vec<String> = others.iter().map(|other| other.line.to_string()).collect();
+            write!(f, " (also line{} {})", if lines.len() == 1 { "" } else { "s" }, lines.join(", "))?;
+        }
+        f.write_str(".")
     }
 }
 
@@ -96,9 +104,14 @@ impl fmt::Display for Refusal {
 
 impl std::error::Error for Refusal {}
 
-/// Collects notes. A setting that applies to several services gets its note once.
+/// Collects notes. Equal notes on several lines of a file become one, and so do harmless ones with the same reason.
 #[derive(Default)]
-pub(crate) struct Notes(BTreeSet<Note>);
+pub(crate) struct Notes {
+    /// The places of each message in each file.
+    changes: BTreeMap<(Arc<str>, String), BTreeSet<Location>>,
+    /// The subjects and places of each reason.
+    harmless: BTreeMap<&'static str, (BTreeSet<String>, BTreeSet<Location>)>,
+}
 
 impl Notes {
     /// Notes a setting whose counterpart behaves differently.
@@ -116,11 +129,31 @@ impl Notes {
         self.add(location, format!("review: {what}"));
     }
 
-    fn add(&mut self, location: &Location, message: String) {
-        self.0.insert(Note { location: location.clone(), message });
+    /// Notes a difference that does not affect the clients.
+    pub(crate) fn harmless(&mut self, location: &Location, what: impl fmt::Display, why: &'static str) {
+        let (subjects, locations) = self.harmless.entry(why).or_default();
+        subjects.insert(what.to_string());
+        locations.insert(location.clone());
     }
 
+    fn add(&mut self, location: &Location, message: String) {
+        self.changes.entry((Arc::clone(&location.file), message)).or_default().insert(location.clone());
+    }
+
+    /// Returns the notes that change behaviour and then the harmless ones, each by file and line.
     pub(crate) fn into_sorted(self) -> Vec<Note> {
-        self.0.into_iter().collect()
+        let changes = self.changes.into_iter().map(|((_, message), locations)| Note {
+            locations: Vec::from_iter(locations),
+            message,
+            is_harmless: false,
+        });
+        let summaries = self.harmless.into_iter().map(|(why, (subjects, locations))| Note {
+            locations: Vec::from_iter(locations),
+            message: format!("harmless: {}: {why}", Vec::from_iter(subjects).join(", ")),
+            is_harmless: true,
+        });
+        let mut notes: Vec<Note> = changes.chain(summaries).collect();
+        notes.sort_by_key(|note| (note.is_harmless, note.locations.first().cloned()));
+        notes
     }
 }

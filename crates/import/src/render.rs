@@ -54,6 +54,9 @@ pub(crate) fn service(service: &Service) -> String {
     out.optional("affinity", service.has_affinity.then_some("client"));
     out.optional("affinity_prefix", service.affinity_prefix.as_ref().map(|at| at.value));
     out.optional("idle_timeout", service.idle_timeout.as_ref().map(|at| duration(at.value)));
+    // IPVS rejects new connections while a service has no usable real server.
+    let is_checked = service.backends.iter().any(|backend| backend.check.is_some());
+    out.optional("all_down", is_checked.then_some("refuse"));
     if let Some(previous) = &service.previous {
         out.field("previous", previous.address.to_string());
         out.optional("previous_method", previous.method.as_deref());
@@ -143,10 +146,13 @@ impl Toml {
         self.optional("target", (has_target && check.address.is_none()).then_some("backend"));
         self.optional("port", check.port.map(number));
         self.field("interval", duration(check.interval));
+        let retry_interval = Some(check.retry_interval).filter(|time| *time != check.interval);
+        self.optional("retry_interval", retry_interval.map(duration));
         self.field("timeout", duration(check.timeout));
         // keepalived restores a real server after one success.
         self.field("rise", 1);
         self.field("fall", check.fall);
+        self.optional("on_failure", check.ends_connections.then_some("reset"));
     }
 
     fn http(&mut self, probe: &HttpProbe) {

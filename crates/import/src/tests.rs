@@ -6,12 +6,15 @@ use phalanx_config::init::check_draft;
 use phalanx_config::{Config, Environment};
 use phalanx_testkit::config::FakeHost;
 
-use crate::{Disk, Files, Input, NoFiles, Options, Outcome, import};
+use crate::{Disk, Files, Input, NoFiles, Note, Options, Outcome, import};
 
 mod checks;
+mod defaults;
 mod hosts;
 mod mutations;
+mod notes;
 mod passwords;
+mod scripts;
 mod services;
 mod syntax;
 
@@ -29,9 +32,9 @@ fn options() -> Options {
     }
 }
 
-/// A virtual server on 192.0.2.1:80 with direct routing and these lines.
+/// A virtual server on 192.0.2.1:80 with direct routing and these lines, which start on line 3. Its default is TCP.
 fn server(lines: &str) -> String {
-    format!("virtual_server 192.0.2.1 80 {{\nlb_kind DR\n{lines}\n}}\n")
+    format!("virtual_server 192.0.2.1 80 {{ protocol TCP\nlb_kind DR\n{lines}\n}}\n")
 }
 
 /// [`server`] with one real server that has these lines, which start on line 5.
@@ -62,12 +65,12 @@ fn refusal(text: impl AsRef<[u8]>) -> String {
 struct Accepted {
     toml: String,
     config: Config,
-    notes: Vec<String>,
+    notes: Vec<Note>,
 }
 
 impl Accepted {
     fn on(outcome: Outcome, host: &dyn Environment) -> Self {
-        let notes: Vec<String> = outcome.notes.iter().map(ToString::to_string).collect();
+        let notes = outcome.notes;
         let toml = outcome.result.unwrap_or_else(|refusal| panic!("{refusal}\n{notes:#?}")).toml;
         let config = check_draft(Path::new("phalanx.toml"), &toml, host);
         Self { config: config.unwrap_or_else(|errors| panic!("{errors:#?}\n{toml}")), toml, notes }
@@ -94,8 +97,19 @@ impl Accepted {
     /// Asserts that a note on this line has `text`.
     #[track_caller]
     fn notes(&self, line: usize, text: &str) -> &Self {
-        let is_match = |note: &String| note.contains(&format!(":{line}: ")) && note.contains(text);
-        assert!(self.notes.iter().any(is_match), "no note on line {line} with {text:?}: {:#?}", self.notes);
+        assert!(self.is_noted(line, text), "no note on line {line} with {text:?}: {:#?}", self.notes);
+        self
+    }
+
+    fn is_noted(&self, line: usize, text: &str) -> bool {
+        let mut matching = self.notes.iter().filter(|note| note.to_string().contains(text));
+        matching.any(|note| note.locations.iter().any(|location| location.line == line))
+    }
+
+    /// Asserts that no note has `text`.
+    #[track_caller]
+    fn is_silent_on(&self, text: &str) -> &Self {
+        assert!(self.notes.iter().all(|note| !note.message.contains(text)), "{text:?}: {:#?}", self.notes);
         self
     }
 

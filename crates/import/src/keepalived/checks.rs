@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::statement::{Scope, Statement};
-use super::{Reader, http_check, script_check};
+use super::{Reader, defaults, http_check, leading_number, script_check, unused};
 use crate::ipvs::{self, Check, Probe};
 use crate::notes::At;
 
@@ -22,25 +22,21 @@ pub(super) const CHECKERS: &[&str] = &[
     "file_check",
 ];
 
-/// keepalived's defaults of `delay_loop` and `connect_timeout`.
-const DELAY_LOOP: Duration = Duration::from_secs(60);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The valid values of `interval`, `timeout` and `fall`.
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(60);
 const MAX_FALL: u32 = 100;
 
-/// Reads the check of the real server that is innermost in `scope`.
-pub(super) fn read(scope: Scope<'_>, reader: &mut Reader<'_>) -> Option<At<Check>> {
+/// Reads the check of a real server.
+pub(super) fn read(real: &Statement, server: &Statement, reader: &mut Reader<'_>) -> Option<At<Check>> {
     let mut kept = None;
     for keyword in CHECKERS {
-        for checker in scope.0[0].all(&[keyword]) {
+        for checker in real.all(&[keyword]) {
             if kept.is_some() {
                 reader.leave_out(checker, "a backend has only one check; a script check can combine several");
                 continue;
             }
-            match check(Scope(&[&[checker], scope.0].concat()), reader) {
+            match check([checker, real, server], reader) {
                 Ok(check) => kept = Some(checker.location.with(check)),
                 Err(why) => reader.leave_out(checker, why),
             }
@@ -49,78 +45,135 @@ pub(super) fn read(scope: Scope<'_>, reader: &mut Reader<'_>) -> Option<At<Check
     kept
 }
 
-/// Reads the checker that is innermost in `scope`.
-fn check(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Check, &'static str> {
-    let checker = scope.0[0];
-    let (probe, retry, default_retries): (_, &[&str], _) = match checker.keyword.as_str() {
-        "tcp_check" => (Probe::Tcp, &["retry"], 1),
-        "smtp_check" => {
-            reader.notes.changed(
+/// Reads a checker, which inherits from its real server and its virtual server.
+fn check(blocks: [&Statement; 3], reader: &mut Reader<'_>) -> Result<Check, &'static str> {
+    let ([checker, real, server], scope) = (blocks, Scope(&blocks));
+    let probe = probe(scope, reader)?;
+    let interval = match seconds(scope, "delay_loop", reader) {
+        Some(at) => limited(&at, "interval", &INTERVALS, reader),
+        None => {
+            reader.notes.harmless(
                 &checker.location,
-                "SMTP_CHECK becomes a TCP check, which does not read the greeting",
+                "no delay_loop",
+                "checks run only every 60 s, as before",
             );
-            (Probe::Tcp, &["retry"], 1)
+            defaults::DELAY_LOOP
         }
-        "http_get" | "ssl_get" => (http_check::probe(scope, reader), &["retry", "nb_get_retry"], 1),
-        "dns_check" => {
-            let name = reader.name(checker.last(&["name"])).map(|at| at.value);
-            let record_type = reader.name(checker.last(&["type"])).map(|at| at.value.to_ascii_uppercase());
-            (Probe::Dns { name, record_type }, &["retry"], 3)
-        }
-        "misc_check" => (script_check::probe(checker, reader)?, &["retry"], 0),
-        _ => return Err("Phalanx has no such check; use a script check"),
     };
-    let interval = timer(scope.get(&["delay_loop"]), &INTERVALS, reader).unwrap_or_else(|| {
-        reader
-            .notes
-            .review(&checker.location, "the check runs only every 60 s, which is keepalived's default");
-        DELAY_LOOP
-    });
-    let retries =
-        reader.value(scope.get(retry), "a number", ipvs::parse_number).map_or(default_retries, |at| {
-            if at.value >= MAX_FALL {
-                reader
-                    .notes
-                    .changed(&at.location, format!("a backend is unhealthy after {MAX_FALL} failures"));
-            }
-            at.value.min(MAX_FALL - 1)
-        });
-    let mut check =
-        Check { probe, address: None, port: None, interval, timeout: CONNECT_TIMEOUT, fall: retries + 1 };
-    if matches!(check.probe, Probe::Script(_)) {
-        let timeout = timer(checker.last(&["misc_timeout"]), &TIMEOUTS, reader);
-        check.timeout = timeout.unwrap_or(interval.min(*TIMEOUTS.end()));
-        return Ok(check);
-    }
-    // Old versions have the destination of an SMTP_CHECK in a block.
-    let host = (checker.keyword == "smtp_check").then(|| checker.last(&["host"])).flatten();
-    let blocks = [host.as_slice(), scope.0].concat();
-    let own = Scope(&blocks[..=usize::from(host.is_some())]);
-    check.address =
-        reader.value(own.get(&["connect_ip"]), "an IP address", ipvs::parse_address).map(|at| at.value);
-    let port = |word: &str| word.parse().ok().filter(|port| *port != 0);
-    check.port = reader.value(own.get(&["connect_port"]), "a port", port).map(|at| at.value);
-    let timeout = timer(Scope(&blocks).get(&["connect_timeout"]), &TIMEOUTS, reader);
-    check.timeout = timeout.unwrap_or(CONNECT_TIMEOUT);
-    Ok(check)
+    let fall = retries(blocks, reader) + 1;
+    let delay = time(scope, "delay_before_retry", Duration::ZERO, reader);
+    let retry_interval = match delay {
+        _ if fall == 1 => interval,
+        Some(at) => limited(&at, "retry_interval", &INTERVALS, reader),
+        None => defaults::delay_before_retry(&checker.keyword, interval),
+    };
+    let (mut address, mut port) = (None, None);
+    let timeout = if matches!(probe, Probe::Script(_)) {
+        // 0 stands for the default, which is the virtual server's delay_loop even if the checker has its own.
+        let own = time(Scope(&[checker]), "misc_timeout", Duration::ZERO, reader);
+        own.filter(|at| !at.value.is_zero())
+            .or_else(|| seconds(Scope(&[server]), "delay_loop", reader))
+            .map_or(defaults::DELAY_LOOP, |at| limited(&at, "timeout", &TIMEOUTS, reader))
+    } else {
+        // Old versions have the destination of an SMTP_CHECK in a block. keepalived checks each of several.
+        let mut hosts = checker.all(if checker.keyword == "smtp_check" { &["host"] } else { &[] });
+        let own: Vec<&Statement> = hosts.next().into_iter().chain([checker]).collect();
+        hosts.for_each(|other| reader.leave_out(other, "a check connects only to the first host"));
+        address = reader.setting(Scope(&own), &["connect_ip"], "an IP address", ipvs::parse_address);
+        let parse_port = |word: &str| leading_number(word).filter(|port: &u16| *port != 0);
+        port = reader.setting(Scope(&own), &["connect_port"], "a port", parse_port);
+        seconds(Scope(&[&own[..], &[real, server]].concat()), "connect_timeout", reader)
+            .map_or(defaults::CONNECT_TIMEOUT, |at| limited(&at, "timeout", &TIMEOUTS, reader))
+    };
+    Ok(Check {
+        probe,
+        address: address.map(|at| at.value),
+        port: port.map(|at| at.value),
+        interval,
+        retry_interval,
+        timeout,
+        fall,
+        ends_connections: !is_inhibited(real, server, reader),
+    })
 }
 
-/// Reads a number of seconds, and limits it to `range`.
-fn timer(
-    statement: Option<&Statement>,
+fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
+    let checker = scope.0[0];
+    match checker.keyword.as_str() {
+        "tcp_check" => Ok(Probe::Tcp),
+        "smtp_check" => {
+            let what = "SMTP_CHECK becomes a TCP check, which does not read the greeting";
+            reader.notes.changed(&checker.location, what);
+            Ok(Probe::Tcp)
+        }
+        "http_get" | "ssl_get" => http_check::probe(scope, reader),
+        "dns_check" => {
+            let name = reader.name(checker.first(&["name"])).map(|at| at.value);
+            let record_type = reader.name(checker.last(&["type"])).map(|at| at.value.to_ascii_uppercase());
+            Ok(Probe::Dns { name, record_type })
+        }
+        "misc_check" => script_check::probe(checker, reader),
+        _ => Err("Phalanx has no such check; use a script check"),
+    }
+}
+
+fn retries([checker, real, server]: [&Statement; 3], reader: &mut Reader<'_>) -> u32 {
+    let is_http = ["http_get", "ssl_get"].contains(&&*checker.keyword);
+    let keywords: &[&str] = if is_http { &["retry", "nb_get_retry"] } else { &["retry"] };
+    // Only a checker may have `retry 0`.
+    let positive = |word: &str| leading_number(word).filter(|retries: &u32| *retries > 0);
+    let written = reader
+        .setting(Scope(&[checker]), keywords, "a number", leading_number)
+        .or_else(|| reader.setting(Scope(&[real, server]), &["retry"], "a number above 0", positive));
+    let Some(At { value: retries, location }) = written else { return defaults::retry(&checker.keyword) };
+    if retries >= MAX_FALL {
+        reader.notes.changed(&location, format!("a backend is unhealthy after {MAX_FALL} failures"));
+    }
+    retries.min(MAX_FALL - 1)
+}
+
+/// Returns true if keepalived gives a failed real server weight 0 instead of removing it.
+fn is_inhibited(real: &Statement, server: &Statement, reader: &mut Reader<'_>) -> bool {
+    const KEYWORD: &[&str] = &["inhibit_on_failure"];
+    let own =
+        reader.setting_with(Scope(&[real]), KEYWORD, "on or off", |statement| match statement.argument(0) {
+            None | Some("on" | "true" | "yes") => Some(true),
+            Some("off" | "false" | "no") => Some(false),
+            Some(_) => None,
+        });
+    // In a virtual server the keyword takes no argument, so even `off` switches it on.
+    own.map_or_else(|| server.last(KEYWORD).is_some(), |at| at.value)
+}
+
+/// Reads a time that cannot be 0.
+fn seconds(scope: Scope<'_>, keyword: &str, reader: &mut Reader<'_>) -> Option<At<Duration>> {
+    time(scope, keyword, Duration::from_micros(1), reader)
+}
+
+fn time(scope: Scope<'_>, keyword: &str, least: Duration, reader: &mut Reader<'_>) -> Option<At<Duration>> {
+    let expected = if least.is_zero() { "a number of seconds" } else { "a number of seconds above 0" };
+    let At { value: (time, has_unit), location } = reader.setting(scope, &[keyword], expected, |word| {
+        let time = Duration::from_millis((leading_number::<f64>(word)? * 1000.0).round() as u64);
+        (time >= least).then_some((time, word.parse::<f64>().is_err()))
+    })?;
+    if has_unit {
+        // keepalived 2.2.7 reads `4s` as 4 µs.
+        reader.notes.review(&location, unused::MISSPELLED);
+    }
+    Some(location.with(time))
+}
+
+/// Limits a time to the `range` of its `field`.
+fn limited(
+    written: &At<Duration>,
+    field: &str,
     range: &RangeInclusive<Duration>,
     reader: &mut Reader<'_>,
-) -> Option<Duration> {
-    let At { value: written, location } = reader.value(statement, "a number of seconds", |word| {
-        let seconds: f64 = word.parse().ok().filter(|seconds: &f64| seconds.is_finite() && *seconds > 0.0)?;
-        Some(Duration::from_millis((seconds * 1000.0).round() as u64))
-    })?;
-    let limited = written.clamp(*range.start(), *range.end());
-    if limited != written {
-        reader.notes.changed(
-            &location,
-            format!("the time becomes {}, the limit", humantime::format_duration(limited)),
-        );
+) -> Duration {
+    let time = written.value.clamp(*range.start(), *range.end());
+    if time != written.value {
+        let what = format!("{field} becomes {}, the limit", humantime::format_duration(time));
+        reader.notes.changed(&written.location, what);
     }
-    Some(limited)
+    time
 }

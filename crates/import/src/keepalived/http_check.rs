@@ -2,22 +2,20 @@
 
 use regex_syntax::hir::HirKind;
 
-use super::Reader;
 use super::statement::{Scope, Statement};
+use super::{Reader, defaults, quoting};
 use crate::ipvs::{self, HttpProbe, Probe};
 
-/// The statuses that keepalived accepts by default.
-const SUCCESS: (u16, u16) = (200, 299);
-
 /// Reads the checker that is innermost in `scope`.
-pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Probe {
+pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
     let checker = scope.0[0];
-    let mut urls = checker.all(&["url"]);
-    // Without a `url` block, its settings are sometimes written directly in the checker.
-    let url = urls.next().unwrap_or_else(|| {
-        reader.notes.review(&checker.location, "there is no url block, so keepalived ignores this check");
-        checker
-    });
+    let (urls, pathless): (Vec<_>, Vec<_>) =
+        checker.all(&["url"]).partition(|url| url.children().iter().any(|child| child.keyword == "path"));
+    let (url, urls) =
+        urls.split_first().ok_or("it has no url block with a path, so keepalived ignores it too")?;
+    for other in pathless {
+        reader.leave_out(other, "it has no path, so keepalived ignores it too");
+    }
     for other in urls {
         reader.leave_out(other, "a check requests only the first URL; a script check can request several");
     }
@@ -28,7 +26,7 @@ pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Probe {
         let what = "the URL seems to have a password, which is never copied, so the check only connects";
         reader.notes.changed(&statement.location, what);
         url.dismiss();
-        return Probe::Tcp;
+        return Ok(Probe::Tcp);
     }
     let path =
         reader.value(path, "a path", |text| (!ipvs::has_delimited_variable(text)).then(|| text.to_owned()));
@@ -42,19 +40,25 @@ pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Probe {
             format!("/{}", at.value)
         },
     );
-    let digest = reader.value(url.last(&["digest"]), "32 hexadecimal digits", |word| {
+    let digest = reader.value(url.first(&["digest"]), "32 hexadecimal digits", |word| {
         (word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| word.to_owned())
     });
-    Probe::Http(HttpProbe {
-        tls: checker.keyword == "ssl_get",
+    let tls = checker.keyword == "ssl_get";
+    let host = reader.name(url.last(&["virtualhost"]).or_else(|| scope.get(&["virtualhost"])));
+    if tls && host.is_some() && checker.last(&["enable_sni"]).is_none() {
+        let what =
+            "the check sends its host as the TLS server name, which keepalived does only with enable_sni";
+        reader.notes.changed(&checker.location, what);
+    }
+    reader.notes.harmless(&checker.location, checker.label(), "requests use HTTP/1.1 and another User-Agent");
+    Ok(Probe::Http(HttpProbe {
+        tls,
         path,
-        host: reader
-            .name(url.last(&["virtualhost"]).or_else(|| scope.get(&["virtualhost"])))
-            .map(|at| at.value),
+        host: host.map(|at| at.value),
         statuses: statuses(url, reader),
         body: body(url, reader),
         md5: digest.map(|at| at.value),
-    })
+    }))
 }
 
 fn statuses(url: &Statement, reader: &mut Reader<'_>) -> Vec<(u16, u16)> {
@@ -71,20 +75,34 @@ fn statuses(url: &Statement, reader: &mut Reader<'_>) -> Vec<(u16, u16)> {
             reader.leave_out(statement, "the words that are not a status or a range such as 200-299");
         }
     }
-    if ranges.is_empty() { vec![SUCCESS] } else { ranges }
+    if ranges.is_empty() { vec![defaults::STATUSES] } else { ranges }
 }
 
 /// Returns the text that `regex` searches for, if the expression is plain text.
 fn body(url: &Statement, reader: &mut Reader<'_>) -> Option<String> {
     let regex = url.last(&["regex"])?;
     let is_modified = |child: &Statement| ["regex_no_match", "regex_options"].contains(&&*child.keyword);
-    let text = regex.argument(0).filter(|_| !url.children().iter().any(is_modified)).and_then(|pattern| {
-        let HirKind::Literal(literal) = regex_syntax::parse(pattern).ok()?.into_kind() else { return None };
-        String::from_utf8(literal.0.into()).ok().filter(|text| !text.contains(char::REPLACEMENT_CHARACTER))
-    });
-    if text.is_none() {
+    let pattern = regex.argument(0).and_then(quoting::unquote);
+    let pattern = pattern.filter(|_| !url.children().iter().any(is_modified));
+    if regex.arguments().len() > 1 {
+        reader.leave_out(regex, "it has spaces without quotes, so keepalived ignores it too");
+        return None;
+    }
+    if let Some(text) = pattern.as_deref().and_then(literal) {
+        return Some(text);
+    }
+    // keepalived removes one level of backslashes, so even a dot that was written as `\.` matches any character.
+    let text = pattern.and_then(|pattern| literal(&pattern.replace("\\.", ".").replace('.', "\\.")));
+    if text.is_some() {
+        reader.notes.changed(&regex.location, "a dot in the expression matches only a dot");
+    } else {
         let why = "expect_body takes only plain text that must occur, so the body is not checked";
         reader.notes.left_out(&regex.location, "regex", why);
     }
     text
+}
+
+fn literal(pattern: &str) -> Option<String> {
+    let HirKind::Literal(literal) = regex_syntax::parse(pattern).ok()?.into_kind() else { return None };
+    String::from_utf8(literal.0.into()).ok().filter(|text| !text.contains(char::REPLACEMENT_CHARACTER))
 }

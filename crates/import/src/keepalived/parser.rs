@@ -29,16 +29,20 @@ pub(super) fn parse(
     passwords: &mut Passwords,
     notes: &mut Notes,
 ) -> Result<Statement, Refusal> {
-    let root = Statement::new(Location::file(Path::new("")), Vec::new());
+    let root = Statement::new(Location::file(Path::new("")), Vec::new(), false);
     let mut parser = Parser { current: root, outer: Vec::new(), notes };
     for At { value: line, location } in lines {
-        let mut words = Vec::new();
+        let (mut words, mut has_slip) = (Vec::new(), false);
         for token in tokenizer::tokenize(line, passwords).map_err(|_| location.refuse_template())? {
             if let Token::Word(word) = token {
                 words.push(word);
                 continue;
             }
-            parser.statement(mem::take(&mut words), location);
+            if token == Token::Slip {
+                has_slip = true;
+                continue;
+            }
+            parser.statement(mem::take(&mut words), mem::take(&mut has_slip), location);
             if token == Token::Open {
                 parser.open(location);
             } else if !parser.close() {
@@ -48,7 +52,7 @@ pub(super) fn parse(
                 return Err(location.refuse(format!("blocks are nested more than {MAX_DEPTH} deep")));
             }
         }
-        parser.statement(words, location);
+        parser.statement(words, has_slip, location);
     }
     parser.close_to(0);
     Ok(parser.current)
@@ -63,11 +67,11 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn statement(&mut self, words: Vec<String>, location: &Location) {
+    fn statement(&mut self, words: Vec<String>, has_slip: bool, location: &Location) {
         if words.is_empty() {
             return;
         }
-        let statement = Statement::new(location.clone(), words);
+        let statement = Statement::new(location.clone(), words, has_slip);
         let keyword = statement.keyword.as_str();
         let is_checker = CHECKERS.contains(&keyword);
         if let Some(last) = self.current.children().last().filter(|last| last.block.is_none()) {
@@ -97,7 +101,7 @@ impl Parser<'_> {
     /// Opens the block of the last statement, which may be on an earlier line.
     fn open(&mut self, location: &Location) {
         let last = self.current.block.get_or_insert_default().pop_if(|last| last.block.is_none());
-        let mut inner = last.unwrap_or_else(|| Statement::new(location.clone(), Vec::new()));
+        let mut inner = last.unwrap_or_else(|| Statement::new(location.clone(), Vec::new(), false));
         inner.block = Some(Vec::new());
         self.outer.push(mem::replace(&mut self.current, inner));
     }

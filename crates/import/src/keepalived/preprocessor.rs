@@ -75,13 +75,12 @@ impl Preprocessor<'_> {
         self.open_files.push(self.files.canonical(path));
         let outer = std::mem::replace(&mut self.directory, path.parent().unwrap_or(path).to_owned());
         let mut lines = text.lines().map(strip_comment).zip(1..).filter(|(line, _)| !line.is_empty());
-        while let Some((first, number)) = lines.next() {
-            let mut line = first.to_owned();
+        while let Some((mut line, number)) = lines.next() {
             // A backslash continues only a definition.
-            let is_definition = first.split_whitespace().take(2).any(|word| definition(word).is_some());
+            let is_definition = line.split_whitespace().take(2).any(|word| definition(word).is_some());
             while is_definition && line.ends_with('\\') {
                 line.pop();
-                line.extend(["\n", lines.next().map_or("", |(next, _)| next)]);
+                line.extend(["\n", &lines.next().unwrap_or_default().0]);
             }
             self.line(&line, &file.at_line(number), depth)?;
         }

@@ -1,23 +1,30 @@
 //! Reads the command of a `MISC_CHECK`.
+//!
+//! keepalived unquotes the first argument of `misc_path`, splits the result into words, and runs those without a shell
+//! (`misc_path_handler` in `check_misc.c`).
 
-use super::Reader;
 use super::statement::Statement;
+use super::{Reader, quoting};
 use crate::ipvs::{self, Probe};
 
-/// The words that only a shell can interpret start with one of these.
+/// A word that starts with one of these was probably written for a shell.
 const SHELL_OPERATORS: &[&str] = &["|", "&", ";", "<", ">", "2>", "1>"];
+
+/// Searches `PATH` for a program, as keepalived does. A Phalanx command starts with an absolute path.
+const PATH_SEARCH: &str = "/usr/bin/env";
 
 /// Runs a `misc_dynamic` script, for which only exit status 1 is a failure.
 const DYNAMIC_WRAPPER: [&str; 4] = ["/bin/sh", "-c", "\"$@\"; test $? -ne 1", "sh"];
 
 pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
     let path = checker.last(&["misc_path"]).ok_or("it has no misc_path")?;
-    let (text, location) = (path.arguments().join(" "), &path.location);
-    reader.refuse_if(ipvs::has_delimited_variable(&text), path);
-    let mut command = match path.arguments() {
-        [quoted] => shlex::split(quoted).ok_or("its command has an unclosed quote")?,
-        words => words.to_vec(),
+    let (location, [written, ignored @ ..]) = (&path.location, path.arguments()) else {
+        return Err("its command is empty");
     };
+    reader.refuse_if(ipvs::has_delimited_variable(written), path);
+    let mut command = quoting::unquote(written)
+        .and_then(|text| quoting::split(&text))
+        .ok_or("its command has an unclosed quote or an invalid escape")?;
     let program = command.first().ok_or("its command is empty")?;
     if reader.passwords.in_command(&command) {
         return Err(
@@ -25,22 +32,47 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
                     read the password from a file",
         );
     }
-    let is_operator = |word: &String| SHELL_OPERATORS.iter().any(|operator| word.starts_with(operator));
-    if !program.starts_with('/') || command.iter().any(is_operator) {
-        reader
-            .notes
-            .changed(location, "the command has a shell operator or no absolute path, so /bin/sh runs it");
-        command = vec!["/bin/sh".to_owned(), "-c".to_owned(), text];
+    if !ignored.is_empty() {
+        let why = "keepalived ignores them too, unless the whole command is in quotes";
+        reader.notes.left_out(location, "the arguments of misc_path", why);
+    }
+    if let Some(file) = opened_file(&command) {
+        // Only bash knows /dev/tcp, which is the usual reason for this form.
+        command = ["/bin/bash", "-c", ": <\"$1\"", "bash", file].map(str::to_owned).into();
+    } else {
+        if command.iter().any(|word| is_shell_syntax(word)) {
+            let what = "the command's shell syntax is passed on as plain arguments, as in keepalived 2: if a shell \
+                        should run it, write command = [\"/bin/sh\", \"-c\", \"…\"]";
+            reader.notes.review(location, what);
+        }
+        if !program.starts_with('/') {
+            let what = "the program has no absolute path, so env searches for it: if it is missing, the check fails, \
+                        while keepalived skips the check";
+            reader.notes.changed(location, what);
+            command.insert(0, PATH_SEARCH.to_owned());
+        }
     }
     if let Some(dynamic) = checker.last(&["misc_dynamic"]) {
-        let what =
-            "misc_dynamic: only exit status 1 fails the check, as before, but no status sets the weight";
+        let what = "misc_dynamic: only exit status 1 fails the check, as before, but no status sets the weight, so \
+                    status 2 no longer stops new connections";
         reader.notes.changed(&dynamic.location, what);
         command.splice(..0, DYNAMIC_WRAPPER.map(str::to_owned));
     }
     reader.notes.review(
         location,
-        "install the script on every member, where it runs with the daemon's user and sandbox",
+        "install the script on every member, where it needs a #! line and runs with the daemon's user and sandbox",
     );
     Ok(Probe::Script(command))
+}
+
+/// Returns the path in `</PATH`, which tests whether a file can be opened (`check_script_secure` in `notify.c`).
+fn opened_file(command: &[String]) -> Option<&str> {
+    let [only] = command else { return None };
+    only.strip_prefix('<').map(str::trim_start).filter(|path| path.starts_with('/'))
+}
+
+fn is_shell_syntax(word: &str) -> bool {
+    let is_expanded = word.starts_with(['$', '`']) || word.ends_with(';');
+    // A word with spaces was quoted, typically as the script of `sh -c`.
+    SHELL_OPERATORS.iter().any(|operator| word.starts_with(operator)) || is_expanded && !word.contains(' ')
 }

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use super::checks::CHECKERS;
 use crate::ipvs;
 use crate::notes::Location;
 
@@ -13,9 +14,12 @@ pub(super) struct Statement {
     words: Vec<String>,
     /// The content of the block, or `None` if there are no braces.
     pub(super) block: Option<Vec<Self>>,
+    /// True if the tokenizer has forgiven something that keepalived does not.
+    has_slip: bool,
     /// The number of words that have been read.
     read: Cell<usize>,
     is_overridden: Cell<bool>,
+    is_dismissed: Cell<bool>,
 }
 
 /// What the converter has made of a statement.
@@ -23,16 +27,19 @@ pub(super) enum Usage {
     Whole,
     /// It has not read the last arguments.
     Partial,
-    /// It has read a later statement with the same keyword.
+    /// It has read another statement with the same keyword.
     Overridden,
+    /// It has left the statement out with a note.
+    Dismissed,
     Unread,
 }
 
 impl Statement {
-    pub(super) fn new(location: Location, words: Vec<String>) -> Self {
+    pub(super) fn new(location: Location, words: Vec<String>, has_slip: bool) -> Self {
         let keyword =
             words.first().map(|word| word.to_ascii_lowercase().replace('-', "_")).unwrap_or_default();
-        Self { location, keyword, words, block: None, read: Cell::new(0), is_overridden: Cell::new(false) }
+        let (read, is_overridden, is_dismissed) = Default::default();
+        Self { location, keyword, words, block: None, has_slip, read, is_overridden, is_dismissed }
     }
 
     /// Returns the statements in the block, without marking them.
@@ -51,9 +58,21 @@ impl Statement {
     /// Reads the keyword of the last statement in the block that has one of `keywords`.
     pub(super) fn last(&self, keywords: &[&str]) -> Option<&Self> {
         self.all(keywords).reduce(|earlier, later| {
-            earlier.is_overridden.set(true);
+            earlier.set_overridden();
             later
         })
+    }
+
+    /// Like [`Self::last`], for the few settings of which keepalived keeps the first.
+    pub(super) fn first(&self, keywords: &[&str]) -> Option<&Self> {
+        self.all(keywords).reduce(|earlier, later| {
+            later.set_overridden();
+            earlier
+        })
+    }
+
+    pub(super) fn set_overridden(&self) {
+        self.is_overridden.set(true);
     }
 
     /// Reads the word at `index`. The keyword has index 0.
@@ -78,10 +97,23 @@ impl Statement {
         self.words.get(1..).unwrap_or_default()
     }
 
-    /// Marks the statement and its block as read, after a note that covers both.
+    /// Records that a note covers the statement and its block.
     pub(super) fn dismiss(&self) {
-        self.mark(self.words.len().max(1));
-        self.children().iter().for_each(Self::dismiss);
+        self.is_dismissed.set(true);
+    }
+
+    /// Returns true if keepalived, which is strict about case and quotes, may not read the statement as this crate does.
+    pub(super) fn is_misspelled(&self) -> bool {
+        let keyword = self.keyword.as_str();
+        let exact = if CHECKERS.contains(&keyword) {
+            keyword.to_ascii_uppercase()
+        } else if ["sh_", "mh_", "flag_"].iter().any(|start| keyword.starts_with(start)) {
+            keyword.replace('_', "-")
+        } else {
+            keyword.to_owned()
+        };
+        // The entry of a list has an address in place of a keyword.
+        self.has_slip || self.peek(0) == Some(self.label()) && self.label() != exact
     }
 
     pub(super) fn has_variable(&self) -> bool {
@@ -100,6 +132,7 @@ impl Statement {
 
     pub(super) fn usage(&self) -> Usage {
         match self.read.get() {
+            _ if self.is_dismissed.get() => Usage::Dismissed,
             _ if self.is_overridden.get() => Usage::Overridden,
             0 => Usage::Unread,
             read if read < self.words.len() => Usage::Partial,

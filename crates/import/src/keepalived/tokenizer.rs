@@ -1,29 +1,42 @@
 //! Splits a line into words and braces.
 
 use super::passwords::{self, Passwords};
+use super::quoting;
 
-/// The keywords whose argument may contain braces without quotes.
-const VERBATIM: &[&str] = &["regex", "path"];
+/// The keywords whose argument keeps its quotes and escapes, for [`quoting`].
+const ESCAPED: &[&str] = &["misc_path", "regex"];
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Token {
     Word(String),
     Open,
     Close,
+    /// The next token is written in a way that keepalived does not understand.
+    Slip,
 }
 
 /// The line has a Jinja, Go or ERB template's syntax outside quotes.
 pub(super) struct Template;
 
-/// Returns a line without its comment, which starts at a `#` or `!` outside quotes.
-pub(super) fn strip_comment(line: &str) -> &str {
-    let (mut is_quoted, mut is_escaped) = (false, false);
-    let end = line.find(|character| {
-        is_quoted ^= character == '"' && !is_escaped;
-        is_escaped = character == '\\' && !is_escaped;
-        !is_quoted && matches!(character, '#' | '!')
-    });
-    line[..end.unwrap_or(line.len())].trim_matches(is_space)
+/// Returns a line without its comment, which starts at a `#` or `!` outside quotes. There, `\#` and `\!` stand for the
+/// characters themselves (`decomment` in keepalived's `parser.c`).
+pub(super) fn strip_comment(line: &str) -> String {
+    let (mut code, mut is_quoted) = (String::new(), false);
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '#' | '!' if !is_quoted => break,
+            '\\' => match characters.next() {
+                Some(next @ ('#' | '!')) if !is_quoted => code.push(next),
+                next => code.extend(['\\'].into_iter().chain(next)),
+            },
+            _ => {
+                is_quoted ^= character == '"';
+                code.push(character);
+            }
+        }
+    }
+    code.trim_matches(is_space).to_owned()
 }
 
 /// Returns the tokens of a line. Passwords go to `passwords` instead.
@@ -42,20 +55,38 @@ pub(super) fn tokenize(line: &str, passwords: &mut Passwords) -> Result<Vec<Toke
         if starts_template(rest) {
             return Err(Template);
         }
-        let keeps_braces = VERBATIM.contains(&previous);
-        let (token, length) = match rest.chars().next() {
+        let is_escaped = ESCAPED.iter().any(|keyword| previous.eq_ignore_ascii_case(keyword));
+        let (token, length, has_slip) = match rest.chars().next() {
             None => return Ok(tokens),
-            Some('{') if !keeps_braces => (Token::Open, 1),
-            Some('}') => (Token::Close, 1),
-            Some(_) => word(rest, keeps_braces)?,
+            Some('}') => (Token::Close, 1, false),
+            Some(_) if is_escaped => {
+                let mut written = &rest[..quoting::word_length(rest)];
+                if line[..line.len() - rest.len()].contains('{') {
+                    written = written.trim_end_matches('}');
+                }
+                (
+                    Token::Word(written.to_owned()),
+                    written.len(),
+                    !written.starts_with('"') && written.contains(['#', '!']),
+                )
+            }
+            Some('{') if previous != "path" => (Token::Open, 1, false),
+            Some(_) => {
+                let (word, length) = word(rest, previous == "path")?;
+                let written = &rest[..length];
+                // keepalived 2.2.7 removes comments twice, so an escaped `#` or `!` starts one after all.
+                let has_slip = !written.starts_with('"') && (written != word || word.contains(['#', '!']));
+                (Token::Word(word), length, has_slip)
+            }
         };
+        tokens.extend(has_slip.then_some(Token::Slip));
         tokens.push(token);
         rest = &rest[length..];
     }
 }
 
 /// Returns the word at the start of `text` without its quotes, and its length in `text`.
-fn word(text: &str, keeps_braces: bool) -> Result<(Token, usize), Template> {
+fn word(text: &str, keeps_braces: bool) -> Result<(String, usize), Template> {
     let mut word = String::new();
     let mut quote = None;
     let mut depth = 0_usize;
@@ -79,12 +110,12 @@ fn word(text: &str, keeps_braces: bool) -> Result<(Token, usize), Template> {
                 word.push('}');
             }
             ('{' | '}', None) => break at,
-            // keepalived ignores what follows a number, so files have `weight 1;`.
+            // keepalived ignores what follows some numbers, so files have `weight 1;`.
             (';', None) if word.ends_with(|last: char| last.is_ascii_digit()) && !keeps_braces => {}
             _ => word.push(character),
         }
     };
-    Ok((Token::Word(word), end))
+    Ok((word, end))
 }
 
 fn starts_template(text: &str) -> bool {

@@ -4,85 +4,150 @@ use super::Reader;
 use super::statement::{Statement, Usage};
 use crate::ipvs;
 
-/// The reasons for leaving out well-known keywords. A `*` at the end matches any rest.
-const REASONS: &[(&[&str], &str)] = &[
+pub(super) const MISSPELLED: &str =
+    "read as it is meant, but keepalived may ignore or misread this spelling: compare with `ipvsadm -Ln`";
+const NO_VRRP: &str = "there is no VRRP; the members authenticate each other, elect who advertises each address, and replicate connections";
+pub(super) const NO_EFFECT: &str = "without effect here, or obsolete in keepalived too";
+pub(super) const NOT_NEEDED: &str = "Phalanx needs no such setting";
+
+/// The keywords that make no difference to the clients, each group with its reason. A `*` at the end matches any rest.
+/// [`CHANGES`] takes precedence.
+const HARMLESS: &[(&[&str], &str)] = &[
     (
-        &["authentication", "auth_*", "password"],
-        "members authenticate each other with the cluster key, and passwords are never copied",
+        &[
+            "accept",
+            "advert_int",
+            "auth_*",
+            "authentication",
+            "dont_track_primary",
+            "garp_*",
+            "global_tracking",
+            "gna_interval",
+            "group",
+            "lvs_id",
+            "lvs_sync_daemon*",
+            "mcast_src_ip",
+            "nopreempt",
+            "preempt*",
+            "priority",
+            "router_id",
+            "state",
+            "version",
+            "virtual_router_id",
+            "vrrp_*",
+        ],
+        NO_VRRP,
     ),
     (
-        &["vrrp_script", "track_*", "vrrp_track_*"],
-        "a member stops advertising by itself when it is not ready or loses its link",
+        &["notification_email*", "smtp_*", "no_checker_emails", "no_email_faults"],
+        "Phalanx sends no mail; alert on its metrics or its log",
     ),
     (
         &[
-            "state",
-            "priority",
-            "virtual_router_id",
-            "advert_int",
-            "nopreempt",
-            "preempt*",
-            "mcast_src_ip",
-            "garp_*",
-            "vrrp_*",
-            "use_vmac",
-            "vmac_*",
+            "connect_*",
+            "debug",
+            "delay_before_retry",
+            "delay_loop",
+            "inhibit_on_failure",
+            "mh_port",
+            "nat_mask",
+            "nb_get_retry",
+            "net_mask",
+            "retry",
+            "sh_port",
+            "sorry_server_*",
+            "virtualhost",
+            "weight",
         ],
-        "there is no VRRP; the members elect the one that advertises each address",
+        NO_EFFECT,
     ),
-    (&["unicast_*"], "the seeds come from the first instance that has peers"),
-    (&["router_id", "lvs_id"], "a member's ID follows from its address"),
     (
-        &["notify*", "quorum_up", "quorum_down", "notification_email*", "smtp_*"],
-        "Phalanx runs no hooks and sends no mail; alert on its metrics or its log",
+        &[
+            "alpha",
+            "enable_script_security",
+            "enable_sni",
+            "fast_recovery",
+            "ha_suspend",
+            "hashed",
+            "helo_name",
+            "ip_family",
+            "log_all_failures",
+            "lvs_flush*",
+            "max_auto_priority",
+            "mh_fallback",
+            "omega",
+            "script_user",
+            "sh_fallback",
+            "warmup",
+        ],
+        NOT_NEEDED,
     ),
-    (&["lvs_sync_daemon*"], "members always replicate their connections"),
+];
+
+/// The well-known keywords whose absence changes behaviour, each group with its reason.
+const CHANGES: &[(&[&str], &str)] = &[
+    (&["password"], "passwords are never copied"),
+    (
+        &["track_*"],
+        "nothing else moves a VIP; a member stops advertising by itself when it is not ready or loses its link",
+    ),
+    (&["use_vmac", "vmac_*"], "a VIP has the MAC address of the member that advertises it"),
+    (&["unicast_*"], "the seeds come from the first instance that has peers"),
+    (&["notify*", "quorum_up", "quorum_down"], "Phalanx runs no hooks; alert on its metrics or its log"),
     (&["quorum", "hysteresis"], "a service uses its regular backends as long as one is healthy"),
-    (&["inhibit_on_failure", "sorry_server_inhibit"], "an unhealthy backend always keeps its connections"),
-    (&["alpha", "omega", "warmup", "ha_suspend"], "every member checks all backends from its start"),
-    (&["delay_before_retry"], "a failed check is repeated after the normal interval"),
-    (&["nb_get_retry"], "keepalived reads it only in HTTP_GET and SSL_GET"),
-    (&["nat_mask"], "keepalived ignores it too"),
     (&["uthreshold", "lthreshold"], "backends have no connection limit"),
     (&["ops"], "the datagrams of a UDP flow stay with one backend"),
-    (&["sh_fallback", "mh_fallback"], "new connections always avoid unhealthy backends"),
     (&["bindto", "bind_*", "fwmark"], "checks use the member's routes and source address"),
-    (&["user", "script_user", "enable_script_security"], "scripts run with the daemon's user"),
+    (&["user"], "scripts run with the daemon's user"),
     (&["ssl"], "HTTPS checks send no client certificate and do not verify the server's"),
-    (&["enable_sni"], "an HTTPS check always sends its host as the server name"),
+    (&["http_protocol"], "checks always use HTTP/1.1"),
+    (&["lb_kind"], "keepalived reads it only in a virtual_server; a real_server takes lvs_method"),
     (&["static_*", "virtual_routes", "virtual_rules"], "configure this in the host's network settings"),
     (&["virtual_server_group"], "no imported virtual server uses it"),
     (&["real_server", "sorry_server"], "it is outside a virtual_server block; check the braces above it"),
-    (&["delay_loop", "connect_*", "retry", "virtualhost"], "no imported check takes the setting from here"),
 ];
 
 pub(super) fn note(block: &Statement, reader: &mut Reader<'_>) {
     for statement in block.children() {
         let (location, label) = (&statement.location, statement.label());
         match statement.usage() {
-            Usage::Whole => note(statement, reader),
-            Usage::Partial => {
-                reader.notes.left_out(
-                    location,
-                    format!("the last words of {label}"),
-                    "they are not expected there",
-                );
+            Usage::Dismissed => {}
+            usage @ (Usage::Whole | Usage::Partial) => {
+                if matches!(usage, Usage::Partial) {
+                    let what = format!("the last words of {label}");
+                    reader.notes.left_out(location, what, "they are not expected there");
+                }
+                if statement.is_misspelled() {
+                    reader.notes.review(location, MISSPELLED);
+                }
                 note(statement, reader);
             }
-            Usage::Overridden => reader.notes.left_out(location, label, "a later line overrides it"),
+            Usage::Overridden => reader.notes.left_out(location, label, "another line overrides it"),
             Usage::Unread => {
                 // A variable in place of a keyword may stand for whole blocks.
                 reader.refuse_if(statement.peek(0).is_some_and(ipvs::has_variable), statement);
-                reader.notes.left_out(location, label, reason(&statement.keyword));
+                match (reason(CHANGES, statement), reason(HARMLESS, statement)) {
+                    (None, Some(why)) => {
+                        reader.notes.harmless(location, label, why);
+                        // A sync group can have hooks and trackers.
+                        if statement.keyword == "vrrp_sync_group" {
+                            note(statement, reader);
+                        }
+                    }
+                    (why, _) => {
+                        let why = why.unwrap_or("it has no counterpart, or is not valid in this place");
+                        reader.notes.left_out(location, label, why);
+                    }
+                }
             }
         }
     }
 }
 
-fn reason(keyword: &str) -> &'static str {
+fn reason(table: &[(&[&str], &'static str)], statement: &Statement) -> Option<&'static str> {
+    let keyword = statement.keyword.as_str();
     let matches = |pattern: &&str| {
         pattern.strip_suffix('*').map_or(keyword == *pattern, |start| keyword.starts_with(start))
     };
-    let found = REASONS.iter().find(|(patterns, _)| patterns.iter().any(matches));
-    found.map_or("it has no counterpart, or is not valid in this place", |(_, reason)| reason)
+    table.iter().find(|(patterns, _)| patterns.iter().any(matches)).map(|(_, reason)| *reason)
 }

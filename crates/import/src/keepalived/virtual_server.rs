@@ -7,8 +7,8 @@ use std::time::Duration;
 use phalanx_config::Protocol;
 
 use super::statement::{Scope, Statement};
-use super::{Reader, checks, frontends};
-use crate::ipvs::{self, Director, Frontend, Method, RealServer, VirtualServer};
+use super::{Reader, checks, defaults, frontends, leading_number, scheduling, unused};
+use crate::ipvs::{Director, Frontend, Method, RealServer, VirtualServer};
 use crate::notes::{At, Refusal};
 
 const METHOD: &[&str] = &["lb_kind", "lvs_method"];
@@ -61,9 +61,9 @@ fn idle_timeout(root: &Statement, protocol: Protocol, reader: &mut Reader<'_>) -
     let statement =
         root.all(&["global_defs"]).filter_map(|globals| globals.last(&["lvs_timeouts"])).last()?;
     reader.refuse_if(statement.has_variable(), statement);
-    reader
-        .notes
-        .changed(&statement.location, "the tcp and udp timeouts become idle_timeout; tcpfin is left out");
+    if statement.arguments().iter().any(|word| word == "tcpfin") {
+        reader.notes.left_out(&statement.location, "tcpfin", "a service's linger has that purpose");
+    }
     let pair = statement.arguments().windows(2).find(|pair| pair[0] == protocol.as_str())?;
     let seconds = pair[1].parse().ok().filter(|seconds: &u32| *seconds > 0)?;
     Some(statement.location.with(Duration::from_secs(seconds.into())))
@@ -74,37 +74,19 @@ fn virtual_server(
     groups: &Groups<'_>,
     reader: &mut Reader<'_>,
 ) -> Result<VirtualServer, &'static str> {
-    let protocol = reader.value(block.last(&["protocol"]), "TCP or UDP", |word| {
-        match word.to_ascii_lowercase().as_str() {
-            "tcp" => Some(Some(Protocol::Tcp)),
-            "udp" => Some(Some(Protocol::Udp)),
-            "sctp" => Some(None),
-            _ => None,
-        }
-    });
-    let protocol =
-        protocol.map_or(Some(Protocol::Tcp), |at| at.value).ok_or("Phalanx balances only TCP and UDP")?;
-    let default = block.last(METHOD).map_or(Ok(Method::Nat), |statement| method(statement, reader))?;
-    let mut server = VirtualServer::new(block.location.clone(), addresses(block, groups, reader)?, protocol);
+    let default = block.last(METHOD).map_or(Ok(defaults::METHOD), |statement| method(statement, reader))?;
+    let frontends = addresses(block, groups, reader)?;
+    let protocol = protocol(block, &frontends, reader)?;
+    let mut server = VirtualServer::new(block.location.clone(), frontends, protocol);
+    scheduling::read(block, &mut server, reader);
 
-    server.scheduler = reader.name(block.last(&["lb_algo", "lvs_sched"]));
-    if server.scheduler.as_ref().is_some_and(|name| ["sh", "mh"].contains(&&*name.value)) {
-        server.hashes_port = block.all(&["sh_port", "mh_port", "flag_2"]).count() > 0;
-    }
-    server.persistence = match block.last(&["persistence_timeout"]) {
-        Some(bare) if bare.argument(0).is_none() => {
-            Some(bare.location.with(VirtualServer::DEFAULT_PERSISTENCE))
-        }
-        statement => reader.value(statement, "a number of seconds", ipvs::parse_number),
-    };
-    let granularity = block.last(&["persistence_granularity"]);
-    server.granularity = reader.value(granularity, "a netmask or a prefix length", ipvs::parse_prefix);
-
+    let positive = |word: &str| leading_number(word).filter(|weight: &u32| *weight > 0);
+    let inherited = reader.setting(Scope(&[block]), &["weight"], "a number above 0", positive);
     for real in block.all(&["real_server"]) {
-        let found = real_server(real, real.last(METHOD), default, reader).map(|mut found| {
-            let weight = reader.value(real.last(&["weight"]), "a number", ipvs::parse_number);
-            found.weight = weight.map_or(found.weight, |at| at.value);
-            found.check = checks::read(Scope(&[real, block]), reader);
+        let found = real_server(real, real.last(&["lvs_method"]), default, reader).map(|mut found| {
+            let own = reader.setting(Scope(&[real]), &["weight"], "a number", leading_number);
+            found.weight = own.as_ref().or(inherited.as_ref()).map_or(found.weight, |at| at.value);
+            found.check = checks::read(real, block, reader);
             found
         });
         server.real_servers.extend(found);
@@ -112,11 +94,50 @@ fn virtual_server(
     if server.real_servers.is_empty() && block.all(&["real_server"]).next().is_some() {
         return Err("none of its real servers is left");
     }
-    if let Some(sorry) = block.last(&["sorry_server"]) {
-        let found = real_server(sorry, block.last(&["sorry_server_lvs_method"]), default, reader);
-        server.real_servers.extend(found.map(|found| RealServer { is_sorry_server: true, ..found }));
-    }
+    server.real_servers.extend(sorry_server(block, default, reader));
     Ok(server)
+}
+
+fn protocol(
+    block: &Statement,
+    frontends: &[At<Frontend>],
+    reader: &mut Reader<'_>,
+) -> Result<Protocol, &'static str> {
+    let written = reader.setting(Scope(&[block]), &["protocol"], "TCP or UDP", |word| {
+        match word.to_ascii_lowercase().as_str() {
+            "tcp" => Some(Ok(Protocol::Tcp)),
+            "udp" => Some(Ok(Protocol::Udp)),
+            "sctp" => Some(Err("Phalanx balances only TCP and UDP")),
+            _ => None,
+        }
+    });
+    match written {
+        Some(at) => at.value,
+        None if frontends.iter().all(|at| matches!(at.value, Frontend::Mark(_))) => Ok(Protocol::Tcp),
+        None => {
+            let what = "there is no protocol, so keepalived balances UDP, and so does this service: if TCP is meant, \
+                        add `protocol TCP` and import again";
+            reader.notes.review(&block.location, what);
+            Ok(defaults::PROTOCOL)
+        }
+    }
+}
+
+/// Reads the `sorry_server`, and the settings that say when it is used.
+fn sorry_server(block: &Statement, default: Method, reader: &mut Reader<'_>) -> Option<RealServer> {
+    let sorry = block.last(&["sorry_server"]);
+    // Without a sorry server, the quorum only triggers hooks. A quorum of 1 allows no hysteresis.
+    let is_raised = |child: &Statement| child.keyword == "quorum" && child.peek(1) != Some("1");
+    if sorry.is_none() || !block.children().iter().any(is_raised) {
+        block.all(&["quorum", "hysteresis"]).for_each(|statement| reader.skip(statement, unused::NO_EFFECT));
+    }
+    let found = real_server(sorry?, block.last(&["sorry_server_lvs_method"]), default, reader)?;
+    if block.last(&["sorry_server_inhibit"]).is_none() {
+        let what =
+            "the sorry server becomes a spare, which keeps its connections when a regular backend returns";
+        reader.notes.changed(&found.location, what);
+    }
+    Some(RealServer { is_sorry_server: true, ..found })
 }
 
 fn addresses(
@@ -148,7 +169,15 @@ fn real_server(
     let found = socket.and_then(|(address, port)| {
         let method = own_method.map_or(Ok(default), |own| method(own, reader))?;
         let location = statement.location.clone();
-        Ok(RealServer { location, address, port, weight: 1, method, is_sorry_server: false, check: None })
+        Ok(RealServer {
+            location,
+            address,
+            port,
+            weight: defaults::WEIGHT,
+            method,
+            is_sorry_server: false,
+            check: None,
+        })
     });
     found.inspect_err(|why| reader.leave_out(statement, why)).ok()
 }
@@ -158,9 +187,8 @@ fn method(statement: &Statement, reader: &mut Reader<'_>) -> Result<Method, &'st
     reader.refuse_if(statement.has_variable(), statement);
     let written = statement.argument(0).unwrap_or_default();
     let name = written.to_ascii_uppercase();
-    if name != written || statement.peek(0) != Some(&statement.keyword) {
-        let what = "read as it is meant, but keepalived may ignore this spelling and use NAT: compare with `ipvsadm -Ln`";
-        reader.notes.review(&statement.location, what);
+    if name != written {
+        reader.notes.review(&statement.location, unused::MISSPELLED);
     }
     match name.as_str() {
         "NAT" => Ok(Method::Nat),

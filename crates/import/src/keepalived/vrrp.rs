@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use super::Reader;
 use super::statement::Statement;
+use super::{Reader, unused};
 use crate::ipvs::{self, Director, FirewallMark, FloatingAddress, Frontend};
 use crate::notes::At;
 
@@ -63,8 +63,7 @@ fn floating_address(
     let device =
         options.windows(2).find(|pair| pair[0] == "dev").map(|pair| entry.location.with(pair[1].clone()));
     if options.len() > if device.is_some() { 2 } else { 0 } {
-        let why = "members advertise an address without adding it to an interface";
-        reader.notes.left_out(&entry.location, "the address's label, scope and other options", why);
+        reader.notes.harmless(&entry.location, "the options of an address", unused::NOT_NEEDED);
     }
     let interface = device.or_else(|| interface.cloned());
     Some(FloatingAddress { location: entry.location.clone(), address, prefix, interface, is_vip: false })

@@ -7,7 +7,7 @@ fn http_checks_keep_their_expectations() {
     accepted(NAT)
         .has(
             "kind = \"https\"\npath = \"/health\"\nhost = \"www.example.org\"\nexpect_status = [204, \"300-302\"]\n\
-             expect_body = \"all is well.\"\ninterval = \"2s 500ms\"\ntimeout = \"5s\"\nrise = 1\nfall = 5",
+             expect_body = \"all is well.\"\ninterval = \"2s 500ms\"\nretry_interval = \"3s\"\ntimeout = \"5s\"\nrise = 1\nfall = 5",
         )
         .has("expect_status = \"200-299\"\nexpect_md5 = \"9b3a0c85a887a256d6939da88aabd8cd\"\nport = 8080")
         // The sorry server has no check, so it must not inherit one.
@@ -21,10 +21,16 @@ fn only_plain_text_expressions_are_kept() {
     for regex in
         ["regex ok|ready", "regex a{2,}", "regex down\nregex_no_match", "regex ok\nregex_options caseless"]
     {
-        accepted(real_server(&format!("HTTP_GET {{ url {{\n{regex}\n}} }}")))
+        accepted(real_server(&format!("HTTP_GET {{ url {{\n{regex}\npath /\n}} }}")))
             .lacks("expect_body")
             .notes(6, "plain text");
     }
+    let with =
+        |regex: &str| accepted(real_server(&format!("HTTP_GET {{ url {{\nregex {regex}\npath /\n}} }}")));
+    with(r#""one\\.two\x21""#).has("expect_body = \"one.two!\"").is_silent_on("a dot");
+    with(r#""one\.two""#).has("expect_body = \"one.two\"").notes(6, "a dot");
+    with(r#""a\|b""#).lacks("expect_body").notes(6, "plain text");
+    with("two words").lacks("expect_body").notes(6, "keepalived ignores it too");
 }
 
 #[test]
@@ -45,13 +51,13 @@ fn destination_follows_connect_ip_and_port() {
 #[test]
 fn timers_are_inherited_and_limited() {
     accepted(real_server(
-        "retry 1000\nconnect_timeout 2\nTCP_CHECK {\ndelay_loop 3600\ndelay_before_retry 1\n}",
+        "retry 1000\nconnect_timeout 2\nTCP_CHECK {\ndelay_loop 3600\ndelay_before_retry 0\n}",
     ))
-    .has("interval = \"10m\"\ntimeout = \"2s\"\nrise = 1\nfall = 100")
-    .notes(3, "left out: delay_loop")
+    .has("interval = \"10m\"\nretry_interval = \"100ms\"\ntimeout = \"2s\"\nrise = 1\nfall = 100")
+    .notes(3, "harmless: delay_loop")
     .notes(5, "100 failures")
     .notes(8, "10m, the limit")
-    .notes(9, "left out: delay_before_retry");
+    .notes(9, "100ms, the limit");
 }
 
 #[test]
@@ -62,23 +68,10 @@ fn dns_check_keeps_its_query() {
 }
 
 #[test]
-fn scripts_keep_their_arguments() {
-    let with = |lines: &str| accepted(real_server(&format!("MISC_CHECK {{\n{lines}\n}}")));
-    with("misc_path \"/bin/check -p 80 'two words'\"\nmisc_timeout 4").has(
-        "command = [\"/bin/check\", \"-p\", \"80\", \"two words\"]\ninterval = \"5s\"\ntimeout = \"4s\"",
-    );
-    with("misc_path exit 0").has("command = [\"/bin/sh\", \"-c\", \"exit 0\"]");
-    with("misc_path \"/bin/a | /bin/b\"").has("command = [\"/bin/sh\", \"-c\", \"/bin/a | /bin/b\"]");
-}
-
-#[test]
-fn dynamic_script_fails_only_with_status_1() {
-    for (status, passes) in [(0, true), (1, false), (10, true)] {
-        let lines = format!("MISC_CHECK {{\nmisc_path \"/bin/sh -c 'exit {status}'\"\nmisc_dynamic\n}}");
-        let health = accepted(real_server(&lines)).config.services[0].health.clone().unwrap();
-        let phalanx_config::HealthKind::Script { command } = health.kind else { panic!("{health:?}") };
-        let result = std::process::Command::new(&command[0]).args(&command[1..]).status().unwrap();
-        assert_eq!(result.success(), passes, "{status}");
+fn url_without_a_path_is_no_check() {
+    for checker in ["HTTP_GET {\npath /\n}", "HTTP_GET {\nurl {\nstatus_code 200\n}\n}"] {
+        accepted(real_server(checker)).lacks("kind").notes(5, "keepalived ignores it too");
+        accepted(real_server(&format!("{checker}\nTCP_CHECK"))).has("kind = \"tcp\"");
     }
 }
 

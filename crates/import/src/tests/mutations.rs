@@ -8,7 +8,7 @@ use super::*;
 /// Replacements for a word.
 const WORDS: &str = "{ } \" ' # $A $A=1 ${A} @lb1 ~SEQ(A,2) \\ 0 -1 65536 1e99 é ::1 127.0.0.1 10.0.1.100 0.0.0.0 \
     224.0.0.1 10.0.1.11 fe80::1 include group fwmark real_server sorry_server virtual_server MISC_CHECK misc_path \
-    DNS_CHECK url path TUN NAT UDP sh -m -r -t";
+    DNS_CHECK regex \\x url path TUN NAT UDP sh -m -r -t";
 
 proptest! {
     #[test]

@@ -13,11 +13,11 @@ fn direct_routing_pair_becomes_a_dry_start() {
         .has("advertise = false")
         .has("interfaces = [\"eth0\"]")
         .has("port = 443\nmethod = \"l2\"\naffinity = \"client\"\naffinity_prefix = 24\nidle_timeout = \"30m\"")
-        .has("[service.health]\nkind = \"tcp\"\ntarget = \"backend\"\ninterval = \"6s\"\ntimeout = \"3s\"\nrise = 1\nfall = 2")
+        .has("[service.health]\nkind = \"tcp\"\ntarget = \"backend\"\ninterval = \"6s\"\nretry_interval = \"1s\"\ntimeout = \"3s\"\nrise = 1\nfall = 2")
         .has("address = \"10.0.1.21\"\nweight = 3")
         .has("address = \"10.0.1.22\"\nweight = 1")
         .lacks("[service.backend.health]")
-        .notes(20, "left out: address 10.0.1.101")
+        .notes(20, "left out: this address")
         .notes(25, "wrr becomes weighted hashing")
         .notes(27, "50 s has no counterpart")
         .notes(37, "left out: notify_down");
@@ -32,9 +32,15 @@ fn nat_is_the_default_and_gets_the_floating_gateway() {
         .has("address = \"10.0.2.21\"\nport = 9443")
         .has("address = \"10.0.2.99\"\nport = 8443\nweight = 1\nspare = true")
         .notes(10, "10.0.2.1 on eth1 becomes the gateway");
-    accepted(NAT.replace("        10.0.2.1\n", "10.0.3.1\n"))
-        .lacks("gateway")
-        .notes(13, "no floating gateway");
+}
+
+#[test]
+fn second_vrrp_address_is_the_gateway_unless_it_is_beside_the_vip() {
+    let with = |addresses: &str| accepted(NAT.replace("        10.0.2.1\n", addresses));
+    with("10.0.3.1\n").has("gateway = \"10.0.3.1\"").notes(10, "is taken for the gateway");
+    with("10.0.3.1/16\n").has("gateway = \"10.0.3.1\"").is_silent_on("is taken for");
+    with("172.16.0.1\n2001:db8::1\n10.0.3.1\n").has("gateway = \"10.0.3.1\"");
+    with("192.0.2.81\n").lacks("gateway").notes(13, "no floating gateway");
 }
 
 #[test]
@@ -49,7 +55,7 @@ fn ipvsadm_rules_are_detected() {
         .notes(2, "left out: --u-threshold")
         .notes(8, "ipvsadm-save -n")
         .notes(9, "only TCP and UDP");
-    assert!(imported.notes.iter().any(|note| note.contains("no health checks")));
+    imported.notes(0, "no health checks");
     assert!(
         refusal("ipvsadm -C\nipvsadm -A -t $VIP:80").starts_with("k.conf:2: error: this line has a template")
     );
@@ -64,8 +70,9 @@ fn unknown_settings_get_a_note_in_every_block() {
                 accepted([&lines[..index], &["novel_option 1"], &lines[index..]].concat().join("\n"));
             // A block that is left out has one note for all of its lines.
             let opening = lines[..index].iter().rposition(|line| line.ends_with('{')).unwrap_or_default();
-            let is_noted =
-                |line: usize| imported.notes.iter().any(|note| note.contains(&format!(":{line}: left out")));
+            let is_noted = |line: usize| {
+                imported.is_noted(line, "left out") || imported.is_noted(line, "harmless: auth")
+            };
             assert!(
                 is_noted(index + 1) || is_noted(opening + 1),
                 "line {}: {:#?}",
@@ -75,7 +82,8 @@ fn unknown_settings_get_a_note_in_every_block() {
         }
     }
     accepted(real_server("weight 1\nweight 2 heavy\nweight x"))
-        .notes(5, "a later line overrides it")
+        .has("weight = 2")
+        .notes(5, "another line overrides it")
         .notes(7, "expected a number");
     accepted(real_server("weight 2 heavy")).has("weight = 2").notes(5, "the last words of weight");
 }
@@ -89,9 +97,7 @@ fn schedulers_become_weights_spares_or_affinity() {
     with("lb_algo sh").has("affinity = \"client\"");
     with("lb_algo mh\nmh-port").lacks("affinity");
     with("persistence_timeout").has("affinity = \"client\"").notes(3, "360 s");
-    with("persistence_timeout 0\npersistence_granularity 255.0.0.0")
-        .lacks("affinity")
-        .notes(4, "persistence is off");
+    accepted("-A -t 192.0.2.1:80 -M 255.0.0.0").lacks("affinity").notes(1, "persistence is off");
 }
 
 #[test]
@@ -106,7 +112,7 @@ fn weights_fit_the_configuration() {
 #[test]
 fn groups_expand_to_a_service_per_address() {
     let group = "virtual_server_group g {\n192.0.2.1-2 80\n192.0.2.255-192.0.3.0 81\n192.0.2.8/31\n2001:db8::9-a 80\n\
-                 fwmark 7\n10.0.0.0/8 80\n}\nvirtual_server group g {\nlb_kind TUN\nreal_server 10.0.1.21 {\n}\n}";
+                 fwmark 7\n10.0.0.0/8 80\n}\nvirtual_server group g {\nprotocol TCP\nlb_kind TUN\nreal_server 10.0.1.21 {\n}\n}";
     let imported = accepted(group);
     let expected = "192.0.2.1-80 192.0.2.2-80 192.0.2.255-81 192.0.3.0-81 192.0.2.8-all 192.0.2.9-all \
                     2001_db8__9-80 2001_db8__a-80";

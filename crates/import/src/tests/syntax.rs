@@ -29,7 +29,7 @@ fn missing_closing_brace_loses_no_backend() {
     for index in (0..lines.len()).filter(|index| lines[*index].trim() == "}") {
         let imported = accepted([&lines[..index], &lines[index + 1..]].concat().join("\n"));
         assert_eq!(imported.backends(), ["10.0.1.21", "10.0.1.22"], "line {}", index + 1);
-        assert!(imported.notes.iter().any(|note| note.contains("added the closing brace")));
+        assert!(imported.notes.iter().any(|note| note.message.contains("added the closing brace")));
     }
 }
 
@@ -39,7 +39,7 @@ fn other_slips_are_forgiven() {
         .has("method = \"l2\"")
         .has("weight = 4")
         .notes(1, "added the opening brace")
-        .notes(2, "may ignore this spelling")
+        .notes(2, "misread this spelling")
         .notes(7, "no block is open");
 }
 

@@ -7,7 +7,8 @@ use crate::{Directory, phalanx, show, text};
 
 const KEEPALIVED: &str = "virtual_server 198.51.100.1 80 {
     lb_kind TUN
-    quorum 2
+    quorum_down /bin/page
+    protocol TCP
     real_server 203.0.113.21 80 {
     }
 }
@@ -25,7 +26,7 @@ fn output_passes_check_and_notes_go_to_stderr() {
     let imported = import();
     let notes = text(&imported.stderr);
     assert!(imported.status.success(), "{notes}");
-    assert!(notes.contains(&format!("{}:3: left out: quorum", show(&input))), "{notes}");
+    assert!(notes.contains(&format!("{}:3: left out: quorum_down", show(&input))), "{notes}");
     assert!(notes.contains("warning: 1 service is left out"), "{notes}");
     fs::write(&output, imported.stdout).expect("write");
     let checked = phalanx(&["check", show(&output)]);

@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(value("ExecStart="), [format!("{PROGRAM} run")]);
         let configuration =
             FILES.iter().find(|(source, ..)| *source == "packaging/phalanx.toml").expect("it").1;
-        assert_eq!(value("ExecReload=")[0], format!("{PROGRAM} check {configuration}"));
+        assert_eq!(value("ExecReload=")[0], format!("{PROGRAM} check --config {configuration}"));
         // `phalanx run` must read the installed file by default.
         let command = Cli::command();
         let run = command.find_subcommand("run").expect("a command");

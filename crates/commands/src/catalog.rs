@@ -6,6 +6,7 @@ mod edit;
 mod export;
 mod service;
 
+pub use apply::format_of;
 pub(crate) use apply::{Apply, apply};
 pub(crate) use backend::{BackendCommand, backend};
 pub(crate) use edit::EXIT_STATUS;

@@ -23,6 +23,7 @@ mod text;
 mod wait;
 mod wait_for_exit;
 
+pub use catalog::format_of;
 pub use cluster_support::refusal_for_old_members;
 pub use connection::{Connection, Daemon};
 

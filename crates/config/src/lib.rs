@@ -158,9 +158,9 @@ impl Config {
         Self::load_for(path, Purpose::Start)
     }
 
-    /// Like [`Self::load`], but also accepts the file on a host that cannot be a member, with a warning.
-    pub fn check(path: &Path) -> Result<Self, Vec<ConfigError>> {
-        Self::load_for(path, Purpose::Check)
+    /// Like [`Self::load`] for the file's `text`, but also accepts it on a host that cannot be a member, with a warning.
+    pub fn check(path: &Path, text: &str) -> Result<Self, Vec<ConfigError>> {
+        from_toml::build(path, text, &System::default(), Purpose::Check)
     }
 
     /// Reads the file of this running configuration again. A derived address or interface that the host has lost keeps

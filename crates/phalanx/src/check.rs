@@ -18,6 +18,8 @@ use rustix::net::{AddressFamily, SocketType, socket};
 
 use crate::output::{print, print_error, report_invalid_file};
 
+mod services;
+
 /// The MTU between members, in bytes, that fits a client's 1,500-byte packet plus the hand-off headers.
 const HANDOFF_MTU: u32 = 1600;
 
@@ -32,15 +34,32 @@ pub enum Show {
     Json,
 }
 
+/// What a file may contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expected {
+    /// A member's configuration. A file that has only services has lost its other sections.
+    Config,
+    /// That, or only services, as `phalanx apply` takes them.
+    ConfigOrServices,
+}
+
 /// Returns the configuration if the admin API's certificate, key and tokens are valid.
 pub fn credentials(config: Config) -> Result<Config, Vec<ConfigError>> {
     Credentials::of(&config.admin)?;
     Ok(config)
 }
 
-/// Checks a configuration file. The exit status is 0 if it is valid and 2 if not.
-pub fn check(file: &Path, show: Show) -> ExitCode {
-    let config = match Config::check(file).and_then(credentials) {
+/// Checks a file. The exit status is 0 if it is valid and 2 if not.
+pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
+    // The file may be a pipe, which can be read only once.
+    let text = match phalanx_config::read_text(file) {
+        Ok(text) => text,
+        Err(error) => return report_invalid_file(file, &[error]),
+    };
+    if expected == Expected::ConfigOrServices && services::is_only_services(&text) {
+        return services::check(file, &text, show);
+    }
+    let config = match Config::check(file, &text).and_then(credentials) {
         Ok(config) => config,
         Err(errors) => return report_invalid_file(file, &errors),
     };

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::check::Show;
+use crate::check::{Expected, Show};
 #[cfg(feature = "lab")]
 use crate::lab;
 use crate::messages::causes;
@@ -53,7 +53,7 @@ pub enum Command {
     },
     /// Validate a configuration file, and print its errors with line numbers, then its warnings.
     Check {
-        /// The configuration file, as an alternative to --config.
+        /// The configuration file, as an alternative to --config. It may also have only services, as `phalanx apply` takes them.
         #[arg(value_name = "FILE", conflicts_with = "config")]
         file: Option<PathBuf>,
         /// The configuration file.
@@ -72,7 +72,7 @@ pub enum Command {
     Init(crate::init::InitArgs),
     /// Convert keepalived.conf or the output of ipvsadm-save to a configuration.
     ///
-    /// Prints the configuration to stdout, and to stderr a note for each setting that it changed or left out. The members start
+    /// Prints the configuration to stdout, and to stderr notes on what behaves differently, then a summary of the rest. The members start
     /// without advertising their VIPs. If the cluster's key file does not exist, it is created.
     ///
     /// Exit status: 0 if a configuration was printed, 2 if the input was refused.
@@ -114,7 +114,8 @@ pub fn main() -> ExitCode {
         Command::Run { config, bpf_object } => run(&config, bpf_object),
         Command::Detach { config, pin_dir } => detach::command(&config, pin_dir),
         Command::Check { file, config, show, json } => check::check(
-            &file.unwrap_or(config),
+            file.as_deref().unwrap_or(&config),
+            if file.is_some() { Expected::ConfigOrServices } else { Expected::Config },
             match (show, json) {
                 (false, _) => Show::No,
                 (true, false) => Show::Toml,

@@ -1,5 +1,6 @@
 //! Tests the binary's output and exit status as an operator sees them. Needs neither root nor a network.
 
+mod check_services;
 mod daemon_commands;
 mod import_command;
 mod surface;

@@ -68,7 +68,7 @@ fn read(file: &Path, is_stdin: bool) -> Result<String, ConfigError> {
 }
 
 /// Recognises JSON by a beginning that no TOML document has: an object, an array of objects, or a comment in C style.
-fn format_of(text: &str) -> DocumentFormat {
+pub fn format_of(text: &str) -> DocumentFormat {
     let mut characters = text.chars().filter(|character| !character.is_whitespace());
     match (characters.next(), characters.next()) {
         (Some('{'), _) | (Some('['), Some('{' | ']')) | (Some('/'), Some('/' | '*')) => DocumentFormat::Json,

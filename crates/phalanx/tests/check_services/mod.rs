@@ -1,0 +1,66 @@
+//! `phalanx check` with a file that has only services.
+
+use std::io::Write as _;
+use std::process::{Command, Output, Stdio};
+
+use crate::text;
+
+const WEB: &str = r#"[[service]]
+name = "web"
+address = "198.51.100.1"
+port = 80
+method = "l2"
+backend = [{ address = "203.0.113.21" }]
+"#;
+
+/// Runs `phalanx check OPTIONS /dev/stdin` on a pipe, which it can read only once.
+fn check(options: &[&str], content: &str) -> Output {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_phalanx"))
+        .arg("check")
+        .args(options)
+        .arg("/dev/stdin")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("run");
+    child.stdin.take().expect("a pipe").write_all(content.as_bytes()).expect("write");
+    child.wait_with_output().expect("wait")
+}
+
+#[track_caller]
+fn assert_rejected(output: &Output, words: &str) {
+    assert!(output.status.code() == Some(2) && text(&output.stderr).contains(words), "{output:?}");
+}
+
+#[test]
+fn services_are_accepted_as_toml_and_json() {
+    let shown = [&["--show"][..], &["--show", "--json"]].map(|options| text(&check(options, WEB).stdout));
+    assert!(shown[1].starts_with('{'), "{shown:?}");
+    for content in [WEB, &shown[0], &shown[1]] {
+        let output = check(&[], content);
+        assert!(output.status.success() && text(&output.stdout).contains("OK: 1 service "), "{output:?}");
+    }
+}
+
+#[test]
+fn errors_and_warnings_have_their_file_and_line() {
+    assert_rejected(&check(&[], &WEB.replace("80", "99999")), "/dev/stdin:4: service.port");
+    assert_rejected(&check(&[], &WEB.replace("\"web\"", "\"web")), "/dev/stdin: 1 error");
+    let warned = check(&[], &format!("{WEB}all_down = \"refuse\"\n"));
+    assert!(warned.status.success() && text(&warned.stdout).contains("/dev/stdin:7: warning"), "{warned:?}");
+}
+
+#[test]
+fn script_check_is_rejected_as_by_apply() {
+    let script = format!("{WEB}health = {{ kind = \"script\", command = [\"/bin/true\"] }}\n");
+    assert_rejected(&check(&[], &script), "/dev/stdin:7: ");
+}
+
+#[test]
+fn incomplete_configuration_is_still_rejected() {
+    assert_rejected(&check(&["--config"], WEB), "[member]");
+    assert_rejected(&check(&[], ""), "error");
+    // The error names a line, so the text has reached the configuration's reader.
+    assert_rejected(&check(&[], &format!("{WEB}[member]\nwieght = 1\n")), "/dev/stdin:8: member.wieght");
+}

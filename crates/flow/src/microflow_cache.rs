@@ -24,6 +24,28 @@ pub const WORDS_PER_LINE: usize = 8;
 #[repr(C, align(64))]
 pub struct Line(pub [u64; WORDS_PER_LINE]);
 
+/// Access to the words of a [`Line`]. In the kernel other CPUs change them at any time, which rules out a reference.
+pub trait LineWords {
+    /// Reads a word. `index` is below [`WORDS_PER_LINE`].
+    fn get(&self, index: usize) -> u64;
+    /// Writes a word. `index` is below [`WORDS_PER_LINE`].
+    fn set(&mut self, index: usize, word: u64);
+}
+
+impl LineWords for Line {
+    #[inline(always)]
+    fn get(&self, index: usize) -> u64 {
+        self.0.get(index).copied().unwrap_or(0)
+    }
+
+    #[inline(always)]
+    fn set(&mut self, index: usize, word: u64) {
+        if let Some(place) = self.0.get_mut(index) {
+            *place = word;
+        }
+    }
+}
+
 /// The bit offsets of the fields in a microflow cache entry, which is one word.
 const BACKEND_SHIFT: u32 = 6;
 const CACHED_SHIFT: u32 = 21;
@@ -77,9 +99,10 @@ impl MicroflowKey {
 
     /// Looks the connection up in `line`.
     #[inline(always)]
-    pub fn find(self, line: &Line) -> MicroflowEntry {
+    pub fn find(self, line: &impl LineWords) -> MicroflowEntry {
         let mut found = 0;
-        for word in line.0 {
+        for index in 0..WORDS_PER_LINE {
+            let word = line.get(index);
             if self.is_in(word) {
                 found = word;
                 break;
@@ -91,20 +114,21 @@ impl MicroflowKey {
     /// Stores the connection's backend with the current time. Does nothing if all words of the line are in use by other
     /// connections.
     #[inline(always)]
-    pub fn insert(self, line: &mut Line, to: MicroflowEntry) {
+    pub fn insert(self, line: &mut impl LineWords, to: MicroflowEntry) {
         if to.backend.0 >= MAX_BACKENDS {
             return;
         }
         let new = self.0 | (to.backend.0 as u64) << BACKEND_SHIFT | (to.is_from_cache as u64) << CACHED_SHIFT;
-        for word in &mut line.0 {
-            if self.is_in(*word) {
-                *word = new;
+        for index in 0..WORDS_PER_LINE {
+            if self.is_in(line.get(index)) {
+                line.set(index, new);
                 return;
             }
         }
-        for word in &mut line.0 {
-            if !self.is_fresh(*word) || *word == 0 {
-                *word = new;
+        for index in 0..WORDS_PER_LINE {
+            let word = line.get(index);
+            if !self.is_fresh(word) || word == 0 {
+                line.set(index, new);
                 return;
             }
         }
@@ -112,10 +136,10 @@ impl MicroflowKey {
 
     /// Removes the connection from `line`.
     #[inline(always)]
-    pub fn remove(self, line: &mut Line) {
-        for word in &mut line.0 {
-            if self.is_in(*word) {
-                *word = 0;
+    pub fn remove(self, line: &mut impl LineWords) {
+        for index in 0..WORDS_PER_LINE {
+            if self.is_in(line.get(index)) {
+                line.set(index, 0);
             }
         }
     }

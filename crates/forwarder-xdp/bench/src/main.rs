@@ -117,12 +117,6 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
     true
 }
 
-#[inline(always)]
-fn config() -> Option<&'static mut Config> {
-    // SAFETY: one benchmark runs at a time, on one CPU.
-    CONFIG.get_ptr_mut(0).map(|config| unsafe { &mut *config })
-}
-
 /// The offset of the client's address in a plain frame, in a hand-off and in a NAT reply.
 const ADDRESS: usize = 26;
 const ADDRESS_INSIDE: usize = 94;
@@ -135,7 +129,10 @@ fn restored<const W: usize>(
     address_at: usize,
     rest: impl FnOnce(&XdpContext, &Config) -> u32,
 ) -> u32 {
-    let Some(config) = config() else { return XDP_ABORTED };
+    // SAFETY: one benchmark runs at a time, on one CPU, and takes only this reference.
+    let Some(config) = CONFIG.get_ptr_mut(0).map(|config| unsafe { &mut *config }) else {
+        return XDP_ABORTED;
+    };
     if restore::<W>(ctx, config, address_at) { rest(ctx, config) } else { XDP_ABORTED }
 }
 

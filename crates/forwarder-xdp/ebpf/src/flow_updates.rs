@@ -19,7 +19,8 @@ use crate::stages::{counters, header, line};
 /// `what` to 1 if it took effect, or else to 0.
 #[xdp]
 pub fn phalanx_apply(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(&plans)) = (counters(), ACTIVE.get(0)) else { return 0 };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(&plans)) = (unsafe { (counters(), ACTIVE.get(0)) }) else { return 0 };
     let Some(header) = header(plans & 1) else { return 0 };
     let mut frame = XdpFrame { ctx: &ctx };
     let mut at = 0usize;
@@ -117,7 +118,7 @@ fn merge(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
 #[inline(always)]
 fn invalidate_microflow(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey) {
     let hash = flow_hash(FlowSeed(header.seed), key);
-    if let Some(line) = line(hash, header) {
+    if let Some(line) = &mut line(hash, header) {
         MicroflowKey::new(hash, plans, coarse_ms(counters)).remove(line);
     }
 }

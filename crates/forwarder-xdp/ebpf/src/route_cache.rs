@@ -9,13 +9,13 @@
 use core::arch::asm;
 
 use phalanx_flow::encap::LinkHeader;
-use phalanx_flow::microflow_cache::{Line, MicroflowEntry, MicroflowKey};
+use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey};
 use phalanx_flow::{BackendIndex, FlowSeed, flow_hash};
 
 use crate::abi::{Header, Hop, mix};
 use crate::flow_keys::of_words;
 use crate::maps::NEXT_HOPS;
-use crate::stages::line;
+use crate::stages::{SharedLine, line};
 
 /// The number of entries in `NEXT_HOPS`. A next hop that collides with another one is not cached.
 pub(crate) const ENTRIES: u32 = 1 << 13;
@@ -84,7 +84,7 @@ impl Route {
 
 /// The place of one client's route in the cache, at one moment.
 pub(crate) struct Place {
-    line: &'static mut Line,
+    line: SharedLine,
     key: MicroflowKey,
 }
 
@@ -108,7 +108,7 @@ impl Place {
     #[inline(always)]
     pub(crate) fn get(&self) -> Option<Route> {
         // The index of a miss is out of range.
-        NEXT_HOPS.get(self.key.find(self.line).backend.0).map(|entry| entry.route)
+        NEXT_HOPS.get(self.key.find(&self.line).backend.0).map(|entry| entry.route)
     }
 
     /// Caches the route if there is room. Returns true if the caller should report its next hop as in use.
@@ -140,7 +140,8 @@ impl Place {
             }
             is_due
         };
-        self.key.insert(self.line, MicroflowEntry { backend: BackendIndex(index), is_from_cache: false });
+        self.key
+            .insert(&mut self.line, MicroflowEntry { backend: BackendIndex(index), is_from_cache: false });
         is_due
     }
 }

@@ -10,12 +10,13 @@ mod syn_fast_path;
 mod write_flow_record;
 
 use core::arch::asm;
+use core::ptr::NonNull;
 
 use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::BackendIndex;
 use phalanx_flow::decide::Outcome;
-use phalanx_flow::microflow_cache::{Line, line_of};
+use phalanx_flow::microflow_cache::{LineWords, WORDS_PER_LINE, line_of};
 
 use crate::abi::{CpuCounters, DROP_REASONS, Header, OUTCOME_COUNTERS};
 use crate::backend_stats::{BackendStats, NO_ROW, Pair, bucket_of};
@@ -26,15 +27,24 @@ use crate::services::identifying_port;
 /// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
 const NO_WAKEUP: u64 = 1;
 
+/// Returns this CPU's counters.
+///
+/// # Safety
+/// No earlier result may be in use. A program that calls this once meets that, because the map is per-CPU, a program runs
+/// to completion on one CPU, and a successful tail call never returns.
 #[inline(always)]
-pub(crate) fn counters() -> Option<&'static mut CpuCounters> {
-    // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
+pub(crate) unsafe fn counters<'a>() -> Option<&'a mut CpuCounters> {
+    // SAFETY: the pointer comes from a map lookup, and the caller guarantees that the reference is the only one.
     COUNTERS.get_ptr_mut(0).map(|counters| unsafe { &mut *counters })
 }
 
+/// Returns this CPU's per-packet state.
+///
+/// # Safety
+/// No earlier result may be in use, as for [`counters`].
 #[inline(always)]
-fn work() -> Option<&'static mut Work> {
-    // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
+unsafe fn work<'a>() -> Option<&'a mut Work> {
+    // SAFETY: the pointer comes from a map lookup, and the caller guarantees that the reference is the only one.
     WORK.get_ptr_mut(0).map(|work| unsafe { &mut *work })
 }
 
@@ -43,21 +53,38 @@ pub(crate) fn header(plan: u32) -> Option<&'static Header> {
     HEADERS.get(plan)
 }
 
+/// A line of the microflow cache. Other CPUs read and write whole words, each of which is a self-contained entry.
+pub(crate) struct SharedLine(NonNull<u64>);
+
+impl LineWords for SharedLine {
+    #[inline(always)]
+    fn get(&self, index: usize) -> u64 {
+        // SAFETY: the pointer is that of a line in a map, and the index stays within it.
+        unsafe { self.0.add(index % WORDS_PER_LINE).read_volatile() }
+    }
+
+    #[inline(always)]
+    fn set(&mut self, index: usize, word: u64) {
+        // SAFETY: the pointer is that of a line in a map, and the index stays within it.
+        unsafe { self.0.add(index % WORDS_PER_LINE).write_volatile(word) }
+    }
+}
+
 /// Returns the microflow cache line for a flow hash.
 #[inline(always)]
-pub(crate) fn line(hash: u64, header: &Header) -> Option<&'static mut Line> {
-    // SAFETY: other CPUs read and write whole words, each of which is a self-contained entry.
-    INDEX.get_ptr_mut(line_of(hash, header.microflow_bits)).map(|line| unsafe { &mut *line })
+pub(crate) fn line(hash: u64, header: &Header) -> Option<SharedLine> {
+    INDEX
+        .get_ptr_mut(line_of(hash, header.microflow_bits))
+        .and_then(NonNull::new)
+        .map(|line| SharedLine(line.cast()))
 }
 
 /// Tail-calls another stage. Returns only if the call fails.
 #[inline(always)]
-fn tail_call(ctx: &XdpContext, stage: u32) -> u32 {
+fn tail_call(ctx: &XdpContext, counters: &mut CpuCounters, stage: u32) -> u32 {
     // SAFETY: the context comes from the kernel.
     unsafe { STAGES.tail_call(ctx, stage) };
-    if let Some(counters) = counters() {
-        counters.faults = counters.faults.wrapping_add(1);
-    }
+    counters.faults = counters.faults.wrapping_add(1);
     XDP_DROP
 }
 
@@ -90,14 +117,26 @@ fn count_hit(counters: &mut CpuCounters, is_from_cache: bool) {
     *counter = counter.wrapping_add(1);
 }
 
+/// This CPU's counters for one backend of one service.
+struct Stats(NonNull<BackendStats>);
+
+impl Stats {
+    #[inline(always)]
+    fn count_packet(&self, bytes: u16) {
+        // SAFETY: the pointer is that of a value in a per-CPU map, and no reference to it outlives a method.
+        unsafe { (*self.0.as_ptr()).count(bytes) }
+    }
+
+    #[inline(always)]
+    fn count_connection(&self) {
+        // SAFETY: the pointer is that of a value in a per-CPU map, and no reference to it outlives a method.
+        unsafe { (*self.0.as_ptr()).connections = (*self.0.as_ptr()).connections.wrapping_add(1) }
+    }
+}
+
 /// Returns the counters for a backend of the service in the flow key `words`.
 #[inline(always)]
-fn stats(
-    header: &Header,
-    plan: u32,
-    words: [u64; 5],
-    backend: BackendIndex,
-) -> Option<&'static mut BackendStats> {
+fn stats(header: &Header, plan: u32, words: [u64; 5], backend: BackendIndex) -> Option<Stats> {
     let [_, _, first, second, tail] = words;
     let rest = (tail >> 16) as u32 & !0xffff | u32::from(identifying_port(header, plan, words));
     let starts = STARTS.get(plan)?;
@@ -108,8 +147,7 @@ fn stats(
     } else {
         TALLIES.get_ptr_mut(start.wrapping_add(backend.0))
     };
-    // SAFETY: both maps are per-CPU, and an XDP program runs to completion on one CPU.
-    stats.map(|stats| unsafe { &mut *stats })
+    stats.and_then(NonNull::new).map(Stats)
 }
 
 /// Returns the counters in `PAIRS`, which a pair's first packet creates.

@@ -5,6 +5,7 @@
 
 use core::arch::asm;
 use core::cell::UnsafeCell;
+use core::ptr::NonNull;
 
 use phalanx_flow::syn_flood::{SharedWord, period_of};
 
@@ -47,24 +48,25 @@ impl SharedWord for Word {
 }
 
 /// This CPU's part of the guard.
-pub(crate) struct Guard(&'static mut CpuSyns);
+pub(crate) struct Guard(NonNull<CpuSyns>);
 
 impl Guard {
     #[inline(always)]
     pub(crate) fn of_this_cpu() -> Option<Self> {
-        // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
-        CPU_SYNS.get_ptr_mut(0).map(|syns| Self(unsafe { &mut *syns }))
+        CPU_SYNS.get_ptr_mut(0).and_then(NonNull::new).map(Self)
     }
 
     #[inline(always)]
     pub(crate) fn is_active(&self, now_ms: u64) -> bool {
-        period_of(now_ms) < self.0.active_until
+        // SAFETY: the pointer is that of a value in a per-CPU map, and no reference to it outlives a method.
+        period_of(now_ms) < unsafe { (*self.0.as_ptr()).active_until }
     }
 
     /// Counts a SYN that starts a connection.
     #[inline(always)]
     pub(crate) fn count(&mut self, now_ms: u64) {
-        let (syns, period) = (&mut *self.0, period_of(now_ms));
+        // SAFETY: the pointer is that of a value in a per-CPU map, and no reference to it outlives a method.
+        let (syns, period) = (unsafe { self.0.as_mut() }, period_of(now_ms));
         // SYNs of an earlier period must not count towards this one.
         if syns.period != period {
             (syns.period, syns.pending) = (period, 0);
@@ -81,6 +83,7 @@ impl Guard {
     /// Counts a SYN that is forwarded without a record.
     #[inline(always)]
     pub(crate) fn count_unrecorded(&mut self) {
-        self.0.unrecorded = self.0.unrecorded.wrapping_add(1);
+        // SAFETY: the pointer is that of a value in a per-CPU map, and no reference to it outlives a method.
+        unsafe { (*self.0.as_ptr()).unrecorded = (*self.0.as_ptr()).unrecorded.wrapping_add(1) }
     }
 }

@@ -21,20 +21,21 @@ use crate::syn_flood_guard::Guard;
 #[xdp]
 #[inline(always)]
 pub fn phalanx_gather(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
     work.lookups = Lookups::new();
     work.now_ms = coarse_ms(counters);
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     if gather(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view) {
-        return tail_call(&ctx, stage::RESOLVE);
+        return tail_call(&ctx, counters, stage::RESOLVE);
     }
     if header.flags & HAS_NAT_REPLIES != 0
         && matches!(work.decision.verdict, Verdict::Pass)
         && work.arrival.hops == 0
     {
         work.is_foreign = 1;
-        return tail_call(&ctx, stage::NAT_REPLY);
+        return tail_call(&ctx, counters, stage::NAT_REPLY);
     }
     finish(&ctx, counters, work)
 }
@@ -43,7 +44,8 @@ pub fn phalanx_gather(ctx: XdpContext) -> u32 {
 #[xdp]
 #[inline(always)]
 pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     resolve(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view);
@@ -75,7 +77,7 @@ fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 
     if needs_recording(&work.decision, &work.lookups) {
         // Erasing takes a lock even if the cache lacks the flow, as it does for nearly every SYN.
         work.decision.erase_cache &= work.lookups.found_in.get() != FoundIn::Nowhere;
-        return tail_call(ctx, stage::RECORD);
+        return tail_call(ctx, counters, stage::RECORD);
     }
     execute(ctx, counters, work)
 }
@@ -96,21 +98,21 @@ fn needs_recording(decision: &Decision, lookups: &Lookups) -> bool {
 #[inline(always)]
 pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     match work.decision.verdict {
-        Verdict::Forward(_) => tail_call(ctx, stage::FORWARD),
-        Verdict::HandOff(_) => tail_call(ctx, stage::HAND_OFF),
-        Verdict::EchoReply if work.bare == 0 => tail_call(ctx, stage::REPLY),
+        Verdict::Forward(_) => tail_call(ctx, counters, stage::FORWARD),
+        Verdict::HandOff(_) => tail_call(ctx, counters, stage::HAND_OFF),
+        Verdict::EchoReply if work.bare == 0 => tail_call(ctx, counters, stage::REPLY),
         Verdict::EchoReply => {
             work.why = punt::ECHO;
-            tail_call(ctx, stage::PUNT)
+            tail_call(ctx, counters, stage::PUNT)
         }
         // Resets are rare and short-lived, so user space builds them.
         Verdict::Reset => {
             work.why = punt::RESET;
-            tail_call(ctx, stage::PUNT)
+            tail_call(ctx, counters, stage::PUNT)
         }
         Verdict::Hold => {
             work.why = punt::HOLD;
-            tail_call(ctx, stage::PUNT)
+            tail_call(ctx, counters, stage::PUNT)
         }
         Verdict::Pass if work.arrival.hops == 0 => XDP_PASS,
         // The sender of the hand-off has a service that this member's configuration lacks.

@@ -22,7 +22,8 @@ use crate::services::is_service_address;
 /// The attached program, which includes the IPv4 fast path.
 #[xdp]
 pub fn phalanx(ctx: XdpContext) -> u32 {
-    let Some(counters) = counters() else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let Some(counters) = (unsafe { counters() }) else { return XDP_DROP };
     // Without a forwarding plan, all packets go to the network stack.
     let Some(&plans) = ACTIVE.get(0) else { return XDP_PASS };
     let Some(header) = header(plans & 1) else { return XDP_PASS };
@@ -35,8 +36,9 @@ pub fn phalanx(ctx: XdpContext) -> u32 {
     }
     match parse_plain::<_, 4>(&frame) {
         Some(packet) => fast_path(&ctx, counters, header, plans, packet),
-        None => match start_work(plans) {
-            Some(_) => tail_call(&ctx, stage::V6),
+        // SAFETY: the program has taken no other reference.
+        None => match unsafe { start_work(plans) } {
+            Some(_) => tail_call(&ctx, counters, stage::V6),
             None => XDP_DROP,
         },
     }
@@ -45,7 +47,9 @@ pub fn phalanx(ctx: XdpContext) -> u32 {
 /// The IPv6 fast path. It is a separate program because both families together exceed the stack limit.
 #[xdp]
 pub fn phalanx_v6(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
+    // The reference to the per-packet state ends here, because the fast paths take their own.
     let plans = work.plans;
     let Some(header) = header(plans & 1) else { return XDP_DROP };
     if let Some(action) = nat_reply::fast_path::<6>(&ctx, counters, header, plans) {
@@ -53,14 +57,18 @@ pub fn phalanx_v6(ctx: XdpContext) -> u32 {
     }
     match parse_plain::<_, 6>(&XdpFrame { ctx: &ctx }) {
         Some(packet) => fast_path(&ctx, counters, header, plans, packet),
-        None => tail_call(&ctx, stage::PARSE),
+        None => tail_call(&ctx, counters, stage::PARSE),
     }
 }
 
 /// Initialises the per-packet state for a packet from the wire.
+///
+/// # Safety
+/// As for [`work`].
 #[inline(always)]
-pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
-    let work = work()?;
+pub(super) unsafe fn start_work<'a>(plans: u32) -> Option<&'a mut Work> {
+    // SAFETY: the caller guarantees it.
+    let work = unsafe { work() }?;
     work.plan = plans & 1;
     work.plans = plans;
     work.bare = 0;
@@ -90,9 +98,9 @@ fn fast_path(
 ) -> u32 {
     if matches!(packet.kind, PacketKind::TcpSyn) {
         return if packet.key.family == 4 {
-            tail_call(ctx, stage::SYN4)
+            tail_call(ctx, counters, stage::SYN4)
         } else {
-            tail_call(ctx, stage::SYN6)
+            tail_call(ctx, counters, stage::SYN6)
         };
     }
     let words = in_words(&packet.key);
@@ -137,7 +145,7 @@ fn fast_path(
                 }
                 count_hit(counters, found.is_from_cache);
                 if let Some(stats) = stats {
-                    stats.count(packet.l3_length);
+                    stats.count_packet(packet.l3_length);
                 }
                 return transmit(ctx, hop);
             }
@@ -149,16 +157,18 @@ fn fast_path(
             Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => {}
         }
     }
-    let Some(work) = start_work(plans) else { return XDP_DROP };
+    // SAFETY: a fast path holds no reference to the per-packet state.
+    let Some(work) = (unsafe { start_work(plans) }) else { return XDP_DROP };
     work.keep(packet, words);
     // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
-    if handed_off { tail_call(ctx, stage::OPEN) } else { tail_call(ctx, stage::GATHER) }
+    if handed_off { tail_call(ctx, counters, stage::OPEN) } else { tail_call(ctx, counters, stage::GATHER) }
 }
 
 /// Parses the packets that the fast path cannot parse.
 #[xdp]
 pub fn phalanx_parse(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let plan = work.plan;
     let Some(header) = header(plan) else { return XDP_DROP };
     let frame = XdpFrame { ctx: &ctx };
@@ -168,7 +178,11 @@ pub fn phalanx_parse(ctx: XdpContext) -> u32 {
             let handed_off = is_handed_off(&packet, words, header);
             work.keep(&packet, words);
             // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
-            if handed_off { tail_call(&ctx, stage::OPEN) } else { tail_call(&ctx, stage::GATHER) }
+            if handed_off {
+                tail_call(&ctx, counters, stage::OPEN)
+            } else {
+                tail_call(&ctx, counters, stage::GATHER)
+            }
         }
         Err(error) => {
             if error.family != 0 && is_service_address(&error.destination, plan) {

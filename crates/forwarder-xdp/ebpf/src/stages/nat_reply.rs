@@ -60,28 +60,30 @@ pub(super) fn fast_path<const FAMILY: u8>(
         count(counters, Outcome::NatReply);
         return Some(action);
     }
-    let Some(work) = start_work(plans) else { return Some(XDP_DROP) };
+    // SAFETY: a fast path holds no reference to the per-packet state.
+    let Some(work) = (unsafe { start_work(plans) }) else { return Some(XDP_DROP) };
     work.keep(packet, words);
     work.is_foreign = 0;
-    Some(tail_call(ctx, stage::NAT_REPLY))
+    Some(tail_call(ctx, counters, stage::NAT_REPLY))
 }
 
 /// Handles a packet that may be a reply.
 #[xdp]
 #[inline(always)]
 pub fn phalanx_nat(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
     let source = match classify(counters, work) {
         Class::Reply(source) => source,
-        Class::Other if work.is_foreign == 0 => return tail_call(&ctx, stage::PARSE),
+        Class::Other if work.is_foreign == 0 => return tail_call(&ctx, counters, stage::PARSE),
         Class::Other => {
             count(counters, Outcome::Passed);
             return XDP_PASS;
         }
         Class::EarlyFragment => {
             count(counters, Outcome::Held);
-            return punt(&ctx, work, punt::HOLD);
+            return punt(&ctx, counters, work, punt::HOLD);
         }
     };
     count(counters, Outcome::NatReply);
@@ -95,7 +97,7 @@ pub fn phalanx_nat(ctx: XdpContext) -> u32 {
     {
         return action;
     }
-    punt(&ctx, work, punt::NAT_REPLY)
+    punt(&ctx, counters, work, punt::NAT_REPLY)
 }
 
 /// What a packet from the wire is, as far as NAT is concerned.
@@ -234,9 +236,9 @@ fn send(
 }
 
 #[inline(always)]
-fn punt(ctx: &XdpContext, work: &mut Work, why: u8) -> u32 {
+fn punt(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work, why: u8) -> u32 {
     // After the fast path, the verdict is still that of an earlier packet.
     work.decision.verdict = phalanx_flow::Verdict::Pass;
     work.why = why;
-    tail_call(ctx, stage::PUNT)
+    tail_call(ctx, counters, stage::PUNT)
 }

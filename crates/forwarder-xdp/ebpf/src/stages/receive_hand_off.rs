@@ -19,7 +19,8 @@ use crate::packet_access::XdpFrame;
 #[xdp]
 #[inline(always)]
 pub fn phalanx_open(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
     let frame = XdpFrame { ctx: &ctx };
     let reason = match parse_hand_off(&frame, usize::from(work.packet.payload_offset()), header.cookies) {
@@ -60,7 +61,7 @@ fn decapsulate(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) ->
             counters.handoffs_in = counters.handoffs_in.wrapping_add(1);
             work.packet = packet;
             work.bare = 1;
-            return tail_call(ctx, stage::GATHER);
+            return tail_call(ctx, counters, stage::GATHER);
         }
         Err(DecapError::Parse(_)) => drops::MALFORMED,
         Err(DecapError::NoRoom | DecapError::Congestion) => drops::BAD_HANDOFF,
@@ -87,7 +88,7 @@ fn echo_in(
     if !flags.has(HandOffFlags::ECHO_REPLY) {
         // The offset is never zero, because at least an Ethernet header precedes the token.
         work.echo = inner as u32;
-        return tail_call(ctx, stage::REPLY);
+        return tail_call(ctx, counters, stage::REPLY);
     }
     if let Some(mut event) = EVENTS.reserve::<RawEvent>(0) {
         let ptr = event.as_mut_ptr();

@@ -18,7 +18,8 @@ use crate::packet_access::XdpFrame;
 /// Answers pings to a VIP and echoes from other members, through the ingress interface.
 #[xdp]
 pub fn phalanx_reply(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let mut frame = XdpFrame { ctx: &ctx };
     if work.echo == 0 {
         return match echo_reply(&mut frame, &work.packet, None) {
@@ -54,7 +55,8 @@ const TOKEN: Packet = Packet { l3_length: 8, ..Packet::bare(FlowKey::NONE, Packe
 /// Punts the packet to user space, together with the decision.
 #[xdp]
 pub fn phalanx_punt(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let frame = XdpFrame { ctx: &ctx };
     let length = frame.len();
     let given =

@@ -23,15 +23,16 @@ use crate::packet_access::{XdpFrame, load};
 /// Sends the packet to its backend.
 #[xdp]
 pub fn phalanx_forward(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Verdict::Forward(index) = work.decision.verdict else { return XDP_DROP };
     let Some(backend) = backend(work.plan, index) else { return drop(counters, drops::NO_NEXT_HOP) };
     let Some(header) = header(work.plan) else { return XDP_DROP };
-    let mut stats = stats(header, work.plan, in_map(&work.decision.key), index);
-    if let Some(stats) = &mut stats
+    let stats = stats(header, work.plan, in_map(&work.decision.key), index);
+    if let Some(stats) = &stats
         && work.decision.begins_connection(&work.packet)
     {
-        stats.connections = stats.connections.wrapping_add(1);
+        stats.count_connection();
     }
     let mut hop = backend.hop;
     let Some(method) = Method::from_u8(backend.method) else { return drop(counters, drops::NO_NEXT_HOP) };
@@ -41,13 +42,13 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     if is_unknown || !resolve_hop(&ctx, counters, backend.family, &backend.source, &backend.address, &mut hop)
     {
         work.why = punt::NO_NEXT_HOP;
-        return tail_call(&ctx, stage::PUNT);
+        return tail_call(&ctx, counters, stage::PUNT);
     }
     if method == Method::Nat
         && !is_translatable(&XdpFrame { ctx: &ctx }, &work.packet, in_map(&work.packet.key))
     {
         work.why = punt::NAT_REQUEST;
-        return tail_call(&ctx, stage::PUNT);
+        return tail_call(&ctx, counters, stage::PUNT);
     }
     let port = u16::from_be_bytes(backend.port_be);
     let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);
@@ -57,7 +58,7 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     if let Some(stats) = stats
         && wrapped.is_ok()
     {
-        stats.count(work.packet.l3_length);
+        stats.count_packet(work.packet.l3_length);
     }
     sent(&ctx, counters, work, &hop, wrapped)
 }
@@ -65,14 +66,15 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
 /// Hands the packet off to another member.
 #[xdp]
 pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
     let Verdict::HandOff(to) = work.decision.verdict else { return XDP_DROP };
     let Some(member) = member(work.plan, to.to) else { return drop(counters, drops::NO_NEXT_HOP) };
     let mut hop = member.hop;
     if !resolve_hop(&ctx, counters, member.family, &header.local_address, &member.address, &mut hop) {
         work.why = punt::NO_NEXT_HOP;
-        return tail_call(&ctx, stage::PUNT);
+        return tail_call(&ctx, counters, stage::PUNT);
     }
     let mut geneve = HandOffHeader::new(to.hops, to.meta, header.cookies[0])
         .with_wire_version(to.wire_version)
@@ -252,11 +254,11 @@ fn sent(
         Ok(()) => transmit(ctx, hop),
         Err(EncapError::TooBig { .. }) => {
             work.why = punt::TOO_BIG;
-            tail_call(ctx, stage::PUNT)
+            tail_call(ctx, counters, stage::PUNT)
         }
         Err(EncapError::TtlExpired) => {
             work.why = punt::TTL;
-            tail_call(ctx, stage::PUNT)
+            tail_call(ctx, counters, stage::PUNT)
         }
         Err(EncapError::NoRoom) => drop(counters, drops::TRANSMIT),
     }

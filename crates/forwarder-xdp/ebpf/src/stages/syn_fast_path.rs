@@ -37,7 +37,8 @@ pub fn phalanx_syn6(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
     // Nothing has been decided yet, so it does not matter if the forwarding plan has changed since the previous stage.
-    let (Some(counters), Some(&plans)) = (counters(), ACTIVE.get(0)) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(&plans)) = (unsafe { (counters(), ACTIVE.get(0)) }) else { return XDP_DROP };
     let Some(header) = header(plans & 1) else { return XDP_DROP };
     let Some(packet) = parse_plain::<_, FAMILY>(&XdpFrame { ctx }) else { return XDP_DROP };
     let words = in_words(&packet.key);
@@ -45,9 +46,10 @@ fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
     if let Some(returned) = record_and_send(ctx, counters, header, plans & 1, &packet, words) {
         return returned;
     }
-    let Some(work) = start_work(plans) else { return XDP_DROP };
+    // SAFETY: a fast path holds no reference to the per-packet state.
+    let Some(work) = (unsafe { start_work(plans) }) else { return XDP_DROP };
     work.keep(&packet, words);
-    tail_call(ctx, stage::GATHER)
+    tail_call(ctx, counters, stage::GATHER)
 }
 
 /// Forwards a new flow, and records it unless the SYN flood guard declines. Returns `None`, having changed nothing, if
@@ -103,8 +105,8 @@ fn record_and_send(
         return Some(drop(counters, drops::TRANSMIT));
     }
     if let Some(stats) = stats(header, plan, words, new.entry.backend) {
-        stats.count(packet.l3_length);
-        stats.connections = stats.connections.wrapping_add(1);
+        stats.count_packet(packet.l3_length);
+        stats.count_connection();
     }
     Some(transmit(ctx, hop))
 }

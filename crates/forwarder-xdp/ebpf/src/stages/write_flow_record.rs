@@ -26,7 +26,8 @@ const ANY: u64 = 0;
 #[xdp]
 #[inline(always)]
 pub fn phalanx_record(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
     record(counters, header, work);
     update_microflow_cache(counters, header, work);
@@ -99,7 +100,7 @@ pub(super) fn store_fragment_ports(counters: &mut CpuCounters, key: &FlowKey, po
 #[inline(always)]
 fn update_microflow_cache(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let decision = &work.decision;
-    let Some(line) = line(decision.hash, header) else { return };
+    let Some(line) = &mut line(decision.hash, header) else { return };
     let microflow_key = MicroflowKey::new(decision.hash, work.plans, coarse_ms(counters));
     match decision.verdict {
         Verdict::Forward(backend) if is_cacheable(&work.packet, &work.arrival, decision) => {

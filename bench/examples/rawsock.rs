@@ -338,6 +338,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             protocol: 17,
             affinity: None,
             allowed_sources: [].into(),
+            direct_clients: [].into(),
             slots: Arc::new(Slots::all(BackendIndex(0))),
             earlier: None,
             remapped: None,
@@ -359,8 +360,6 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
     };
     let forwarder = RawsockForwarder::start(&Config::new(vec!["in1".to_owned()], MEMBER), plan)?;
     forwarder.set_next_hops(NextHops {
-        sources: Vec::new(),
-        local_addresses: Vec::new(),
         members: vec![None],
         backends: vec![Some(NextHop {
             interface: path.egress,
@@ -368,6 +367,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             destination_mac: path.sink_mac,
             mtu: 1500,
         })],
+        ..NextHops::default()
     });
     forwarder.renew_lease(life);
     Ok(forwarder)

@@ -5,16 +5,19 @@ use std::net::IpAddr;
 use phalanx_flow::MemberId;
 use phalanx_membership::Digest;
 
+use crate::gateway_groups::Group;
 use crate::vip_offer::{Member, octets};
 
 /// Returns the one of `members` that answers for `address`. Each VIP has its own ranking, which spreads VIPs over the
-/// members.
+/// members. The addresses of a `group` share one, in which a member that can answer for more of them comes first.
 pub(crate) fn elect<'a>(
     address: IpAddr,
+    group: Option<&Group>,
     members: impl Iterator<Item = &'a Member> + Clone,
 ) -> Option<MemberId> {
     let eligible = members.filter(|member| member.eligible);
-    let rank = |member: &Member| (score(address, member.id), member.id.0);
+    let anchor = group.map_or(address, |group| group.anchor);
+    let rank = |member: &Member| (score(anchor, member.id), member.id.0);
     let is_old = |member: &Member| member.summary.is_none();
     // Version 0.2 elects by the exception lists. If it wins that election it answers, whatever the others conclude.
     // Otherwise it stays silent, and the others elect among themselves.
@@ -25,7 +28,10 @@ pub(crate) fn elect<'a>(
         }
     }
     let candidates = eligible.filter(|member| !is_old(member) && member.can_answer(address));
-    candidates.max_by_key(|member| (!member.is_drained(), rank(member))).map(|member| member.id)
+    let offered = |member: &Member| group.map(|group| group.offered_by(member.id));
+    candidates
+        .max_by_key(|member| (offered(member), !member.is_drained(), rank(member)))
+        .map(|member| member.id)
 }
 
 fn score(address: IpAddr, member: MemberId) -> u64 {
@@ -54,7 +60,7 @@ mod tests {
     }
 
     fn winners(members: &[Member]) -> Vec<Option<u32>> {
-        (0..VIPS).map(|number| elect(address(number), members.iter()).map(|id| id.0)).collect()
+        (0..VIPS).map(|number| elect(address(number), None, members.iter()).map(|id| id.0)).collect()
     }
 
     #[test]
@@ -81,7 +87,10 @@ mod tests {
             member(2, offer(2048, |number| number % 2 == 1)),
         ];
         for number in 0..2048 {
-            assert_eq!(elect(address(number), members.iter()), Some(MemberId(1 + u32::from(number % 2))));
+            assert_eq!(
+                elect(address(number), None, members.iter()),
+                Some(MemberId(1 + u32::from(number % 2)))
+            );
         }
     }
 

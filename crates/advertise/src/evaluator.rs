@@ -12,7 +12,8 @@ use phalanx_membership::Digest;
 use crate::advertisements::{Advertisement, Advertisements};
 use crate::announcer_election::elect;
 use crate::backend_monitor::Backends;
-use crate::vip_offer::{Member, Offer, VipOffer};
+use crate::gateway_groups::Groups;
+use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Reason, VipEvent, VipState, can_advertise};
 
 /// Everything that determines which VIPs this member advertises.
@@ -27,8 +28,7 @@ pub(crate) struct Inputs {
     pub(crate) answer_arp: bool,
     /// The VIPs, each with the [digest of its services](service_digests).
     pub(crate) services: BTreeMap<IpAddr, Digest>,
-    /// The floating gateways of NAT backends.
-    pub(crate) gateways: BTreeSet<IpAddr>,
+    pub(crate) gateways: Gateways,
     /// The gossiped digest of the services in `services` and their backends.
     pub(crate) backends_digest: Digest,
     /// The VIPs whose backends are not [`Backends::Up`].
@@ -46,7 +46,7 @@ pub(crate) struct Inputs {
 impl Inputs {
     /// Returns the VIPs with the digests of their services, followed by the gateways that are not VIPs too.
     fn addresses(&self) -> impl Iterator<Item = (IpAddr, Option<Digest>)> {
-        let gateways = self.gateways.iter().filter(|gateway| !self.services.contains_key(gateway));
+        let gateways = self.gateways.keys().filter(|gateway| !self.services.contains_key(gateway));
         let vips = self.services.iter().map(|(vip, services)| (*vip, Some(*services)));
         vips.chain(gateways.map(|gateway| (*gateway, None)))
     }
@@ -77,12 +77,18 @@ impl Evaluator {
     }
 
     pub(crate) fn evaluate(&mut self, inputs: &Inputs) -> Advertisements {
-        self.states
-            .retain(|address, _| inputs.services.contains_key(address) || inputs.gateways.contains(address));
+        self.states.retain(|address, _| {
+            inputs.services.contains_key(address) || inputs.gateways.contains_key(address)
+        });
         self.initial.retain(|address, _| inputs.services.contains_key(address));
         let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
-        let mut offer =
-            Offer { serial: self.offer.serial, drained: inputs.drained, vips: BTreeMap::new(), open };
+        let mut offer = Offer {
+            serial: self.offer.serial,
+            drained: inputs.drained,
+            vips: BTreeMap::new(),
+            open,
+            gateways: Some(inputs.gateways.clone()),
+        };
         let mut verdicts = Vec::with_capacity(inputs.services.len());
         for (address, services) in inputs.addresses() {
             let facts = self.advance(inputs, address, services);
@@ -98,7 +104,9 @@ impl Evaluator {
             self.offer = Arc::new(Offer { serial: offer.serial.saturating_add(1), ..offer });
         }
         let members: Vec<Member> = inputs.members.iter().map(|member| self.with_own_offer(member)).collect();
-        let combine = |(address, verdicts)| (address, self.combine(inputs, &members, address, verdicts));
+        let groups = Groups::new(&members);
+        let combine =
+            |(address, verdicts)| (address, self.combine(inputs, &members, &groups, address, verdicts));
         let vips = verdicts.into_iter().map(combine).collect();
         Advertisements { disabled: inputs.disabled, offer: Arc::clone(&self.offer), members, vips }
     }
@@ -159,6 +167,7 @@ impl Evaluator {
         &self,
         inputs: &Inputs,
         members: &[Member],
+        groups: &Groups,
         address: IpAddr,
         verdicts: Verdicts,
     ) -> Advertisement {
@@ -173,7 +182,7 @@ impl Evaluator {
         let is_new = self.states.get(&address) == Some(&VipState::New);
         let lacks_vip =
             |member: &Member| is_new && member.summary.is_none() && member.backends != inputs.backends_digest;
-        let elected = elect(address, heard.clone())
+        let elected = elect(address, groups.of(address), heard.clone())
             .filter(|id| !members.iter().any(|member| member.id == *id && lacks_vip(member)));
         let is_successor = |member: &&Member| member.id != self.local && member.eligible;
         let (answers, routes) = (elected == Some(self.local), route == Some(Ok(())));
@@ -183,7 +192,7 @@ impl Evaluator {
         let routed_by =
             members.iter().filter(|member| member.eligible && member.routes(address) == Some(true));
         Advertisement {
-            is_gateway: inputs.gateways.contains(&address),
+            is_gateway: inputs.gateways.contains_key(&address),
             l2,
             route,
             elected,
@@ -203,14 +212,20 @@ fn judge(inputs: &Inputs, address: IpAddr, facts: &Facts<'_>) -> Verdicts {
         refused.get(&address).map_or(Ok(()), |error| Err(Reason::RouteRefused(error.clone())))
     };
     [
-        (inputs.answer_arp || inputs.gateways.contains(&address)).then(l2),
+        (inputs.answer_arp || inputs.gateways.contains_key(&address)).then(l2),
         inputs.refused_routes.as_ref().filter(|_| inputs.services.contains_key(&address)).map(route),
     ]
 }
 
 /// Returns the floating gateways of the services' backends.
-pub(crate) fn gateways(services: &[ServiceSpec]) -> BTreeSet<IpAddr> {
-    services.iter().filter_map(|service| service.gateway).collect()
+pub(crate) fn gateways(services: &[ServiceSpec]) -> Gateways {
+    let mut gateways = Gateways::new();
+    for service in services {
+        if let Some(gateway) = service.gateway {
+            gateways.entry(gateway).or_default().insert(service.address);
+        }
+    }
+    gateways
 }
 
 /// Returns each VIP with a digest of its services' protocols and ports. Names and order do not affect it.

@@ -28,6 +28,7 @@ mod host_settings_check;
 mod member_adjacency;
 mod packets;
 mod protocol;
+mod reply_paths;
 mod responder;
 mod vip_interfaces;
 mod warnings;

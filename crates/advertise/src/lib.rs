@@ -11,6 +11,7 @@ mod announcer_election;
 mod backend_monitor;
 mod cluster_probe;
 mod evaluator;
+mod gateway_groups;
 mod l2_announcer;
 mod open_connections;
 mod routes;

@@ -11,7 +11,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferSummary};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,17 @@ pub struct Offer {
     pub(crate) vips: BTreeMap<IpAddr, VipOffer>,
     /// The services that take no new connections, but have open ones in the member's flow table.
     pub(crate) open: BTreeSet<ServiceKey>,
+    /// `None` for version 0.3, which elects a member for each address separately, and ignores this field.
+    #[serde(deserialize_with = "absent_as_none")]
+    pub(crate) gateways: Option<Gateways>,
+}
+
+/// The floating gateways of NAT backends, each with the VIPs of its services.
+pub(crate) type Gateways = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
+
+/// Reads a last field, which earlier versions do not send. Postcard reports its absence as an error.
+fn absent_as_none<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Gateways>, D::Error> {
+    Ok(Option::deserialize(deserializer).unwrap_or(None))
 }
 
 /// One VIP in an [`Offer`], the list of VIPs that a member can advertise.
@@ -179,6 +190,19 @@ pub(crate) mod tests {
             summary: Some(offer.summary()),
             offer: Some(Arc::new(offer)),
         }
+    }
+
+    #[test]
+    fn offers_of_version_0_3_and_of_this_one_are_mutually_readable() {
+        type Old = (u32, bool, BTreeMap<IpAddr, VipOffer>, BTreeSet<ServiceKey>);
+        let new = Offer { gateways: Some([(address(1), [address(0)].into())].into()), ..offer(2, |_| true) };
+        let bytes = postcard::to_stdvec(&new).unwrap();
+        assert_eq!(postcard::from_bytes(&bytes), Ok(new.clone()));
+        let old: Old = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(
+            postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()),
+            Ok(Offer { gateways: None, ..new })
+        );
     }
 
     #[test]

@@ -68,6 +68,11 @@ pub enum Link {
     },
     /// No interface is on the VIP's subnet.
     OffSubnet,
+    /// The address is a gateway on a working LAN, but this member cannot deliver its replies to the clients.
+    NoReplyPath {
+        /// The reason, as a clause.
+        why: String,
+    },
 }
 
 /// A way to advertise a VIP, with the facts that only it depends on.
@@ -100,6 +105,7 @@ pub(crate) enum Reason {
     Disabled,
     OffSubnet,
     LinkDown(String),
+    NoReplyPath(String),
     Awaits(MemberId),
     Backends(Backends),
     /// The kernel refused the VIP's route, with this error.
@@ -120,6 +126,7 @@ pub(crate) fn can_advertise(facts: &Facts<'_>, method: Method<'_>) -> Result<(),
     match method {
         Method::L2(Link::OffSubnet) => return Err(Reason::OffSubnet),
         Method::L2(Link::Down { interface }) => return Err(Reason::LinkDown(interface.clone())),
+        Method::L2(Link::NoReplyPath { why }) => return Err(Reason::NoReplyPath(why.clone())),
         Method::L2(Link::Up { .. }) | Method::Route => {}
     }
     match facts.state {
@@ -137,6 +144,7 @@ impl fmt::Display for Reason {
             Self::Disabled => f.write_str("member.advertise is false; set it to true and reload"),
             Self::OffSubnet => f.write_str("the address is in no subnet of forwarder.interfaces"),
             Self::LinkDown(interface) => write!(f, "interface {interface} is down or has no carrier"),
+            Self::NoReplyPath(why) => write!(f, "replies would not reach the clients, because {why}"),
             Self::Awaits(member) => write!(
                 f,
                 "the VIP is new, and member {member} does not have the same services yet; update its configuration \

@@ -82,6 +82,8 @@ pub struct Destinations {
     pub previous: BTreeSet<IpAddr>,
     /// Whether the forwarding plan translates the replies of any NAT backend.
     pub has_nat_replies: bool,
+    /// The VIPs whose backends are all NAT backends.
+    pub nat_vips: BTreeSet<IpAddr>,
 }
 
 /// An address whose next hop must be resolved.
@@ -427,6 +429,7 @@ impl Planner {
             vips: self.services().map(|service| service.address).collect(),
             previous: self.services().filter_map(|service| Some(service.previous?.ip())).collect(),
             has_nat_replies: !self.nat.table.is_empty(),
+            nat_vips: nat_replies::nat_vips(self.services()),
         }
     }
 }

@@ -7,9 +7,11 @@
 pub(crate) mod ingress;
 mod nat_replies;
 mod search;
+mod shared_vips;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use phalanx_forwarder::{NextHops, Plan};
 use phalanx_netlink::BpfInstruction;
 use phalanx_netlink::classic_bpf::{
     JEQ, JGE, JGT, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_MEM, LD_W_ABS, LD_W_IND, LDX_IMM,
@@ -75,6 +77,9 @@ pub(crate) struct Selection {
     pub(crate) peer_macs: Vec<[u8; 6]>,
     /// The replies of NAT backends.
     pub(crate) nat_replies: NatReplies,
+    /// The ports that the member handles on [shared VIPs](Plan::shared_vips), with their protocols, sorted. The kernel
+    /// keeps the other packets to those VIPs.
+    shared_ports: Vec<(SocketAddr, u8)>,
 }
 
 impl Selection {
@@ -82,7 +87,22 @@ impl Selection {
         let mut services: Vec<IpAddr> = services.into_iter().collect();
         services.sort();
         services.dedup();
-        Self { services, hand_off, peer_macs: Vec::new(), nat_replies: NatReplies::default() }
+        Self {
+            services,
+            hand_off,
+            peer_macs: Vec::new(),
+            nat_replies: NatReplies::default(),
+            shared_ports: Vec::new(),
+        }
+    }
+
+    /// Sets the NAT replies and the shared VIPs.
+    pub(crate) fn with_nat(self, plan: &Plan, next_hops: &NextHops) -> Self {
+        Self {
+            nat_replies: NatReplies::of(plan, next_hops),
+            shared_ports: shared_vips::ports(plan, next_hops),
+            ..self
+        }
     }
 
     /// Sets the MAC addresses of the members that use this host as a backend.
@@ -107,12 +127,17 @@ impl Selection {
     pub(crate) fn socket_program(&self) -> Vec<BpfInstruction> {
         let replies = (!self.nat_replies.backends.is_empty()).then(|| self.nat_replies.socket_test());
         let ranges = SOCKET_RANGES.map(|ranges| if replies.is_some() { ranges / 2 } else { ranges });
-        self.program(&self.services, ranges, replies, Verdicts { hit: ACCEPT, miss: IGNORE })
+        self.program(
+            &self.services,
+            ranges,
+            replies.into_iter().collect(),
+            Verdicts { hit: ACCEPT, miss: IGNORE },
+        )
     }
 
     /// The program for tc ingress, to be translated to eBPF. It may be too long for a classic filter.
     pub(crate) fn drop_program(&self) -> Vec<BpfInstruction> {
-        self.drop_program_of(&self.services, &self.nat_replies.backends)
+        self.drop_program_of(&self.whole_vips(), &self.shared_ports, &self.nat_replies.backends)
     }
 
     /// [`Self::drop_program`] for the frames from these MAC addresses only, of which there must be at least one.
@@ -124,24 +149,40 @@ impl Selection {
         program
     }
 
-    /// [`Self::drop_program`] as a chain of classic filters, each of which drops some of the VIPs or some of the NAT
-    /// replies. Any 32 VIPs fit one filter.
+    /// [`Self::drop_program`] as a chain of classic filters, each of which drops some of the VIPs, of the ports of shared
+    /// VIPs, or of the NAT replies. Any 32 VIPs fit one filter.
     pub(crate) fn drop_filters(&self) -> Vec<Vec<BpfInstruction>> {
         let limit = PART_INSTRUCTIONS + self.peer_macs.len() * PEER_INSTRUCTIONS;
-        let mut filters = split(&self.services, limit, |vips| self.drop_program_of(vips, &[]));
-        for family in
-            self.nat_replies.backends.chunk_by(|(one, _), (other, _)| one.is_ipv4() == other.is_ipv4())
-        {
+        let mut filters = split(&self.whole_vips(), limit, |vips| self.drop_program_of(vips, &[], &[]));
+        if !self.shared_ports.is_empty() {
+            filters.extend(split(&self.shared_ports, limit, |ports| self.drop_program_of(&[], ports, &[])));
+        }
+        for group in self.nat_replies.groups() {
             // Every filter repeats the exempt destinations, so leave room for backends however many there are.
-            let limit = limit.max(self.drop_program_of(&[], &family[..1]).len() + PART_INSTRUCTIONS / 4);
-            filters.extend(split(family, limit, |backends| self.drop_program_of(&[], backends)));
+            let limit = limit.max(self.drop_program_of(&[], &[], &group[..1]).len() + PART_INSTRUCTIONS / 4);
+            filters.extend(split(&group, limit, |backends| self.drop_program_of(&[], &[], backends)));
         }
         filters
     }
 
-    fn drop_program_of(&self, vips: &[IpAddr], backends: &[(SocketAddr, u8)]) -> Vec<BpfInstruction> {
+    /// The addresses of which the member handles all packets.
+    fn whole_vips(&self) -> Vec<IpAddr> {
+        let is_shared =
+            |vip: &IpAddr| self.shared_ports.binary_search_by_key(vip, |(port, _)| port.ip()).is_ok();
+        self.services.iter().copied().filter(|vip| !is_shared(vip)).collect()
+    }
+
+    fn drop_program_of(
+        &self,
+        vips: &[IpAddr],
+        ports: &[(SocketAddr, u8)],
+        backends: &[(SocketAddr, u8)],
+    ) -> Vec<BpfInstruction> {
+        let miss = if backends.is_empty() { TC_NEXT } else { CONTINUE };
+        let ports = (!ports.is_empty()).then(|| shared_vips::drop_test(ports, miss));
         let replies = (!backends.is_empty()).then(|| self.nat_replies.drop_test(backends));
-        self.program(vips, [EXACT; 2], replies, Verdicts { hit: TC_DROP, miss: TC_NEXT })
+        let tests = ports.into_iter().chain(replies).collect();
+        self.program(vips, [EXACT; 2], tests, Verdicts { hit: TC_DROP, miss: TC_NEXT })
     }
 
     /// Whether `program` is the drop filter of the member with this hand-off address. Releases 0.1 and 0.2 have the
@@ -152,12 +193,12 @@ impl Selection {
         program.windows(test.len()).any(|window| window.iter().map(operation).eq(test.iter().map(operation)))
     }
 
-    /// `replies` is the code that decides on packets to other addresses than the VIPs, if any are selected.
+    /// `tests` decide in turn on the packets to other addresses than `vips`. All but the last may [`CONTINUE`].
     fn program(
         &self,
         vips: &[IpAddr],
         ranges: [usize; 2],
-        replies: Option<Vec<BpfInstruction>>,
+        tests: Vec<Vec<BpfInstruction>>,
         verdicts: Verdicts,
     ) -> Vec<BpfInstruction> {
         // Ignore frames for other MAC addresses. A switch floods frames for unknown destinations, and virtual and
@@ -169,12 +210,9 @@ impl Selection {
         ];
         program.extend(own_address(self.hand_off, verdicts));
         program.extend(from_peer_macs(&self.peer_macs, verdicts.miss));
-        if let Some(replies) = replies {
-            program.extend(continuing(to_vips(vips, ranges, Verdicts { miss: CONTINUE, ..verdicts })));
-            program.extend(replies);
-        } else {
-            program.extend(to_vips(vips, ranges, verdicts));
-        }
+        let miss = if tests.is_empty() { verdicts.miss } else { CONTINUE };
+        program.extend(continuing(to_vips(vips, ranges, Verdicts { miss, ..verdicts })));
+        program.extend(tests.into_iter().flat_map(continuing));
         program
     }
 }

@@ -1,7 +1,7 @@
 //! A forwarder on `AF_PACKET` sockets. It runs on any Linux with raw sockets.
 //!
 //! The sockets receive frames before tc ingress, where a filter drops exactly the frames that the member handles.
-//! Either the member or the kernel therefore handles each frame (`filter::nat_replies` has the one exception). After a SIGKILL the filter stays in place,
+//! Either the member or the kernel therefore handles each frame (`filter::nat_replies` and `filter::shared_vips` have exceptions for fragments). After a SIGKILL the filter stays in place,
 //! because the kernel must not handle these packets even while no member runs. The next start takes it over.
 //!
 //! Invariant: this crate only moves bytes. [`phalanx_forwarder::rewrite`] and the engine determine what happens to a
@@ -33,11 +33,11 @@ use phalanx_forwarder::{
 use phalanx_netlink::{FrameSender, RoutedSender};
 
 pub use error::StartError;
+use filter::Selection;
 use filter::ingress::Ingress;
 pub use filter::ingress::{
     cancel_drop_after_leaving, detach, drop_after_leaving, drop_senders_after_leaving,
 };
-use filter::{NatReplies, Selection};
 use interfaces::Interfaces;
 use worker::{Worker, WorkerState};
 
@@ -271,14 +271,17 @@ impl Forwarder for RawsockForwarder {
     }
 
     fn set_next_hops(&self, next_hops: NextHops) {
-        let has_other_addresses = self.engine.next_hops().local_addresses != next_hops.local_addresses;
+        let before = self.engine.next_hops();
+        let is_same_for_filters = before.local_addresses == next_hops.local_addresses
+            && before.client_subnets == next_hops.client_subnets
+            && before.shared_vips == next_hops.shared_vips;
         self.engine.set_next_hops(next_hops);
-        if !has_other_addresses {
+        if is_same_for_filters {
             return;
         }
         let mut reception = lock(&self.reception);
-        let nat_replies = NatReplies::of(&self.engine.plan().plan, &self.engine.next_hops());
-        let selection = Selection { nat_replies, ..reception.selection.clone() };
+        let selection =
+            reception.selection.clone().with_nat(&self.engine.plan().plan, &self.engine.next_hops());
         if let Err(error) = reception.select(selection) {
             tracing::error!(%error, "cannot update the filters for NAT replies; health checks from a new address of this host will fail");
         }
@@ -340,7 +343,7 @@ impl Forwarder for RawsockForwarder {
 fn select(plan: &Plan, next_hops: &NextHops, data_address: IpAddr) -> Result<Selection, InstallError> {
     ForwarderKind::Rawsock.check_limits(plan.services.iter().map(|service| service.address))?;
     let selection = Selection::new(plan.addresses(), (data_address, plan.handoff.port));
-    Ok(Selection { nat_replies: NatReplies::of(plan, next_hops), ..selection })
+    Ok(selection.with_nat(plan, next_hops))
 }
 
 /// Opens the UDP socket of the hand-off port. It receives the fragmented hand-offs that the kernel reassembles, and

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  ring of each interface ──► blocks ──► 64 frames a batch: rewrite::process ──► Transmit ──► sendmmsg
-//!  UDP socket of the hand-off port ──► hand-offs that the kernel reassembled ──►┘         └─► raw sockets: ICMP, NAT replies
+//!  UDP socket of the hand-off port ──► hand-offs that the kernel reassembled ──►┘         └─► RoutedSender: ICMP, NAT replies
 //! ```
 
 use std::io;
@@ -100,7 +100,7 @@ impl Worker {
                 for _ in 0..8 {
                     let Some(mut block) = ring.next_block() else { break };
                     idle = false;
-                    let output = Output { transmit: &mut transmit, clients: &self.clients };
+                    let output = Output { transmit: &mut transmit, clients: &mut self.clients };
                     process_block(&shared.engine, &mut block, *interface, &mut scratch, output);
                     transmit.flush();
                     // Check after each block, so that a long backlog is not mistaken for a pause.
@@ -114,7 +114,7 @@ impl Worker {
                 for _ in 0..BATCH {
                     let Ok((length, from)) = socket.recv_from(&mut datagram[HEADROOM..]) else { break };
                     idle = false;
-                    let mut output = Output { transmit: &mut transmit, clients: &self.clients };
+                    let mut output = Output { transmit: &mut transmit, clients: &mut self.clients };
                     if let Some(mut frame) = FrameBuf::new(&mut datagram, HEADROOM, length) {
                         let batch = shared.engine.batch();
                         rewrite::process_datagram(&batch, &mut scratch, &mut frame, from.ip(), &mut output);
@@ -208,7 +208,7 @@ fn process_block(
 /// The [`Sink`] of one thread.
 struct Output<'a> {
     transmit: &'a mut Transmit,
-    clients: &'a RoutedSender,
+    clients: &'a mut RoutedSender,
 }
 
 impl Sink for Output<'_> {
@@ -227,7 +227,7 @@ impl Sink for Output<'_> {
     }
 
     fn path_mtu(&mut self, ip_packet: &[u8]) -> io::Result<u16> {
-        RoutedSender::path_mtu(ip_packet)
+        self.clients.path_mtu(ip_packet)
     }
 
     fn pass(&mut self) {

@@ -5,13 +5,13 @@ use std::io;
 
 use phalanx_flow::Method;
 use phalanx_flow::key::octets;
-use phalanx_forwarder::{NatReply, NextHops, Plan, SlowInterface};
+use phalanx_forwarder::{NatReply, NextHops, Plan, PlanService, ServiceKey, SlowInterface};
 
-use crate::abi::{FRONT_REPLY_ENTRIES, FrontReply, Prefix, ReplySource, front_reply_index};
+use crate::abi::{FRONT_REPLY_ENTRIES, FrontReply, Prefix, ReplySource, exempt, front_reply_index};
 use crate::interfaces::Interfaces;
 use crate::maps::Maps;
 use crate::mirror::{ArrayMirror, TrieMirror};
-use crate::prefixes::{host, words};
+use crate::prefixes::{host, network, words};
 
 /// What each of the two forwarding plans has in `NAT_REPLIES`, `FRONT_REPLIES` and `OWN_ADDRESSES`.
 #[derive(Debug, Default)]
@@ -30,8 +30,8 @@ impl NatReplies {
         })
     }
 
-    /// Writes the tables of the forwarding plan `next`. With `keep_addresses`, the active plan's own addresses stay,
-    /// because a restarted daemon may not have read the host's yet.
+    /// Writes the tables of the forwarding plan `next`. With `keep_addresses`, the active plan's own addresses and shared
+    /// VIPs stay until a restarted daemon has read the host's.
     pub(crate) fn write(
         &mut self,
         maps: &Maps,
@@ -41,6 +41,10 @@ impl NatReplies {
         keep_addresses: bool,
     ) -> io::Result<()> {
         let index = next as usize;
+        let with_direct_clients =
+            || (0..).zip(&plan.services).filter(|(_, service)| !service.direct_clients.is_empty());
+        let marked: BTreeSet<ServiceKey> = with_direct_clients().map(|(_, service)| service.key()).collect();
+        let source = |reply: &NatReply| source(reply, marked.contains(&reply.service));
         let entries = plan.nat_replies.iter().flat_map(|reply| {
             let address = Prefix { length: Prefix::WHOLE, ..host(next, reply.backend.ip()) };
             let port_be = reply.backend.port().to_be_bytes();
@@ -56,14 +60,20 @@ impl NatReplies {
         }
         let mut own: HashMap<Prefix, u32> =
             plan.cluster_addresses(next_hops).map(|address| (host(next, address), 1)).collect();
-        if keep_addresses {
-            own.extend(
-                self.own_addresses.0[index ^ 1].keys().map(|key| (Prefix { plan: next as u8, ..*key }, 1)),
-            );
+        let shared = plan.shared_vips(next_hops).into_iter();
+        own.extend(shared.map(|vip| (Prefix { protocol: exempt::SHARED_VIP, ..host(next, vip) }, 1)));
+        for (service, PlanService { direct_clients, .. }) in with_direct_clients() {
+            let key = |clients| Prefix { protocol: exempt::DIRECT_CLIENT, service, ..network(next, clients) };
+            own.extend(direct_clients.iter().map(|clients| (key(clients), 1)));
+        }
+        if keep_addresses && next_hops.local_addresses.is_empty() {
+            let kept =
+                self.own_addresses.0[index ^ 1].keys().filter(|key| key.protocol != exempt::DIRECT_CLIENT);
+            own.extend(kept.map(|key| (Prefix { plan: next as u8, ..*key }, 1)));
         }
         self.own_addresses.0[index].write(&maps.own_addresses, &own)?;
         let key_of = |position| next * FRONT_REPLY_ENTRIES + position;
-        self.front[index].write(&maps.front_replies, key_of, front(&plan.nat_replies))
+        self.front[index].write(&maps.front_replies, key_of, front(&plan.nat_replies, source))
     }
 }
 
@@ -86,12 +96,17 @@ pub(crate) fn slow_interfaces(plan: &Plan, next_hops: &NextHops, links: &Interfa
     slow.collect()
 }
 
-fn source(reply: &NatReply) -> ReplySource {
+fn source(reply: &NatReply, has_direct_clients: bool) -> ReplySource {
     let (address, family) = octets(reply.service.address);
-    ReplySource { address, port_be: reply.service.port.to_be_bytes(), family, reserved: 0 }
+    ReplySource {
+        address,
+        port_be: reply.service.port.to_be_bytes(),
+        family,
+        has_direct_clients: has_direct_clients.into(),
+    }
 }
 
-fn front(replies: &[NatReply]) -> Vec<FrontReply> {
+fn front(replies: &[NatReply], source: impl Fn(&NatReply) -> ReplySource) -> Vec<FrontReply> {
     let mut front = vec![FrontReply::default(); FRONT_REPLY_ENTRIES as usize];
     for reply in replies {
         let (address, source) = (words(reply.backend.ip()), source(reply));

@@ -9,7 +9,7 @@ use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Offload, Sink};
 use phalanx_netlink::{FrameSender, RoutedSender};
 
-/// Sends frames through a packet socket, and packets for clients through the kernel's routing.
+/// Sends frames through a packet socket, and packets for clients by the host's routes.
 pub(crate) struct Sender {
     frames: Arc<FrameSender>,
     engine: Arc<Engine>,
@@ -39,7 +39,7 @@ impl Sink for Sender {
     }
 
     fn path_mtu(&mut self, packet: &[u8]) -> io::Result<u16> {
-        RoutedSender::path_mtu(packet)
+        self.routed.path_mtu(packet)
     }
 
     fn pass(&mut self) {}

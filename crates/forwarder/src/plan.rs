@@ -3,6 +3,7 @@
 mod backend_ranking;
 mod backend_slots;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,10 +65,26 @@ impl Plan {
         self.services.iter().map(|service| service.address).chain(self.gateways.iter().copied())
     }
 
-    /// The addresses of this host and of the members. A packet to one of them is never a NAT reply, so that health
-    /// checks reach a backend's own address and port. An address may appear repeatedly.
+    /// The addresses of this host and of the members, except those in [`NextHops::client_subnets`]. A packet to one of
+    /// them is never a NAT reply, so that health checks reach a backend's own address and port. An address may appear
+    /// repeatedly.
     pub fn cluster_addresses(&self, next_hops: &NextHops) -> impl Iterator<Item = IpAddr> {
-        self.members.iter().map(|member| member.address).chain(next_hops.local_addresses.iter().copied())
+        let all =
+            self.members.iter().map(|member| member.address).chain(next_hops.local_addresses.iter().copied());
+        all.filter(|address| !next_hops.client_subnets.iter().any(|subnet| subnet.contains(address)))
+    }
+
+    /// The *shared* VIPs. Their packets belong to the host's kernel, except for pings and those of a service.
+    ///
+    /// [`NextHops::shared_vips`] may stem from an earlier plan, so only what a NAT VIP of this plan can be is kept.
+    pub fn shared_vips(&self, next_hops: &NextHops) -> BTreeSet<IpAddr> {
+        let vips = self.services.iter().map(|service| service.address);
+        let mut shared: BTreeSet<IpAddr> =
+            vips.filter(|vip| !self.nat_replies.is_empty() && next_hops.shared_vips.contains(vip)).collect();
+        for service in self.services.iter().filter(|service| service.port != service.last_port) {
+            shared.remove(&service.address);
+        }
+        shared
     }
 }
 
@@ -136,6 +153,8 @@ pub struct PlanService {
     pub affinity: Option<u8>,
     /// The clients that may use the service. An empty list allows all.
     pub allowed_sources: Arc<[IpNet]>,
+    /// The hosts to which the packets of the service's NAT backends are not translated.
+    pub direct_clients: Arc<[IpNet]>,
     /// The hashed backend of each hash slot.
     pub slots: Arc<Slots>,
     /// The hash slots by which a lost member picked backends: `slots` when that member was last reachable, if it has
@@ -217,6 +236,11 @@ pub struct NextHops {
     pub sources: Vec<Option<IpAddr>>,
     /// The addresses of this host. See [`Plan::cluster_addresses`].
     pub local_addresses: Vec<IpAddr>,
+    /// This host's subnets from which it does not connect to NAT backends. A member's address in one of them is a client
+    /// like any other.
+    pub client_subnets: Vec<IpNet>,
+    /// The VIPs whose other ports the host is ready to receive. See [`Plan::shared_vips`].
+    pub shared_vips: BTreeSet<IpAddr>,
 }
 
 impl NextHops {

@@ -5,7 +5,7 @@
 //!                      │                                                     ├─► member: hand-off header
 //!                      └─► echo: reply, or notify the daemon                 ├─► ping: reply in place
 //!                                                                            └─► early fragment: queue
-//!  a NAT backend's reply ─► translate ─► the kernel routes it to the client
+//!  a NAT backend's reply ─► translate ─► by the host's routes to the client
 //!  larger than the path MTU ─► fragment if allowed, or else send the client an ICMP error
 //!  merged, or partial checksum ─► l2 and NAT forward it as it is; tunnels segment it and finish its checksums first
 //! ```
@@ -96,7 +96,7 @@ pub trait Sink {
     /// Sends an Ethernet frame whose memory is valid only during the call.
     fn copy(&mut self, interface: u32, frame: &[u8]);
 
-    /// Sends an IP packet through the kernel's routing: a NAT reply, or a locally generated error or reply. Fails with
+    /// Sends an IP packet by the host's routes, past netfilter: a NAT reply, or a locally generated error or reply. Fails with
     /// `EMSGSIZE` if the packet exceeds [`Self::path_mtu`].
     fn to_client(&mut self, ip_packet: &[u8]) -> io::Result<()>;
 
@@ -312,6 +312,11 @@ impl<S: Sink> Processor<'_, '_, S> {
     ) {
         if arrival.hops == 0 && self.batch.is_from_nat_backend(&packet.key) {
             return self.receive_from_nat_backend(frame, packet, link, offload);
+        }
+        if arrival.hops == 0 && self.batch.is_shared_vip(&packet.key.destination) && self.is_for_host(packet)
+        {
+            self.batch.count(Outcome::Passed);
+            return self.sink.pass();
         }
         let mut decision = Decision::PASS;
         self.batch.decide_into(&mut decision, packet, arrival);

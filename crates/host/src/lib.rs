@@ -9,6 +9,7 @@ mod next_hops;
 pub mod path_mtu;
 mod path_mtu_icmp_listener;
 pub mod pool_blackhole;
+pub mod shared_vips;
 pub mod tc_ingress_monitor;
 
 pub use interfaces::InterfaceDriver;

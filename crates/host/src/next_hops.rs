@@ -4,6 +4,7 @@
 //! This runs on a dedicated thread because netlink requests are synchronous. It sleeps until the plan or the kernel's
 //! tables change.
 
+mod client_subnets;
 mod local_backend;
 mod nat_host_check;
 mod obstacle;
@@ -22,6 +23,7 @@ use phalanx_control::Destinations;
 use phalanx_forwarder::Forwarder;
 use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
 
+use self::client_subnets::ClientSubnets;
 use self::local_backend::LocalBackend;
 use self::nat_host_check::NatHostCheck;
 pub use self::nat_host_check::nat_obstacles;
@@ -29,6 +31,7 @@ use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
 use crate::path_mtu::cache::PathMtus;
+use crate::shared_vips::SharedVips;
 use phalanx_status::Notices;
 
 /// The interval at which neighbours are checked for due probes.
@@ -93,14 +96,17 @@ impl NextHopDriver {
         let resolved = Arc::<Mutex<Destinations>>::default();
         let published = Arc::<Mutex<Published>>::default();
         let stop = Arc::<AtomicBool>::default();
-        let netlink = Netlink::open().context("cannot open a netlink socket for routes and neighbours")?;
         let monitor = Monitor::open().context("cannot subscribe to route and neighbour events")?;
         let waker = monitor.waker();
+        let open_netlink =
+            || Netlink::open().context("cannot open a netlink socket for routes and neighbours");
         let task = Task {
             monitor,
             local_backend: LocalBackend::start(config, waker.clone(), notices.clone())?,
             nat_host_check: NatHostCheck::new(config.forwarder.interfaces.clone()),
-            resolver: Resolver::new(netlink, Arc::clone(&path_mtus)),
+            resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)),
+            client_subnets: ClientSubnets::new(open_netlink()?),
+            shared_vips: SharedVips::new(open_netlink()?, config.forwarder.interfaces.clone()),
             path_mtus,
             forwarder,
             notices,
@@ -162,6 +168,8 @@ struct Task {
     resolver: Resolver,
     local_backend: LocalBackend,
     nat_host_check: NatHostCheck,
+    client_subnets: ClientSubnets,
+    shared_vips: SharedVips,
     path_mtus: Arc<PathMtus>,
     forwarder: Arc<dyn Forwarder>,
     notices: Notices,
@@ -200,6 +208,7 @@ impl Task {
             }
             if let Some(wanted) = self.new_destinations(&destinations) {
                 self.resolver.read_new(&wanted, now);
+                self.update_nat(&wanted);
                 destinations = wanted;
                 is_new = true;
             }
@@ -209,6 +218,7 @@ impl Task {
             }
             if is_stale && now >= earliest {
                 self.resolver.read(&destinations, now);
+                self.update_nat(&destinations);
                 let took = now.elapsed();
                 (earliest, latest) = (now + took * PAUSE, now + REFRESH.max(took * IDLE_PAUSE));
                 (is_stale, is_new) = (false, true);
@@ -216,6 +226,8 @@ impl Task {
             if is_new {
                 let mut hops = self.resolver.resolve(&destinations, now);
                 self.local_backend.use_second_macs(&destinations, &mut hops.next_hops);
+                hops.next_hops.client_subnets = self.client_subnets.current().to_vec();
+                hops.next_hops.shared_vips = self.shared_vips.current().clone();
                 *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
                 self.forwarder.set_next_hops(hops.next_hops);
                 report_unreachable(&self.notices, &mut topics, &hops.unreachable, hops.reachable);
@@ -228,6 +240,11 @@ impl Task {
                 };
             }
         }
+    }
+
+    fn update_nat(&mut self, destinations: &Destinations) {
+        self.client_subnets.update(destinations);
+        self.shared_vips.update(&destinations.nat_vips, &self.notices);
     }
 
     fn new_destinations(&self, known: &Destinations) -> Option<Destinations> {

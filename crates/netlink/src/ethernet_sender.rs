@@ -4,9 +4,11 @@
 //! interfaces that have none.
 
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+
+use crate::Mac;
 
 /// Length of an Ethernet header.
 const HEADER: usize = 14;
@@ -30,9 +32,25 @@ impl FrameSender {
         else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
+        self.send_to(interface, Mac([a, b, c, d, e, f]), u16::from_be_bytes([t, u]), packet)
+    }
+
+    /// Sends an IPv4 or IPv6 packet to a neighbour without blocking.
+    pub(crate) fn send_ip(&self, interface: u32, neighbour: Mac, packet: &[u8]) -> io::Result<()> {
+        let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
+        self.send_to(
+            interface,
+            neighbour,
+            if is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16,
+            packet,
+        )
+    }
+
+    fn send_to(&self, interface: u32, neighbour: Mac, ethertype: u16, packet: &[u8]) -> io::Result<()> {
+        let Mac([a, b, c, d, e, f]) = neighbour;
         let address = libc::sockaddr_ll {
             sll_family: libc::AF_PACKET as u16,
-            sll_protocol: u16::from_ne_bytes([t, u]),
+            sll_protocol: ethertype.to_be(),
             sll_ifindex: interface.cast_signed(),
             sll_hatype: 0,
             sll_pkttype: 0,
@@ -51,5 +69,11 @@ impl FrameSender {
             )
         };
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+}
+
+impl AsFd for FrameSender {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }

@@ -44,7 +44,7 @@ pub use nic_offloads::{has_gro, has_lro, merge_received, prepare_xdp_peer, switc
 pub use packet_socket::{EthernetSocket, capture_ipv4};
 pub use route::{Family, Hop, Lookup, MAIN_TABLE, NextHop, Route, RouteKind, STATIC};
 pub use routed_sender::RoutedSender;
-pub use routing_rule::{BlackholeRule, Rule, RuleTag};
+pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use socket::Netlink;
 pub use stacked_interfaces::{nics, stack};
 pub use tc::{BpfFilter, BpfInstruction, Filter};

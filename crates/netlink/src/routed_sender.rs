@@ -1,157 +1,118 @@
-//! Sends complete IP packets through the kernel's routing table.
+//! Sends complete IP packets by the host's routes and neighbours, but past netfilter.
 //!
-//! The packets take the output path, as the host's own do. They therefore need no IP forwarding and pass no reverse
-//! path filter, and the kernel resolves the neighbour of an on-link destination.
+//! ```text
+//!  packet ─► route lookup, cached ─┬─► neighbour known ─► packet socket
+//!                                  ├─► neighbour unknown ─► resolver thread ─► packet socket
+//!                                  └─► for this host ─► raw IP socket
+//! ```
+//! The packets need no IP forwarding, and pass no reverse path filter. Connection tracking never sees them, so no NAT
+//! rule of the host can change them.
 
-use std::io::{self, IoSlice};
-use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
+mod output_path;
+mod resolver;
 
-use socket2::{Domain, MsgHdr, Protocol, SockAddr, Socket, Type};
+use std::collections::HashMap;
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
-/// The size of the send buffer. Packets that wait for a neighbour count against it, up to `unres_qlen_bytes` (208 kB)
-/// for each, so it is large enough that many dead neighbours do not block the other destinations.
-const SEND_BUFFER_BYTES: libc::c_int = 32 << 20;
+use self::output_path::{OutputPath, addresses};
+use self::resolver::{Neighbour, Resolver};
+use crate::{Lookup, Netlink, RouteKind};
 
-/// Replaces an identification of 0 in IPv4 fragments. The kernel would give each of them a different one (raw(7)).
-const NONZERO_IDENTIFICATION: [u8; 2] = [0x80, 0];
+/// How long a route is cached. The kernel reports neither a learned path MTU nor a redirect, so routes must expire.
+const ROUTE_LIFETIME: Duration = Duration::from_secs(1);
+/// The most cached routes. Further destinations cost a lookup for each packet.
+const MAX_ROUTES: usize = 1 << 16;
 
-/// Raw sockets for the address families that the host supports. Sending never blocks.
+/// Sends the packets of one thread. It never waits for the network, or for the kernel's RTNL lock.
 #[derive(Debug)]
 pub struct RoutedSender {
-    v4: Option<Socket>,
-    v6: Option<Socket>,
+    netlink: Netlink,
+    output_path: OutputPath,
+    resolver: Resolver,
+    /// By source and destination. An error is the kernel's `errno`.
+    routes: HashMap<(IpAddr, IpAddr), Result<Path, i32>>,
+    routes_expire: Instant,
+}
+
+/// The way by which a packet leaves.
+#[derive(Clone, Copy, Debug)]
+enum Path {
+    Link {
+        neighbour: Neighbour,
+        mtu: u16,
+    },
+    /// Only the kernel's output path can deliver the packet.
+    Kernel,
 }
 
 impl RoutedSender {
-    /// Opens the sockets in the calling thread's network namespace.
+    /// Opens the sockets, and starts the resolver thread, in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
-        let open = |domain| match raw_socket(domain) {
-            Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => Ok(None),
-            opened => opened.map(Some),
-        };
-        let sender = Self { v4: open(Domain::IPV4)?, v6: open(Domain::IPV6)? };
-        for socket in sender.v4.iter().chain(&sender.v6) {
-            socket.set_nonblocking(true)?;
-            // Exceeding the system's limit needs CAP_NET_ADMIN in the initial user namespace.
-            if set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, SEND_BUFFER_BYTES).is_err() {
-                set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUF, SEND_BUFFER_BYTES)?;
-            }
-        }
-        Ok(sender)
+        Ok(Self {
+            netlink: Netlink::open().map_err(io::Error::other)?,
+            output_path: OutputPath::open()?,
+            resolver: Resolver::start()?,
+            routes: HashMap::new(),
+            routes_expire: Instant::now(),
+        })
     }
 
     /// Sends a packet, whose source need not be an address of this host. Routing rules see that source.
     ///
-    /// Fails with `EMSGSIZE` if the packet exceeds [`Self::path_mtu`] and the kernel has not fragmented it.
-    pub fn send(&self, packet: &[u8]) -> io::Result<()> {
-        let (source, destination) = addresses(packet)?;
-        let socket = if source.is_ipv4() { &self.v4 } else { &self.v6 };
-        let socket = socket.as_ref().ok_or_else(|| io::Error::from_raw_os_error(libc::ENETUNREACH))?;
-        let is_fragment = source.is_ipv4() && u16::from_be_bytes([packet[6], packet[7]]) & 0x3fff != 0;
-        let parts = if is_fragment && packet[4..6] == [0, 0] {
-            [&packet[..4], &NONZERO_IDENTIFICATION[..], &packet[6..]]
-        } else {
-            [packet, &[][..], &[][..]]
-        };
-        let (parts, control) = (parts.map(IoSlice::new), PacketInfo::new(source));
-        let destination = SockAddr::from(SocketAddr::new(destination, 0));
-        let message =
-            MsgHdr::new().with_addr(&destination).with_buffers(&parts).with_control(control.bytes());
-        socket.sendmsg(&message, 0).map(drop)
-    }
-
-    /// The MTU of the route that a packet takes in the calling thread's network namespace. Nothing is sent.
-    pub fn path_mtu(packet: &[u8]) -> io::Result<u16> {
-        let (source, destination) = addresses(packet)?;
-        let (domain, level, name) = match source {
-            IpAddr::V4(_) => (Domain::IPV4, libc::SOL_IP, libc::IP_MTU),
-            IpAddr::V6(_) => (Domain::IPV6, libc::SOL_IPV6, libc::IPV6_MTU),
-        };
-        let socket = raw_socket(domain)?;
-        socket.bind(&SocketAddr::new(source, 0).into())?;
-        socket.connect(&SocketAddr::new(destination, 0).into())?;
-        let mut mtu: libc::c_int = 0;
-        let mut length = size_of_val(&mtu) as libc::socklen_t;
-        // SAFETY: the pointer and length are those of `mtu`.
-        if unsafe {
-            libc::getsockopt(socket.as_raw_fd(), level, name, (&raw mut mtu).cast(), &raw mut length)
-        } != 0
-        {
-            return Err(io::Error::last_os_error());
+    /// Fails with `EMSGSIZE` if the packet exceeds [`Self::path_mtu`] and has not been fragmented.
+    pub fn send(&mut self, packet: &[u8]) -> io::Result<()> {
+        let now = Instant::now();
+        match self.path(now, packet)? {
+            Path::Link { mtu, .. } if packet.len() > mtu.into() => {
+                Err(io::Error::from_raw_os_error(libc::EMSGSIZE))
+            }
+            Path::Link { neighbour, .. } => self.resolver.send(now, neighbour, packet),
+            Path::Kernel => self.output_path.send(packet),
         }
-        Ok(u16::try_from(mtu).unwrap_or(u16::MAX))
     }
-}
 
-/// A socket whose packets include their IP header (raw(7)), and may have any source.
-fn raw_socket(domain: Domain) -> io::Result<Socket> {
-    let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
-    // For IPv4, `IP_FREEBIND` would allow the `bind` in `path_mtu`, but not the `connect`.
-    if domain == Domain::IPV4 {
-        socket.set_ip_transparent_v4(true)?
-    } else {
-        socket.set_freebind_v6(true)?
+    /// The MTU of the route that a packet takes. Nothing is sent.
+    pub fn path_mtu(&mut self, packet: &[u8]) -> io::Result<u16> {
+        match self.path(Instant::now(), packet)? {
+            Path::Link { mtu, .. } => Ok(mtu),
+            Path::Kernel => OutputPath::path_mtu(packet),
+        }
     }
-    Ok(socket)
-}
 
-fn set_option(socket: &Socket, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    let length = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the pointer and length are those of `value`.
-    let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), length) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// The source and destination of an IP packet.
-fn addresses(packet: &[u8]) -> io::Result<(IpAddr, IpAddr)> {
-    fn pair<const N: usize>(bytes: Option<&[u8]>) -> Option<(IpAddr, IpAddr)>
-    where
-        IpAddr: From<[u8; N]>,
-    {
-        let (source, rest) = bytes?.split_first_chunk::<N>()?;
-        Some(((*source).into(), (*rest.first_chunk::<N>()?).into()))
-    }
-    let found = match packet.first().map(|first| first >> 4) {
-        Some(4) => pair::<4>(packet.get(12..)),
-        Some(6) => pair::<16>(packet.get(8..)),
-        _ => None,
-    };
-    found.ok_or_else(|| io::ErrorKind::InvalidInput.into())
-}
-
-/// The control message `IP_PKTINFO` or `IPV6_PKTINFO`, which sets the source of the route lookup.
-#[repr(C)]
-struct PacketInfo {
-    header: libc::cmsghdr,
-    /// An `in_pktinfo` or an `in6_pktinfo`, and padding.
-    data: [u8; 24],
-}
-
-impl PacketInfo {
-    fn new(source: IpAddr) -> Self {
-        // SAFETY: all zeros is a valid `cmsghdr`.
-        let mut info = Self { header: unsafe { std::mem::zeroed() }, data: [0; 24] };
-        let (level, kind, length) = match source {
-            IpAddr::V4(source) => {
-                let at = std::mem::offset_of!(libc::in_pktinfo, ipi_spec_dst);
-                info.data[at..at + 4].copy_from_slice(&source.octets());
-                (libc::SOL_IP, libc::IP_PKTINFO, size_of::<libc::in_pktinfo>())
+    fn path(&mut self, now: Instant, packet: &[u8]) -> io::Result<Path> {
+        if now >= self.routes_expire {
+            self.routes.clear();
+            self.routes_expire = now + ROUTE_LIFETIME;
+            self.resolver.refresh_rules();
+        }
+        let key = addresses(packet)?;
+        let path = self.routes.get(&key).copied().unwrap_or_else(|| {
+            let path = self.look_up(key);
+            if self.routes.len() < MAX_ROUTES {
+                self.routes.insert(key, path);
             }
-            IpAddr::V6(source) => {
-                info.data[..16].copy_from_slice(&source.octets());
-                (libc::SOL_IPV6, libc::IPV6_PKTINFO, size_of::<libc::in6_pktinfo>())
-            }
-        };
-        (info.header.cmsg_level, info.header.cmsg_type) = (level, kind);
-        info.header.cmsg_len = (size_of::<libc::cmsghdr>() + length) as _;
-        info
+            path
+        });
+        path.map_err(io::Error::from_raw_os_error)
     }
 
-    fn bytes(&self) -> &[u8] {
-        let length = self.header.cmsg_len as u32 as usize;
-        // SAFETY: the structure has no padding, and `length` is at most its size.
-        unsafe { std::slice::from_raw_parts(std::ptr::from_ref(self).cast(), length) }
+    fn look_up(&mut self, (source, destination): (IpAddr, IpAddr)) -> Result<Path, i32> {
+        // An IPv4 lookup fails for a source that the host does not have (`ip_route_output_key_hash_rcu` in
+        // net/ipv4/route.c). It therefore names the source only if a rule depends on it.
+        let needs_source = source.is_ipv6() || self.resolver.has_rule_for(source);
+        let lookup = Lookup { source: needs_source.then_some(source), ..Lookup::to(destination) };
+        match self.netlink.lookup(&lookup) {
+            Ok(hop) if hop.kind == RouteKind::Unicast => {
+                let link_mtu = self.resolver.link_mtu(hop.index).map_err(|_| libc::ENETUNREACH)?;
+                let mtu = hop.mtu.filter(|mtu| *mtu != 0).map_or(link_mtu, |mtu| mtu.min(link_mtu));
+                let neighbour = (hop.index, hop.gateway.unwrap_or(destination));
+                Ok(Path::Link { neighbour, mtu: u16::try_from(mtu).unwrap_or(u16::MAX) })
+            }
+            Ok(_) => Ok(Path::Kernel),
+            Err(_) if source.is_ipv4() && needs_source => Ok(Path::Kernel),
+            Err(error) => Err(error.errno().unwrap_or(libc::EIO)),
+        }
     }
 }

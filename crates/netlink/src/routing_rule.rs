@@ -43,13 +43,55 @@ pub struct BlackholeRule<'a> {
     pub interface: &'a str,
 }
 
+/// The tag and some of the selectors of a rule that the kernel has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedRule {
+    /// The rule's priority and creator.
+    pub tag: RuleTag,
+    /// The source network and its prefix length.
+    pub source: Option<(IpAddr, u8)>,
+    /// The destination network and its prefix length.
+    pub destination: Option<(IpAddr, u8)>,
+    /// The name of the ingress interface.
+    pub interface: Option<String>,
+}
+
+impl ListedRule {
+    /// Whether the rule selects by a source network that contains `address`.
+    pub fn source_contains(&self, address: IpAddr) -> bool {
+        let Some((network, prefix)) = self.source else { return false };
+        let common = match (network, address) {
+            (IpAddr::V4(network), IpAddr::V4(address)) => {
+                (network.to_bits() ^ address.to_bits()).leading_zeros()
+            }
+            (IpAddr::V6(network), IpAddr::V6(address)) => {
+                (network.to_bits() ^ address.to_bits()).leading_zeros()
+            }
+            _ => return false,
+        };
+        common >= prefix.into()
+    }
+}
+
 impl Netlink {
+    /// All rules of a family.
+    pub fn rules(&mut self, family: Family) -> Result<Vec<ListedRule>> {
+        let mut message = RuleMessage::default();
+        message.header.family = family.to_kernel();
+        let replies =
+            self.dump(&|| "list the routing rules".to_owned(), RouteNetlinkMessage::GetRule(message))?;
+        Ok(replies.into_iter().filter_map(|reply| listed_rule(reply, family)).collect())
+    }
+
+    /// Deletes exactly this blackhole rule.
+    pub fn delete_exact_blackhole_rule(&mut self, rule: &BlackholeRule<'_>) -> Result<()> {
+        let operation = || format!("delete the blackhole rule for {}/{}", rule.destination, rule.prefix);
+        self.request(&operation, RouteNetlinkMessage::DelRule(exact_blackhole_message(rule)), 0).map(drop)
+    }
+
     /// Adds a blackhole rule.
     pub fn add_blackhole_rule(&mut self, rule: &BlackholeRule<'_>) -> Result<()> {
-        let mut message = blackhole_message(Family::of(rule.destination), rule.tag);
-        message.header.dst_len = rule.prefix;
-        message.attributes.push(RuleAttribute::Destination(rule.destination));
-        message.attributes.push(RuleAttribute::Iifname(rule.interface.to_owned()));
+        let message = exact_blackhole_message(rule);
         let operation = || format!("add the blackhole rule for {}/{}", rule.destination, rule.prefix);
         self.request(&operation, RouteNetlinkMessage::NewRule(message), NLM_F_CREATE).map(drop)
     }
@@ -79,6 +121,32 @@ impl Netlink {
         )
         .map(drop)
     }
+}
+
+/// A kernel without rules for `family` lists those of all other families instead.
+fn listed_rule(message: RouteNetlinkMessage, family: Family) -> Option<ListedRule> {
+    let RouteNetlinkMessage::NewRule(message) = message else { return None };
+    let tag = RuleTag { priority: 0, protocol: 0 };
+    let mut rule = ListedRule { tag, source: None, destination: None, interface: None };
+    for attribute in message.attributes {
+        match attribute {
+            RuleAttribute::Priority(priority) => rule.tag.priority = priority,
+            RuleAttribute::Protocol(protocol) => rule.tag.protocol = protocol.into(),
+            RuleAttribute::Source(network) => rule.source = Some((network, message.header.src_len)),
+            RuleAttribute::Destination(network) => rule.destination = Some((network, message.header.dst_len)),
+            RuleAttribute::Iifname(name) => rule.interface = Some(name),
+            _ => {}
+        }
+    }
+    (message.header.family == family.to_kernel()).then_some(rule)
+}
+
+fn exact_blackhole_message(rule: &BlackholeRule<'_>) -> RuleMessage {
+    let mut message = blackhole_message(Family::of(rule.destination), rule.tag);
+    message.header.dst_len = rule.prefix;
+    message.attributes.push(RuleAttribute::Destination(rule.destination));
+    message.attributes.push(RuleAttribute::Iifname(rule.interface.to_owned()));
+    message
 }
 
 fn blackhole_message(family: Family, tag: RuleTag) -> RuleMessage {

@@ -123,6 +123,9 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
     if config.kubernetes.is_some() && phalanx_host::pool_blackhole::remove() {
         removed.push("removed the blackhole rules of the address pools".to_owned());
     }
+    if phalanx_host::shared_vips::remove(&config.forwarder.interfaces) {
+        removed.push("removed the blackhole rules of the NAT VIPs".to_owned());
+    }
     if delete_legacy_rules() {
         removed.push("removed the ip rule for health checks".to_owned());
     }

@@ -171,21 +171,77 @@ fn gateway_is_answered_without_answer_arp_or_agreement_and_is_never_routed() {
     for id in [1, 2] {
         cluster.inputs(id).answer_arp = false;
     }
-    cluster.inputs(1).gateways.insert(address(1));
+    cluster.inputs(1).gateways.insert(address(1), [address(0)].into());
     cluster.inputs(1).backends_digest = Digest(1);
     assert_eq!((cluster.advertisers(0), cluster.advertisers(1)), ((0, 2), (1, 0)));
     let risk = cluster.settle()[0].loss_risk();
     assert_eq!(risk.as_deref(), Some("no other member can advertise gateway 198.18.0.1"));
-    cluster.inputs(2).gateways.insert(address(1));
+    cluster.inputs(2).gateways.insert(address(1), [address(0)].into());
     assert_eq!(cluster.advertisers(1), (1, 0));
     assert!(!cluster.is_irreplaceable(1) && !cluster.is_irreplaceable(2));
+}
+
+/// Three members with gateway 1 for the VIPs 2 to 8, and gateway 0 for the VIPs 8 and 9.
+fn nat_cluster() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    for id in 1..=3 {
+        cluster.reload(id, &(2..10).map(|number| (number, 80)).collect::<Vec<_>>());
+        let inputs = cluster.inputs(id);
+        inputs.gateways =
+            [(1, 2..9), (0, 8..10)].map(|(at, vips)| (address(at), vips.map(address).collect())).into();
+        inputs.links = (0..10).map(|number| (address(number), heard_except(&[]))).collect();
+    }
+    cluster.settle();
+    cluster
+}
+
+/// The members that any member has elected for any address of [`nat_cluster`].
+fn holders(all: &[Advertisements]) -> Vec<u32> {
+    let elected = all.iter().flat_map(|own| (0..10).filter_map(|number| own.elected(address(number))));
+    elected.map(|id| id.0).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+#[test]
+fn gateways_and_their_vips_move_together() {
+    let mut cluster = nat_cluster();
+    let [first] = holders(&cluster.settle())[..] else { panic!("one member has all addresses") };
+    cluster.inputs(first as usize).links.insert(address(5), Link::Down { interface: "eth0".to_owned() });
+    let [second] = holders(&cluster.settle())[..] else { panic!("one member has all addresses") };
+    cluster
+        .inputs(second as usize)
+        .links
+        .insert(address(0), Link::NoReplyPath { why: "of a test".to_owned() });
+    let all = cluster.settle();
+    assert_eq!(holders(&all), [6 - first - second]);
+    let note = all[second as usize - 1].note().expect("a note");
+    assert!(note.contains("gateway 198.18.0.0: replies would not reach the clients"), "{note}");
+}
+
+#[test]
+fn members_whose_files_differ_agree_on_the_group() {
+    let mut cluster = nat_cluster();
+    cluster.inputs(2).gateways.insert(address(0), [address(9)].into());
+    assert_eq!(holders(&cluster.settle()).len(), 1);
+}
+
+#[test]
+fn addresses_are_elected_separately_beside_version_0_3() {
+    let mut cluster = nat_cluster();
+    let (evaluator, inputs) = &mut cluster.0[0];
+    let old = Offer { gateways: None, ..Offer::clone(inputs.members[2].offer.as_ref().expect("an offer")) };
+    inputs.members[2] = member(3, old);
+    let own = evaluator.evaluate(inputs);
+    for number in 0..10 {
+        assert_eq!(own.elected(address(number)), elect(address(number), None, own.members.iter()));
+    }
+    assert!(holders(&[own]).len() > 1);
 }
 
 #[test]
 fn disabled_members_advertise_neither_vips_nor_gateways() {
     let mut cluster = Cluster::new(2);
     for id in [1, 2] {
-        cluster.inputs(id).gateways.insert(address(1));
+        cluster.inputs(id).gateways.insert(address(1), [address(0)].into());
         cluster.inputs(id).disabled = true;
     }
     assert_eq!((cluster.advertisers(0), cluster.advertisers(1)), ((0, 0), (0, 0)));

@@ -14,7 +14,7 @@ use phalanx_config::Config;
 pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
     let vips =
         config.services.iter().filter(|_| config.member.answer_arp).map(|service| (service.address, false));
-    let gateways = gateways(&config.services).into_iter().map(|gateway| (gateway, true));
+    let gateways = gateways(&config.services).into_keys().map(|gateway| (gateway, true));
     let addresses: BTreeMap<IpAddr, bool> = vips.chain(gateways).collect();
     if addresses.is_empty() {
         return Ok(Vec::new());

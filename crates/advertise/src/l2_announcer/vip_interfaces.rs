@@ -56,7 +56,7 @@ pub(super) fn find(
     Ok(found)
 }
 
-const fn is_running(link: &Link) -> bool {
+pub(super) const fn is_running(link: &Link) -> bool {
     link.up && link.running
 }
 

@@ -18,11 +18,12 @@ use phalanx_status::{ChangeLevel, Notices, Severity, notice};
 use super::hairpin::Hairpin;
 use super::host_settings_check::off_link_warning;
 use super::protocol::{Elections, Speaker};
+use super::reply_paths::ReplyPaths;
 use super::warnings::Warnings;
 use super::{hello_frame, vip_interfaces};
 use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
-use crate::{Advertisements, Advertiser};
+use crate::{Advertisements, Advertiser, Link};
 
 /// The interval at which warnings and the host's own access to the VIPs are updated.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,6 +68,7 @@ pub(super) struct Worker {
     speaker: Speaker,
     warnings: Warnings,
     hairpin: Hairpin,
+    reply_paths: ReplyPaths,
     /// When the interfaces were last read, and when to read them next.
     segments_read: Instant,
     segments_at: Instant,
@@ -101,6 +103,7 @@ impl Worker {
             speaker: Speaker::new(config.member.id, &config.cluster.name),
             warnings: Warnings::default(),
             hairpin: Hairpin::new(SocketAddr::new(config.member.address, config.cluster.handoff_port)),
+            reply_paths: ReplyPaths::default(),
             segments_read: now,
             segments_at: now,
             has_link_event: false,
@@ -135,6 +138,7 @@ impl Worker {
             }
             if self.housekeeping_at <= now {
                 self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
+                self.check_reply_paths();
                 self.report(now);
                 self.update_host_access();
             } else if self.has_stale_neighbours {
@@ -210,6 +214,17 @@ impl Worker {
             None => self.notices.clear(GATEWAY_TOPIC),
         }
         self.speaker.set_segments(now, found);
+        self.check_reply_paths();
+    }
+
+    fn check_reply_paths(&mut self) {
+        let Some(gateways) = &self.advertisements.offer().gateways else { return };
+        let hears_all = |vip| matches!(self.speaker.link(vip), Link::Up { unheard } if unheard.is_empty());
+        match self.reply_paths.update(&mut self.netlink, &self.interfaces, gateways, hears_all) {
+            Ok(true) => self.publish_links(),
+            Ok(false) => {}
+            Err(error) => tracing::debug!(%error, "cannot check the paths to NAT clients"),
+        }
     }
 
     fn follow_view(&mut self, now: Instant) {
@@ -259,7 +274,11 @@ impl Worker {
     }
 
     fn publish_links(&self) {
-        self.advertiser.set_links(self.vips.keys().map(|vip| (*vip, self.speaker.link(*vip))).collect());
+        let link = |vip: IpAddr| match (self.speaker.link(vip), self.reply_paths.obstacle(vip)) {
+            (Link::Up { .. }, Some(why)) => Link::NoReplyPath { why: why.to_owned() },
+            (link, _) => link,
+        };
+        self.advertiser.set_links(self.vips.keys().map(|vip| (*vip, link(*vip))).collect());
     }
 
     /// Logs that `holder` now answers for `vip`, or that no member does, and adds the change to the history.

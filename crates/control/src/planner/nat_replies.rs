@@ -8,7 +8,7 @@
 //! 3. the first two lists of the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use phalanx_flow::{BackendId, Method, Record, key};
@@ -38,6 +38,17 @@ pub(crate) fn needed_by(record: &Record) -> Option<NatReply> {
     let (address, port) =
         (key::address(flow.destination, flow.family), u16::from_be_bytes(flow.destination_port));
     entry(&record.backend, ServiceKey { address, port, protocol: flow.protocol })
+}
+
+/// The VIPs whose backends are all NAT backends. Another method may need the VIP on this host for a local backend,
+/// which must not expose the host's other servers.
+pub(super) fn nat_vips<'a>(services: impl Iterator<Item = &'a Service>) -> BTreeSet<IpAddr> {
+    let mut vips = BTreeMap::new();
+    for service in services.filter(|service| !service.backends.is_empty()) {
+        *vips.entry(service.address).or_insert(true) &=
+            service.backends.iter().all(|backend| backend.method == Method::Nat as u8);
+    }
+    vips.into_iter().filter_map(|(vip, is_nat)| is_nat.then_some(vip)).collect()
 }
 
 /// The three lists, and the tables that are derived from them.

@@ -210,6 +210,7 @@ impl ServicePlan {
             protocol: config.protocol,
             affinity: config.affinity,
             allowed_sources: Arc::clone(&config.allowed_sources),
+            direct_clients: Arc::clone(&config.direct_clients),
             slots: Arc::clone(&self.slots),
             earlier: earlier.or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
             remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)),

@@ -4,8 +4,11 @@
 //! It leaves them to the kernel, and the forwarder translates its socket's copy. The same holds for the rare reply that
 //! has IPv6 extension headers other than a fragment header.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
+use ipnet::IpNet;
 use phalanx_forwarder::{NextHops, Plan};
 use phalanx_netlink::BpfInstruction;
 use phalanx_netlink::classic_bpf::{
@@ -19,22 +22,22 @@ use super::{
     by_family, continuing, ins, when, words,
 };
 
-const ICMP: u32 = 1;
+pub(super) const ICMP: u32 = 1;
 const TCP: u32 = 6;
 const IPV6_FRAGMENT: u32 = 44;
 /// The bits of an IPv4 header's fragment field that are set in a later fragment, and in any fragment.
-const LATER_FRAGMENT: u32 = 0x1fff;
+pub(super) const LATER_FRAGMENT: u32 = 0x1fff;
 const ANY_FRAGMENT: u32 = 0x3fff;
 /// The lengths of an ICMP header and of an IPv6 header.
-const ICMP_HEADER: u32 = 8;
-const IPV6_HEADER: u32 = 40;
+pub(super) const ICMP_HEADER: u32 = 8;
+pub(super) const IPV6_HEADER: u32 = 40;
 
 /// The most ranges of ports, IPv4 addresses and IPv6 addresses in a socket filter. See [`super::SOCKET_RANGES`].
 const SOCKET_PORTS: usize = 4;
 const SOCKET_ADDRESSES: [usize; 2] = [8, 4];
 
 const SOCKET: Verdicts = Verdicts { hit: ACCEPT, miss: IGNORE };
-const TC: Verdicts = Verdicts { hit: TC_DROP, miss: TC_NEXT };
+pub(super) const TC: Verdicts = Verdicts { hit: TC_DROP, miss: TC_NEXT };
 
 /// The packets that are NAT replies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,24 +46,54 @@ pub(crate) struct NatReplies {
     pub(super) backends: Vec<(SocketAddr, u8)>,
     /// The destinations that are exempt, sorted and without duplicates. Empty if there are no backends.
     cluster_addresses: Vec<IpAddr>,
+    /// The direct clients of each backend that has any.
+    pub(super) direct_clients: BTreeMap<(SocketAddr, u8), Arc<[IpNet]>>,
+}
+
+/// What the backends of one group have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Group<'a> {
+    is_ipv6: bool,
+    direct_clients: &'a [IpNet],
 }
 
 impl NatReplies {
     pub(crate) fn of(plan: &Plan, next_hops: &NextHops) -> Self {
         let backends = plan.nat_replies.iter().map(|reply| (reply.backend, reply.service.protocol));
-        Self::new(backends.collect(), plan.cluster_addresses(next_hops).collect())
+        let with_list = plan.services.iter().filter(|service| !service.direct_clients.is_empty());
+        let lists: BTreeMap<_, _> =
+            with_list.map(|service| (service.key(), &service.direct_clients)).collect();
+        let direct_clients = plan.nat_replies.iter().filter_map(|reply| {
+            Some(((reply.backend, reply.service.protocol), Arc::clone(lists.get(&reply.service)?)))
+        });
+        let exempt = plan.cluster_addresses(next_hops).chain(plan.shared_vips(next_hops));
+        Self { direct_clients: direct_clients.collect(), ..Self::new(backends.collect(), exempt.collect()) }
     }
 
     pub(super) fn new(backends: Vec<(SocketAddr, u8)>, cluster_addresses: Vec<IpAddr>) -> Self {
         if backends.is_empty() {
             return Self::default();
         }
-        Self { backends: sorted(backends), cluster_addresses: sorted(cluster_addresses) }
+        Self { backends: sorted(backends), cluster_addresses: sorted(cluster_addresses), ..Self::default() }
     }
 
     /// The packets that are replies by either.
     pub(super) fn union(&self, other: &Self) -> Self {
         Self::new([&self.backends[..], &other.backends[..]].concat(), Vec::new())
+    }
+
+    /// The backends, in groups that have the same address family and the same direct clients.
+    pub(super) fn groups(&self) -> Vec<Vec<(SocketAddr, u8)>> {
+        self.grouped(&self.backends).into_values().collect()
+    }
+
+    fn grouped(&self, backends: &[(SocketAddr, u8)]) -> BTreeMap<Group<'_>, Vec<(SocketAddr, u8)>> {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for backend in backends {
+            let direct_clients = self.direct_clients.get(backend).map_or(&[][..], |list| list);
+            groups.entry(Group { is_ipv6: backend.0.is_ipv6(), direct_clients }).or_default().push(*backend);
+        }
+        groups
     }
 
     /// Accepts all replies and ICMP errors, all fragments from the backends' addresses, and possibly more.
@@ -102,31 +135,75 @@ impl NatReplies {
 
     /// Drops the replies of `backends`, and the ICMP errors about packets to them.
     pub(super) fn drop_test(&self, backends: &[(SocketAddr, u8)]) -> Vec<BpfInstruction> {
-        let (mut v4, mut v6) = (Vec::new(), Vec::new());
-        for (backend, protocol) in backends {
-            // The address comes last, so that consecutive backends of one service become one range.
-            let (protocol, port) = (u32::from(*protocol), u32::from(backend.port()));
-            match backend.ip() {
-                IpAddr::V4(address) => v4.push([protocol, port, address.to_bits()]),
-                IpAddr::V6(address) => {
-                    let [a, b, c, d] = words(address);
-                    v6.push([protocol, port, a, b, c, d]);
-                }
+        let (mut direct4, mut direct6) = (Vec::new(), Vec::new());
+        for (Group { is_ipv6, direct_clients }, backends) in self.grouped(backends) {
+            let (v4, v6) = endpoint_keys(&backends);
+            let verdicts = Verdicts { hit: TC_NEXT, miss: CONTINUE };
+            if is_ipv6 {
+                direct6.extend(if_to(direct_clients, true, continuing(search(&v6, EXACT, verdicts))));
+            } else {
+                direct4.extend(if_to(direct_clients, false, continuing(search(&v4, EXACT, verdicts))));
             }
         }
+        let (v4, v6) = endpoint_keys(backends);
         let (exempt4, exempt6) = by_family(self.cluster_addresses.iter().copied());
         let ipv4 = (!v4.is_empty()).then(|| {
-            [unless_to(&exempt4, ETHERNET + 16), load_ipv4_backend(), search(&sorted(v4), EXACT, TC)].concat()
+            [unless_to(&exempt4, ETHERNET + 16), load_ipv4_backend(), direct4, search(&v4, EXACT, TC)]
+                .concat()
         });
         let ipv6 = (!v6.is_empty()).then(|| {
-            [unless_to(&exempt6, ETHERNET + 24), load_ipv6_backend(), search(&sorted(v6), EXACT, TC)].concat()
+            [unless_to(&exempt6, ETHERNET + 24), load_ipv6_backend(), direct6, search(&v6, EXACT, TC)]
+                .concat()
         });
         by_ethertype([ipv4, ipv6], TC_NEXT)
     }
 }
 
+/// The IPv4 and the IPv6 endpoints as sorted keys for a search: protocol, port and address.
+pub(super) fn endpoint_keys(endpoints: &[(SocketAddr, u8)]) -> (Vec<[u32; 3]>, Vec<[u32; 6]>) {
+    let (mut v4, mut v6) = (Vec::new(), Vec::new());
+    for (endpoint, protocol) in endpoints {
+        // The address comes last, so that consecutive backends of one service become one range.
+        let (protocol, port) = (u32::from(*protocol), u32::from(endpoint.port()));
+        match endpoint.ip() {
+            IpAddr::V4(address) => v4.push([protocol, port, address.to_bits()]),
+            IpAddr::V6(address) => {
+                let [a, b, c, d] = words(address);
+                v6.push([protocol, port, a, b, c, d]);
+            }
+        }
+    }
+    (sorted(v4), sorted(v6))
+}
+
+/// Runs `body` if the packet's destination is in one of the prefixes of its family. The scratch words are kept.
+fn if_to(prefixes: &[IpNet], is_ipv6: bool, body: Vec<BpfInstruction>) -> Vec<BpfInstruction> {
+    let words_of = |address| match address {
+        IpAddr::V4(address) => vec![address.to_bits()],
+        IpAddr::V6(address) => words(address).to_vec(),
+    };
+    let destination = ETHERNET + if is_ipv6 { 24 } else { 16 };
+    let mut tests = Vec::new();
+    for prefix in prefixes.iter().filter(|prefix| prefix.addr().is_ipv6() == is_ipv6) {
+        let ranges = words_of(prefix.network()).into_iter().zip(words_of(prefix.broadcast()));
+        let significant = usize::from(prefix.prefix_len()).div_ceil(32).max(1);
+        let mut test = vec![ins(RET, 0, 0, CONTINUE)];
+        for (word, (first, last)) in ranges.enumerate().take(significant).rev() {
+            let skip = test.len() as u8;
+            let load = ins(LD_W_ABS, 0, 0, destination + 4 * word as u32);
+            test.splice(..0, [load, ins(JGE, 0, skip + 1, first), ins(JGT, skip, 0, last)]);
+        }
+        tests.extend(test);
+    }
+    if tests.is_empty() {
+        return tests;
+    }
+    tests.push(ins(JUMP, 0, 0, body.len() as u32));
+    [continuing(tests), body].concat()
+}
+
 /// Runs the code for an untagged IPv4 or IPv6 frame, if there is any, and returns `miss` for other frames.
-fn by_ethertype(families: [Option<Vec<BpfInstruction>>; 2], miss: u32) -> Vec<BpfInstruction> {
+pub(super) fn by_ethertype(families: [Option<Vec<BpfInstruction>>; 2], miss: u32) -> Vec<BpfInstruction> {
     let mut program = vec![ins(LD_H_ABS, 0, 0, 12)];
     for (ethertype, code) in [ETHERTYPE_IPV4, ETHERTYPE_IPV6].into_iter().zip(families) {
         program.extend(code.into_iter().flat_map(|code| when(JEQ, ethertype, code)));
@@ -152,7 +229,7 @@ fn load_ipv4_backend() -> Vec<BpfInstruction> {
         vec![ins(LD_B_IND, 0, 0, QUOTE + 9), store(0), ins(LD_H_IND, 0, 0, QUOTE + 22), store(1)],
         load_address::<1>(LD_W_IND, QUOTE + 16, 2),
     ];
-    let direct = [load_source_port(ETHERNET), load_address::<1>(LD_W_ABS, ETHERNET + 12, 2)];
+    let direct = [load_port(ETHERNET), load_address::<1>(LD_W_ABS, ETHERNET + 12, 2)];
     [
         without_bits(ins(LD_H_ABS, 0, 0, ETHERNET + 6), LATER_FRAGMENT),
         vec![ins(LDX_MSH, 0, 0, ETHERNET), ins(LD_B_ABS, 0, 0, ETHERNET + 9)],
@@ -172,7 +249,7 @@ fn load_ipv6_backend() -> Vec<BpfInstruction> {
     ];
     let direct = [
         skip_fragment_header(ETHERNET),
-        load_source_port(ETHERNET + IPV6_HEADER),
+        load_port(ETHERNET + IPV6_HEADER),
         load_address::<4>(LD_W_ABS, ETHERNET + 8, 2),
     ];
     [vec![ins(LD_B_ABS, 0, 0, ETHERNET + 6)], either(JEQ, ICMPV6, quoted.concat(), direct.concat())].concat()
@@ -180,44 +257,44 @@ fn load_ipv6_backend() -> Vec<BpfInstruction> {
 
 /// Loads the protocol of the IPv6 packet at `at`, and sets the index register to the length of its fragment header.
 /// Leaves a later fragment to the kernel.
-fn skip_fragment_header(at: u32) -> Vec<BpfInstruction> {
+pub(super) fn skip_fragment_header(at: u32) -> Vec<BpfInstruction> {
     let mut fragment = without_bits(ins(LD_H_ABS, 0, 0, at + IPV6_HEADER + 2), 0xfff8);
     fragment.extend([ins(LDX_IMM, 0, 0, 8), ins(LD_B_ABS, 0, 0, at + IPV6_HEADER)]);
     [vec![ins(LDX_IMM, 0, 0, 0), ins(LD_B_ABS, 0, 0, at + 6)], when(JEQ, IPV6_FRAGMENT, fragment)].concat()
 }
 
-/// Stores the loaded protocol, and the source port at `at` plus the index register. Leaves all but TCP and UDP to the
+/// Stores the loaded protocol, and the port at `at` plus the index register. Leaves all but TCP and UDP to the
 /// kernel.
-fn load_source_port(at: u32) -> Vec<BpfInstruction> {
+pub(super) fn load_port(at: u32) -> Vec<BpfInstruction> {
     let guard = [ins(JEQ, 2, 0, TCP), ins(JEQ, 1, 0, UDP), ins(RET, 0, 0, TC_NEXT)];
     [guard, [store(0), ins(LD_H_IND, 0, 0, at), store(1)]].concat()
 }
 
 /// Stores the `N` words of the address at `at`, from the scratch word `first` on.
-fn load_address<const N: usize>(load: u16, at: u32, first: u32) -> Vec<BpfInstruction> {
+pub(super) fn load_address<const N: usize>(load: u16, at: u32, first: u32) -> Vec<BpfInstruction> {
     (0..N as u32).flat_map(|word| [ins(load, 0, 0, at + 4 * word), store(first + word)]).collect()
 }
 
 /// Returns `miss` unless the ICMP type is unreachable, time exceeded or parameter problem (RFC 792). The index register
 /// must hold the length of the IP header.
-fn icmp_errors_only(miss: u32) -> Vec<BpfInstruction> {
+pub(super) fn icmp_errors_only(miss: u32) -> Vec<BpfInstruction> {
     let load = ins(LD_B_IND, 0, 0, ETHERNET);
     vec![load, ins(JEQ, 3, 0, 3), ins(JEQ, 2, 0, 11), ins(JEQ, 1, 0, 12), ins(RET, 0, 0, miss)]
 }
 
 /// Returns `miss` unless the ICMPv6 type is one of the errors 1 to 4 (RFC 4443 §2.1).
-fn icmpv6_errors_only(miss: u32) -> Vec<BpfInstruction> {
+pub(super) fn icmpv6_errors_only(miss: u32) -> Vec<BpfInstruction> {
     let load = ins(LD_B_ABS, 0, 0, ETHERNET + IPV6_HEADER);
     vec![load, ins(JGE, 0, 1, 1), ins(JGT, 0, 1, 4), ins(RET, 0, 0, miss)]
 }
 
 /// Leaves the packet to the kernel if the loaded field has one of `bits`.
-fn without_bits(load: BpfInstruction, bits: u32) -> Vec<BpfInstruction> {
+pub(super) fn without_bits(load: BpfInstruction, bits: u32) -> Vec<BpfInstruction> {
     vec![load, ins(JSET, 0, 1, bits), ins(RET, 0, 0, TC_NEXT)]
 }
 
 /// Runs `then` if the comparison of the accumulator with `operand` is true, and `otherwise` if not.
-fn either(
+pub(super) fn either(
     comparison: u16,
     operand: u32,
     mut then: Vec<BpfInstruction>,
@@ -227,11 +304,11 @@ fn either(
     [when(comparison, operand, then), otherwise].concat()
 }
 
-const fn store(word: u32) -> BpfInstruction {
+pub(super) const fn store(word: u32) -> BpfInstruction {
     ins(ST_MEM, 0, 0, word)
 }
 
-fn sorted<T: Ord>(mut items: Vec<T>) -> Vec<T> {
+pub(super) fn sorted<T: Ord>(mut items: Vec<T>) -> Vec<T> {
     items.sort_unstable();
     items.dedup();
     items

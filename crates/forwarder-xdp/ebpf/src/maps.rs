@@ -71,7 +71,7 @@ pub(crate) static NAT_REPLIES: Trie<ReplySource> = Trie::with_max_entries(MAX_PR
 /// A direct-mapped table in front of `NAT_REPLIES`, by forwarding plan and position.
 #[map]
 pub(crate) static FRONT_REPLIES: Array<FrontReply> = Array::with_max_entries(PLANS * FRONT_REPLY_ENTRIES, 0);
-/// The addresses of this host and of the members. A NAT backend's packets to them are not replies.
+/// The destinations that are exempt from NAT or from the decision: see [`crate::abi::exempt`].
 #[map]
 pub(crate) static OWN_ADDRESSES: Trie<u32> = Trie::with_max_entries(MAX_PREFIXES, 0);
 /// The next hops of the [`route_cache`]. Not pinned.

@@ -89,7 +89,8 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// The VIP is part of the key, because policy routing may depend on it. `plans` counts the forwarding plans.
+    /// The VIP is part of the key, because policy routing may depend on it. So is `scope`, in the place of the ports.
+    /// `plans` counts the forwarding plans.
     #[inline(always)]
     pub(crate) fn of(
         header: &Header,
@@ -97,10 +98,13 @@ impl Place {
         now_ms: u64,
         family: u8,
         [vip, client]: [[u64; 2]; 2],
+        scope: u32,
     ) -> Option<Self> {
         // No flow has this key, because its protocol is zero.
-        let hash =
-            flow_hash(FlowSeed(header.seed), &of_words([vip[0], vip[1], client[0], client[1], 0], family));
+        let hash = flow_hash(
+            FlowSeed(header.seed),
+            &of_words([vip[0], vip[1], client[0], client[1], scope.into()], family),
+        );
         Some(Self { line: line(hash, header)?, key: MicroflowKey::new(hash, plans, now_ms) })
     }
 

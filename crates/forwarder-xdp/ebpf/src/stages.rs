@@ -6,6 +6,7 @@ mod nat_reply;
 mod receive_hand_off;
 mod reply;
 mod send;
+mod shared_vip;
 mod syn_fast_path;
 mod write_flow_record;
 

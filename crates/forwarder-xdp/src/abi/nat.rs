@@ -13,8 +13,19 @@ pub struct ReplySource {
     pub port_be: [u8; 2],
     /// The address family: 4 or 6.
     pub family: u8,
-    /// Padding, always zero.
-    pub reserved: u8,
+    /// 1 if the service has direct clients. Release 0.3 leaves it zero.
+    pub has_direct_clients: u8,
+}
+
+/// The kinds of entries in `OWN_ADDRESSES`, as stored in [`Prefix::protocol`](super::Prefix::protocol). Release 0.3 has
+/// only the first.
+pub mod exempt {
+    /// An address of this host or of a member. A NAT backend's packets to it are not replies.
+    pub const CLUSTER: u8 = 0;
+    /// A shared VIP, whose packets belong to the kernel unless they are pings or have a service.
+    pub const SHARED_VIP: u8 = 1;
+    /// A direct client of the entry's service.
+    pub const DIRECT_CLIENT: u8 = 2;
 }
 
 /// An entry of the direct-mapped table in front of `NAT_REPLIES`. If two backends collide, the second is found only

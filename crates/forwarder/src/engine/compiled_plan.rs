@@ -54,7 +54,7 @@ impl CompiledPlan {
         let local_address = phalanx_flow::key::octets(local.address);
         let lookup = plan.services.iter().map(|service| (service.key(), service.last_port)).collect();
         let addresses = plan.addresses().map(|address| phalanx_flow::key::octets(address).0).collect();
-        let replies = ReplyTable::new(&plan.nat_replies);
+        let replies = ReplyTable::new(&plan);
         let mut services = Vec::with_capacity(plan.services.len());
         for (index, service) in (0_u32..).zip(&plan.services) {
             let read = Service {
@@ -151,8 +151,8 @@ impl CompiledPlan {
         self.plan.services.get(self.lookup.of_flow(key)?)
     }
 
-    /// The NAT service whose backend is the source of `key`. This ignores the destination: see
-    /// [`Plan::cluster_addresses`].
+    /// The NAT service whose backend is the source of `key`, unless the destination is one of its direct clients. This
+    /// ignores [`Plan::cluster_addresses`].
     #[inline]
     pub fn nat_service_of(&self, key: &FlowKey) -> Option<ServiceKey> {
         self.replies.service(key)

@@ -94,13 +94,16 @@ struct State {
     next_hops: Arc<NextHops>,
     /// [`Plan::cluster_addresses`].
     cluster_addresses: HashSet<[u8; 16]>,
+    /// [`Plan::shared_vips`].
+    shared_vips: HashSet<[u8; 16]>,
 }
 
 impl State {
     fn new(plan: Arc<CompiledPlan>, next_hops: NextHops) -> Arc<Self> {
         let cluster_addresses =
             plan.plan.cluster_addresses(&next_hops).map(|address| octets(address).0).collect();
-        Arc::new(Self { plan, next_hops: Arc::new(next_hops), cluster_addresses })
+        let shared_vips = plan.plan.shared_vips(&next_hops).into_iter().map(|vip| octets(vip).0).collect();
+        Arc::new(Self { plan, next_hops: Arc::new(next_hops), cluster_addresses, shared_vips })
     }
 }
 

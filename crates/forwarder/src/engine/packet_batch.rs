@@ -278,6 +278,12 @@ impl Batch<'_> {
             && !self.state.cluster_addresses.contains(&key.destination)
     }
 
+    /// Whether the address is one of [`Plan::shared_vips`](crate::Plan::shared_vips).
+    #[inline]
+    pub(crate) fn is_shared_vip(&self, address: &[u8; 16]) -> bool {
+        self.state.shared_vips.contains(address)
+    }
+
     /// The ports of a fragmented packet, by its [`Packet::fragment_key`].
     pub(crate) fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]> {
         let fragments = lock(&self.engine.fragments);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  request ─► check MTU and TTL ─► translate the destination ─► as for an l2 backend
-//!  reply ─► reply table ─► translate the source ─► segment, finish checksums ─► the kernel's routing
+//!  reply ─► reply table ─► translate the source ─► segment, finish checksums ─► the host's routes
 //! ```
 //!
 //! An ICMP error must quote the packet as its sender knows it, so it is always built from the untranslated packet.
@@ -115,7 +115,26 @@ impl<S: Sink> Processor<'_, '_, S> {
         }
     }
 
-    /// Translates a reply, and has the kernel route it to the client.
+    /// Whether a packet to a shared VIP belongs to the kernel. A later fragment does once its first fragment has.
+    pub(super) fn is_for_host(&self, packet: &Packet) -> bool {
+        let ports = match packet.kind {
+            PacketKind::EchoRequest => return false,
+            PacketKind::LaterFragment => {
+                match packet.fragment_key().and_then(|key| self.batch.fragment_ports(&key)) {
+                    None => return false,
+                    ports => ports,
+                }
+            }
+            _ => None,
+        };
+        let is_for_host = self.batch.plan().service_of(&with_ports(&packet.key, ports)).is_none();
+        if is_for_host && matches!(packet.fragment, Fragment::First { .. }) {
+            self.batch.engine().store_fragment_ports(packet, &packet.key, self.batch.now_ms());
+        }
+        is_for_host
+    }
+
+    /// Translates a reply, and routes it to the client.
     fn send_nat_reply(
         &mut self,
         frame: &mut FrameBuf<'_>,

@@ -240,7 +240,7 @@ impl Resolver {
         let with_source = destinations.backends.iter().filter(|_| !self.sources.is_empty());
         let sources = with_source.map(|backend| self.sources.get(backend).copied()).collect();
         let local_addresses = self.local_addresses.clone().unwrap_or_default();
-        hops.next_hops = NextHops { members, backends, sources, local_addresses };
+        hops.next_hops = NextHops { members, backends, sources, local_addresses, ..NextHops::default() };
         for backend in destinations.backends.iter().filter(|backend| backend.is_needed && is_nat(backend)) {
             if let Some(RouteResult::Paths(paths)) = self.found.get(backend) {
                 let is_ipv4 = backend.address.is_ipv4();

@@ -211,6 +211,7 @@ impl World {
             protocol,
             affinity: None,
             allowed_sources: Arc::default(),
+            direct_clients: Arc::default(),
             slots: slots(self.backend),
             earlier: self.earlier.map(slots),
             remapped: self.remapped.then(|| Arc::new(SlotSet::differing([slots(0), slots(1)]))),

@@ -5,11 +5,11 @@ use core::hint::black_box;
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use phalanx_flow::decide::{Action, Decision, DropReason};
+use phalanx_flow::decide::{Action, Decision, DropReason, Outcome};
 use phalanx_flow::rules::{gather, resolve};
 use phalanx_flow::{Verdict, syn_flood};
 
-use super::{count, counters, drop, header, tail_call, work};
+use super::{count, counters, drop, header, shared_vip, tail_call, work};
 use crate::abi::{CpuCounters, HAS_NAT_REPLIES, Header, drops, punt, stage};
 use crate::decision_tables::{View, coarse_ms};
 use crate::lookup_results::{FoundIn, Lookups};
@@ -30,12 +30,15 @@ pub fn phalanx_gather(ctx: XdpContext) -> u32 {
     if gather(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view) {
         return tail_call(&ctx, counters, stage::RESOLVE);
     }
-    if header.flags & HAS_NAT_REPLIES != 0
-        && matches!(work.decision.verdict, Verdict::Pass)
-        && work.arrival.hops == 0
-    {
-        work.is_foreign = 1;
-        return tail_call(&ctx, counters, stage::NAT_REPLY);
+    if header.flags & HAS_NAT_REPLIES != 0 && work.arrival.hops == 0 {
+        if matches!(work.decision.verdict, Verdict::Pass) {
+            work.is_foreign = 1;
+            return tail_call(&ctx, counters, stage::NAT_REPLY);
+        }
+        if shared_vip::keeps_refused(work) {
+            count(counters, Outcome::Passed);
+            return XDP_PASS;
+        }
     }
     finish(&ctx, counters, work)
 }

@@ -10,7 +10,7 @@ use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, pars
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
 use super::send::{backend, is_translatable, link_in_words, transmit};
-use super::{count, count_hit, counters, drop, header, line, nat_reply, stats, tail_call, work};
+use super::{count, count_hit, counters, drop, header, line, nat_reply, shared_vip, stats, tail_call, work};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
 use crate::decision_tables::{View, coarse_ms};
 use crate::flow_keys::{halves, in_words, of_words, opaque};
@@ -166,6 +166,7 @@ fn fast_path(
 
 /// Parses the packets that the fast path cannot parse.
 #[xdp]
+#[inline(always)]
 pub fn phalanx_parse(ctx: XdpContext) -> u32 {
     // SAFETY: the program has taken no other reference.
     let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
@@ -177,6 +178,11 @@ pub fn phalanx_parse(ctx: XdpContext) -> u32 {
             let words = in_words(&packet.key);
             let handed_off = is_handed_off(&packet, words, header);
             work.keep(&packet, words);
+            // The barrier lets the verifier merge the paths through the parser.
+            if shared_vip::keeps_fragment(counters, header, core::hint::black_box(work)) {
+                count(counters, Outcome::Passed);
+                return XDP_PASS;
+            }
             // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
             if handed_off {
                 tail_call(&ctx, counters, stage::OPEN)

@@ -24,7 +24,7 @@ use super::write_flow_record::store_fragment_ports;
 use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{
     BY_DAEMON, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, LOOPBACK, ReplySource, drops,
-    front_reply_index, punt, stage,
+    exempt, front_reply_index, punt, stage,
 };
 use crate::decision_tables::{coarse_ms, fragment_ports};
 use crate::flow_keys::{halves, in_map, in_words, of_words, opaque};
@@ -32,7 +32,7 @@ use crate::maps::{EXTENSIONS, FRONT_REPLIES, NAT_REPLIES, OWN_ADDRESSES, Work};
 use crate::packet_access::{XdpFrame, read};
 use crate::prefix_tries::Query;
 use crate::route_cache::{Place, Route};
-use crate::services::is_service_address;
+use crate::services::{self, is_service_address};
 
 /// Handles the frame if it is a plain packet from a NAT backend. Otherwise returns `None`, having changed nothing.
 #[inline(always)]
@@ -53,7 +53,8 @@ pub(super) fn fast_path<const FAMILY: u8>(
     let packet = &Packet { key: of_words(words, FAMILY), ..packet };
     let vip = endpoint(source);
     let addresses = [halves(&vip.address).into(), [words[2], words[3]]];
-    if let Some(route) = Place::of(header, plans, coarse_ms(counters), FAMILY, addresses)?.get()
+    let scope = cache_scope(source, packet.key.protocol);
+    if let Some(route) = Place::of(header, plans, coarse_ms(counters), FAMILY, addresses, scope)?.get()
         && is_translatable(&frame, packet, words)
         && let Some(action) = send(ctx, counters, packet, &vip, route)
     {
@@ -74,7 +75,7 @@ pub fn phalanx_nat(ctx: XdpContext) -> u32 {
     // SAFETY: the program has taken no other reference.
     let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
-    let source = match classify(counters, work) {
+    let source = match classify(counters, header, work) {
         Class::Reply(source) => source,
         Class::Other if work.is_foreign == 0 => return tail_call(&ctx, counters, stage::PARSE),
         Class::Other => {
@@ -111,7 +112,7 @@ enum Class {
 
 /// Classifies the packet. For a fragment it also stores or recalls the ports, and leaves them in `work.arrival`.
 #[inline(always)]
-fn classify(counters: &mut CpuCounters, work: &mut Work) -> Class {
+fn classify(counters: &mut CpuCounters, header: &Header, work: &mut Work) -> Class {
     let (plan, packet) = (work.plan, &work.packet);
     let [a, b, c, d, tail] = in_map(&packet.key);
     if matches!(packet.kind, PacketKind::EchoRequest | PacketKind::NeighbourDiscovery)
@@ -145,12 +146,39 @@ fn classify(counters: &mut CpuCounters, work: &mut Work) -> Class {
         Some(source)
             if source.family == family
                 && port != 0
-                && (work.is_foreign != 0 || !is_service_address(&work.packet.key.destination, plan)) =>
+                && (work.is_foreign != 0 || !is_service_address(&work.packet.key.destination, plan))
+                && !is_direct_client(header, plan, source, protocol, [c, d]) =>
         {
             Class::Reply(source)
         }
         _ => Class::Other,
     }
+}
+
+/// Returns true if the service of `source` lists `client` among its direct clients.
+#[inline(always)]
+fn is_direct_client(
+    header: &Header,
+    plan: u32,
+    source: &ReplySource,
+    protocol: u8,
+    client: [u64; 2],
+) -> bool {
+    if source.has_direct_clients == 0 {
+        return false;
+    }
+    let (c, d) = halves(&read(&source.address));
+    let tail = u64::from(u16::from_ne_bytes(source.port_be)) << 16 | u64::from(protocol) << 32;
+    let Some(service) = services::find(header, plan, [0, 0, c, d, tail]) else { return false };
+    Query { protocol: exempt::DIRECT_CLIENT, service: service.index as u16, ..Query::new(plan, client) }
+        .find(&OWN_ADDRESSES)
+        .is_some()
+}
+
+/// The part of a cached route's key that tells the services of one VIP apart, whose direct clients may differ.
+#[inline(always)]
+fn cache_scope(source: &ReplySource, protocol: u8) -> u32 {
+    if source.has_direct_clients == 0 { 0 } else { rest_of(u16::from_ne_bytes(source.port_be), protocol, 0) }
 }
 
 /// Reads the key of `FRONT_REPLIES` from where a plain packet has it, so that other packets are not parsed twice.
@@ -196,8 +224,9 @@ fn find_route(
 ) -> Option<Route> {
     let key = &work.packet.key;
     let [_, _, c, d, _] = in_map(key);
+    let addresses = [halves(&read(&source.address)).into(), [c, d]];
     let mut place =
-        Place::of(header, work.plans, now_ms, key.family, [halves(&read(&source.address)).into(), [c, d]])?;
+        Place::of(header, work.plans, now_ms, key.family, addresses, cache_scope(source, key.protocol))?;
     // The fast path has just looked.
     if work.is_foreign != 0
         && let Some(route) = place.get()

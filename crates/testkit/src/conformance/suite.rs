@@ -75,6 +75,11 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a NAT request gets the backend's address and port", nat::requests),
     ("a NAT reply gets the VIP and port on a member without a record", nat::replies),
     ("other packets of a NAT backend are not translated", nat::other_traffic),
+    (
+        "packets to direct clients are not translated, unlike those to a member's client subnet",
+        nat::exemptions,
+    ),
+    ("a shared VIP's packets without a service are left to the host", nat::shared_vips),
     ("fragments are translated in both directions and in any order", nat::fragments),
     ("ICMP errors have their quote translated in both directions", nat::icmp_errors),
     ("errors about a NAT packet quote it untranslated", nat::mtu_and_ttl),

@@ -1,7 +1,7 @@
 //! A TCP echo server that first reports the addresses that it sees, and its client.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -46,14 +46,27 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects, and asserts that the server sees the client's own address and port.
     pub(super) fn open(netns: &Netns, service: SocketAddr) -> Self {
+        let (connection, seen) = Self::connect(netns, service);
+        assert_eq!(seen, connection.stream.local_addr().unwrap());
+        connection
+    }
+
+    /// Connects, and asserts that the server sees `source` as the client's address.
+    pub(super) fn open_translated(netns: &Netns, service: SocketAddr, source: IpAddr) -> Self {
+        let (connection, seen) = Self::connect(netns, service);
+        assert_eq!(seen.ip(), source);
+        connection
+    }
+
+    /// Also returns the client's address as the server sees it.
+    fn connect(netns: &Netns, service: SocketAddr) -> (Self, SocketAddr) {
         let stream = netns.connect(service, SOON).unwrap_or_else(|error| panic!("{service}: {error:#}"));
         stream.set_read_timeout(Some(SOON)).unwrap();
         stream.set_write_timeout(Some(SOON)).unwrap();
         let mut line = String::new();
         BufReader::new(&stream).read_line(&mut line).unwrap_or_else(|error| panic!("{service}: {error}"));
         let (backend, client) = line.trim().split_once(' ').expect("two addresses");
-        assert_eq!(client.parse(), Ok(stream.local_addr().unwrap()));
-        Self { backend: backend.parse().unwrap(), stream }
+        (Self { backend: backend.parse().unwrap(), stream }, client.parse().unwrap())
     }
 
     /// Opens connections until one reaches `backend`.

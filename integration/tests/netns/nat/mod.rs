@@ -3,11 +3,13 @@
 
 mod echo;
 mod failover;
+mod gateway;
 mod host_setup;
+mod host_traffic;
 mod network;
 mod translation;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Output};
 
 use phalanx::lab::bpffs::Pins;
@@ -26,6 +28,8 @@ use self::network::{FAMILIES, Family, Network};
 struct Site {
     members: Vec<Member>,
     forwarder: ForwarderKind,
+    /// The subnet on which the members talk to each other.
+    cluster_subnet: u8,
     _servers: Vec<Server>,
     network: Network,
     pins: Pins,
@@ -48,6 +52,7 @@ impl Site {
         Self {
             members: MEMBERS.into_iter().zip(&network.members).map(member).collect(),
             forwarder,
+            cluster_subnet: 1,
             _servers: backends.map(|(netns, address)| Server::start(netns, address)).collect(),
             pins: Pins::mount(directory.path()).unwrap(),
             _logs: PrintLogsOnPanic(directory.path().to_owned()),
@@ -58,7 +63,7 @@ impl Site {
 
     /// Writes the file of member `id`, with more lines for `[member]`.
     fn configure(&self, id: u32, member_lines: &str, services: &str) {
-        let [address, one, two] = [id, 1, 2].map(|id| Family::V4.member(id));
+        let [address, one, two] = [id, 1, 2].map(|id| Family::V4.address(self.cluster_subnet, 10 + id as u8));
         let text = format!(
             "[member]\nid = {id}\naddress = \"{address}\"\nseeds = [\"{one}\", \"{two}\"]\n{member_lines}\n\
              [cluster]\nname = \"nat\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
@@ -113,10 +118,13 @@ impl Site {
 
     /// Returns the member that answers for the gateway, according to member `id`.
     fn elected(&self, id: u32, family: Family) -> Option<u32> {
+        self.answering(id, family.gateway())
+    }
+
+    fn answering(&self, id: u32, address: IpAddr) -> Option<u32> {
         let services = self.ask(id, "/v1/services");
-        let mut addresses = services["vips"].as_array()?.iter().filter(|vip| vip["gateway"] == true);
-        let gateway = addresses.find(|vip| vip["address"] == family.gateway().to_string())?;
-        gateway["answered_by"].as_u64().map(|id| id as u32)
+        let vip = services["vips"].as_array()?.iter().find(|vip| vip["address"] == address.to_string())?;
+        vip["answered_by"].as_u64().map(|id| id as u32)
     }
 
     /// Waits until the members agree on who holds the gateway, routes the VIP to the other one, and returns the holder.
@@ -127,6 +135,19 @@ impl Site {
             holder.is_some() && holder == self.elected(2, family)
         });
         self.network.route_vip(family, other(holder.unwrap()));
+        holder.unwrap()
+    }
+
+    /// Waits until the members agree that one of them answers for both the gateway and the VIP, and returns it.
+    fn holder(&self, family: Family) -> u32 {
+        let mut holder = None;
+        until("one member answers for the gateway and the VIP", || {
+            holder = self.elected(1, family);
+            let mut elected = MEMBERS
+                .iter()
+                .flat_map(|id| [family.gateway(), family.vip()].map(|address| self.answering(*id, address)));
+            holder.is_some() && elected.all(|member| member == holder)
+        });
         holder.unwrap()
     }
 

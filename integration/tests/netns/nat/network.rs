@@ -82,7 +82,7 @@ pub(super) struct Network {
     pub(super) near: Netns,
     pub(super) inner_router: Netns,
     pub(super) far: Netns,
-    _switch: Netns,
+    pub(super) switch: Netns,
     /// A veth receives from XDP only while it has a program itself.
     _pass_programs: Vec<OwnedFd>,
 }
@@ -135,16 +135,7 @@ impl Network {
                 ip(member, &format!("route add {} via {}", family.subnet(3), family.address(2, 2)));
             }
         }
-        Self {
-            client,
-            router,
-            members,
-            near,
-            inner_router,
-            far,
-            _switch: switch,
-            _pass_programs: pass_programs,
-        }
+        Self { client, router, members, near, inner_router, far, switch, _pass_programs: pass_programs }
     }
 
     /// Makes the router send the packets for the VIP, and for the backends' own addresses, to one member.

@@ -135,7 +135,7 @@ fn discovers_path_mtus(network: &Network, family: Family) {
     transfer(1320, 1300);
 }
 
-fn udp_socket(netns: &Netns, address: IpAddr, port: u16) -> UdpSocket {
+pub(super) fn udp_socket(netns: &Netns, address: IpAddr, port: u16) -> UdpSocket {
     let socket = netns.enter(|| UdpSocket::bind((address, port))).unwrap().unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     socket
@@ -147,7 +147,7 @@ fn udp_client(network: &Network, family: Family, port: u16) -> UdpSocket {
     socket
 }
 
-fn receive(socket: &UdpSocket) -> Result<(Vec<u8>, SocketAddr), ErrorKind> {
+pub(super) fn receive(socket: &UdpSocket) -> Result<(Vec<u8>, SocketAddr), ErrorKind> {
     let mut buffer = [0; 8192];
     let (length, from) = socket.recv_from(&mut buffer).map_err(|error| error.kind())?;
     Ok((buffer[..length].to_vec(), from))

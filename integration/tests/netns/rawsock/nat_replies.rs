@@ -22,7 +22,10 @@ struct Member {
 
 impl Member {
     fn start() -> Self {
-        let wire = Wire::new();
+        Self::start_on(Wire::new())
+    }
+
+    fn start_on(wire: Wire) -> Self {
         let config = Config::new(vec![INTERFACE.to_owned()], ip("10.0.0.1"));
         let start = || RawsockForwarder::start(&config, World { nat: true, ..World::default() }.plan());
         let forwarder = wire.host().enter(start).expect("enter").expect("the forwarder starts");
@@ -104,6 +107,28 @@ fn reply_that_exceeds_the_route_mtu_is_reported_to_the_backend() {
     // Without DF it is fragmented. The fragments share an identification, although the backend's was 0.
     let fragments = member.routed("ip4 10.9.2.21>10.9.0.1 more udp 8080>40000 len=2000", 2);
     assert!(fragments.len() == 2 && fragments[0][4..6] == fragments[1][4..6], "{fragments:?}");
+}
+
+#[test]
+fn replies_follow_a_rule_for_their_vip() {
+    for is_assigned in [false, true] {
+        let wire = Wire::new();
+        let run = |command: String| phalanx_integration::ip(wire.host(), &command);
+        for (family, (router, _)) in FAMILIES.into_iter().zip(ROUTERS) {
+            let flag = if family.name == "ip4" { "-4" } else { "-6" };
+            run(format!("route add blackhole {}", family.client));
+            run(format!("route add default via {router} table 7"));
+            run(format!("{flag} rule add from {} lookup 7", family.vip));
+            if is_assigned {
+                run(format!("address add {} dev lo", family.vip));
+            }
+        }
+        let member = Member::start_on(wire);
+        for family in FAMILIES {
+            let expected = ip_packet(&family.line("VIP>CLIENT DF ttl=63 tcp 80>40000 A"));
+            assert_eq!(member.routed(&family.line("BACKEND>CLIENT DF tcp 8080>40000 A"), 1), [expected]);
+        }
+    }
 }
 
 #[test]

@@ -134,6 +134,77 @@ pub(super) fn other_traffic(start: &mut Start<'_>) {
     }
 }
 
+pub(super) fn exemptions(start: &mut Start<'_>) {
+    for (family, length) in FAMILIES.into_iter().zip([24, 64]) {
+        let mut harness = begin(start, &world());
+        let subnet = format!("{}/{length}", family.other).parse().expect("a prefix");
+        let mut plan = world().plan();
+        for service in &mut plan.services {
+            if (service.address, service.port) == (ip(family.vip), 80) {
+                service.direct_clients = [subnet].into();
+            }
+        }
+        harness.forwarder().install(plan).expect("a plan");
+        let translated = ["VIP>OTHER DF ttl=63 udp 53>40000", "VIP>CLIENT DF ttl=63 tcp 80>40000 A"];
+        let sent = ["BACKEND>OTHER DF udp 8080>40000", "BACKEND>CLIENT DF tcp 8080>40000 A"];
+        assert_become(&mut *harness, family, &sent, &translated);
+        let direct = [
+            "BACKEND>OTHER tcp 8080>40000 A",
+            "BACKEND>OTHER icmp TOO_BIG {IP OTHER>BACKEND tcp 40000>8080 A}",
+        ];
+        exchange(&mut *harness, &direct.map(|template| family.line(template)), 0);
+        assert_eq!(harness.forwarder().counters().outcome(Outcome::NatReply), 2);
+
+        let mut plan = world().plan();
+        plan.members[3].address = ip(family.other);
+        harness.forwarder().install(plan).expect("a plan");
+        let next_hops = NextHops { client_subnets: vec![subnet], ..world().next_hops(harness.interface()) };
+        harness.forwarder().set_next_hops(next_hops);
+        assert_become(
+            &mut *harness,
+            family,
+            &["BACKEND>OTHER DF tcp 8080>40000 A"],
+            &["VIP>OTHER DF ttl=63 tcp 80>40000 A"],
+        );
+    }
+}
+
+pub(super) fn shared_vips(start: &mut Start<'_>) {
+    for (family, echo_request) in FAMILIES.into_iter().zip([8, 128]) {
+        let mut harness = begin(start, &world());
+        // With a TTL of 1, a host that forwards IP does not send them on.
+        let others = [
+            "CLIENT>VIP ttl=1 tcp 40000>22 S",
+            "CLIENT>VIP ttl=1 udp 40000>80",
+            "CLIENT>VIP ttl=1 proto=47 len=20",
+            "CLIENT>VIP ttl=1 icmp TOO_BIG {IP VIP>CLIENT tcp 22>40000 A}",
+            "CLIENT>VIP ttl=1 id=5 more udp 53>40000 len=16",
+            "CLIENT>VIP ttl=1 id=5 at=24 payload len=9",
+        ]
+        .map(|template| family.line(template));
+        let dropped = |harness: &mut dyn Harness, lines: &[String]| {
+            let before = harness.forwarder().counters();
+            exchange(harness, lines, 0);
+            let after = harness.forwarder().counters();
+            [Outcome::Dropped, Outcome::Held].map(|outcome| after.outcome(outcome) - before.outcome(outcome))
+        };
+        assert_eq!(dropped(&mut *harness, &others[..4]), [4, 0], "the VIP is not shared yet");
+        let next_hops =
+            NextHops { shared_vips: [ip(family.vip)].into(), ..world().next_hops(harness.interface()) };
+        harness.forwarder().set_next_hops(next_hops);
+        assert_eq!(dropped(&mut *harness, &others), [0, 0]);
+
+        let sent = ["CLIENT>VIP tcp 40000>80 S", "CLIENT>VIP id=6 more udp 40000>53 len=16"];
+        let expected = [
+            "CLIENT>BACKEND ttl=63 tcp 40000>8080 S",
+            "CLIENT>BACKEND ttl=63 id=6 more udp 40000>8080 len=16",
+        ];
+        assert_become(&mut *harness, family, &sent, &expected);
+        let (_, reply) = one(&mut *harness, &family.line(&format!("CLIENT>VIP icmp {echo_request} 0 len=8")));
+        assert_eq!(reply.key.source_address(), ip(family.vip));
+    }
+}
+
 pub(super) fn fragments(start: &mut Start<'_>) {
     let mut harness = begin(start, &world());
     let directions = [

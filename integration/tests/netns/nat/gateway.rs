@@ -1,0 +1,60 @@
+//! The gateway leaves a member that cannot reach the clients. The members talk on the backends' LAN, so gossip goes on.
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::until;
+
+use super::echo::Connection;
+use super::network::{FAMILIES, ip};
+use super::{Site, other, web, web_services};
+
+#[test]
+fn rawsock_gateway_follows_its_vip_on_a_lan() {
+    gateway_leaves_a_member_without_clients(ForwarderKind::Rawsock, true);
+}
+
+#[test]
+fn xdp_gateway_follows_its_vip_on_a_lan() {
+    gateway_leaves_a_member_without_clients(ForwarderKind::Xdp, true);
+}
+
+#[test]
+fn gateway_of_a_routed_vip_needs_the_uplink() {
+    gateway_leaves_a_member_without_clients(ForwarderKind::Rawsock, false);
+}
+
+fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp: bool) {
+    let mut site = Site::new(forwarder);
+    site.cluster_subnet = 2;
+    for member in &site.network.members {
+        // By default the kernel takes up to 53 s to find that a neighbour has gone.
+        for family in ["ipv4", "ipv6"] {
+            let path = |setting| format!("net/{family}/neigh/eth0/{setting}");
+            member
+                .sysctl(&[(&path("base_reachable_time_ms"), "1000"), (&path("delay_first_probe_time"), "1")])
+                .unwrap();
+        }
+    }
+    site.start(&format!("answer_arp = {answer_arp}"), &web_services(0..3));
+    let network = &site.network;
+    // The second fault leaves the carrier on.
+    for (fault, repair, words) in
+        [("down", "up", "eth0 is down"), ("nomaster", "master subnet1", "does not answer on eth0")]
+    {
+        for family in FAMILIES {
+            let holder = if answer_arp { site.holder(family) } else { site.split_directions(family) };
+            let connection = Connection::open(&network.client, web(family));
+            let port = |change| ip(&network.switch, &format!("link set port1-{} {change}", 10 + holder));
+            port(fault);
+            until(&format!("{family:?}, {fault}: the gateway moves"), || {
+                network.gateway_member(family) == Some(other(holder))
+                    && site.ask(holder, "/v1/services").to_string().contains(words)
+            });
+            connection.assert_echoes(100, "the gateway has moved");
+            Connection::open(&network.client, web(family)).assert_echoes(100, "the gateway has moved");
+            assert_eq!(site.ask(other(holder), "/healthz")["safe_to_lose"], false);
+            port(repair);
+            site.until_safe();
+            until("the gateway returns", || site.elected(1, family) == Some(holder));
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! What the old director's host did besides balancing: source NAT, its own programs, and routing for monitors.
+
+use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
+use std::time::Duration;
+
+use phalanx::lab::netns::Netns;
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{SOON, until};
+
+use super::echo::{Connection, Server, pattern};
+use super::network::{FAMILIES, Family, ip};
+use super::translation::{receive, udp_socket};
+use super::{MEMBERS, Site, other, service, web, web_backends, web_services};
+
+/// Enough for hundreds of full segments.
+const BULK: usize = 300_000;
+/// A datagram of several fragments.
+const FRAGMENTED: usize = 4000;
+/// The time after which a connection that must fail has failed.
+const REFUSAL: Duration = Duration::from_millis(500);
+
+macro_rules! with_each_forwarder {
+    ($($test:ident),*) => {$(
+        mod $test {
+            #[test]
+            fn rawsock() {
+                super::$test(super::ForwarderKind::Rawsock);
+            }
+
+            #[test]
+            fn xdp() {
+                super::$test(super::ForwarderKind::Xdp);
+            }
+        }
+    )*};
+}
+
+with_each_forwarder!(
+    replies_are_not_masqueraded,
+    members_are_clients,
+    backends_go_out_with_the_vip,
+    direct_clients_reach_the_backends_own_ports,
+    programs_keep_the_other_ports_of_a_vip
+);
+
+/// Starts a site whose members answer ARP and NDP for the VIPs.
+fn on_a_lan(forwarder: ForwarderKind) -> Site {
+    let mut site = Site::new(forwarder);
+    site.start("answer_arp = true", &web_services(0..3));
+    until("the members share the VIPs with their hosts", || MEMBERS.iter().all(|id| rules(&site, *id) == 4));
+    site
+}
+
+/// The number of a member's blackhole rules.
+fn rules(site: &Site, id: u32) -> usize {
+    let list = |flag| ip(&site.network.members[id as usize - 1], &format!("{flag} rule show priority 1081"));
+    ["-4", "-6"].map(list).concat().lines().count()
+}
+
+fn nft(site: &Site, chain: &str, rule: &str) {
+    let script = format!(
+        "add table inet t; add chain inet t c {{ type {chain} priority 100; }}; add rule inet t c {rule}"
+    );
+    for member in &site.network.members {
+        let output = member.enter(|| Command::new("nft").arg(&script).output()).unwrap().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+}
+
+/// Returns the address from which a backend's own connection reaches the client's host.
+fn outside_address(site: &Site, family: Family) -> IpAddr {
+    let server = udp_socket(&site.network.client, family.client(), 0);
+    let backend = udp_socket(&site.network.near, family.near(), 0);
+    backend.send_to(b"request", server.local_addr().unwrap()).unwrap();
+    let (_, from) = receive(&server).unwrap();
+    for length in [100, FRAGMENTED] {
+        server.send_to(&pattern(length), from).unwrap();
+        assert_eq!(receive(&backend).map(|(bytes, _)| bytes.len()), Ok(length), "{family:?}");
+    }
+    from.ip()
+}
+
+const fn nft_family(family: Family) -> &'static str {
+    if matches!(family, Family::V4) { "ip" } else { "ip6" }
+}
+
+fn replies_are_not_masqueraded(forwarder: ForwarderKind) {
+    let site = on_a_lan(forwarder);
+    nft(&site, "nat hook postrouting", "oifname eth0 masquerade");
+    for family in FAMILIES {
+        let holder = site.holder(family);
+        for backend in web_backends(family) {
+            Connection::open_to(&site.network.client, web(family), backend)
+                .assert_echoes(BULK, "masquerading");
+        }
+        assert_eq!(outside_address(&site, family), family.member(holder), "the rule is in force");
+    }
+}
+
+fn members_are_clients(forwarder: ForwarderKind) {
+    let mut site = on_a_lan(forwarder);
+    let connect = |host: &Netns| {
+        for family in FAMILIES {
+            for backend in web_backends(family) {
+                Connection::open_to(host, web(family), backend).assert_echoes(BULK, "through the VIP");
+                Connection::open(host, backend).assert_echoes(100, "as a health check");
+            }
+        }
+    };
+    FAMILIES.into_iter().for_each(|family| _ = site.holder(family));
+    site.network.members.iter().for_each(|host| connect(host));
+
+    site.member(2).kill().unwrap();
+    let host = &site.network.members[0];
+    until("the last member routes the VIPs to itself", || {
+        FAMILIES.iter().all(|family| ip(host, &format!("route get {}", family.vip())).contains("phx-vip"))
+    });
+    connect(host);
+}
+
+fn backends_go_out_with_the_vip(forwarder: ForwarderKind) {
+    let site = on_a_lan(forwarder);
+    for family in FAMILIES {
+        site.holder(family);
+        let (name, vip) = (nft_family(family), family.vip());
+        nft(
+            &site,
+            "nat hook postrouting",
+            &format!("{name} saddr {} oifname eth0 snat {name} to {vip}", family.subnet(2)),
+        );
+        assert_eq!(outside_address(&site, family), vip);
+        let address = SocketAddr::new(family.client(), 8080);
+        let _server = Server::start(&site.network.client, address);
+        let connection = Connection::open_translated(&site.network.near, address, vip);
+        connection.assert_echoes(BULK, "a backend's own connection");
+        Connection::open(&site.network.client, web(family)).assert_echoes(BULK, "the service");
+    }
+}
+
+fn direct_clients_reach_the_backends_own_ports(forwarder: ForwarderKind) {
+    let mut site = Site::new(forwarder);
+    // Two services of one VIP, of which only the first lists the client's subnet.
+    let services = FAMILIES.map(|family| {
+        let [listed, unlisted, _] = web_backends(family);
+        service(family, 80, &format!("direct_clients = [\"{}\"]", family.subnet(0)), &[listed])
+            + &service(family, 81, "", &[unlisted])
+    });
+    site.start("", &services.concat());
+    for family in FAMILIES {
+        let (client, [listed, unlisted, _]) = (&site.network.client, web_backends(family));
+        site.split_directions(family);
+        // With XDP this caches a route from the VIP to the client, which the first service must not use.
+        let through_vip = Connection::open(client, (family.vip(), 81).into());
+        let direct = Connection::open(client, listed);
+        for _ in 0..3 {
+            through_vip.assert_echoes(100, "the other service");
+            direct.assert_echoes(BULK, "a direct connection");
+        }
+        assert!(client.connect(unlisted, REFUSAL).is_err(), "the other service translates its replies");
+        Connection::open(&site.network.router, web(family)).assert_echoes(100, "another client");
+    }
+}
+
+fn programs_keep_the_other_ports_of_a_vip(forwarder: ForwarderKind) {
+    let mut site = on_a_lan(forwarder);
+    for family in FAMILIES {
+        let (holder, client) = (site.holder(family), &site.network.client);
+        let (host, program) = (&site.network.members[holder as usize - 1], SocketAddr::new(family.vip(), 22));
+        // Without the rules, the members would pass this datagram back and forth until its TTL expires.
+        nft(&site, "filter hook forward", &format!("{} daddr {} counter", nft_family(family), family.vip()));
+        udp_socket(client, family.client(), 0).send_to(b"stray", program).unwrap();
+        assert!(client.connect(program, REFUSAL).is_err());
+        let counters =
+            host.enter(|| Command::new("nft").args(["list", "ruleset"]).output()).unwrap().unwrap();
+        let counters = String::from_utf8(counters.stdout).unwrap();
+        assert!(counters.contains(&format!("{} counter packets 0 ", family.vip())), "{counters}");
+
+        host.sysctl(&[("net/ipv4/conf/all/arp_ignore", "1")]).unwrap();
+        ip(host, &format!("address add {} dev lo", family.vip()));
+        let _server = Server::start(host, program);
+        Connection::open(client, program).assert_echoes(BULK, "a program on the member");
+        // The kernel would reset this connection if it saw its packets too.
+        Connection::open(client, web(family)).assert_echoes(BULK, "the service");
+        let other_host = &site.network.members[other(holder) as usize - 1];
+        assert!(other_host.connect(program, SOON).is_ok());
+    }
+
+    ip(&site.network.members[0], "rule delete priority 1081");
+    until("a deleted rule is restored", || rules(&site, 1) == 4);
+    site.reload(1, "answer_arp = true", "");
+    until("the rules go with the services", || rules(&site, 1) == 0);
+    site.member(2).kill().unwrap();
+    assert_eq!(rules(&site, 2), 4);
+    site.configure(2, "", "");
+    site.member(2).start().unwrap();
+    until("a new daemon removes the rules of a killed one", || rules(&site, 2) == 0);
+}

@@ -546,7 +546,10 @@ impl Control {
 
     /// Sets which services refuse new flows for lack of a backend, in configuration order. The others drop such flows.
     pub fn set_refusing(&mut self, refusing: impl IntoIterator<Item = bool>) {
-        let changes = refusing.into_iter().enumerate().filter(|(index, refuses)| self.planner.set_refusing(*index, *refuses));
+        let changes = refusing
+            .into_iter()
+            .enumerate()
+            .filter(|(index, refuses)| self.planner.set_refusing(*index, *refuses));
         if changes.count() > 0 {
             self.install();
         }

@@ -241,7 +241,9 @@ impl Planner {
 
     /// Sets whether a service refuses new flows while it has no backend. Returns whether the forwarding plan changed.
     pub fn set_refusing(&mut self, service: usize, refuses: bool) -> bool {
-        self.services.get_mut(service).is_some_and(|plan| std::mem::replace(&mut plan.refuses, refuses) != refuses)
+        self.services
+            .get_mut(service)
+            .is_some_and(|plan| std::mem::replace(&mut plan.refuses, refuses) != refuses)
     }
 
     /// Sets the backends that a service's flows still use but its configuration lacks. Their flows are evicted. Returns

@@ -390,7 +390,9 @@ impl<S: Sink> Processor<'_, '_, S> {
             }
             Target::Refuse => match packet.kind {
                 PacketKind::Tcp { flags } if flags & (SYN | ACK | RST) == SYN => {
-                    self.reply(frame, packet, link, Offload::NONE, |frame| encap::tcp_reset(frame, packet, None));
+                    self.reply(frame, packet, link, Offload::NONE, |frame| {
+                        encap::tcp_reset(frame, packet, None)
+                    });
                 }
                 PacketKind::Datagram => self.send_error(frame, packet, IcmpError::PortUnreachable),
                 // Any other segment may belong to a connection whose record is on its way to this member.

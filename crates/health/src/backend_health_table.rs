@@ -52,14 +52,17 @@ impl HealthTable {
     /// Iterates over the checked backends.
     pub fn iter(&self) -> impl Iterator<Item = (ServiceKey, BackendId, Health)> {
         let services = self.backends.iter();
-        services.flat_map(|(service, backends)| backends.iter().map(|(backend, health)| (*service, *backend, *health)))
+        services.flat_map(|(service, backends)| {
+            backends.iter().map(|(backend, health)| (*service, *backend, *health))
+        })
     }
 
     /// Returns true if one of `services` has no backend for new flows because a check has no first result.
     pub fn awaits_first_results(&self, services: &[ServiceSpec]) -> bool {
         services.iter().any(|service| {
             let mut takers = service.backends.iter().filter(|backend| backend.effective_weight() > 0);
-            takers.any(|backend| self.get(service.key(), service.backend_id(backend)) == Some(Health::Starting))
+            takers
+                .any(|backend| self.get(service.key(), service.backend_id(backend)) == Some(Health::Starting))
                 && self.usable(service).weights.iter().all(|weight| *weight == 0)
         })
     }

@@ -102,14 +102,20 @@ impl<N: Network> Task<N> {
             next_hop_waits.by_ref().for_each(drop);
             let is_local = matches!(result, Err(CheckFailure::Local(_)));
             match &result {
-                Err(CheckFailure::Local(cause)) => self.local_errors.record_error(Instant::now().into_std(), cause),
+                Err(CheckFailure::Local(cause)) => {
+                    self.local_errors.record_error(Instant::now().into_std(), cause)
+                }
                 _ => self.local_errors.record_check(Instant::now().into_std()),
             }
             let mut interval = self.key.interval;
             for Subscriber { status, thresholds } in &*lock(&self.subscribers.list) {
                 let mut status = lock(status);
                 // A fault of this host says nothing about the backend, but must end the wait for a first result.
-                let change = if is_local { status.assume(false) } else { status.record(&result, symptom, began.into_std(), *thresholds) };
+                let change = if is_local {
+                    status.assume(false)
+                } else {
+                    status.record(&result, symptom, began.into_std(), *thresholds)
+                };
                 if change.is_some_and(|change| self.changes.send(change).is_err()) {
                     return;
                 }
@@ -120,7 +126,8 @@ impl<N: Network> Task<N> {
             next = self.schedule.next(&self.key, interval, began, rand::random());
             if result.is_ok() {
                 diagnosis = None;
-            } else if symptom.is_some() && !is_local
+            } else if symptom.is_some()
+                && !is_local
                 && diagnosis.as_ref().is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_EVERY)
             {
                 let mut tasks = diagnosis.map(|(_, tasks)| tasks).unwrap_or_default();

@@ -150,7 +150,9 @@ impl HealthDriver {
     /// has no result. A peer's result never makes a backend unhealthy here, because its path may be the broken one.
     pub fn adopt(&self, is_usable: impl Fn(ServiceKey, BackendId) -> Option<bool>) {
         for ((service, backend), tracked) in &self.tracked {
-            if let Some(change) = is_usable(*service, *backend).and_then(|usable| lock(&tracked.status).assume(usable)) {
+            if let Some(change) =
+                is_usable(*service, *backend).and_then(|usable| lock(&tracked.status).assume(usable))
+            {
                 let _ = self.changes.send(change);
             }
         }
@@ -203,7 +205,11 @@ impl HealthDriver {
             if let Some(running) = self.running.get(&key) {
                 running.subscribers.replace(subscribers);
             } else if let Some(thread) = &self.thread {
-                let first_within = key.interval.min(if is_start || self.is_joining { all_at_once } else { FIRST_CHECK_WITHIN });
+                let first_within = key.interval.min(if is_start || self.is_joining {
+                    all_at_once
+                } else {
+                    FIRST_CHECK_WITHIN
+                });
                 let running = self.spawn(thread, &key, subscribers, first_within);
                 self.running.insert(key, running);
             }

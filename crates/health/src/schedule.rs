@@ -55,7 +55,8 @@ impl Schedule {
     }
 
     fn step(&self, check: &CheckKey) -> Duration {
-        let longest = (check.interval.min(check.retry_interval) / STEPS_PER_INTERVAL).min(check.timeout / STEPS_PER_TIMEOUT);
+        let longest = (check.interval.min(check.retry_interval) / STEPS_PER_INTERVAL)
+            .min(check.timeout / STEPS_PER_TIMEOUT);
         let ms = self.batch_ms.load(Ordering::Relaxed).min(longest.as_millis() as u64);
         Duration::from_millis(1 << ms.max(1).ilog2())
     }
@@ -78,7 +79,12 @@ mod tests {
     fn check(interval_ms: u64, timeout_ms: u64) -> CheckKey {
         let service = checked().services.remove(0);
         let [interval, timeout] = [interval_ms, timeout_ms].map(Duration::from_millis);
-        CheckKey { interval, retry_interval: interval, timeout, ..service.check_key(&service.backends[0]).unwrap() }
+        CheckKey {
+            interval,
+            retry_interval: interval,
+            timeout,
+            ..service.check_key(&service.backends[0]).unwrap()
+        }
     }
 
     #[test]

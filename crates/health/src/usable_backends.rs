@@ -59,19 +59,25 @@ pub(crate) fn usable_backends(candidates: &[Candidate], all_down: AllDown, befor
     let awaits_regular = before == Fallback::default() && any_regular(is_new);
     let is_eligible = |one: &Candidate| one.weight > 0 && !(one.spare && awaits_regular);
     let any = |test: fn(Health) -> bool| candidates.iter().any(|one| is_eligible(one) && test(one.health));
-    let (is_selected, fail_open): (fn(Health) -> bool, bool) = if may_refuse || any(Health::is_usable) || any(|health| health == Health::Starting) {
-        (Health::is_usable, false)
-    } else if any(is_unhealthy) && (before.fail_open || !any(is_new)) {
-        (is_unhealthy, true)
-    } else {
-        (is_new, before.fail_open && any(is_new))
-    };
+    let (is_selected, fail_open): (fn(Health) -> bool, bool) =
+        if may_refuse || any(Health::is_usable) || any(|health| health == Health::Starting) {
+            (Health::is_usable, false)
+        } else if any(is_unhealthy) && (before.fail_open || !any(is_new)) {
+            (is_unhealthy, true)
+        } else {
+            (is_new, before.fail_open && any(is_new))
+        };
     let spares = any(is_selected) && !any_regular(is_selected);
     let is_used = |one: &Candidate| one.weight > 0 && one.spare == spares && is_selected(one.health);
     Usable {
         weights: candidates.iter().map(|one| if is_used(one) { one.weight } else { 0 }).collect(),
-        fallback: Fallback { fail_open, spares, refuses: may_refuse && !any(Health::is_usable) && (before.refuses || !any(is_new)) },
-        may_evict: may_refuse || candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy)
+        fallback: Fallback {
+            fail_open,
+            spares,
+            refuses: may_refuse && !any(Health::is_usable) && (before.refuses || !any(is_new)),
+        },
+        may_evict: may_refuse
+            || candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy)
             || !any(|_| true),
     }
 }
@@ -209,7 +215,8 @@ mod tests {
             ((1, NEW), NONE, 0, NONE),
             ((1, NEW), REFUSES, 0, REFUSES),
         ] {
-            let candidates = [(9, Unhealthy), other].map(|(weight, health)| Candidate { weight, spare: false, health });
+            let candidates =
+                [(9, Unhealthy), other].map(|(weight, health)| Candidate { weight, spare: false, health });
             let expected = Usable { weights: vec![0, weight], fallback: after, may_evict: true };
             assert_eq!(usable_backends(&candidates, AllDown::Refuse, before), expected, "{other:?}");
         }

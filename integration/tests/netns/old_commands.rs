@@ -23,7 +23,8 @@ fn commands_of_every_release_read_backends_in_every_state() {
     let mut site = Site::new(1, ForwarderKind::Rawsock, false);
     (0..2).for_each(|backend| site.serve(backend, 80));
     let check = "[service.health]\nkind = \"tcp\"\n";
-    let undecided = "[service.health]\nkind = \"script\"\ncommand = [\"/bin/sleep\", \"50\"]\ntimeout = \"1m\"\n";
+    let undecided =
+        "[service.health]\nkind = \"script\"\ncommand = [\"/bin/sleep\", \"50\"]\ntimeout = \"1m\"\n";
     let settled = [
         site.service("web", 80, check),
         site.service("plain", 81, ""),
@@ -42,9 +43,14 @@ fn commands_of_every_release_read_backends_in_every_state() {
         ("SOCKET", site.members[0].socket().display().to_string()),
     ];
     for (index, (commit, _)) in RELEASES.iter().enumerate() {
-        let program = releases.join(commit).join("phalanx").canonicalize().expect("run `cargo xtask upgrade --build-only`");
+        let program = releases
+            .join(commit)
+            .join("phalanx")
+            .canonicalize()
+            .expect("run `cargo xtask upgrade --build-only`");
         for line in RELEASES[..=index].iter().flat_map(|(_, added)| *added) {
-            let line = values.iter().fold((*line).to_owned(), |line, (name, value)| line.replace(name, value));
+            let line =
+                values.iter().fold((*line).to_owned(), |line, (name, value)| line.replace(name, value));
             assert_ne!(run(&site.world.members[0].netns, Command::new(&program).args(line.split(' '))), "");
         }
     }

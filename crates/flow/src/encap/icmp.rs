@@ -159,7 +159,10 @@ pub fn tcp_reset<F: Frame>(
     link: Option<&LinkHeader>,
 ) -> Result<(), ReplyError> {
     let received = packet.tcp_flags();
-    if received & tcp_flags::RST != 0 || received & (tcp_flags::ACK | tcp_flags::SYN) == 0 || !has_unicast_source(packet) {
+    if received & tcp_flags::RST != 0
+        || received & (tcp_flags::ACK | tcp_flags::SYN) == 0
+        || !has_unicast_source(packet)
+    {
         return Err(ReplyError::NotAllowed);
     }
     let (sequence, acknowledgment, flags) = if received & tcp_flags::ACK == 0 {

@@ -343,7 +343,7 @@ impl Batch<'_> {
         let next_hops = self.next_hops();
         let target = match decision.verdict {
             Verdict::Pass => return Target::Pass,
-            Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend)
+            Verdict::Drop(DropReason::NoBackend)
                 if plan.service(decision.service).is_some_and(|service| service.refuses) =>
             {
                 return Target::Refuse;

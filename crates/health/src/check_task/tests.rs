@@ -138,7 +138,10 @@ async fn each_change_is_reported_with_its_reason_and_time() {
 
     *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
     let change = running.change().await;
-    assert!(change.after == Health::Unhealthy && change.reason.starts_with("connection failed"), "{change:?}");
+    assert!(
+        change.after == Health::Unhealthy && change.reason.starts_with("connection failed"),
+        "{change:?}"
+    );
     let status = lock(&running.status).clone();
     assert!(status.bad >= 3 && status.down_since.is_some() && status.reason() == Some(change.reason));
 
@@ -217,13 +220,19 @@ async fn results_that_differ_from_the_state_are_repeated_at_the_retry_interval()
     let [interval, retry] = [60, 1].map(Duration::from_secs);
     // The first result after a change comes within an interval. `fall` needs two more, and `rise` one.
     for (retry_interval, is_quick) in [(retry, true), (interval, false)] {
-        let mut running = Running::with_retries(mock(Vip::Accepts), HealthKind::Tcp, interval, retry_interval);
+        let mut running =
+            Running::with_retries(mock(Vip::Accepts), HealthKind::Tcp, interval, retry_interval);
         running.change().await;
-        for (vip, expected) in [(Vip::Fails(libc::ECONNREFUSED), Health::Unhealthy), (Vip::Accepts, Health::Healthy)] {
+        for (vip, expected) in
+            [(Vip::Fails(libc::ECONNREFUSED), Health::Unhealthy), (Vip::Accepts, Health::Healthy)]
+        {
             let since = Instant::now();
             *lock(&running.network.vip) = vip;
             assert_eq!(running.change().await.after, expected);
-            assert!(since.elapsed() > interval * 3 / 4, "a result that confirms the state is not repeated early");
+            assert!(
+                since.elapsed() > interval * 3 / 4,
+                "a result that confirms the state is not repeated early"
+            );
             assert_eq!(since.elapsed() < interval * 5 / 4, is_quick, "{:?}", since.elapsed());
         }
     }

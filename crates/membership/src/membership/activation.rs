@@ -159,10 +159,13 @@ impl Membership {
             Some(met) => self.step_into_cluster(now.saturating_duration_since(met)),
             None => self.step_without_cluster(now),
         };
-        let awaits_checks = self.joining.awaits_checks_since.is_some_and(|since| now < since + HEALTH_CHECK_WAIT);
+        let awaits_checks =
+            self.joining.awaits_checks_since.is_some_and(|since| now < since + HEALTH_CHECK_WAIT);
         match step {
             // A resuming member has flows, which must not wait.
-            Step::RequestJoin | Step::Activate if awaits_checks && !self.is_resuming() => Step::Wait(JoinWait::HealthChecks),
+            Step::RequestJoin | Step::Activate if awaits_checks && !self.is_resuming() => {
+                Step::Wait(JoinWait::HealthChecks)
+            }
             step => step,
         }
     }

@@ -205,7 +205,7 @@ fn lost_probes_have_no_effect_when_their_numbers_return() {
 #[test]
 fn joiner_waits_for_its_first_health_check_results_but_not_for_long() {
     for is_reported in [true, false] {
-        let mut cluster = formed(2);
+        let mut cluster = started(2, 1);
         let joiner = cluster.add(Config { awaits_health_checks: true, ..lan(3) }).unwrap();
         cluster.run_for(Duration::from_secs(3));
         assert_eq!(wait_of(&cluster, joiner), Some(JoinWait::HealthChecks));

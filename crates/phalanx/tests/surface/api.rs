@@ -113,7 +113,8 @@ fn check_schema(openapi: &Value, source: &str, field: &JsonField<'_>) -> Checked
     // Most enumerations are plain strings in the document, so the code that produces their values is searched instead.
     let declared = listed("enum");
     // A released client fails to parse a value that it does not know, so new information needs a new field.
-    let added: Vec<_> = declared.iter().filter(|value| !field.values.is_empty() && !field.values.contains(value)).collect();
+    let added: Vec<_> =
+        declared.iter().filter(|value| !field.values.is_empty() && !field.values.contains(value)).collect();
     ensure(added.is_empty(), format!("the values {added:?} are new"))?;
     field.values.iter().try_for_each(|value| {
         let exists = if declared.is_empty() {

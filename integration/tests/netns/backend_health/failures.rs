@@ -24,7 +24,9 @@ fn site(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Site {
 
 /// The file whose existence makes a backend pass its check.
 fn role(site: &Site, backend: usize) -> PathBuf {
-    site.directory.path().join(format!("primary-{}", site.world.backends[backend].address(site.vip(PORT).is_ipv6())))
+    site.directory
+        .path()
+        .join(format!("primary-{}", site.world.backends[backend].address(site.vip(PORT).is_ipv6())))
 }
 
 fn set_primary(site: &Site, backend: usize, is_primary: bool) {
@@ -36,8 +38,12 @@ fn set_primary(site: &Site, backend: usize, is_primary: bool) {
 /// followed by a test of the role.
 fn services(site: &Site, lines: &str, script: &str, check_lines: &str) -> String {
     let test = format!("{script} test -e {}/primary-$PHALANX_BACKEND", site.directory.path().display());
-    let check = format!("[service.health]\nkind = \"script\"\ncommand = [\"/bin/sh\", \"-c\", \"{test}\"]\ntimeout = \"20s\"\n{check_lines}");
-    ["tcp", "udp"].map(|protocol| site.service(protocol, PORT, &format!("protocol = \"{protocol}\"\n{lines}\n{check}"))).concat()
+    let check = format!(
+        "[service.health]\nkind = \"script\"\ncommand = [\"/bin/sh\", \"-c\", \"{test}\"]\ntimeout = \"20s\"\n{check_lines}"
+    );
+    ["tcp", "udp"]
+        .map(|protocol| site.service(protocol, PORT, &format!("protocol = \"{protocol}\"\n{lines}\n{check}")))
+        .concat()
 }
 
 fn until_all(site: &Site, field: &str, expected: bool) {
@@ -56,7 +62,9 @@ fn until_health(site: &Site, expected: [&str; 2]) {
 }
 
 fn is_refused(site: &Site) -> bool {
-    site.world.client.connect(site.vip(PORT), SOON).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    site.world.client.connect(site.vip(PORT), SOON).is_err_and(|error| {
+        error.downcast_ref().map(std::io::Error::kind) == Some(ErrorKind::ConnectionRefused)
+    })
 }
 
 fn warnings(site: &Site) -> String {
@@ -65,9 +73,16 @@ fn warnings(site: &Site) -> String {
 
 #[test]
 fn service_without_a_primary_refuses_clients_and_ends_their_connections() {
-    for (forwarder, ipv6) in FORWARDERS.into_iter().flat_map(|forwarder| [(forwarder, false), (forwarder, true)]) {
+    for (forwarder, ipv6) in
+        FORWARDERS.into_iter().flat_map(|forwarder| [(forwarder, false), (forwarder, true)])
+    {
         let mut site = site(2, forwarder, ipv6);
-        site.start(&services(&site, "all_down = \"refuse\"", "", &format!("{QUICK}\non_failure = \"reset\"")));
+        site.start(&services(
+            &site,
+            "all_down = \"refuse\"",
+            "",
+            &format!("{QUICK}\non_failure = \"reset\""),
+        ));
         let (connections, datagrams) = (site.connect(PORT), site.udp_flows(PORT));
         assert_eq!((answers(&connections), udp_answers(&datagrams)), (vec![Some(0); FLOWS], vec![0; FLOWS]));
 
@@ -86,7 +101,10 @@ fn service_without_a_primary_refuses_clients_and_ends_their_connections() {
 
         set_primary(&site, 1, true);
         until_all(&site, "refuses", false);
-        assert_eq!((answers(&site.connect(PORT)), udp_answers(&datagrams)), (vec![Some(1); FLOWS], vec![1; FLOWS]));
+        assert_eq!(
+            (answers(&site.connect(PORT)), udp_answers(&datagrams)),
+            (vec![Some(1); FLOWS], vec![1; FLOWS])
+        );
         assert!(!warnings(&site).contains("refuses"));
     }
 }
@@ -112,20 +130,34 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
         let check = format!("{QUICK}\non_recovery = \"{on_recovery}\"");
         let text = services(&site, "all_down = \"refuse\"", "", &check);
         // Only the file can define a script, so `apply` is tried with the same settings and another check.
-        let applied = site.service("applied", PORT + 1, &format!("all_down = \"refuse\"\n[service.health]\nkind = \"tcp\"\nretry_interval = \"100ms\"\n{check}"));
+        let applied = site.service(
+            "applied",
+            PORT + 1,
+            &format!(
+                "all_down = \"refuse\"\n[service.health]\nkind = \"tcp\"\nretry_interval = \"100ms\"\n{check}"
+            ),
+        );
         std::fs::write(&document, applied).expect("write");
         (0..2).for_each(|member| site.reload(member, &text));
         site.phalanx(&["apply", &document.to_string_lossy()]);
-        until("the applied service refuses", || site.ask(1, "/v1/services")["services"][2]["refuses"] == true);
+        until("the applied service refuses", || {
+            site.ask(1, "/v1/services")["services"][2]["refuses"] == true
+        });
         assert_eq!(site.phalanx(&["export"]).contains("on_recovery = \"manual\""), stays_drained);
         until_health(&site, ["healthy", "unhealthy"]);
 
         set_primary(&site, 0, false);
         until_all(&site, "refuses", true);
-        until("the failed primary is drained", || (0..2).all(|member| site.backend(member, 0, 0)["drain"] == stays_drained));
+        until("the failed primary is drained", || {
+            (0..2).all(|member| site.backend(member, 0, 0)["drain"] == stays_drained)
+        });
         (0..2).for_each(|backend| set_primary(&site, backend, true));
         until_health(&site, ["healthy"; 2]);
-        assert_eq!(answers(&site.connect(PORT)) == [Some(1); FLOWS], stays_drained, "the promoted replica is not drained");
+        assert_eq!(
+            answers(&site.connect(PORT)) == [Some(1); FLOWS],
+            stays_drained,
+            "the promoted replica is not drained"
+        );
         assert_eq!(warnings(&site).contains("phalanx undrain tcp"), stays_drained);
 
         site.phalanx(&["undrain", "tcp", &site.world.backends[0].v4.to_string()]);
@@ -155,7 +187,9 @@ fn starting_member_never_picks_the_replica() {
         let script = format!("sleep 1; [ $PHALANX_BACKEND != {replica} ] || sleep 15;");
         site.file.cluster_lines = "bootstrap_wait = \"100ms\"".to_owned();
         site.start(&services(&site, "", &script, "interval = \"5m\""));
-        let connect = |_| site.world.client.connect(site.vip(PORT), Duration::from_millis(900)).expect("no SYN is dropped");
+        let connect = |_| {
+            site.world.client.connect(site.vip(PORT), Duration::from_millis(900)).expect("no SYN is dropped")
+        };
         assert_eq!(answers(&(0..FLOWS).map(connect).collect::<Vec<_>>()), [Some(0); FLOWS]);
         let replica = site.backend(0, 0, 1);
         assert_eq!((&replica["health"], &replica["awaits_check"]), (&"unchecked".into(), &true.into()));

@@ -1,4 +1,5 @@
-//! A cluster with a member of release 0.2, which has no catalog. `PHALANX_OLD_PROGRAM` names that release's program.
+//! A cluster with a member of release 0.2, which has no catalog. `PHALANX_OLD_RELEASES` names a directory with its
+//! program, `c7b7256/phalanx`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,8 +11,8 @@ use super::{assert_reports, stored};
 use crate::operator_site::{Connection, MEMBERS, Site};
 
 fn old_program() -> PathBuf {
-    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/upgrade/c7b7256/phalanx");
-    let path = std::env::var_os("PHALANX_OLD_PROGRAM").map_or(built, PathBuf::from);
+    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/upgrade");
+    let path = std::env::var_os("PHALANX_OLD_RELEASES").map_or(built, PathBuf::from).join("c7b7256/phalanx");
     path.canonicalize().expect("release 0.2: run `cargo xtask upgrade --from 0.2 --build-only`")
 }
 

@@ -125,7 +125,7 @@ pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut W
         Verdict::Drop(DropReason::NoBackend) if work.lookups.refuses.get() != 0 => {
             drop(counters, DropReason::NoBackend as usize);
             work.why = punt::REFUSE;
-            tail_call(ctx, stage::PUNT)
+            tail_call(ctx, counters, stage::PUNT)
         }
         Verdict::Drop(reason) => drop(counters, reason as usize),
     }

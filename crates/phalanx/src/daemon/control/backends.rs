@@ -11,7 +11,9 @@ use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_control::{Control, Service};
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_forwarder::BackendKey;
-use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site};
+use phalanx_health::{
+    BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
+};
 use phalanx_status::Notices;
 
 use super::peer_results::PeerResults;
@@ -124,7 +126,8 @@ impl Backends {
     /// Takes a peer's check results for the backends that have none here yet.
     pub(super) fn adopt(&mut self, replies: Replies<Vec<(ServiceBackend, bool)>>) {
         self.peer_results.handle_reply();
-        let results: HashMap<_, _> = replies.into_iter().filter_map(|(_, reply)| reply.ok()).flatten().collect();
+        let results: HashMap<_, _> =
+            replies.into_iter().filter_map(|(_, reply)| reply.ok()).flatten().collect();
         self.checks.adopt(|service, backend| results.get(&(service, BackendKey::of(&backend))).copied());
     }
 

@@ -45,5 +45,7 @@ impl PeerResults {
 /// Builds the reply to a starting peer.
 pub(super) fn of(health: &HealthTable) -> Vec<(ServiceBackend, bool)> {
     let known = health.iter().filter(|(.., health)| *health != Health::Starting);
-    known.map(|(service, backend, health)| ((service, BackendKey::of(&backend)), health.is_usable())).collect()
+    known
+        .map(|(service, backend, health)| ((service, BackendKey::of(&backend)), health.is_usable()))
+        .collect()
 }

@@ -65,7 +65,8 @@ impl Reachability {
                 let missing = || used().map(|backend| unresolved.get(&backend.address).copied());
                 let no_route =
                     missing().all(|since| since.is_some_and(|since| now - since >= UNREACHABLE_GRACE));
-                let failing = health.fails_open(service.key()) || health.refuses(service.key())
+                let failing = health.fails_open(service.key())
+                    || health.refuses(service.key())
                     || health.uses_spares(service.key()) && service.has_regular_backend();
                 if used().next().is_none() {
                     continue;

@@ -83,11 +83,14 @@ impl Resets {
         for service in services.iter().filter(|service| service.has_manual_recovery()) {
             for backend in &service.backends {
                 let (key, id) = (service.key(), service.backend_id(backend));
-                let is_manual = service.health_of(backend).is_some_and(|check| check.on_recovery == OnRecovery::Manual);
-                let was_in_use = earlier.contains(&(key, backend.key())) || before.get(key, id).is_some_and(Health::is_usable);
+                let is_manual =
+                    service.health_of(backend).is_some_and(|check| check.on_recovery == OnRecovery::Manual);
+                let was_in_use = earlier.contains(&(key, backend.key()))
+                    || before.get(key, id).is_some_and(Health::is_usable);
                 // Once any member has set the drain, a later `undrain` must be the last word.
                 let set = overrides.get(now, &Subject::Backend(key, backend.key()));
-                let stays_drained = set.is_some_and(|set| set.value == OverrideValue::Drain && set.ends.is_none());
+                let stays_drained =
+                    set.is_some_and(|set| set.value == OverrideValue::Drain && set.ends.is_none());
                 if is_manual && was_in_use && health.is_unhealthy(key, id) && !stays_drained {
                     self.to_drain.insert((key, backend.key()));
                 }

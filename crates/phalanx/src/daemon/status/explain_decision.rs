@@ -147,7 +147,7 @@ fn describe_action(
         }
         (Verdict::Drop(reason), _) => match reason {
             DropReason::NoService => "no service on this VIP uses this port: packets are dropped",
-            DropReason::NoBackend => "the service has no usable backend: packets are dropped",
+            DropReason::NoBackend => "the service has no usable backend: packets are dropped or refused",
             DropReason::Protocol => "no service on this VIP uses this protocol: packets are dropped",
             DropReason::SourceNotAllowed => "the client is not in the service's allowed_sources: packets are dropped",
             DropReason::NotJoined => {
@@ -249,7 +249,7 @@ mod tests {
                 &owner,
                 "tcp 10.9.0.1 40000 192.0.2.1 81",
                 None,
-                "the service has no usable backend: packets are dropped (rule 5)",
+                "the service has no usable backend: packets are dropped or refused (rule 5)",
             ),
             (
                 &owner,

@@ -139,7 +139,11 @@ impl Source {
             }
             let open = status.health.fails_open(service.key());
             push(&metrics::SERVICE_FAIL_OPEN, &[&service.name], u64::from(open));
-            push(&metrics::SERVICE_REFUSING, &[&service.name], u64::from(status.health.refuses(service.key())));
+            push(
+                &metrics::SERVICE_REFUSING,
+                &[&service.name],
+                u64::from(status.health.refuses(service.key())),
+            );
         }
         let names: BTreeMap<_, _> =
             status.services.iter().map(|service| (service.key(), &service.name)).collect();

@@ -52,7 +52,10 @@ impl Source {
                     removed: false,
                     spare: backend.spare,
                     health: health(&id),
-                    awaits_check: matches!(status.health.get(key, id), Some(Health::Starting | Health::Unknown { .. })),
+                    awaits_check: matches!(
+                        status.health.get(key, id),
+                        Some(Health::Starting | Health::Unknown { .. })
+                    ),
                     reason: failed.and_then(BackendCheck::reason),
                     down_since_ms: down_since.map(|time| time.as_millis() as u64),
                     flows: flows_to(&id),

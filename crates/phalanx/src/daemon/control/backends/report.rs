@@ -49,7 +49,9 @@ impl Report {
                 tracing::warn!(%service, %address, ?backend, healthy, reason, "new backend not healthy yet");
                 (
                     ChangeLevel::Warning,
-                    format!("has not passed a health check yet, and gets no connections until it does: {reason}"),
+                    format!(
+                        "has not passed a health check yet, and gets no connections until it does: {reason}"
+                    ),
                 )
             }
             (false, _) => {
@@ -61,11 +63,19 @@ impl Report {
     }
 
     /// Raises and clears the warnings of all services.
-    pub(super) fn services(&mut self, now: Instant, services: &[ServiceSpec], health: &HealthTable, overrides: &Overrides) {
+    pub(super) fn services(
+        &mut self,
+        now: Instant,
+        services: &[ServiceSpec],
+        health: &HealthTable,
+        overrides: &Overrides,
+    ) {
         self.fail_open(services, health);
         self.spares(services, health);
         let mut topics = BTreeSet::new();
-        for service in services.iter().filter(|service| health.refuses(service.key())).map(|service| &service.name) {
+        for service in
+            services.iter().filter(|service| health.refuses(service.key())).map(|service| &service.name)
+        {
             let topic = format!("refusal by service {service}");
             let detail = format!(
                 "service {service} has no usable backend, so it refuses new connections; check that its backends are running and not drained"
@@ -75,7 +85,9 @@ impl Report {
         }
         for (subject, _) in overrides.active(now).filter(|(_, set)| set.author == FAILURE_AUTHOR) {
             let Subject::Backend(key, backend) = subject else { continue };
-            if !services.iter().any(|service| service.key() == *key && service.backends.iter().any(|one| one.key() == *backend)) {
+            if !services.iter().any(|service| {
+                service.key() == *key && service.backends.iter().any(|one| one.key() == *backend)
+            }) {
                 continue;
             }
             let (topic, service) = (overrides.describe(subject), overrides.service_name(*key));

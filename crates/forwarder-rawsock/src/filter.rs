@@ -189,6 +189,8 @@ impl Selection {
     /// same test for hand-offs, with other jump offsets.
     fn hands_off_to(hand_off: (IpAddr, u16), program: &[BpfInstruction]) -> bool {
         let test = hand_off_test(hand_off, Verdicts { hit: TC_DROP, miss: TC_NEXT });
+        // The two verdicts at its end depend on the rest of the program.
+        let test = &test[..test.len() - 2];
         let operation = |instruction: &BpfInstruction| (instruction.code, instruction.k);
         program.windows(test.len()).any(|window| window.iter().map(operation).eq(test.iter().map(operation)))
     }
@@ -208,9 +210,10 @@ impl Selection {
             ins(JEQ, 1, 0, PACKET_HOST),
             ins(RET, 0, 0, verdicts.miss),
         ];
-        program.extend(own_address(self.hand_off, verdicts));
-        program.extend(from_peer_macs(&self.peer_macs, verdicts.miss));
+        // Besides hand-offs, the member's own address may receive NAT replies.
         let miss = if tests.is_empty() { verdicts.miss } else { CONTINUE };
+        program.extend(continuing(own_address(self.hand_off, Verdicts { miss, ..verdicts })));
+        program.extend(from_peer_macs(&self.peer_macs, verdicts.miss));
         program.extend(continuing(to_vips(vips, ranges, Verdicts { miss, ..verdicts })));
         program.extend(tests.into_iter().flat_map(continuing));
         program

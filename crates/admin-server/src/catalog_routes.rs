@@ -13,9 +13,9 @@ use phalanx_config::{BackendDefinition, ServiceDefinition, ServiceDefinitions};
 
 use crate::access_level::writers_only;
 use crate::bodies::large_response;
+use crate::edit_description::{ConditionalHeaders, EditParameters, EditResponses};
 use crate::edit_request::{Parameters, PendingEdit, TOML};
 use crate::error_response::{ApiError, accepts};
-use crate::openapi::{ConditionalHeaders, EditParameters, EditResponses};
 use crate::preconditions::{Preconditions, with_etag};
 use crate::routes::services;
 

@@ -23,6 +23,7 @@ mod connections;
 mod credentials;
 mod csrf_protection;
 mod dns_rebinding;
+mod edit_description;
 mod edit_request;
 mod error_response;
 pub mod exposition;
@@ -30,6 +31,7 @@ mod listeners;
 mod openapi;
 mod page;
 mod preconditions;
+mod router;
 mod routes;
 mod socket;
 #[cfg(test)]
@@ -56,7 +58,7 @@ pub use crate::credentials::Credentials;
 pub use crate::dns_rebinding::local_names_only;
 use crate::listeners::{Tcp, Unix};
 pub use crate::openapi::openapi;
-pub use crate::routes::{health_only_router, router};
+pub use crate::router::{health_only_router, router};
 use crate::socket::SocketFile;
 pub use crate::tokens::{TokenError, Tokens};
 

@@ -1,68 +1,22 @@
-//! The router and the read-only routes.
+//! The read-only routes.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, RawQuery, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::middleware;
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
-use axum::{Json, Router};
 use phalanx_admin::{
-    AdminSource, CatalogSource, Changes, Explain, FlowQuery, Freshness, Health, Members, Overview, Problem,
-    Services,
+    AdminSource, Changes, Explain, FlowQuery, Freshness, Health, Members, Overview, Problem, Services,
 };
 
-use crate::access_level::{AccessLevel, Authenticator, authenticate};
 use crate::bodies::large_response;
-use crate::error_response::{ApiError, accepted, accepts, negotiate_problem_type};
+use crate::error_response::{ApiError, accepted};
 use crate::exposition::{self, Format};
 use crate::preconditions::with_etag;
-use crate::{actions, catalog_routes, connection_route, page};
-
-/// Returns the admin API for `source`, on a listener with the rights in `access`.
-pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLevel) -> Router {
-    // Routers poll `/healthz`, and the page must load before it can ask for a token.
-    let public = Router::new()
-        .route("/", get(index))
-        .route("/healthz", get(health::<S>))
-        .route("/livez", get(liveness::<S>));
-    let public = page::FILES
-        .iter()
-        .fold(public, |router, file| router.route(file.path, get(move || std::future::ready(file.answer()))));
-    Router::new()
-        .route("/v1/status", get(status::<S>))
-        .route("/v1/members", get(members::<S>))
-        .route("/v1/connections", get(connection_route::connections::<S>))
-        .route("/v1/changes", get(changes::<S>))
-        .route("/v1/explain", get(explain::<S>))
-        .route("/metrics", get(metrics_text::<S>))
-        .route("/openapi.json", get(description))
-        .merge(actions::routes())
-        .merge(catalog_routes::routes())
-        .route_layer(middleware::from_fn_with_state(Authenticator::new(access), authenticate))
-        .merge(public)
-        .fallback(no_route)
-        .method_not_allowed_fallback(no_method)
-        .layer(middleware::from_fn(negotiate_problem_type))
-        .with_state(source)
-}
-
-/// Returns the routes for plain HTTP on a listener that has TLS. Only the probes are answered, so that routers and
-/// supervisors need no change when TLS is turned on.
-pub fn health_only_router<S: AdminSource>(source: Arc<S>) -> Router {
-    let error = "this listener answers only /healthz and /livez without TLS: use https://, or the Unix socket on the \
-                 member's host";
-    Router::new()
-        .route("/healthz", get(health::<S>).fallback(no_method))
-        .route("/livez", get(liveness::<S>).fallback(no_method))
-        .fallback(async move || ApiError::new(StatusCode::FORBIDDEN, error))
-        .layer(middleware::from_fn(negotiate_problem_type))
-        .with_state(source)
-}
 
 /// Lists the members as this member sees them.
 ///
@@ -202,28 +156,6 @@ pub(crate) async fn metrics_text<S: AdminSource>(
         }
         Err(_) => Err(ApiError::bug("cannot encode the metrics")),
     }
-}
-
-async fn description() -> Json<utoipa::openapi::OpenApi> {
-    Json(crate::openapi())
-}
-
-/// Serves the web page to browsers. Clients that do not accept HTML get the list of routes, as for any unknown path.
-async fn index(headers: HeaderMap) -> Response {
-    let mut answer =
-        if accepts(&headers, "text/html") { page::INDEX.answer() } else { no_route().await.into_response() };
-    answer.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
-    answer
-}
-
-async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name} or /v1/services/{name}/backends/{address}";
-    ApiError::new(StatusCode::NOT_FOUND, error)
-}
-
-async fn no_method() -> ApiError {
-    let error = "this route accepts only GET: to change services, run `phalanx apply`; for other settings, edit the configuration file and run `phalanx reload`";
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, error)
 }
 
 fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {

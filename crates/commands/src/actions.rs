@@ -9,6 +9,7 @@ use hyper::{Method, StatusCode};
 use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload};
 
 use crate::client::{Client, Request, lacks_route};
+use crate::drain_wait::{POLL_INTERVAL, millis};
 use crate::output::{EXIT_USAGE, print, print_error, print_json};
 use crate::text;
 use crate::wait_for_exit::DaemonProcess;
@@ -20,9 +21,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The timeout of `reload`. Building the XDP tables of a thousand services takes many seconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// How often `--wait` polls the daemon for progress.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The backend or member that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
@@ -162,10 +160,6 @@ impl Bounds {
     fn order(&self, subject: Subject) -> Order {
         Order { for_ms: self.lasts.map(millis), force: self.force, ..subject.order() }
     }
-}
-
-pub(crate) fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn post(path: &str) -> Request {

@@ -6,10 +6,12 @@ use anyhow::{Context as _, bail};
 use phalanx_admin::Order;
 use serde::de::DeserializeOwned;
 
-use crate::actions::{POLL_INTERVAL, millis};
 use crate::client::{Client, Request};
 use crate::drain_progress::{DrainProgress, DrainedBackend};
 use crate::output::print_error;
+
+/// How often `--wait` polls the daemon for progress.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the count may stay incomplete before the command gives up. A membership change takes less.
 const UNCERTAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,4 +79,8 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
 
 async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
     client.call(Request::get(path)).await.context("stopped waiting; the drain stays in force")
+}
+
+pub(crate) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::lookalike_characters;
+use crate::lookalike_characters;
 
 /// One configuration error: its location, and one sentence with the remedy.
 ///

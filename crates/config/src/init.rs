@@ -5,9 +5,11 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use crate::from_toml::{self, Purpose};
 use crate::keys::{self, ClusterKey, KEY_BYTES, KeyFileError};
-use crate::{Config, ConfigError, ConfigWarning, Environment, Network, file};
+use crate::read::from_toml;
+use crate::read::purpose::Purpose;
+use crate::syntax::file;
+use crate::{Config, ConfigError, ConfigWarning, Environment, Network};
 
 /// The file that the packages install. It has no settings, and is the only file that [`NewCluster::create`] replaces.
 pub const PLACEHOLDER: &str = include_str!("../../../packaging/phalanx.toml");

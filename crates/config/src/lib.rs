@@ -11,21 +11,16 @@ use std::path::{Path, PathBuf};
 
 use phalanx_flow::MemberId;
 
-use crate::from_toml::Purpose;
+use crate::model::settings_digest;
+use crate::read::from_toml;
+use crate::read::purpose::Purpose;
+use crate::syntax::file;
 
-mod admin;
-mod check_load;
-mod claims;
-mod client_settings;
-mod commented_headers;
-mod definition;
-mod dns_check;
-mod document;
-mod effective_config;
-mod environment;
 mod error;
-mod expected_response;
-mod file;
+mod host;
+mod model;
+mod read;
+mod syntax;
 // The unit tests compile the testkit's fixtures themselves. The testkit crate links another copy of this crate, whose
 // types would not match.
 #[cfg(test)]
@@ -34,77 +29,46 @@ extern crate self as phalanx_config;
 #[path = "../../testkit/src/config.rs"]
 #[allow(unreachable_pub, reason = "the file is public in the testkit")]
 mod fixtures;
-mod forwarder_limits;
-mod from_toml;
-mod gateway;
-mod hash_seed;
-mod health_check;
-mod host_checks;
-mod http_check;
 pub mod init;
-mod json;
-mod keepalived_terms;
 pub mod keys;
-mod kubernetes;
 pub mod log_levels;
 mod lookalike_characters;
-mod member;
-mod member_identity;
-mod old_members;
-mod port_range;
-mod reserved_addresses;
-mod restart_required;
-mod script_check;
-mod server_name;
-mod service;
-mod service_rules;
-mod service_spec;
-mod settings;
-mod settings_digest;
-pub mod source_address;
-mod suggestions;
-mod syntax_errors;
-mod takeover;
 #[cfg(test)]
 mod tests;
-mod to_definition;
-mod toml_reader;
-mod url;
-mod validator;
-mod values;
 
-pub use check_load::CheckKey;
-pub use claims::Claims;
-pub use definition::{
+pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
+pub use host::environment::{Environment, Network, RouteInfo, System};
+pub use host::source_address;
+pub use keys::ClusterKey;
+pub use lookalike_characters::{counted, printable, shown};
+pub use model::check_load::CheckKey;
+pub use model::claims::Claims;
+pub use model::definition::{
     Affinity, BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ServiceDefinition,
     ServiceDefinitions, ServicePorts, StatusList, StatusRange,
 };
-pub use dns_check::{DnsQuery, RecordType};
-pub use document::DocumentFormat;
-pub use environment::{Environment, Network, RouteInfo, System};
-pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
-pub use expected_response::{ExpectedResponse, Statuses};
-pub use file::{read as read_text, read_from as read_text_from};
-pub use forwarder_limits::check_limits;
-pub use from_toml::field_names;
-pub use keys::ClusterKey;
-pub use kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
-pub use lookalike_characters::{counted, printable, shown};
-pub use old_members::unsupported_setting;
-pub use phalanx_forwarder::ForwarderKind;
-pub use restart_required::is_reloadable;
-pub use server_name::server_name;
-pub use service_spec::{
+pub use model::dns_query::{DnsQuery, RecordType};
+pub use model::expected_response::{ExpectedResponse, Statuses};
+pub use model::forwarder_limits::check_limits;
+pub use model::kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
+pub use model::old_members::unsupported_setting;
+pub use model::restart_required::is_reloadable;
+pub use model::server_name::server_name;
+pub use model::service_spec::{
     AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous, Protocol,
     ServiceSpec, method_name,
 };
-pub use settings::{
+pub use model::settings::{
     AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,
     MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
 };
-pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
-pub use validator::{Validated, Validator};
-pub use values::{nearest, parse_socket};
+pub use model::settings_digest::{ClusterDigests, FieldDigest, backends_digest};
+pub use phalanx_forwarder::ForwarderKind;
+pub use read::from_toml::field_names;
+pub use read::validator::{Validated, Validator};
+pub use syntax::file::{read as read_text, read_from as read_text_from};
+pub use syntax::format::DocumentFormat;
+pub use syntax::values::{nearest, parse_socket};
 
 /// Default UDP port for gossip.
 pub const GOSSIP_PORT: u16 = 7946;
@@ -118,6 +82,8 @@ pub const GUE_PORT: u16 = 6080;
 pub const ADMIN_PORT: u16 = 7980;
 /// Default Unix socket of the admin API, in the directory that phalanx.service creates.
 pub const ADMIN_SOCKET: &str = "/run/phalanx/admin.sock";
+/// Default path of the configuration file.
+pub const CONFIG_FILE: &str = "/etc/phalanx/phalanx.toml";
 /// Default weight of a member or backend. It allows reductions in steps of 1 %.
 pub const DEFAULT_WEIGHT: u32 = 100;
 /// Maximum weight of a member or backend: 16 bits, so that a score multiplied by a weight cannot overflow.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use phalanx_flow::FlowSeed;
 use phalanx_membership::{Digest, SharedSettings};
 
-use super::*;
 use crate::fixtures::{FakeHost, SMALL, good, parse};
+use crate::*;
 
 mod definitions;
 mod health_checks;

@@ -29,6 +29,7 @@ mod fd_limit;
 mod flow_operations;
 mod flow_tables;
 mod forward;
+mod grace_period;
 pub mod half_open_set;
 mod half_open_table;
 mod interfaces;

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use phalanx_forwarder::plan::BackendRanking;
 use phalanx_forwarder::{Draft, InstallError, Plan, PlanService};
 
+use crate::grace_period::wait_for_packets;
 use crate::running::Attached;
 use crate::slot_table::{self, Wanted, block};
-use crate::writer::wait_for_packets;
 use crate::{XdpForwarder, check_limits, lock, read};
 
 /// The most threads that compute hash slots. One CPU is always left to packets and the control task.

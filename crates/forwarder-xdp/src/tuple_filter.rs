@@ -22,10 +22,10 @@ use phalanx_flow::syn_flood::period_of;
 use phalanx_forwarder::engine::TableLimits;
 
 use crate::array_mapping::ArrayMapping;
+use crate::grace_period::wait_for_packets;
 use crate::map_syscalls::Map;
 use crate::maps::{Kind, Maps, now_ms};
 use crate::tuple_filter_layout::{FIRST_WORD, SIZE_FOR_READERS, SIZE_FOR_WRITERS, position_of};
-use crate::writer::wait_for_packets;
 
 /// With this many keys in a word, 3 % of unknown tuples pass the filter. A larger filter would leave the CPU's cache.
 const KEYS_PER_WORD: usize = 8;

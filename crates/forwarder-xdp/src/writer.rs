@@ -15,7 +15,6 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, Row};
 use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
-use rustix::thread::{MembarrierCommand, membarrier};
 
 use crate::abi::{
     BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_NAT_REPLIES,
@@ -25,6 +24,7 @@ use crate::abi::{
 };
 use crate::allowed_sources::AllowedSources;
 use crate::attach::Egresses;
+use crate::grace_period::wait_for_packets;
 use crate::maps::{Maps, now_ms};
 use crate::mirror::{ArrayMirror, HashMirror, TrieMirror};
 use crate::nat_replies::NatReplies;
@@ -666,13 +666,4 @@ fn hop(next_hop: Option<NextHop>, egresses: &Egresses) -> Hop {
         destination_mac: next_hop.destination_mac,
         reserved: [0; 2],
     })
-}
-
-/// Blocks until all packets that are currently being processed are finished.
-pub(crate) fn wait_for_packets() {
-    // MEMBARRIER_CMD_GLOBAL waits for an RCU grace period (`kernel/sched/membarrier.c`), and a program runs within one.
-    if membarrier(MembarrierCommand::Global).is_err() {
-        // The command is unavailable with `nohz_full`. A packet takes only microseconds, so a sleep is enough.
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
 }

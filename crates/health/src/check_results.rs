@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
-use super::check::CheckFailure;
+use super::check_failure::CheckFailure;
 use super::failure_diagnosis::{self, OwnAddress, Symptom};
 use super::state_machine::{Event, Thresholds, Tracker};
 use super::{Health, lock};

@@ -10,7 +10,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::check::{CheckFailure, check, check_over_udp};
+use super::check::{check, check_over_udp};
+use super::check_failure::CheckFailure;
 use super::check_results::{BackendCheck, HealthChange};
 use super::failure_diagnosis::Symptom;
 use super::local_error::LocalErrorReporter;

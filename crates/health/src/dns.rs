@@ -6,7 +6,7 @@ use phalanx_config::DnsQuery;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use super::check::CheckFailure;
+use super::check_failure::CheckFailure;
 
 /// The length of a message's header, in bytes (RFC 1035 §4.1.1).
 const HEADER: usize = 12;

@@ -22,6 +22,7 @@
 
 mod backend_health_table;
 mod check;
+mod check_failure;
 mod check_results;
 mod check_task;
 mod check_thread;

@@ -7,7 +7,7 @@ use hyper::Response;
 use hyper::body::Incoming;
 use phalanx_config::{ExpectedResponse, shown};
 
-use super::check::CheckFailure;
+use super::check_failure::CheckFailure;
 
 /// The most bytes of a body that a check reads, so that an endless response cannot occupy the checks' thread.
 const MAX_BODY: usize = 1 << 20;

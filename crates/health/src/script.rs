@@ -17,7 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::check::CheckFailure;
+use super::check_failure::CheckFailure;
 use super::local_error::LocalErrorReporter;
 
 /// The most scripts that run at once, so that hanging ones cannot exhaust the host's processes or memory.

@@ -5,22 +5,12 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use phalanx_config::{Environment, Network, shown, source_address};
 
+use crate::Options;
 use crate::ipvs::{Director, Method};
 use crate::notes::{At, Location, Notes, Refusal};
+use crate::render::{self, Member};
 use crate::service::Service;
 use crate::validate::Validator;
-use crate::{Options, render};
-
-#[derive(Clone)]
-pub(crate) struct Member {
-    pub(crate) seeds: Vec<String>,
-    /// True if the only seed is this host, for lack of a better one.
-    pub(crate) is_alone: bool,
-    pub(crate) answer_arp: bool,
-    pub(crate) route_table: Option<u32>,
-    /// Empty for the default.
-    pub(crate) interfaces: Vec<String>,
-}
 
 /// Returns settings that are valid on `host`.
 pub(crate) fn settings(

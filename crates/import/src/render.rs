@@ -8,8 +8,19 @@ use toml::Value;
 
 use crate::Options;
 use crate::ipvs::{Check, HttpProbe, Method, Probe};
-use crate::member::Member;
 use crate::service::{Backend, Service};
+
+/// The settings of the `[member]` and `[forwarder]` sections.
+#[derive(Clone)]
+pub(crate) struct Member {
+    pub(crate) seeds: Vec<String>,
+    /// True if the only seed is this host, for lack of a better one.
+    pub(crate) is_alone: bool,
+    pub(crate) answer_arp: bool,
+    pub(crate) route_table: Option<u32>,
+    /// Empty for the default.
+    pub(crate) interfaces: Vec<String>,
+}
 
 /// Returns the sections in front of the services.
 pub(crate) fn header(member: &Member, options: &Options) -> String {

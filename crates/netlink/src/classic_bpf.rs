@@ -38,3 +38,16 @@ pub const JGE: u16 = (BPF_JMP | BPF_JGE | BPF_K) as u16;
 pub const JSET: u16 = (BPF_JMP | BPF_JSET | BPF_K) as u16;
 /// Returns `k`.
 pub const RET: u16 = (BPF_RET | BPF_K) as u16;
+
+/// One instruction of classic BPF: `struct sock_filter`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct BpfInstruction {
+    /// The opcode.
+    pub code: u16,
+    /// The number of instructions to skip if the comparison is true.
+    pub jt: u8,
+    /// The number of instructions to skip if the comparison is false.
+    pub jf: u8,
+    /// The operand.
+    pub k: u32,
+}

@@ -34,6 +34,7 @@ mod xdp_features;
 
 pub use address::Address;
 pub use change_monitor::{Changes, Monitor, Waker};
+pub use classic_bpf::BpfInstruction;
 pub use discovery::{DiscoveryPacket, DiscoverySocket};
 pub use error::Error;
 pub use ethernet_sender::FrameSender;
@@ -47,7 +48,7 @@ pub use routed_sender::RoutedSender;
 pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use socket::Netlink;
 pub use stacked_interfaces::{nics, stack};
-pub use tc::{BpfFilter, BpfInstruction, Filter};
+pub use tc::{BpfFilter, Filter};
 pub use tcx::{AttachedProgram, LoadedProgram, Tcx};
 pub use tun::Tun;
 pub use udp_tunnel_socket::tunnel_socket;

@@ -6,6 +6,7 @@ use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, N
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
 
+use crate::classic_bpf::BpfInstruction;
 use crate::{LoadedProgram, Netlink, Result};
 
 /// `TCA_BPF_OPS_LEN` and `TCA_BPF_OPS` in include/uapi/linux/pkt_cls.h. `netlink-packet-route` has only the eBPF
@@ -18,19 +19,6 @@ const TCA_BPF_FD: u16 = 6;
 const ETH_P_ALL: u16 = 3;
 /// `BPF_MAXINSNS`: the longest classic program that the kernel accepts.
 const MAX_INSTRUCTIONS: usize = 4096;
-
-/// One instruction of classic BPF: `struct sock_filter`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct BpfInstruction {
-    /// The opcode.
-    pub code: u16,
-    /// The number of instructions to skip if the comparison is true.
-    pub jt: u8,
-    /// The number of instructions to skip if the comparison is false.
-    pub jf: u8,
-    /// The operand.
-    pub k: u32,
-}
 
 /// A filter to attach to a link's ingress.
 ///

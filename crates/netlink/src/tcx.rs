@@ -14,7 +14,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::Mac;
-use crate::tc::BpfInstruction;
+use crate::classic_bpf::BpfInstruction;
 
 /// Commands and constants of `bpf(2)`, from include/uapi/linux/bpf.h.
 const PROG_LOAD: libc::c_int = 5;

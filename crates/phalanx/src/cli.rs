@@ -12,11 +12,9 @@ use crate::lab;
 use crate::messages::causes;
 use crate::output::{EXIT_USAGE, fail, print, print_error, report_config_errors};
 use crate::{backend_setup, check, daemon, decap, detach, logging};
+use phalanx_config::CONFIG_FILE;
 use phalanx_config::keys;
 use phalanx_config::{Config, printable};
-
-/// The default configuration file.
-pub(crate) const CONFIG_FILE: &str = "/etc/phalanx/phalanx.toml";
 
 /// A clustered L4 load balancer that keeps connections alive when a member crashes, joins or leaves.
 #[derive(Debug, Parser)]

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use phalanx_config::CONFIG_FILE;
 use phalanx_config::init::{InitError, NewCluster};
 use phalanx_config::{System, printable};
 
-use crate::cli::CONFIG_FILE;
 use crate::output::{EXIT_USAGE, print, print_error, report_config_errors};
 
 /// The options of `phalanx init`.

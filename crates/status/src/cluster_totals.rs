@@ -13,7 +13,7 @@ use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::member_reports::{Holders, Predecessors, Reports, Wording};
-use crate::takeover::{Observation, Observations};
+use crate::takeover_observation::{Observation, Observations};
 
 /// A closing connection that was idle for less than this may still carry a reply. It exceeds TCP's longest delayed ACK
 /// and its initial retransmission timeout.

@@ -18,6 +18,7 @@ mod service_directory;
 mod syn_flood;
 mod table_full;
 mod takeover;
+mod takeover_observation;
 mod traffic_history;
 
 pub use change_history::History;
@@ -32,5 +33,6 @@ pub use readiness::{Condition, FORWARDER_DEAD, Readiness, state_name};
 pub use service_directory::ServiceDirectory;
 pub use syn_flood::SynFloodMonitor;
 pub use table_full::TableFullMonitor;
-pub use takeover::{Observation, Observations, TakeoverMonitor, TakeoverSample, TakeoverSpec};
+pub use takeover::{TakeoverMonitor, TakeoverSample, TakeoverSpec};
+pub use takeover_observation::{Observation, Observations};
 pub use traffic_history::{ClusterTrend, Trend};

@@ -11,24 +11,12 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{Takeover, TakeoverState, rough_duration};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
-use serde::{Deserialize, Serialize};
 
 use crate::cluster_totals::Census;
+use crate::takeover_observation::{Observation, Observations};
 
 #[cfg(test)]
 mod tests;
-
-/// One member's observations, by service and previous load balancer.
-pub type Observations = BTreeMap<(ServiceKey, IpAddr), Observation>;
-
-/// What one member has observed of a takeover. The order of the fields is the wire format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Observation {
-    /// The time for which the member has sent no packet to the previous load balancer.
-    quiet_ms: u64,
-    /// The time since the member first forwarded a packet for the VIP after the switch, if it has.
-    receiving_ms: Option<u64>,
-}
 
 /// A service that has a previous load balancer.
 #[derive(Clone, Copy, Debug)]

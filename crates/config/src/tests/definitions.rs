@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::EXAMPLE;
 use crate::DocumentFormat::{Json, Toml};
 use crate::fixtures::{SMALL, good, parse};
-use crate::from_toml::SCHEMA;
+use crate::read::from_toml::SCHEMA;
 use crate::{ConfigError, ServiceDefinitions, ServiceSpec, Validator};
 
 /// Services in which every field differs from its default at least once.

@@ -7,9 +7,8 @@ use serde_json::json;
 use super::{single_error, warnings_for};
 use crate::DocumentFormat::{Json, Toml};
 use crate::fixtures::{SMALL, good};
-use crate::{
-    HealthKind, Protocol, ServiceDefinitions, ServiceSpec, Validator, backends_digest, script_check,
-};
+use crate::read::script_check;
+use crate::{HealthKind, Protocol, ServiceDefinitions, ServiceSpec, Validator, backends_digest};
 
 const BACKEND: &str = "[[service.backend]]";
 const SCRIPT: &str = "kind = \"script\"\ncommand = [\"/bin/check\", \"a b\"]";

@@ -7,8 +7,9 @@ use phalanx_flow::MemberId;
 use phalanx_netlink::RouteKind;
 
 use crate::fixtures::{FakeHost, SMALL};
-use crate::from_toml::{self, Purpose};
 use crate::keys::{ClusterKey, KeyFileError};
+use crate::read::from_toml;
+use crate::read::purpose::Purpose;
 use crate::{Config, ConfigError, Environment, Network, RouteInfo, System};
 
 /// A host whose addresses are on `eth0`, except those in 10.9.0.0/16, which are on `lo`. Each has a route to the

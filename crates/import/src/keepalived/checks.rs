@@ -3,24 +3,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::statement::{Scope, Statement};
+use super::statement::{CHECKERS, Scope, Statement};
 use super::{Reader, defaults, http_check, leading_number, script_check, unused};
 use crate::ipvs::{self, Check, Probe};
 use crate::notes::At;
-
-/// All checkers. A backend has one check, so of several the first in this list is kept: it tests the most.
-pub(super) const CHECKERS: &[&str] = &[
-    "misc_check",
-    "ssl_get",
-    "http_get",
-    "dns_check",
-    "smtp_check",
-    "tcp_check",
-    "udp_check",
-    "ping_check",
-    "bfd_check",
-    "file_check",
-];
 
 /// The valid values of `interval`, `timeout` and `fall`.
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);

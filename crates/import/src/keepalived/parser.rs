@@ -3,8 +3,8 @@
 use std::mem;
 use std::path::Path;
 
-use super::checks::CHECKERS;
 use super::passwords::Passwords;
+use super::statement::CHECKERS;
 use super::statement::Statement;
 use super::tokenizer::{self, Token};
 use crate::notes::{At, Location, Notes, Refusal};

@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 
-use super::checks::CHECKERS;
 use crate::ipvs;
 use crate::notes::Location;
 
@@ -21,6 +20,20 @@ pub(super) struct Statement {
     is_overridden: Cell<bool>,
     is_dismissed: Cell<bool>,
 }
+
+/// All checkers. A backend has one check, so of several the first in this list is kept: it tests the most.
+pub(super) const CHECKERS: &[&str] = &[
+    "misc_check",
+    "ssl_get",
+    "http_get",
+    "dns_check",
+    "smtp_check",
+    "tcp_check",
+    "udp_check",
+    "ping_check",
+    "bfd_check",
+    "file_check",
+];
 
 /// What the converter has made of a statement.
 pub(super) enum Usage {

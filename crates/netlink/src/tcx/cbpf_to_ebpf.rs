@@ -2,11 +2,11 @@
 //!
 //! The kernel has its own translator (`bpf_convert_filter`), but only for the hooks that accept classic programs.
 
+use crate::classic_bpf::BpfInstruction;
 use crate::classic_bpf::{
     JEQ, JGE, JGT, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_MEM, LD_W_ABS, LD_W_IND, LDX_IMM,
     LDX_MSH, RET, ST_MEM,
 };
-use crate::tc::BpfInstruction;
 
 /// `struct bpf_insn`.
 #[repr(C)]

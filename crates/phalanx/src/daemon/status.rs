@@ -188,3 +188,7 @@ impl AdminSource for Source {
 fn shutting_down() -> Refusal {
     Refusal::Conflict("this member is shutting down".to_owned())
 }
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -2,7 +2,7 @@
 //!
 //! A census is taken only on request. Flow tables are scanned on the blocking pool, never by the control task.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Freshness, Rates};
@@ -12,6 +12,7 @@ use phalanx_status::{Census, ClusterTrend, FlowCounts, Report};
 use tokio::sync::watch;
 
 use super::Source;
+use super::lock;
 use super::services::{BackendFlows, service_directory};
 use crate::daemon::peer_rpc::{self, Responder};
 use crate::daemon::peers::REQUEST_TIMEOUT;
@@ -51,10 +52,6 @@ pub(super) struct Counter {
 struct Latest {
     census: Option<Arc<Census>>,
     is_counting: bool,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Source {

@@ -10,7 +10,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::{Route, ServiceKey, Totals};
 use phalanx_status::{Census, TakeoverSample, TakeoverSpec};
 
-use super::cluster_totals::lock;
+use super::lock;
 use super::{Source, Status};
 
 impl Source {

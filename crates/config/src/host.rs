@@ -1,0 +1,7 @@
+//! What the host reveals: its interfaces, routes and files, and the checks of a configuration against them.
+
+pub(crate) mod checks;
+pub(crate) mod environment;
+pub(crate) mod member_identity;
+pub(crate) mod reserved_addresses;
+pub mod source_address;

@@ -1,0 +1,18 @@
+//! What a configuration is: its types, the rules that hold between them, their digests and their written form.
+
+pub(crate) mod check_load;
+pub(crate) mod claims;
+pub(crate) mod definition;
+pub(crate) mod dns_query;
+pub(crate) mod effective_config;
+pub(crate) mod expected_response;
+pub(crate) mod forwarder_limits;
+pub(crate) mod kubernetes;
+pub(crate) mod notation;
+pub(crate) mod old_members;
+pub(crate) mod restart_required;
+pub(crate) mod server_name;
+pub(crate) mod service_spec;
+pub(crate) mod settings;
+pub(crate) mod settings_digest;
+pub(crate) mod to_definition;

@@ -1,0 +1,413 @@
+//! The definition of a service, its backends and its health check. These types do not depend on TOML.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use phalanx_flow::{BackendId, Method};
+use phalanx_forwarder::{BackendKey, ServiceKey};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::model::notation::ports_text;
+use crate::{DnsQuery, ExpectedResponse};
+
+/// The defaults of a service's fields, where they differ from those of the fields' types.
+pub(crate) mod defaults {
+    use super::{CheckTarget, Duration, IpAddr, Method, Protocol};
+
+    pub(crate) const LINGER: Duration = Duration::from_secs(60);
+    pub(crate) const RESET_LINGER: Duration = Duration::from_secs(5);
+    pub(crate) const HALF_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+    pub(crate) const LOCAL_PERCENT: u32 = 50;
+    pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+    pub(crate) const CHECK_PATH: &str = "/";
+    pub(crate) const QUERY_NAME: &str = ".";
+    pub(crate) const RISE: u32 = 2;
+    pub(crate) const FALL: u32 = 3;
+    pub(crate) const PREVIOUS_METHOD: Method = Method::L2;
+
+    /// The whole address.
+    pub(crate) const fn affinity_prefix(vip: IpAddr) -> u8 {
+        if vip.is_ipv4() { 32 } else { 128 }
+    }
+
+    pub(crate) const fn idle_timeout(protocol: Protocol) -> Duration {
+        Duration::from_secs(match protocol {
+            Protocol::Tcp => 15 * 60,
+            Protocol::Udp => 60,
+        })
+    }
+
+    /// With NAT, 0 stands for each backend's port.
+    pub(crate) const fn check_port(is_nat: bool, service_port: u16) -> u16 {
+        if is_nat { 0 } else { service_port }
+    }
+
+    pub(crate) const fn check_target(is_nat: bool) -> CheckTarget {
+        if is_nat { CheckTarget::Backend } else { CheckTarget::Vip }
+    }
+
+    pub(crate) fn check_timeout(interval: Duration) -> Duration {
+        interval.min(Duration::from_secs(1))
+    }
+}
+
+/// `[[service]]`: one VIP and protocol, with one port, a range of ports or all ports.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ServiceSpec {
+    /// The name in logs, metrics and the admin API. It must be unique, and has the same syntax as `cluster.name`.
+    /// Required.
+    pub name: String,
+    /// The service's VIP. Required.
+    pub address: IpAddr,
+    /// The service's port, the first port of its range, or 0 for all ports. Required.
+    pub port: u16,
+    /// The last port of the service's range: equal to `port` for a single port, and 65535 for all ports.
+    pub last_port: u16,
+    /// The service's protocol: TCP (the default) or UDP.
+    pub protocol: Protocol,
+    /// The forwarding method by which packets reach the backends. Required.
+    pub method: Method,
+    /// UDP port of the GUE decapsulator: 1 to 65535, default 6080. Only if [`Self::uses_gue`].
+    pub gue_port: u16,
+    /// The floating address that the backends use as their gateway, default none. For method nat only.
+    pub gateway: Option<IpAddr>,
+    /// The prefixes to which a backend's packets are routed without translation, default none. For method nat only.
+    pub direct_clients: Vec<IpNet>,
+    /// With `affinity = "client"`, the length of the client's prefix that chooses the backend: default 32 or 128.
+    pub affinity: Option<u8>,
+    /// The clients whose packets are forwarded, in the order of their definition. If empty (the default), all are.
+    pub allowed_sources: Vec<IpNet>,
+    /// The load balancer that is being replaced, default none. For TCP only.
+    pub previous: Option<Previous>,
+    /// A flow expires after this time without packets: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. A
+    /// connection that is idle for longer still survives as long as the backends are unchanged.
+    pub idle_timeout: Duration,
+    /// The time for which a flow is kept after its last packet, once a FIN was seen: 1 s to 1 h, default 60 s.
+    pub linger: Duration,
+    /// The time for which a flow is kept after its last packet, once a RST was seen: 100 ms to 10 min, default 5 s.
+    pub reset_linger: Duration,
+    /// The time for which a half-open flow is kept: 1 s to 5 min, default 10 s.
+    pub half_open_timeout: Duration,
+    /// If true, an encapsulated packet that exceeds the path MTU is fragmented at the outer header. If false (the
+    /// default), the client receives an ICMP "too big" error.
+    pub fragment: bool,
+    /// New connections use the backends of their entry site while at least this percentage of them, by weight, is
+    /// healthy: 1 to 100, default 50. Below that they use the backends of all sites.
+    pub local_percent: u32,
+    /// The behaviour when no backend is healthy, default use.
+    pub all_down: AllDown,
+    /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
+    pub health: Option<HealthSpec>,
+    /// The service's backends, in the order of their definition. Without any, its packets are dropped.
+    pub backends: Vec<BackendSpec>,
+}
+
+/// `service.previous` and `service.previous_method`: the load balancer that keeps the connections that began on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Previous {
+    /// The previous load balancer's own address.
+    pub address: IpAddr,
+    /// The method by which packets reach it: l2 (the default), ipip or gue.
+    pub method: Method,
+}
+
+/// The values of `service.protocol`.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = ServiceProtocol)]
+pub enum Protocol {
+    /// A TCP service.
+    #[default]
+    Tcp,
+    /// A UDP service.
+    Udp,
+}
+
+impl Protocol {
+    /// IP protocol number.
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::Tcp => phalanx_flow::key::TCP,
+            Self::Udp => phalanx_flow::key::UDP,
+        }
+    }
+
+    /// The protocol's name in the configuration file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        }
+    }
+}
+
+/// The values of `service.all_down`: what happens when all of a service's backends are unhealthy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum AllDown {
+    /// All backends take new connections, although they are unhealthy.
+    #[default]
+    Use,
+    /// The route to the VIP is withdrawn, which affects every service on it. Packets that still arrive use all
+    /// backends.
+    Withdraw,
+    /// New connections get a RST or an ICMP error, and the VIP stays advertised.
+    Refuse,
+}
+
+impl AllDown {
+    /// This value's name in the configuration file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Use => "use",
+            Self::Withdraw => "withdraw",
+            Self::Refuse => "refuse",
+        }
+    }
+}
+
+/// A `[[service.backend]]` section: one backend of a service.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BackendSpec {
+    /// The backend's own address. Required, and unique within the service together with `port`.
+    pub address: IpAddr,
+    /// The port to which packets are translated, default the service's. It is `Some` exactly with method nat.
+    pub port: Option<u16>,
+    /// Share of the flows, relative to the service's other backends: 0 to 65535, default 100. 0 takes no new flows.
+    pub weight: u32,
+    /// If true, the backend keeps its flows but takes no new ones; default false. This acts like weight 0, but
+    /// preserves the configured weight.
+    pub drain: bool,
+    /// If true, the backend takes new flows only while no regular backend is usable; default false.
+    pub spare: bool,
+    /// The backend's site, default empty. With `cluster.owner_site = "entry"`, connections that enter at this site
+    /// prefer the backend: see [`ServiceSpec::local_percent`].
+    pub site: String,
+    /// The health check that replaces the service's for this backend. It is boxed because few backends have one.
+    pub health: Option<Box<HealthSpec>>,
+}
+
+impl BackendSpec {
+    /// Returns the backend's identity within its service.
+    pub const fn key(&self) -> BackendKey {
+        BackendKey { address: self.address, port: self.port }
+    }
+
+    /// The backend's weight for new flows.
+    pub const fn effective_weight(&self) -> u32 {
+        if self.drain { 0 } else { self.weight }
+    }
+}
+
+/// `[service.health]` or `[service.backend.health]`: a check that every member runs.
+#[derive(Clone, Debug, PartialEq)]
+pub struct HealthSpec {
+    /// The kind of health check and its success criterion.
+    pub kind: HealthKind,
+    /// The address that is checked: default the VIP, and the backend's with method nat. For scripts it is the VIP.
+    pub target: CheckTarget,
+    /// The port that is checked: 1 to 65535, default the service's. Required for a check over TCP of a UDP service,
+    /// and for a service with several ports. With method nat the default is 0, which stands for each backend's port:
+    /// see [`Self::port_of`].
+    pub port: u16,
+    /// Time between checks of one backend: 100 ms to 10 min, default 1 s; jittered by up to a tenth.
+    pub interval: Duration,
+    /// Time between checks after a result that differs from the backend's state: 100 ms to 10 min, default `interval`.
+    pub retry_interval: Duration,
+    /// The time limit of a check: 10 ms to 1 min, default the lesser of 1 s and the interval.
+    pub timeout: Duration,
+    /// Consecutive successful checks after which a backend is healthy again: 1 to 100, default 2.
+    pub rise: u32,
+    /// Consecutive failed checks after which a backend is unhealthy: 1 to 100, default 3.
+    pub fall: u32,
+    /// The treatment of an unhealthy backend's existing connections, default keep. New connections always go elsewhere.
+    pub on_failure: OnFailure,
+    /// Whether a backend that failed takes connections again by itself, default auto.
+    pub on_recovery: OnRecovery,
+}
+
+impl HealthSpec {
+    /// Returns the port that is checked on `backend`.
+    pub const fn port_of(&self, backend: &BackendSpec) -> u16 {
+        match (self.port, backend.port) {
+            (0, Some(port)) => port,
+            (port, _) => port,
+        }
+    }
+
+    /// Returns true if the check is sent to the VIP, through the forwarder.
+    pub const fn uses_vip(&self) -> bool {
+        matches!(self.target, CheckTarget::Vip) && !matches!(self.kind, HealthKind::Script { .. })
+    }
+}
+
+/// The values of `health.target`: the address that a check is sent to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum CheckTarget {
+    /// The VIP on the backend, by the service's forwarding method.
+    #[default]
+    Vip,
+    /// The backend's own address, by the kernel's routes.
+    Backend,
+}
+
+/// The values of `health.on_failure`: what happens to the connections of an unhealthy backend.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum OnFailure {
+    /// Keep the connections, in case the backend recovers before the client gives up.
+    #[default]
+    Keep,
+    /// Answer the client's next packet with a RST, so that it can reconnect at once.
+    Reset,
+}
+
+/// The values of `health.on_recovery`: what happens when a backend that failed passes its checks again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum OnRecovery {
+    /// The backend takes new connections again.
+    #[default]
+    Auto,
+    /// The backend stays drained until an operator undrains it.
+    Manual,
+}
+
+/// `health.kind` and the fields that depend on it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum HealthKind {
+    /// The check passes if the backend accepts a TCP connection.
+    Tcp,
+    /// The check passes if a GET request returns the expected response.
+    Http {
+        /// True for kind `https`. The certificate is not verified.
+        tls: bool,
+        /// The path and query of the health check's HTTP request, default `/`.
+        path: String,
+        /// The Host header, which also supplies the TLS server name; default the checked address.
+        host: Option<String>,
+        /// The conditions on the response.
+        expect: ExpectedResponse,
+    },
+    /// The check passes if the response to a DNS query has the code NOERROR.
+    Dns(DnsQuery),
+    /// The check passes if a program exits with status 0. Only the configuration file can define it.
+    Script {
+        /// The program's absolute path, followed by its arguments.
+        command: Vec<String>,
+    },
+}
+
+impl ServiceSpec {
+    /// Returns a service on one port, without backends and with the default of every other field.
+    pub fn new(name: String, socket: SocketAddr, protocol: Protocol, method: Method) -> Self {
+        Self {
+            name,
+            address: socket.ip(),
+            port: socket.port(),
+            last_port: socket.port(),
+            protocol,
+            method,
+            gue_port: crate::GUE_PORT,
+            gateway: None,
+            direct_clients: Vec::new(),
+            affinity: None,
+            allowed_sources: Vec::new(),
+            previous: None,
+            idle_timeout: defaults::idle_timeout(protocol),
+            linger: defaults::LINGER,
+            reset_linger: defaults::RESET_LINGER,
+            half_open_timeout: defaults::HALF_OPEN_TIMEOUT,
+            fragment: false,
+            local_percent: defaults::LOCAL_PERCENT,
+            all_down: AllDown::Use,
+            health: None,
+            backends: Vec::new(),
+        }
+    }
+
+    /// Returns the service's identity.
+    pub const fn key(&self) -> ServiceKey {
+        ServiceKey { address: self.address, port: self.port, protocol: self.protocol.number() }
+    }
+
+    /// Returns the ID that identifies one of the service's backends on the wire.
+    pub fn backend_id(&self, backend: &BackendSpec) -> BackendId {
+        BackendId::new(backend.address, self.method, backend.port.unwrap_or(self.gue_port))
+    }
+
+    /// Returns the ID under which the previous load balancer stands in for a backend.
+    pub fn previous_id(&self) -> Option<BackendId> {
+        self.previous.map(|previous| BackendId::new(previous.address, previous.method, self.gue_port))
+    }
+
+    /// Returns the service's ports, which are `0..=65535` for "all".
+    pub const fn ports(&self) -> RangeInclusive<u16> {
+        self.port..=self.last_port
+    }
+
+    /// Returns the service's ports as they are written: `80`, `20000-20100` or `all`.
+    pub fn ports_text(&self) -> String {
+        ports_text(&self.ports())
+    }
+
+    /// Returns the VIP with the ports: `192.0.2.1:80`, `192.0.2.1:20000-20100` or `[2001:db8::1]:all`.
+    pub fn socket_text(&self) -> String {
+        match self.address {
+            IpAddr::V4(address) => format!("{address}:{}", self.ports_text()),
+            IpAddr::V6(address) => format!("[{address}]:{}", self.ports_text()),
+        }
+    }
+
+    /// Returns this service on another single port.
+    #[must_use]
+    pub fn with_port(self, port: u16) -> Self {
+        Self { port, last_port: port, ..self }
+    }
+
+    /// Returns true if the backends or the previous load balancer are reached at `gue_port`.
+    pub fn uses_gue(&self) -> bool {
+        self.method == Method::Gue || self.previous.is_some_and(|previous| previous.method == Method::Gue)
+    }
+
+    /// Iterates over the health checks of the service and of its backends.
+    pub fn checks(&self) -> impl Iterator<Item = &HealthSpec> {
+        self.health.iter().chain(self.backends.iter().filter_map(|backend| backend.health.as_deref()))
+    }
+
+    /// Returns true if a backend that failed may stay drained.
+    pub fn has_manual_recovery(&self) -> bool {
+        self.checks().any(|health| health.on_recovery == OnRecovery::Manual)
+    }
+
+    /// Returns the health check of one of the service's backends.
+    pub fn health_of<'a>(&'a self, backend: &'a BackendSpec) -> Option<&'a HealthSpec> {
+        backend.health.as_deref().or(self.health.as_ref())
+    }
+
+    /// Returns true if a regular backend has a weight and is not drained, so that only health can bring in the spares.
+    pub fn has_regular_backend(&self) -> bool {
+        self.backends.iter().any(|backend| !backend.spare && backend.effective_weight() > 0)
+    }
+
+    /// The service's VIP and first port.
+    pub const fn socket(&self) -> SocketAddr {
+        SocketAddr::new(self.address, self.port)
+    }
+}
+
+/// The name of a forwarding method as it is written in the file.
+pub const fn method_name(method: Method) -> &'static str {
+    match method {
+        Method::L2 => "l2",
+        Method::IpIp => "ipip",
+        Method::Gue => "gue",
+        Method::Nat => "nat",
+    }
+}

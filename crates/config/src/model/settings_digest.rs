@@ -1,0 +1,158 @@
+//! Digests of the settings that must be equal on all members.
+
+use std::hash::Hasher;
+
+use phalanx_flow::Method;
+use phalanx_membership::{Digest, SharedSettings};
+use siphasher::sip::SipHasher24;
+
+use crate::{AllDown, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
+
+/// The digests of a configuration, which members exchange by gossip.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterDigests {
+    /// Fields that must be equal on all members. A joining member that differs is refused, and the error names the
+    /// field. The services count only if a member of version 0.1 or 0.2 is involved.
+    pub must_match: Vec<FieldDigest>,
+    /// The digest of all services and their backend lists. A mismatch is only a warning.
+    pub backends: u64,
+}
+
+/// The digest of one configuration field that must be equal on all members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldDigest {
+    /// The field's name in the configuration file.
+    pub name: &'static str,
+    /// A digest that is the same on every platform and in every version.
+    pub digest: u64,
+}
+
+impl ClusterDigests {
+    pub(crate) fn of(config: &Config) -> Self {
+        Self { must_match: must_match(config, &config.services), backends: backends_digest(&config.services) }
+    }
+
+    /// Returns the digests that the gossip protocol compares. It checks the cluster name and the profile by other
+    /// means: the name is mixed into the keys, and the profile is part of the timing digest.
+    pub fn shared(&self) -> SharedSettings {
+        shared(&self.must_match)
+    }
+
+    /// The names of the fields in which `other` differs.
+    pub fn differences(&self, other: &Self) -> Vec<&'static str> {
+        let theirs =
+            |name| other.must_match.iter().find(|field| field.name == name).map(|field| field.digest);
+        self.must_match
+            .iter()
+            .filter(|field| theirs(field.name) != Some(field.digest))
+            .map(|field| field.name)
+            .collect()
+    }
+}
+
+/// Returns [`ClusterDigests::must_match`].
+pub(crate) fn must_match(config: &Config, services: &[ServiceSpec]) -> Vec<FieldDigest> {
+    let cluster = &config.cluster;
+    let rows = cluster.scoring.rows().to_string();
+    let seed = format!("{:016x}{:016x}", cluster.hash_seed.0[0], cluster.hash_seed.0[1]);
+    let sites = format!("entry {}", cluster.sites.join(" "));
+    let site = match (cluster.owner_site, cluster.backup_site) {
+        (OwnerSite::Entry, _) => sites.as_str(),
+        (OwnerSite::Any, BackupSite::Any) => "any",
+        (OwnerSite::Any, BackupSite::Other) => "other",
+    };
+    let backups = cluster.backups.to_string();
+    let handoff = cluster.handoff_port.to_string();
+    let services = lines(services.iter().map(service));
+    [
+        ("cluster.name", cluster.name.as_str()),
+        ("cluster.hash_seed", seed.as_str()),
+        ("cluster.scoring", cluster.scoring.as_str()),
+        ("rows", rows.as_str()),
+        ("cluster.backup_site", site),
+        ("cluster.backups", backups.as_str()),
+        ("cluster.profile", cluster.profile.as_str()),
+        ("cluster.handoff_port", handoff.as_str()),
+        ("service", services.as_str()),
+    ]
+    .into_iter()
+    .map(|(name, value)| FieldDigest { name, digest: digest(name, value) })
+    .collect()
+}
+
+/// Returns [`ClusterDigests::shared`] without the digest of the backends, which takes by far the longest.
+pub(crate) fn shared(must_match: &[FieldDigest]) -> SharedSettings {
+    let field = |name| {
+        let found = must_match.iter().find(|field| field.name == name);
+        found.map_or(Digest::default(), |field| Digest(field.digest))
+    };
+    SharedSettings {
+        hash_seed: field("cluster.hash_seed"),
+        scoring: field("cluster.scoring"),
+        rows: field("rows"),
+        backup_site: field("cluster.backup_site"),
+        backups: field("cluster.backups"),
+        handoff_port: field("cluster.handoff_port"),
+        services: field("service"),
+    }
+}
+
+/// Returns [`ClusterDigests::backends`] for these services.
+pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
+    let backends = services.iter().flat_map(|of| {
+        let service = service(of);
+        of.backends.iter().map(move |backend| {
+            format!(
+                "{service} {} {} {} {}{}",
+                backend.address,
+                method_name(of.method),
+                of.backend_id(backend).port.map(|byte| format!("{byte:02x}")).concat(),
+                backend.effective_weight(),
+                // Without spares, the digest is that of earlier releases.
+                if backend.spare { " spare" } else { "" },
+            )
+        })
+    });
+    let without_backends = services.iter().filter(|of| of.backends.is_empty()).map(service);
+    let backends = lines(backends.chain(without_backends));
+    digest("backends", &backends)
+}
+
+/// Describes a service without its backends. The text is that of earlier releases unless the service has a
+/// [new feature](ServiceSpec::new_features) on which members must agree, so a member of release 0.2 cannot join a
+/// cluster that uses one.
+fn service(service: &ServiceSpec) -> String {
+    let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
+    let direct = lines(service.direct_clients.iter().map(ToString::to_string));
+    let parts = [
+        Some(format!("{} {}", service.protocol.as_str(), service.socket_text())),
+        (service.method == Method::Nat).then(|| "nat".to_owned()),
+        service.gateway.map(|gateway| format!("gateway {gateway}")),
+        service.affinity.map(|prefix| format!("affinity {prefix}")),
+        // The list may be long, and this text is repeated for each backend.
+        (!sources.is_empty()).then(|| format!("sources {:016x}", digest("sources", &sources))),
+        service.backends.iter().any(|backend| backend.spare).then(|| "spares".to_owned()),
+        service.previous.map(|Previous { address, method }| {
+            format!("previous {address} {} {}", method_name(method), service.gue_port)
+        }),
+        (!direct.is_empty()).then(|| format!("direct {:016x}", digest("direct", &direct))),
+        (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
+        service.has_manual_recovery().then(|| "manual".to_owned()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+/// Sorts and joins lines, so that their order in the file does not affect the digest.
+fn lines(lines: impl Iterator<Item = String>) -> String {
+    let mut lines: Vec<String> = lines.collect();
+    lines.sort_unstable();
+    lines.join("\n")
+}
+
+fn digest(name: &str, value: &str) -> u64 {
+    let mut hasher = SipHasher24::new_with_keys(0, 0);
+    hasher.write(name.as_bytes());
+    hasher.write_u8(0);
+    hasher.write(value.as_bytes());
+    hasher.finish()
+}

@@ -1,0 +1,172 @@
+//! Converts a validated service back to its definition.
+
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use ipnet::IpNet;
+use phalanx_flow::Method;
+
+use crate::model::expected_response::range_text;
+use crate::model::notation::source_text;
+use crate::model::service_spec::defaults;
+use crate::{
+    Affinity, AllDown, BackendDefinition, BackendSpec, CheckProtocol, DEFAULT_WEIGHT, GUE_PORT,
+    HealthDefinition, HealthKind, HealthSpec, OnFailure, OnRecovery, Protocol, RecordType, ServiceDefinition,
+    ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
+};
+
+impl ServiceSpec {
+    /// Returns the canonical definition, which omits defaults. Validating it gives an equal service.
+    pub fn definition(&self) -> ServiceDefinition {
+        Defaults::Omitted.service(self)
+    }
+
+    /// Returns the definition with every default filled in.
+    pub(crate) fn effective_definition(&self) -> ServiceDefinition {
+        Defaults::Written.service(self)
+    }
+}
+
+/// Formats a duration as it is written in the configuration file.
+pub(crate) fn duration_text(time: Duration) -> String {
+    humantime::format_duration(time).to_string().replace(' ', "")
+}
+
+fn prefix_list(prefixes: &[IpNet]) -> Option<Vec<String>> {
+    (!prefixes.is_empty()).then(|| prefixes.iter().map(source_text).collect())
+}
+
+fn status_list(statuses: &Statuses) -> StatusList {
+    let item = |range: &RangeInclusive<u16>| {
+        if range.start() == range.end() {
+            StatusRange::Status(*range.start())
+        } else {
+            StatusRange::Range(range_text(range))
+        }
+    };
+    match statuses.ranges() {
+        [one] => StatusList::One(item(one)),
+        several => StatusList::Several(several.iter().map(item).collect()),
+    }
+}
+
+/// Whether a definition has the fields whose value is the default.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Defaults {
+    Omitted,
+    Written,
+}
+
+impl Defaults {
+    fn field<T: PartialEq>(self, value: T, default: T) -> Option<T> {
+        (self == Self::Written || value != default).then_some(value)
+    }
+
+    fn duration(self, value: Duration, default: Duration) -> Option<String> {
+        self.field(value, default).map(duration_text)
+    }
+
+    fn service(self, service: &ServiceSpec) -> ServiceDefinition {
+        ServiceDefinition {
+            name: Some(service.name.clone()),
+            address: service.address,
+            port: match service.ports().len() {
+                1 => ServicePorts::One(service.port),
+                _ => ServicePorts::Several(service.ports_text()),
+            },
+            protocol: self.field(service.protocol, Protocol::default()),
+            method: service.method.into(),
+            gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
+            gateway: service.gateway,
+            direct_clients: prefix_list(&service.direct_clients),
+            affinity: self
+                .field(service.affinity.map_or(Affinity::None, |_| Affinity::Client), Affinity::None),
+            affinity_prefix: service
+                .affinity
+                .and_then(|prefix| self.field(prefix, defaults::affinity_prefix(service.address))),
+            allowed_sources: prefix_list(&service.allowed_sources),
+            previous: service.previous.map(|previous| previous.address),
+            previous_method: service
+                .previous
+                .and_then(|previous| self.field(previous.method, defaults::PREVIOUS_METHOD))
+                .map(Into::into),
+            idle_timeout: self.duration(service.idle_timeout, defaults::idle_timeout(service.protocol)),
+            linger: self.duration(service.linger, defaults::LINGER),
+            reset_linger: self.duration(service.reset_linger, defaults::RESET_LINGER),
+            half_open_timeout: self.duration(service.half_open_timeout, defaults::HALF_OPEN_TIMEOUT),
+            fragment: self.field(service.fragment, false),
+            local_percent: self.field(service.local_percent, defaults::LOCAL_PERCENT),
+            all_down: self.field(service.all_down, AllDown::default()),
+            health: service.health.as_ref().map(|health| self.health(health, service)),
+            backend: service.backends.iter().map(|backend| self.backend(backend, service)).collect(),
+        }
+    }
+
+    fn health(self, health: &HealthSpec, service: &ServiceSpec) -> HealthDefinition {
+        let is_nat = service.method == Method::Nat;
+        let needs_port = match health.kind {
+            HealthKind::Script { .. } => false,
+            HealthKind::Tcp | HealthKind::Http { .. } if service.protocol == Protocol::Udp => true,
+            _ => service.ports().len() > 1,
+        };
+        let default_port = defaults::check_port(is_nat, service.port);
+        let port = if needs_port { Some(health.port) } else { self.field(health.port, default_port) };
+        let common = HealthDefinition {
+            kind: CheckProtocol::Tcp,
+            target: self.field(health.target, defaults::check_target(is_nat)),
+            // Port 0 is a default that cannot be written.
+            port: port.filter(|port| *port != 0),
+            interval: self.duration(health.interval, defaults::CHECK_INTERVAL),
+            retry_interval: self.duration(health.retry_interval, health.interval),
+            timeout: self.duration(health.timeout, defaults::check_timeout(health.interval)),
+            rise: self.field(health.rise, defaults::RISE),
+            fall: self.field(health.fall, defaults::FALL),
+            on_failure: self.field(health.on_failure, OnFailure::default()),
+            on_recovery: self.field(health.on_recovery, OnRecovery::default()),
+            ..HealthDefinition::default()
+        };
+        match &health.kind {
+            HealthKind::Tcp => common,
+            HealthKind::Http { tls, path, host, expect } => {
+                // With another target, the default differs between the backends.
+                let default_host = (self == Self::Written && health.uses_vip())
+                    .then(|| SocketAddr::new(service.address, health.port).to_string());
+                HealthDefinition {
+                    kind: if *tls { CheckProtocol::Https } else { CheckProtocol::Http },
+                    path: self.field(path.as_str(), defaults::CHECK_PATH).map(str::to_owned),
+                    host: host.clone().or(default_host),
+                    expect_status: self.field(&expect.statuses, &Statuses::default()).map(status_list),
+                    expect_body: expect.text.clone(),
+                    expect_md5: expect.md5.map(|digest| HEXLOWER.encode(&digest)),
+                    ..common
+                }
+            }
+            HealthKind::Dns(query) => HealthDefinition {
+                kind: CheckProtocol::Dns,
+                query_name: self.field(query.name.as_str(), defaults::QUERY_NAME).map(str::to_owned),
+                query_type: self.field(query.record_type, RecordType::default()),
+                ..common
+            },
+            HealthKind::Script { command } => HealthDefinition {
+                kind: CheckProtocol::Script,
+                target: None,
+                command: Some(command.clone()),
+                ..common
+            },
+        }
+    }
+
+    fn backend(self, backend: &BackendSpec, service: &ServiceSpec) -> BackendDefinition {
+        BackendDefinition {
+            address: Some(backend.address),
+            port: backend.port.and_then(|port| self.field(port, service.port)),
+            weight: self.field(backend.weight, DEFAULT_WEIGHT),
+            drain: self.field(backend.drain, false),
+            spare: self.field(backend.spare, false),
+            site: self.field(backend.site.as_str(), "").map(str::to_owned),
+            health: backend.health.as_deref().map(|health| self.health(health, service)),
+        }
+    }
+}

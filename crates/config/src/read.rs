@@ -1,0 +1,20 @@
+//! Builds the model from a document's fields, with one reader for each section, and reports all errors at once.
+
+pub(crate) mod admin;
+pub(crate) mod client_settings;
+pub(crate) mod dns_check;
+pub(crate) mod from_toml;
+pub(crate) mod gateway;
+pub(crate) mod hash_seed;
+pub(crate) mod health_check;
+pub(crate) mod http_check;
+pub(crate) mod kubernetes;
+pub(crate) mod member;
+pub(crate) mod purpose;
+pub(crate) mod response_check;
+pub(crate) mod script_check;
+pub(crate) mod service;
+pub(crate) mod service_fields;
+pub(crate) mod service_rules;
+pub(crate) mod takeover;
+pub(crate) mod validator;

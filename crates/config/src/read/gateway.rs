@@ -1,0 +1,43 @@
+//! Reads `service.gateway`: the floating address through which NAT backends send their replies.
+
+use std::net::IpAddr;
+
+use phalanx_flow::Method;
+
+use crate::error::ConfigErrorKind as Kind;
+use crate::host::checks::HostChecks;
+use crate::method_name;
+use crate::syntax::toml_reader::Section;
+use crate::syntax::values;
+
+const FIELD: &str = "gateway";
+
+/// Returns the gateway if the service has a valid one. `method` is `None` if that field is invalid.
+pub(crate) fn read(
+    section: &mut Section<'_, '_>,
+    vip: IpAddr,
+    method: Option<Method>,
+    host: &HostChecks<'_>,
+) -> Option<IpAddr> {
+    let at = section.take(FIELD, values::unicast)?;
+    let gateway = at.value;
+    let message = if let Some(method) = method.filter(|method| *method != Method::Nat) {
+        format!("applies only with method = \"nat\", not \"{}\": remove it", method_name(method))
+    } else if values::families_differ(gateway, vip) {
+        format!("{gateway} is not in the address family of VIP {vip}: use an address in the backends' subnet")
+    } else if gateway.is_loopback() || matches!(gateway, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
+        format!("{gateway} is a loopback or link-local address: use a free address in the backends' subnet")
+    } else if gateway == vip {
+        format!("{gateway} is also the service's VIP: use a separate address in the backends' subnet")
+    } else if host.is_member(gateway) {
+        format!(
+            "{gateway} is a member's address, but the gateway moves between the members: use a free address in the \
+             backends' subnet"
+        )
+    } else {
+        host.warn_if_reserved(section, FIELD, gateway, at.line);
+        return Some(gateway);
+    };
+    section.fail(at.line, FIELD, Kind::Conflict, message);
+    None
+}

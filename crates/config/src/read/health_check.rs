@@ -1,0 +1,173 @@
+//! Reads `[service.health]` and `[service.backend.health]`.
+
+use phalanx_flow::Method;
+use toml::de::DeValue;
+
+use crate::error::ConfigErrorKind as Kind;
+use crate::host::checks::HostChecks;
+use crate::model::definition::CheckProtocol::{self, Dns, Http, Https, Script, Tcp};
+use crate::model::server_name::server_name;
+use crate::model::service_spec::defaults;
+use crate::read::service_fields::Parent;
+use crate::read::{dns_check, http_check, response_check, script_check};
+use crate::syntax::toml_reader::{At, Section};
+use crate::syntax::values::{self, MINUTE, MS, Read};
+use crate::{
+    CheckTarget, DnsQuery, ExpectedResponse, HealthKind, HealthSpec, OnFailure, OnRecovery, Protocol,
+};
+
+const KINDS: &[(&str, CheckProtocol)] =
+    &[("tcp", Tcp), ("http", Http), ("https", Https), ("dns", Dns), ("script", Script)];
+
+/// Reads the `health` subsection of a service or a backend, if there is one.
+pub(crate) fn read(
+    outer: &mut Section<'_, '_>,
+    service: &Parent<'_>,
+    host: &HostChecks<'_>,
+) -> Option<HealthSpec> {
+    let mut section = outer.section("health")?;
+    let kind = section.require("kind", "\"tcp\"", |value| values::choice(value, KINDS));
+    let port = section.take("port", values::port).map(|at| at.value);
+    let lacks_port = section.skip("port").is_none();
+    if let Some(At { value: Tcp | Http | Https, line }) = kind
+        && service.protocol == Protocol::Udp
+        && lacks_port
+    {
+        let message = "this kind of check uses TCP, but the service is UDP: set a TCP port that its backends also \
+            listen on, such as port = 53, or use kind = \"dns\" or \"script\"";
+        section.fail(line, "kind", Kind::Conflict, message);
+    } else if let Some(At { value: Tcp | Http | Https | Dns, line }) = kind
+        && service.ports.len() > 1
+        && lacks_port
+    {
+        let message = "the service has several ports, so this field has no default: add the port to check";
+        section.fail(line, "port", Kind::Missing, message);
+    }
+    let is_nat = service.method == Some(Method::Nat);
+    let port = port.unwrap_or(defaults::check_port(is_nat, *service.ports.start()));
+    let mut fields = KindFields { section: &mut section, kind };
+    let target = fields.take("target", &[Tcp, Http, Https, Dns], |value| {
+        values::choice(value, &[("vip", CheckTarget::Vip), ("backend", CheckTarget::Backend)])
+    });
+    let default_target = defaults::check_target(is_nat && fields.line_if(&[Script]).is_none());
+    if let Some(At { value: CheckTarget::Vip, line }) = target.as_ref().filter(|_| is_nat) {
+        let message =
+            "a backend of method \"nat\" does not have the VIP: remove the field to check its own address";
+        fields.section.fail(*line, "target", Kind::Conflict, message);
+    }
+    let kinds = [fields.http(port), fields.dns(service.protocol), fields.script(service.name, host)];
+    let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
+    let timeout = section.duration("timeout", 10 * MS..=MINUTE, defaults::check_timeout(interval.value));
+    let health = HealthSpec {
+        kind: kinds.into_iter().flatten().next().unwrap_or(HealthKind::Tcp),
+        target: target.map_or(default_target, |at| at.value),
+        port,
+        interval: interval.value,
+        retry_interval: section.duration("retry_interval", 100 * MS..=10 * MINUTE, interval.value).value,
+        timeout: timeout.value,
+        rise: section.integer("rise", 1..=100, defaults::RISE),
+        fall: section.integer("fall", 1..=100, defaults::FALL),
+        on_failure: section.choice("on_failure", &[("keep", OnFailure::Keep), ("reset", OnFailure::Reset)]),
+        on_recovery: section
+            .choice("on_recovery", &[("auto", OnRecovery::Auto), ("manual", OnRecovery::Manual)]),
+    };
+    section.finish();
+    Some(health)
+}
+
+/// Reads the fields that apply only to some kinds. A kind's method returns `None` if the check is of another kind.
+struct KindFields<'s, 'a, 'i> {
+    section: &'s mut Section<'a, 'i>,
+    /// `None` if the field is invalid.
+    kind: Option<At<CheckProtocol>>,
+}
+
+impl<'a, 'i> KindFields<'_, 'a, 'i> {
+    /// Reads an optional field, and rejects it unless the check is one of `kinds`.
+    fn take<T>(
+        &mut self,
+        key: &'static str,
+        kinds: &[CheckProtocol],
+        read: impl FnOnce(&'a DeValue<'i>) -> Read<T>,
+    ) -> Option<At<T>> {
+        let field = self.section.take(key, read)?;
+        if self.kind.is_some() && self.line_if(kinds).is_none() {
+            let names = KINDS.iter().filter(|(_, kind)| kinds.contains(kind));
+            let names: Vec<String> = names.map(|(name, _)| format!("\"{name}\"")).collect();
+            let message =
+                format!("applies only with kind = {}: remove it or change the kind", names.join(" or "));
+            self.section.fail(field.line, key, Kind::Conflict, message);
+        }
+        Some(field)
+    }
+
+    /// Returns the line of `kind` if the check is one of `kinds`.
+    fn line_if(&self, kinds: &[CheckProtocol]) -> Option<usize> {
+        self.kind.as_ref().filter(|kind| kinds.contains(&kind.value)).map(|kind| kind.line)
+    }
+
+    fn http(&mut self, port: u16) -> Option<HealthKind> {
+        const HTTP: &[CheckProtocol] = &[Http, Https];
+        let path = self.take("path", HTTP, http_check::path);
+        let host = self.take("host", HTTP, http_check::host);
+        let statuses = self.take("expect_status", HTTP, response_check::statuses);
+        let text = self.take("expect_body", HTTP, response_check::text);
+        let md5 = self.take("expect_md5", HTTP, response_check::md5);
+        let (line, tls) = (self.line_if(HTTP)?, self.line_if(&[Https]).is_some());
+        if let Some(At { value: host, line }) = &host {
+            let url = http_check::host_is_url(host);
+            if tls && server_name(host).is_none() {
+                let message =
+                    "this is not a valid TLS server name (SNI): use a host name such as www.example.org";
+                self.section.fail(*line, "host", Kind::Value, url.unwrap_or_else(|| message.to_owned()));
+            } else if let Some(message) = url {
+                self.section.warn(*line, "host", message);
+            }
+        }
+        http_check::warn_of_request(self.section, path.as_ref(), statuses.as_ref());
+        http_check::warn_of_port(self.section, line, tls, port);
+        Some(HealthKind::Http {
+            tls,
+            path: path.map_or_else(|| defaults::CHECK_PATH.to_owned(), |at| at.value),
+            host: host.map(|at| at.value),
+            expect: ExpectedResponse {
+                statuses: statuses.map(|at| at.value).unwrap_or_default(),
+                text: text.map(|at| at.value),
+                md5: md5.map(|at| at.value),
+            },
+        })
+    }
+
+    fn dns(&mut self, protocol: Protocol) -> Option<HealthKind> {
+        let name = self.take("query_name", &[Dns], dns_check::name);
+        let record_type = self.take("query_type", &[Dns], dns_check::record_type);
+        self.line_if(&[Dns])?;
+        Some(HealthKind::Dns(DnsQuery {
+            name: name.map_or_else(|| defaults::QUERY_NAME.to_owned(), |at| at.value),
+            record_type: record_type.map(|at| at.value).unwrap_or_default(),
+            protocol,
+        }))
+    }
+
+    fn script(&mut self, service: &str, host: &HostChecks<'_>) -> Option<HealthKind> {
+        let Some(line) = self.line_if(&[Script]) else {
+            self.take("command", &[Script], script_check::command);
+            return None;
+        };
+        // Whoever can write to the catalog, through the API or as a peer, must not be able to run programs.
+        let Some(host) = host.host_of_file() else {
+            self.section.skip("command");
+            let message = format!(
+                "a script runs with the daemon's privileges, so only the configuration file may define one: keep \
+                 service {service} in the file and leave it out here, or use another kind"
+            );
+            self.section.fail(line, "kind", Kind::Conflict, message);
+            return None;
+        };
+        let command = self.section.require("command", "[\"/usr/local/bin/check\"]", script_check::command)?;
+        if let Some(message) = script_check::warning(&command.value[0], host) {
+            self.section.warn(command.line, "command", message);
+        }
+        Some(HealthKind::Script { command: command.value })
+    }
+}

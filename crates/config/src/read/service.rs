@@ -1,0 +1,235 @@
+//! Reads the services and their backends.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use phalanx_flow::Method;
+use phalanx_forwarder::BackendKey;
+use toml::de::DeValue;
+
+use crate::model::service_spec::defaults;
+use crate::read::service_rules::{self, Identities, Lines};
+use crate::read::{client_settings, gateway, health_check, takeover};
+use crate::syntax::{keepalived_terms, port_range};
+
+use crate::error::ConfigErrorKind as Kind;
+use crate::host::checks::HostChecks;
+use crate::read::service_fields::{DSR_METHODS, INVALID_PORTS, Parent};
+use crate::syntax::toml_reader::{At, Section};
+use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
+use crate::{AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, MAX_WEIGHT, Protocol, ServiceSpec, method_name};
+
+/// Reads the `[[service]]` sections of a document, and checks them against each other.
+pub(crate) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
+    let (mut identities, mut lines, mut out) = (Identities::default(), Lines::default(), Vec::new());
+    for mut section in root.sections("service") {
+        let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
+        let service = service(&mut section, name, host, &mut lines);
+        identities.insert(&section, &service, section.line());
+        section.finish();
+        out.push(service);
+    }
+    service_rules::check_across(root, &out, host, &lines);
+    out
+}
+
+/// Reads a service's fields except its name, and adds its line numbers to `lines`.
+pub(crate) fn service(
+    section: &mut Section<'_, '_>,
+    name: String,
+    host: &HostChecks<'_>,
+    lines: &mut Lines,
+) -> ServiceSpec {
+    lines.services.push(section.line());
+    let address = section.require("address", "\"192.0.2.1\"", vip);
+    if let Some(address) = &address {
+        host.service(section, address);
+    }
+    let address = address.map_or(INVALID_ADDRESS, |at| at.value);
+    let ports = section.require("port", "80", port_range::read);
+    let protocol = section.choice("protocol", &[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]);
+    let method = method(section, ports.as_ref());
+    let ports = ports.map_or(INVALID_PORTS, |at| at.value);
+    let gateway = gateway::read(section, address, method, host);
+    let previous = takeover::read(section, (address, protocol), gateway, host);
+    let gue_port = section.take("gue_port", values::port);
+    if let (Some(at), Some(method)) = (&gue_port, method)
+        && method != Method::Gue
+        && previous.is_none_or(|previous| previous.method != Method::Gue)
+    {
+        let message =
+            format!("applies only with method = \"gue\", not \"{}\": remove it", method_name(method));
+        section.fail(at.line, "gue_port", Kind::Conflict, message);
+    }
+    let idle = section.duration("idle_timeout", SECOND..=7 * 24 * HOUR, defaults::idle_timeout(protocol));
+    let linger = section.duration("linger", SECOND..=HOUR, defaults::LINGER);
+    let reset_linger = section.duration("reset_linger", 100 * MS..=10 * MINUTE, defaults::RESET_LINGER);
+    let half_open = section.duration("half_open_timeout", SECOND..=5 * MINUTE, defaults::HALF_OPEN_TIMEOUT);
+    let fragment = section.boolean("fragment", false);
+    let local_percent = section.integer("local_percent", 1..=100, defaults::LOCAL_PERCENT);
+    let all_down = section.take("all_down", |value| {
+        values::choice(
+            value,
+            &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw), ("refuse", AllDown::Refuse)],
+        )
+    });
+    let parent = Parent {
+        name: &name,
+        address,
+        ports: ports.clone(),
+        protocol,
+        method,
+        gateway,
+        previous: previous.map(|previous| previous.address),
+    };
+    let health = health_check::read(section, &parent, host);
+    let backends = backends(section, &parent, host, lines);
+    let service = ServiceSpec {
+        name,
+        address,
+        port: *ports.start(),
+        last_port: *ports.end(),
+        protocol,
+        method: method.unwrap_or(Method::IpIp),
+        gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
+        gateway,
+        direct_clients: client_settings::direct_clients(section, address, method),
+        affinity: client_settings::affinity(section, address),
+        allowed_sources: client_settings::allowed_sources(section, address),
+        previous,
+        idle_timeout: idle.value,
+        linger: linger.value,
+        reset_linger: reset_linger.value,
+        half_open_timeout: half_open.value,
+        fragment,
+        local_percent,
+        all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
+        health,
+        backends,
+    };
+    if let Some(At { value: AllDown::Withdraw | AllDown::Refuse, line }) = all_down
+        && service.checks().next().is_none()
+    {
+        let message = "cannot detect failed backends without health checks: add [service.health]";
+        section.warn(line, "all_down", message);
+    }
+    service
+}
+
+/// Reads a service's VIP, and explains what to do with several.
+fn vip(value: &DeValue<'_>) -> values::Read<IpAddr> {
+    values::unicast(value).map_err(|(kind, message)| {
+        if values::is_several(value) {
+            let advice = "a service has one VIP, so write a [[service]] for each";
+            return (kind, format!("expected one value, not {}: {advice}", values::show(value)));
+        }
+        (kind, message)
+    })
+}
+
+/// Reads a service's method. Returns `None` if it is invalid or does not fit the service's ports.
+fn method(section: &mut Section<'_, '_>, ports: Option<&At<RangeInclusive<u16>>>) -> Option<Method> {
+    let [l2, ipip, gue] = DSR_METHODS;
+    let read = |value| values::choice(value, &[l2, ipip, gue, ("nat", Method::Nat)]);
+    let method = section.require("method", "\"ipip\"", read)?.value;
+    if let Some(ports) = ports.filter(|ports| method == Method::Nat && ports.value.len() > 1) {
+        let message =
+            "method \"nat\" needs a single port: write a [[service]] for each port, or use another method";
+        section.fail(ports.line, "port", Kind::Conflict, message);
+        return None;
+    }
+    Some(method)
+}
+
+/// Reads a backend's address, and explains what to do with several, or with a port. `method` is the service's.
+pub(crate) fn backend_address(value: &DeValue<'_>, method: Option<Method>) -> values::Read<IpAddr> {
+    values::unicast(value).map_err(|(kind, message)| {
+        if let Some(socket) = value.as_str().and_then(values::address_with_port) {
+            match method {
+                Some(Method::Nat) => (kind, format!("{message}, and port = {}", socket.port())),
+                _ => (kind, format!("{message}; {}", keepalived_terms::SAME_PORT)),
+            }
+        } else if values::is_several(value) {
+            (
+                kind,
+                format!(
+                    "expected one address, not {}: write a [[service.backend]] for each",
+                    values::show(value)
+                ),
+            )
+        } else {
+            (kind, message)
+        }
+    })
+}
+
+fn backends(
+    section: &mut Section<'_, '_>,
+    service: &Parent<'_>,
+    host: &HostChecks<'_>,
+    lines: &mut Lines,
+) -> Vec<BackendSpec> {
+    let name = service.name;
+    let sections = section.sections("backend");
+    if sections.is_empty() {
+        let message = format!("service {name} has no backends, so its packets are dropped: add one");
+        section.warn(section.line(), "backend", message);
+    }
+    let mut seen: HashMap<BackendKey, usize> = HashMap::new();
+    let mut out = Vec::new();
+    for mut section in sections {
+        let address =
+            section.require("address", "\"10.0.2.21\"", |value| backend_address(value, service.method));
+        let port = section.take("port", values::port);
+        // Without a valid method or port, the backend's identity is unknown.
+        let has_key = section.skip("port").is_none() || port.is_some() && service.method.is_some();
+        let backend = backend(&mut section, address.as_ref(), port, service, host);
+        if let Some(address) = address {
+            if has_key && let Some(first) = seen.insert(backend.key(), address.line) {
+                let message = format!(
+                    "service {name} has backend {} twice (also on line {first}): remove one, and add its weight to \
+                     the other",
+                    backend.key()
+                );
+                section.fail(address.line, "address", Kind::Duplicate, message);
+            }
+            lines.backends.push(address);
+        }
+        out.push(backend);
+        section.finish();
+    }
+    service_rules::check_weights(section, section.line(), name, &out);
+    out
+}
+
+/// Reads a backend's fields except its address and port, which are `None` if they are absent or invalid.
+pub(crate) fn backend(
+    section: &mut Section<'_, '_>,
+    address: Option<&At<IpAddr>>,
+    port: Option<At<u16>>,
+    service: &Parent<'_>,
+    host: &HostChecks<'_>,
+) -> BackendSpec {
+    if let Some(address) = address {
+        service_rules::check_backend(section, address, service);
+        host.backend(section, address, service.method);
+    }
+    let is_nat = service.method == Some(Method::Nat);
+    if let Some(port) = port.as_ref().filter(|_| service.method.is_some() && !is_nat) {
+        let message = format!(
+            "{}; the service's port belongs in [[service]], and a port for checks in [service.health]",
+            keepalived_terms::SAME_PORT
+        );
+        section.fail(port.line, "port", Kind::Conflict, message);
+    }
+    BackendSpec {
+        address: address.map_or(INVALID_ADDRESS, |at| at.value),
+        port: is_nat.then(|| port.map_or(*service.ports.start(), |at| at.value)),
+        weight: section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT),
+        drain: section.boolean("drain", false),
+        spare: section.boolean("spare", false),
+        site: section.take("site", values::site).map(|at| at.value).unwrap_or_default(),
+        health: health_check::read(section, service, host).map(Box::new),
+    }
+}

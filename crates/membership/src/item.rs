@@ -10,6 +10,7 @@ use std::{
 use phalanx_flow::MemberId;
 use serde::{Deserialize, Serialize};
 
+use crate::wire::encode;
 use crate::{
     digest::Digest,
     identity::{Identity, member_id},
@@ -178,19 +179,14 @@ impl Item {
     /// Encodes the item, followed by the fields added after version 0.1. Legacy members ignore the trailing bytes, but
     /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
+        let mut bytes = encode(self);
         let Metadata { answers, offer, catalog, nat_replies, .. } = &self.metadata;
-        let fields = [
-            postcard::to_stdvec(answers),
-            postcard::to_stdvec(offer),
-            postcard::to_stdvec(catalog),
-            postcard::to_stdvec(nat_replies),
-        ];
+        let fields = [encode(answers), encode(offer), encode(catalog), encode(nat_replies)];
         // Absent fields at the end are left out.
         let last = [answers.is_some(), offer.is_some(), catalog.is_some(), nat_replies.is_some()]
             .iter()
             .rposition(|is_present| *is_present);
-        bytes.extend(fields.into_iter().take(last.map_or(0, |last| last + 1)).flatten().flatten());
+        bytes.extend(fields.into_iter().take(last.map_or(0, |last| last + 1)).flatten());
         bytes
     }
 

@@ -11,6 +11,7 @@ use phalanx_flow::MemberId;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 
+use crate::wire::encode;
 use crate::{
     config::{Config, ConfigError, SharedField, SharedSettings, timing_digest},
     crypto::{Crypto, KeyRing, SessionId},
@@ -565,9 +566,4 @@ impl Membership {
     fn send_contact(&mut self, to: SocketAddr, message: &crate::wire::Contact) {
         self.send(to, KIND_CONTACT, &encode(message));
     }
-}
-
-/// Encoding into a vector fails only for types that `postcard` does not support, and this crate has none.
-fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_stdvec(message).unwrap_or_default()
 }

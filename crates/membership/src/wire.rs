@@ -140,6 +140,11 @@ impl PushPull {
     }
 }
 
+/// Encodes a message or a field. This fails only for sequences of unknown length, whatever the values are.
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("postcard supports every type of this crate")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

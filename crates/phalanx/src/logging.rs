@@ -11,7 +11,9 @@ use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGua
 use tracing_subscriber::EnvFilter;
 
 use phalanx_config::log_levels::{EXPECTED, Levels, with_moved_targets};
-use phalanx_config::{LogConfig, LogFormat, shown};
+use phalanx_config::{LogConfig, LogFormat, method_name, shown};
+use phalanx_flow::{BackendId, Method};
+use phalanx_forwarder::BackendKey;
 
 mod journal;
 
@@ -25,12 +27,16 @@ pub struct Logging {
 /// Counts the lines that were dropped because the queue was full.
 static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 
+/// The format with which logging has started.
+static FORMAT: OnceLock<LogFormat> = OnceLock::new();
+
 /// Starts logging. `PHALANX_LOG` overrides `log.level` if it is set and not empty. A second call changes nothing.
 pub fn start(config: &LogConfig) -> Logging {
     let wanted = std::env::var_os("PHALANX_LOG").map(|text| text.to_string_lossy().into_owned());
     let (filter, env_warnings) = choose(wanted.as_deref(), &config.level);
     let (writer, guard) = NonBlockingBuilder::default().thread_name("log").finish(std::io::stderr());
     let dropped = writer.error_counter();
+    FORMAT.get_or_init(|| config.format);
     let builder = tracing_subscriber::fmt()
         // The log level was validated when the configuration was read.
         .with_env_filter(
@@ -77,6 +83,21 @@ fn choose(wanted: Option<&str>, level: &str) -> (String, Vec<String>) {
     }
 }
 
+/// Formats the field `backend`.
+pub fn backend_field(backend: &BackendId) -> String {
+    format_backend(backend, FORMAT.get().copied().unwrap_or(LogFormat::Text))
+}
+
+fn format_backend(backend: &BackendId, format: LogFormat) -> String {
+    match Method::from_u8(backend.method) {
+        Some(method) if format == LogFormat::Text => {
+            format!("{} by {}", BackendKey::of(backend), method_name(method))
+        }
+        // Log queries may match the value that the releases wrote, which is the `Debug` output.
+        _ => format!("{backend:?}"),
+    }
+}
+
 /// Returns the number of log lines that were dropped because the queue was full.
 pub fn dropped_lines() -> u64 {
     DROPPED.get().map_or(0, |dropped| dropped.dropped_lines() as u64)
@@ -85,6 +106,13 @@ pub fn dropped_lines() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backend_is_plain_in_text_and_unchanged_in_json() {
+        let backend = BackendId::new([10, 0, 2, 21].into(), Method::L2, 0);
+        assert_eq!(format_backend(&backend, LogFormat::Text), "10.0.2.21 by l2");
+        assert_eq!(format_backend(&backend, LogFormat::Json), "10.0.2.21 by Some(L2)");
+    }
 
     #[test]
     fn kube_client_logs_only_on_request() {

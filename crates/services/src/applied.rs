@@ -86,13 +86,14 @@ pub(crate) fn definition(service: &ServiceSpec) -> Definition {
     let backends = std::mem::take(&mut settings.backend);
     let backends = service.backends.iter().zip(&backends);
     Definition {
-        settings: serde_json::to_string(&settings).unwrap_or_default(),
-        backends: backends
-            .map(|(spec, backend)| {
-                (backend_identity(spec), serde_json::to_string(backend).unwrap_or_default())
-            })
-            .collect(),
+        settings: json(&settings),
+        backends: backends.map(|(spec, backend)| (backend_identity(spec), json(backend))).collect(),
     }
+}
+
+/// Encodes a record's value. This fails only for maps whose keys are no strings, whatever the values are.
+fn json(definition: &impl serde::Serialize) -> String {
+    serde_json::to_string(definition).expect("a definition has no maps")
 }
 
 /// The name in a service's record.

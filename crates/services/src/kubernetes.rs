@@ -85,10 +85,10 @@ impl StateDirectory {
 
     /// Stores the services from Kubernetes. A failure is also reported as a notice.
     pub fn save_kubernetes_services(&self, kubernetes: &KubernetesServices) -> Result<(), String> {
-        let entry = |service: &ServiceSpec| {
-            (service.name.clone(), serde_json::to_value(service.definition()).unwrap_or_default())
-        };
-        let services = kubernetes.services.iter().map(entry).collect();
+        let entry =
+            |service: &ServiceSpec| Ok((service.name.clone(), serde_json::to_value(service.definition())?));
+        let services = kubernetes.services.iter().map(entry).collect::<serde_json::Result<_>>();
+        let services = services.map_err(|error| format!("cannot encode the services ({error})"))?;
         self.save(SERVICES_FILE, &Stored { services, nodes: kubernetes.nodes.clone() })
     }
 

@@ -96,6 +96,12 @@ pub enum Fault {
     NatListsNotPulled,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
     AffinityIgnored,
+    /// Members ignore the overrides that their peers send.
+    OverridesIgnored,
+    /// Members call every backend unhealthy that a peer asks about.
+    VotesForged,
+    /// Members do not tell their peers which services they reach.
+    ServesUnanswered,
 }
 
 impl Fault {
@@ -146,6 +152,9 @@ impl Fault {
     /// The faults that runs with NAT expose.
     pub const NAT: [Self; 2] = [Self::NatReplyDropped, Self::NatListsNotPulled];
 
+    /// The faults that runs with coordination expose.
+    pub const COORDINATION: [Self; 3] = [Self::OverridesIgnored, Self::VotesForged, Self::ServesUnanswered];
+
     /// Returns the name used in reports and on the command line.
     pub fn name(self) -> &'static str {
         match self {
@@ -189,6 +198,9 @@ impl Fault {
             Self::NatReplyDropped => "nat-reply-dropped",
             Self::NatListsNotPulled => "nat-lists-not-pulled",
             Self::AffinityIgnored => "affinity-ignored",
+            Self::OverridesIgnored => "overrides-ignored",
+            Self::VotesForged => "votes-forged",
+            Self::ServesUnanswered => "serves-unanswered",
         }
     }
 
@@ -198,6 +210,7 @@ impl Fault {
             .into_iter()
             .chain(Self::CATALOG)
             .chain(Self::NAT)
+            .chain(Self::COORDINATION)
             .chain([Self::AbsenceIgnored, Self::AffinityIgnored])
             .find(|fault| fault.name() == name)
     }

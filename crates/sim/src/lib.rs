@@ -19,6 +19,7 @@ pub mod catalog_schedule;
 mod chaos;
 pub mod checks;
 pub mod consistency_comparison;
+pub mod coordination_schedule;
 pub mod double_failure;
 pub mod fault_detection;
 pub mod faults;

@@ -45,6 +45,9 @@ struct Cli {
     /// Change the service catalog during crashes, partitions, lost and full disks and wrong clocks, without traffic.
     #[arg(long, conflicts_with_all = ["days", "chaos", "incident", "incidents", "mixed"])]
     catalog: bool,
+    /// Set overrides, fail backends and break members' paths to them, so that members must decide together.
+    #[arg(long, conflicts_with = "catalog")]
+    coordination: bool,
     /// The forwarding method. With nat, replies pass an arbitrary member, and drained TCP backends are removed.
     #[arg(long, default_value = "gue", value_parser = ["gue", "nat"], conflicts_with_all = ["consistency", "losses", "incidents"])]
     method: String,
@@ -126,6 +129,7 @@ fn main() -> ExitCode {
         sites: cli.sites.into(),
         more_backups: usize::from(cli.backups) - 1,
         catalog: cli.catalog,
+        coordination: cli.coordination,
         nat: cli.method == "nat",
         affinity: cli.affinity,
         mixed: cli.mixed,
@@ -291,6 +295,7 @@ fn replay_arguments(options: &Options) -> String {
     }
     for (given, word) in [
         (options.catalog, " --catalog"),
+        (options.coordination, " --coordination"),
         (options.nat, " --method nat"),
         (options.affinity, " --affinity"),
         (options.harsh, " --harsh"),
@@ -340,6 +345,7 @@ fn faults(cli: &Cli, options: Options) -> ExitCode {
     let mut missed = false;
     let all: &[Fault] = match options {
         Options { catalog: true, .. } => &Fault::CATALOG,
+        Options { coordination: true, .. } => &Fault::COORDINATION,
         Options { nat: true, .. } => &Fault::NAT,
         Options { affinity: true, .. } => &[Fault::AffinityIgnored],
         _ => &Fault::ALL,

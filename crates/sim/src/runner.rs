@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::catalog_schedule;
 use crate::checks::Violation;
 use crate::consistency_comparison;
+use crate::coordination_schedule;
 use crate::faults::Fault;
 use crate::schedule::{Schedule, calm_crash, generate};
 use crate::settings::Settings;
@@ -34,6 +35,8 @@ pub struct Options {
     pub chaos: Option<Duration>,
     /// Change the service catalog, instead of sending traffic.
     pub catalog: bool,
+    /// Set overrides and break paths to backends, instead of applying random changes.
+    pub coordination: bool,
     /// Forward by NAT.
     pub nat: bool,
     /// Use client affinity.
@@ -72,6 +75,7 @@ impl Options {
         let mut schedule = match self.incident {
             Some(incident) => incident.schedule(settings),
             None if self.catalog => catalog_schedule::generate(settings),
+            None if self.coordination => coordination_schedule::generate(settings),
             None if self.rounds.is_some() => Schedule::new(),
             None if self.chaos.is_some() => consistency_comparison::schedule(settings, Vec::new()),
             None if self.calm => calm_crash(settings),
@@ -106,6 +110,7 @@ impl Options {
             replication: !self.no_replication,
             backups: 1 + self.more_backups,
             fault: self.fault,
+            coordination: self.coordination,
             nat: self.nat,
             affinity: self.affinity,
             sprays: self.sprays,

@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::catalog_schedule::CatalogChange;
+use crate::coordination_schedule::CoordinationChange;
 use crate::settings::{Settings, pick, stream};
 
 /// A change to the cluster, the network or the traffic. A change that does not apply, such as the crash of a dead
@@ -62,6 +63,8 @@ pub enum Change {
     Burst(usize),
     /// The service catalog, a disk or a wall clock changes.
     Catalog(CatalogChange),
+    /// An operator sets an override, or a member's path to the backends changes.
+    Coordination(CoordinationChange),
 }
 
 impl Change {
@@ -101,6 +104,7 @@ impl Change {
             Self::Rehash => "router rehash",
             Self::Burst(_) => "burst",
             Self::Catalog(_) => "catalog",
+            Self::Coordination(_) => "override or broken path",
         }
     }
 }
@@ -140,6 +144,7 @@ impl fmt::Display for Change {
             Self::Rehash => write!(f, "the router rehashes all flows"),
             Self::Burst(flows) => write!(f, "{flows} connections are opened"),
             Self::Catalog(change) => change.fmt(f),
+            Self::Coordination(change) => change.fmt(f),
         }
     }
 }
@@ -154,7 +159,7 @@ pub const FLOWS_FROM: Duration = Duration::from_secs(5);
 const REMAP_BACKENDS_AT: Duration = Duration::from_secs(8);
 
 /// The time of the first change under test.
-const CHANGES_FROM: Duration = Duration::from_secs(11);
+pub(crate) const CHANGES_FROM: Duration = Duration::from_secs(11);
 
 /// Half of the runs leave this much time between changes, which lets the cluster settle.
 pub const PACED: Duration = Duration::from_secs(9);

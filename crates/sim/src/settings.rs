@@ -162,6 +162,8 @@ pub struct Settings {
     pub chaos: Option<Duration>,
     /// The members have a service catalog.
     pub catalog: bool,
+    /// The members exchange overrides, vote on resets, demote themselves, and withdraw their VIPs before they leave.
+    pub coordination: bool,
     /// The services use NAT instead of GUE, and the TCP services remove a backend instead of draining it.
     pub nat: bool,
     /// The services have client affinity, and the connections come from a few clients.
@@ -241,6 +243,7 @@ impl Settings {
             rounds: 1,
             chaos: None,
             catalog: false,
+            coordination: false,
             nat: false,
             affinity: false,
         }

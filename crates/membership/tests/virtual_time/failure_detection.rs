@@ -45,7 +45,7 @@ fn a_killed_member_of_ten_is_suspected_in_800_ms_and_confirmed_in_3_s() {
 }
 
 #[test]
-fn a_killed_member_of_a_hundred_is_suspected_in_800_ms_and_confirmed_in_3_s() {
+fn a_killed_member_of_a_hundred_is_suspected_in_1_s_and_confirmed_in_3_s() {
     let (suspected, confirmed) = kills(100, 3);
     println!("suspected {suspected:?} confirmed {confirmed:?}");
     assert!(suspected[2] <= Duration::from_millis(1000));
@@ -63,9 +63,9 @@ fn five_percent_loss_causes_no_false_confirmation() {
     assert!(quiet.shortest_lease > Duration::from_millis(500));
     // Negative control: heavy loss does cause suspicions.
     let storm =
-        detection_trial::quiet(epoch(), &Timing::lan(), Network::lan(0.6), 10, 1, Duration::from_secs(60))
-            .ok();
-    assert!(storm.is_none_or(|storm| storm.suspicions > 0));
+        detection_trial::quiet(epoch(), &Timing::lan(), Network::lan(0.3), 10, 1, Duration::from_secs(60))
+            .unwrap();
+    assert!(storm.suspicions > quiet.suspicions, "{storm:?}");
 }
 
 #[test]

@@ -244,6 +244,6 @@ impl ProbeSender for Probes {
     fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
         self.0
             .send_probe(&backend, ip_packet)
-            .inspect_err(|error| tracing::debug!(?backend, %error, "cannot send health check"))
+            .inspect_err(|error| tracing::debug!(backend = %crate::logging::backend_field(&backend), %error, "cannot send health check"))
     }
 }

@@ -60,7 +60,8 @@ impl CatalogDriver {
             Ok(()) => self.progress.clone(),
             Err(error) => Progress { not_in_force: Some(format!("{error:#}")), ..self.progress.clone() },
         };
-        let _ = reply.send(postcard::to_stdvec(&progress).unwrap_or_default());
+        // Without a reply, the peer reports this member as lagging.
+        let _ = postcard::to_stdvec(&progress).map(|bytes| reply.send(bytes));
     }
 
     /// Lets a joining member go on once it has the active members' catalog in force. Until then it would drop the

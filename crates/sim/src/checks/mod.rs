@@ -4,6 +4,7 @@ pub mod backend_stickiness;
 pub mod catalog_durability;
 pub mod client_affinity;
 pub mod convergence;
+pub mod coordination;
 pub mod dead_peer_bypass;
 pub mod hand_off_loops;
 pub mod memory_leaks;
@@ -104,11 +105,12 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(catalog_durability::Durable),
         Box::new(nat_translation::Translates::default()),
         Box::new(client_affinity::Affinity::default()),
+        Box::new(coordination::Coordinates::default()),
     ]
 }
 
 /// The names of all checkers, and of the errors that the simulated daemons report.
-pub const NAMES: [&str; 13] = [
+pub const NAMES: [&str; 14] = [
     "one-owner",
     "no-loop",
     "sticky",
@@ -120,6 +122,7 @@ pub const NAMES: [&str; 13] = [
     "durable",
     "translates",
     "affinity",
+    "coordinates",
     "install",
     "streams",
 ];

@@ -138,6 +138,7 @@ impl World {
             Change::Rehash => self.salt = self.salt.wrapping_add(0x1234_5678_9abc_def1),
             Change::Burst(count) => self.open(count, Duration::from_millis(50)),
             Change::Catalog(ref change) => self.change_catalog(change),
+            Change::Coordination(ref change) => self.change_coordination(change),
         }
     }
 

@@ -57,6 +57,7 @@ impl World {
             entry.boot += 1;
         }
         (entry.usable, entry.dead) = (usable, dead);
+        (entry.drained, entry.reset) = Default::default();
         entry.leaving = false;
         entry.stalled = None;
         entry.steady_since = now;
@@ -73,6 +74,9 @@ impl World {
         self.push_in(self.settings.timing.probe_period, Event::EchoTurn { node: at, life });
         if self.settings.catalog {
             self.start_catalog(at);
+        }
+        if self.settings.coordination {
+            self.start_coordination(at);
         }
         self.after_membership(at);
         self.after_control(at);
@@ -130,7 +134,7 @@ impl World {
         let entry = &mut self.nodes[at];
         let (weight, backends) = (entry.weight, node::list_digest(&self.settings, entry));
         let Some(process) = entry.process.as_mut().filter(|_| entry.life == life) else { return };
-        process.metadata.weight = weight;
+        process.metadata.weight = process.coordination.demotion.state().weight(weight);
         process.metadata.backends = backends;
         process.metadata.unprotected = process.control.replicator().unprotected() as u64;
         let metadata = process.metadata.clone();
@@ -478,19 +482,8 @@ impl World {
         }
     }
 
-    /// Starts the graceful leave of a running member.
-    pub(super) fn begin_leave(&mut self, at: usize) {
-        let clock = self.nodes[at].clock(self.epoch, self.now);
-        let Some(process) = self.nodes[at].process.as_mut() else { return };
-        process.control.begin_leave(clock);
-        self.nodes[at].leaving = true;
-        self.with_membership(at, |membership, clock| membership.begin_leave(clock));
-        self.after_control(at);
-    }
-
     /// Delivers a backend's health status to a member.
     pub(super) fn health(&mut self, at: usize, backend: usize, usable: bool) {
-        let clock = self.nodes[at].clock(self.epoch, self.now);
         let dead = self.backends.get(backend).is_some_and(|backend| !backend.alive);
         let entry = &mut self.nodes[at];
         let usable = usable && !dead;
@@ -505,7 +498,14 @@ impl World {
         if catches_up {
             entry.lacks = 0..0;
         }
-        let reloaded = (catches_up || self.settings.nat).then(|| node::services(&self.settings, entry));
+        self.select_backends(at, catches_up || self.settings.nat);
+    }
+
+    /// Passes the member's current lists of backends to its control plane, after its services if `reloads`.
+    pub(super) fn select_backends(&mut self, at: usize, reloads: bool) {
+        let entry = &mut self.nodes[at];
+        let clock = entry.clock(self.epoch, self.now);
+        let reloaded = reloads.then(|| node::services(&self.settings, entry));
         let lists = node::usable_lists(&self.settings, entry);
         let elsewhere = node::usable_elsewhere(&self.settings, entry);
         let failed = node::failed_lists(&self.settings, entry);

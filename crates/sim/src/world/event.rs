@@ -7,7 +7,7 @@ use std::time::Duration;
 use phalanx_flow::Arrival;
 use phalanx_forwarder::NatReply;
 
-use super::catalog_driver;
+use super::{catalog_driver, coordination};
 
 /// The kind of a client's packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,6 +145,11 @@ pub(crate) enum Event {
         life: u64,
         input: Box<catalog_driver::Input>,
     },
+    Coordination {
+        node: usize,
+        life: u64,
+        input: Box<coordination::Input>,
+    },
     /// A peer's list of NAT reply entries arrives.
     NatList {
         node: usize,
@@ -217,6 +222,7 @@ impl Event {
             | Self::Lost { node, .. }
             | Self::Health { node, .. }
             | Self::Catalog { node, .. }
+            | Self::Coordination { node, .. }
             | Self::NatList { node, .. }
             | Self::AtMember { node, .. } => Some(*node),
             Self::Datagram { to, .. }

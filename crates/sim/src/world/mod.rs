@@ -5,6 +5,7 @@ mod catalog_driver;
 pub mod catalog_history;
 mod catalog_hosts;
 mod chaos;
+pub mod coordination;
 mod crash_counts;
 mod daemon_driver;
 pub mod event;
@@ -154,6 +155,9 @@ impl World {
             },
             usable: Vec::new(),
             dead: Vec::new(),
+            unreachable: BTreeSet::new(),
+            drained: BTreeSet::new(),
+            reset: BTreeSet::new(),
             lacks: 0..0,
             leaving: false,
             checkpoint: None,
@@ -379,6 +383,7 @@ impl World {
             Event::Bytes { link, from, to, bytes } => self.bytes(link, from, to, bytes),
             Event::Health { node, backend, usable } => self.health(node, backend, usable),
             Event::Catalog { node, life, input } => self.catalog_input(node, life, *input),
+            Event::Coordination { node, life, input } => self.coordination_input(node, life, *input),
             Event::NatList { node, life, digest, list } => self.nat_list(node, life, digest, list),
             Event::RouterSees { node, up, life } => self.router_sees(node, up, life),
             Event::AtRouter(packet) => self.at_router(packet),
@@ -458,7 +463,9 @@ impl World {
         self.check(|checker, world, findings| checker.on_decision(world, &decided, findings));
         match decision.verdict {
             Verdict::Forward(_) => {
-                if let Some(backend) = backend {
+                if let Some(backend) =
+                    backend.filter(|backend| !self.nodes[node].unreachable.contains(backend))
+                {
                     let late = self.latency_between(node, backend);
                     self.push_in(late, Event::AtBackend { backend, packet });
                 }
@@ -476,7 +483,7 @@ impl World {
                     self.push_in(late, Event::AtMember { node: to, packet, arrival });
                 }
             }
-            // The simulator generates no pings or fragments, and never sets `on_failure = "reset"`.
+            // The simulator generates no pings or fragments. The clients of a dead backend give up without a reset.
             Verdict::Pass | Verdict::Drop(_) | Verdict::EchoReply | Verdict::Reset | Verdict::Hold => {}
         }
     }

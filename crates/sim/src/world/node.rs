@@ -19,6 +19,7 @@ use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, 
 use phalanx_replication::{Policy, Replicator};
 
 use super::catalog_driver;
+use super::coordination::Coordination;
 use super::event::Event;
 use crate::forwarder::SimForwarder;
 use crate::settings::Settings;
@@ -69,6 +70,8 @@ pub struct Process {
     pub(super) view_due: bool,
     pub(super) metadata: Metadata,
     pub(super) catalog: Option<catalog_driver::Driver>,
+    /// What the member decides together with its peers.
+    pub coordination: Coordination,
     pub(super) nat_exchange: NatReplyExchange,
 }
 
@@ -104,6 +107,12 @@ pub struct Node {
     pub(super) usable: Vec<bool>,
     /// For each backend, whether this member knows that it is dead.
     pub(super) dead: Vec<bool>,
+    /// The backends to which this member's path is broken.
+    pub(super) unreachable: BTreeSet<usize>,
+    /// The backends that overrides drain on this member.
+    pub drained: BTreeSet<usize>,
+    /// The backends whose TCP connections this member resets.
+    pub reset: BTreeSet<usize>,
     /// The backends that the other members' configurations have and this one lacks.
     pub(super) lacks: Range<usize>,
     pub(super) leaving: bool,
@@ -266,27 +275,31 @@ pub(super) fn usable_elsewhere(settings: &Settings, node: &Node) -> Vec<Vec<Vec<
 }
 
 fn usable_lists_at(site: usize, settings: &Settings, node: &Node) -> Vec<Vec<RankedBackend>> {
-    let known = || node.usable.iter().enumerate().filter(|(backend, _)| !node.lacks.contains(backend));
-    let open = !known().any(|(_, usable)| *usable);
+    let is_usable = |backend: &usize| {
+        node.usable[*backend] && !node.unreachable.contains(backend) && !node.drained.contains(backend)
+    };
+    let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
+    let open = !known().any(|backend| is_usable(&backend));
     let is_near = |backend: usize| backend % settings.sites == site;
-    let near = settings.near && known().any(|(backend, usable)| *usable && is_near(backend));
+    let near = settings.near && known().any(|backend| is_usable(&backend) && is_near(backend));
     let list = |vip| -> Vec<RankedBackend> {
         known()
-            .filter(|(backend, usable)| (open || **usable) && (!near || is_near(*backend)))
-            .map(|(backend, _)| RankedBackend { id: backend_id(settings, vip, backend), weight: 1 })
+            .filter(|backend| (open || is_usable(backend)) && (!near || is_near(*backend)))
+            .map(|backend| RankedBackend { id: backend_id(settings, vip, backend), weight: 1 })
             .collect()
     };
     addresses(settings).into_iter().flat_map(|vip| [list(vip), list(vip)]).collect()
 }
 
 /// Returns each service's backends whose flows must move. For UDP these are the dead ones, unless no backend is usable.
-/// TCP flows never move.
+/// TCP flows are reset only by agreement.
 pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<Vec<BackendId>> {
     let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
     let open = !known().any(|backend| node.usable[backend]);
     let dead = || known().filter(|backend| !open && node.dead[*backend]);
     let ids = |vip| dead().map(|backend| backend_id(settings, vip, backend)).collect();
-    addresses(settings).into_iter().flat_map(|vip| [Vec::new(), ids(vip)]).collect()
+    let reset = |vip| node.reset.iter().map(|backend| backend_id(settings, vip, *backend)).collect();
+    addresses(settings).into_iter().flat_map(|vip| [reset(vip), ids(vip)]).collect()
 }
 
 /// Returns a stand-in for the digest of the member's backend lists.
@@ -433,6 +446,7 @@ pub(super) fn start(
         view_due: false,
         metadata,
         catalog: None,
+        coordination: Coordination::default(),
         nat_exchange: NatReplyExchange::default(),
     })
 }

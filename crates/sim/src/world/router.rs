@@ -76,7 +76,8 @@ impl World {
         if self.settings.chaos.is_some() {
             return entry.runs() && !entry.is_unplugged;
         }
-        entry.forwarder.is_some() && entry.stalled.is_none()
+        let has_withdrawn = self.settings.coordination && entry.leaving;
+        entry.forwarder.is_some() && entry.stalled.is_none() && !has_withdrawn
     }
 
     /// Returns the next hops at the flow's entry site. That is the client's own site, or for one flow in four another

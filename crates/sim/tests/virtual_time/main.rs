@@ -2,6 +2,7 @@
 
 mod catalog;
 mod chaos;
+mod coordination;
 mod random_seeds;
 mod service_features;
 mod sites;

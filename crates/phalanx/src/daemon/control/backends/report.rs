@@ -37,16 +37,15 @@ impl Report {
             (Health::Starting, Health::Healthy) | (_, Health::Starting | Health::Unknown { .. }) => return,
             _ => after == Health::Healthy,
         };
-        // Log queries may match the `Debug` output in `backend`, so it must not change. `address` is the plain form.
-        let address = BackendKey::of(&backend);
+        let (address, backend) = (BackendKey::of(&backend), crate::logging::backend_field(&backend));
         let name = format!("backend {address} of service {service}");
         let (level, state) = match (healthy, before) {
             (true, _) => {
-                tracing::info!(%service, %address, ?backend, healthy, reason, "backend healthy");
+                tracing::info!(%service, %address, %backend, healthy, reason, "backend healthy");
                 (ChangeLevel::Info, "is healthy".to_owned())
             }
             (false, Health::Unknown { in_use: false }) => {
-                tracing::warn!(%service, %address, ?backend, healthy, reason, "new backend not healthy yet");
+                tracing::warn!(%service, %address, %backend, healthy, reason, "new backend not healthy yet");
                 (
                     ChangeLevel::Warning,
                     format!(
@@ -55,7 +54,7 @@ impl Report {
                 )
             }
             (false, _) => {
-                tracing::warn!(%service, %address, ?backend, healthy, reason, "backend unhealthy");
+                tracing::warn!(%service, %address, %backend, healthy, reason, "backend unhealthy");
                 (ChangeLevel::Warning, format!("is unhealthy and gets no new connections: {reason}"))
             }
         };

@@ -1,0 +1,92 @@
+//! The `coordinates` checker: members reset only a dead backend's connections, the member that reaches no backend
+//! demotes itself, and an operator's last word on a backend is in force everywhere.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use phalanx_control::self_demotion::DemotionState;
+use phalanx_flow::Verdict;
+
+use super::{Checker, Findings};
+use crate::coordination_schedule::CoordinationChange;
+use crate::schedule::Change;
+use crate::world::{PacketDecision, World};
+
+/// The time allowed for a demotion to begin: two rounds of queries, of which one may time out.
+const DEMOTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// Checks the decisions that members take together.
+#[derive(Debug, Default)]
+pub struct Coordinates {
+    drained: BTreeSet<usize>,
+    /// The members that reach no backend, and since when.
+    cut_off: BTreeMap<usize, Duration>,
+}
+
+fn is_demoted(world: &World, node: usize) -> bool {
+    let process = world.nodes[node].process.as_ref();
+    process.is_some_and(|process| process.coordination.demotion.state() != DemotionState::Serving)
+}
+
+impl Checker for Coordinates {
+    fn name(&self) -> &'static str {
+        "coordinates"
+    }
+
+    fn on_decision(&mut self, world: &World, decided: &PacketDecision<'_>, findings: &mut Findings) {
+        let flow = &world.flows[decided.packet.flow];
+        let is_alive =
+            flow.life == decided.packet.life && flow.backend.is_some_and(|at| world.backends[at].alive);
+        if decided.decision.verdict == Verdict::Reset && is_alive {
+            findings.violate(format!(
+                "m{} resets flow {}, whose backend is alive",
+                decided.node + 1,
+                flow.key
+            ));
+        }
+    }
+
+    fn after_change(&mut self, world: &World, change: &Change, _: &mut Findings) {
+        match change {
+            Change::Coordination(CoordinationChange::Override { node, backend, is_drain })
+                if world.nodes[*node].runs() =>
+            {
+                self.drained.remove(backend);
+                self.drained.extend(is_drain.then_some(*backend));
+            }
+            Change::Coordination(CoordinationChange::Unreachable(node, backends)) => {
+                self.cut_off.remove(node);
+                self.cut_off.extend((backends.len() == world.backends.len()).then_some((*node, world.now)));
+            }
+            _ => {}
+        }
+    }
+
+    fn on_sample(&mut self, world: &World, findings: &mut Findings) {
+        for (&node, &since) in &self.cut_off {
+            if world.now > since + DEMOTED_WITHIN && world.nodes[node].runs() && !is_demoted(world, node) {
+                findings.violate(format!(
+                    "m{} has reached no backend since {since:?}, but keeps its flows",
+                    node + 1
+                ));
+            }
+        }
+    }
+
+    fn on_settled(&mut self, world: &World, findings: &mut Findings) {
+        if !world.settings.coordination {
+            return;
+        }
+        let dead: BTreeSet<usize> =
+            (0..world.backends.len()).filter(|at| !world.backends[*at].alive).collect();
+        for at in world.running() {
+            let (name, node) = (at + 1, &world.nodes[at]);
+            if node.drained != self.drained {
+                findings.violate(format!("m{name} drains {:?} instead of {:?}", node.drained, self.drained));
+            }
+            if node.reset != dead {
+                findings.violate(format!("m{name} resets the flows of {:?} instead of {dead:?}", node.reset));
+            }
+        }
+    }
+}

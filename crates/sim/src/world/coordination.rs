@@ -1,0 +1,316 @@
+//! Drives the exchange of overrides, the reset agreement, self-demotion and the leave sequence, as the daemon's control
+//! task does. Every service has `on_failure = "reset"`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
+use phalanx_control::overrides::{OverrideExchange, OverrideRequest, OverrideValue, Subject, WireOverrides};
+use phalanx_control::peer_replies::{NoReply, Replies, live_peers};
+use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
+use phalanx_control::self_demotion::{Outage, SelfDemotion, Serves};
+use phalanx_flow::MemberId;
+use phalanx_forwarder::{BackendKey, ServiceKey};
+
+use super::World;
+use super::event::Event;
+use super::node::{self, Node, TCP_PORT, VIP_V4, WALL_MS};
+use crate::coordination_schedule::CoordinationChange;
+use crate::faults::Fault;
+use crate::settings::Settings;
+
+/// The daemon's intervals: of its periodic work, of a request's timeout, and of its wait after withdrawing its VIPs.
+const TURN: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const WITHDRAWN_FOR: Duration = Duration::from_secs(1);
+
+/// The age of a backend's latest successful check, while it is reachable.
+const CHECK_AGE_MS: u64 = 500;
+
+/// The service that stands for all in overrides and queries.
+const SERVICE: ServiceKey =
+    ServiceKey { address: std::net::IpAddr::V4(VIP_V4), port: TCP_PORT, protocol: phalanx_flow::key::TCP };
+
+/// One daemon's state machines, and its requests that await replies.
+#[derive(Default)]
+pub struct Coordination {
+    /// The overrides.
+    pub overrides: OverrideExchange,
+    /// Whether the member has demoted itself.
+    pub demotion: SelfDemotion,
+    resets: ResetAgreement,
+    leave: LeaveSequence,
+    /// Since when the member reaches no backend.
+    outage_since: Option<Instant>,
+    pending: BTreeMap<u64, Pending>,
+    next_request: u64,
+}
+
+struct Pending {
+    request: Request,
+    replies: BTreeMap<MemberId, Option<Reply>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Request {
+    Overrides(WireOverrides),
+    Votes(Vec<ServiceBackend>),
+    Serves(Vec<ServiceKey>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Reply {
+    Overrides(WireOverrides),
+    Votes(Vec<Vote>),
+    Serves(Serves),
+}
+
+/// An input of one daemon.
+#[derive(Clone, Debug)]
+pub(crate) enum Input {
+    Turn,
+    Request { from: usize, life: u64, number: u64, request: Request },
+    Reply { from: MemberId, number: u64, reply: Reply },
+    Timeout { number: u64 },
+}
+
+fn key_of(settings: &Settings, backend: usize) -> ServiceBackend {
+    (SERVICE, BackendKey::of(&node::backend_id(settings, SERVICE.address, backend)))
+}
+
+/// Returns the backends that fail the member's own checks.
+fn unhealthy(node: &Node) -> impl Iterator<Item = usize> {
+    (0..node.dead.len()).filter(|backend| node.dead[*backend] || node.unreachable.contains(backend))
+}
+
+fn reaches_any(node: &Node) -> bool {
+    unhealthy(node).count() < node.dead.len()
+}
+
+/// Converts the replies to one kind of request.
+fn typed<T>(replies: BTreeMap<MemberId, Option<Reply>>, of: impl Fn(Reply) -> Option<T>) -> Replies<T> {
+    let silent = || NoReply::Silent("timeout".to_owned());
+    replies.into_iter().map(|(member, reply)| (member, reply.and_then(&of).ok_or_else(silent))).collect()
+}
+
+impl World {
+    fn coordination(&mut self, at: usize) -> Option<(&mut Coordination, Instant)> {
+        let clock = self.nodes[at].clock(self.epoch, self.now);
+        Some((&mut self.nodes[at].process.as_mut()?.coordination, clock))
+    }
+
+    fn send_input(&mut self, after: Duration, node: usize, life: u64, input: Input) {
+        self.push_in(after, Event::Coordination { node, life, input: Box::new(input) });
+    }
+
+    pub(super) fn start_coordination(&mut self, at: usize) {
+        let Some((own, _)) = self.coordination(at) else { return };
+        own.overrides.set_services([(SERVICE, "web".to_owned())]);
+        self.send_input(TURN, at, self.nodes[at].life, Input::Turn);
+    }
+
+    pub(super) fn change_coordination(&mut self, change: &CoordinationChange) {
+        match *change {
+            CoordinationChange::Override { node, backend, is_drain } => {
+                let (service, key) = key_of(&self.settings, backend);
+                let request = OverrideRequest {
+                    subject: Subject::Backend(service, key),
+                    value: if is_drain { OverrideValue::Drain } else { OverrideValue::File },
+                    author: "operator".to_owned(),
+                    lasts: None,
+                    deadline: None,
+                };
+                let id = self.nodes[node].id;
+                let wall_ms =
+                    (WALL_MS + self.now.as_millis() as u64).saturating_add_signed(self.nodes[node].skew_ms);
+                let Some((own, clock)) = self.coordination(node) else { return };
+                own.overrides.set(clock, wall_ms, id, vec![request]);
+                own.overrides.share();
+                self.after_coordination(node);
+            }
+            CoordinationChange::Unreachable(node, ref backends) => {
+                self.nodes[node].unreachable = backends.iter().copied().collect();
+                self.select_backends(node, false);
+            }
+        }
+    }
+
+    pub(super) fn coordination_input(&mut self, at: usize, life: u64, input: Input) {
+        if self.nodes[at].life != life || self.nodes[at].process.is_none() {
+            return;
+        }
+        match input {
+            Input::Turn => {
+                self.send_input(TURN, at, life, Input::Turn);
+                self.coordination_turn(at);
+            }
+            Input::Request { from, life, number, request } => {
+                if let Some(reply) = self.answer(at, request).filter(|_| self.linked(at, from)) {
+                    let late = self.latency_between(at, from) + self.nodes[at].slow;
+                    self.send_input(
+                        late,
+                        from,
+                        life,
+                        Input::Reply { from: self.nodes[at].id, number, reply },
+                    );
+                }
+            }
+            Input::Reply { from, number, reply } => {
+                let Some(pending) = self.coordination(at).and_then(|(own, _)| own.pending.get_mut(&number))
+                else {
+                    return;
+                };
+                pending.replies.insert(from, Some(reply));
+                if pending.replies.values().all(Option::is_some) {
+                    self.finish_request(at, number);
+                }
+            }
+            Input::Timeout { number } => self.finish_request(at, number),
+        }
+        self.after_coordination(at);
+    }
+
+    fn coordination_turn(&mut self, at: usize) {
+        let entry = &mut self.nodes[at];
+        let (id, clock) = (entry.id, entry.clock(self.epoch, self.now));
+        let (is_served, wants_flows) = (reaches_any(entry), !entry.leaving && entry.weight > 0);
+        // As in the daemon, nothing is reset while no backend passes its check.
+        let to_reset =
+            unhealthy(entry).filter(|_| is_served).map(|backend| key_of(&self.settings, backend)).collect();
+        let Some(process) = entry.process.as_mut() else { return };
+        let (own, view) = (&mut process.coordination, process.control.view());
+        own.overrides.handle_timeout(clock);
+        own.resets.handle_unhealthy(clock, to_reset);
+        own.outage_since = (!is_served).then(|| own.outage_since.unwrap_or(clock));
+        let services = own.outage_since.map(|since| (SERVICE, since)).into_iter().collect();
+        own.demotion.handle_outage(
+            clock,
+            Outage { blocked: false, services, all: !is_served },
+            view,
+            id,
+            wants_flows,
+        );
+        let votes = own.resets.poll_query(clock).map(|asked| (live_peers(view, id), Request::Votes(asked)));
+        let serves = own.demotion.poll_query(clock).map(|(members, asked)| (members, Request::Serves(asked)));
+        let steps = own.leave.handle_timeout(clock);
+        for (members, request) in votes.into_iter().chain(serves) {
+            self.ask(at, &members, &request);
+        }
+        self.take_leave_steps(at, steps);
+    }
+
+    fn ask(&mut self, at: usize, members: &[MemberId], request: &Request) {
+        let life = self.nodes[at].life;
+        let Some((own, _)) = self.coordination(at) else { return };
+        own.next_request += 1;
+        let (number, replies) = (own.next_request, members.iter().map(|member| (*member, None)).collect());
+        own.pending.insert(number, Pending { request: request.clone(), replies });
+        for member in members {
+            let Some(peer) = self.node_of(*member).filter(|peer| self.linked(at, *peer)) else { continue };
+            let late = self.latency_between(at, peer) + self.nodes[at].slow;
+            let input = Input::Request { from: at, life, number, request: request.clone() };
+            self.send_input(late, peer, self.nodes[peer].life, input);
+        }
+        let timeout = if members.is_empty() { Duration::ZERO } else { REQUEST_TIMEOUT };
+        self.send_input(timeout, at, life, Input::Timeout { number });
+    }
+
+    fn answer(&mut self, at: usize, request: Request) -> Option<Reply> {
+        let (fault, is_served) = (self.settings.fault, reaches_any(&self.nodes[at]));
+        let failing: BTreeSet<_> =
+            unhealthy(&self.nodes[at]).map(|backend| key_of(&self.settings, backend)).collect();
+        let (own, clock) = self.coordination(at)?;
+        match request {
+            Request::Overrides(_) if fault == Some(Fault::OverridesIgnored) => None,
+            Request::Serves(_) if fault == Some(Fault::ServesUnanswered) => None,
+            Request::Overrides(received) => {
+                own.overrides.handle_request(clock, received);
+                Some(Reply::Overrides(own.overrides.overrides().to_wire(clock)))
+            }
+            Request::Votes(asked) => {
+                let fails = |backend| failing.contains(backend) || fault == Some(Fault::VotesForged);
+                let vote = |backend| if fails(backend) { Vote::Unhealthy } else { Vote::NotUnhealthy };
+                Some(Reply::Votes(asked.iter().map(vote).collect()))
+            }
+            Request::Serves(asked) => {
+                Some(Reply::Serves(own.demotion.serves(&asked, |_| is_served.then_some(CHECK_AGE_MS))))
+            }
+        }
+    }
+
+    fn finish_request(&mut self, at: usize, number: u64) {
+        let Some((own, clock)) = self.coordination(at) else { return };
+        let Some(Pending { request, replies }) = own.pending.remove(&number) else { return };
+        match request {
+            Request::Overrides(_) => {
+                let of = |reply| if let Reply::Overrides(overrides) = reply { Some(overrides) } else { None };
+                typed(replies, of)
+                    .into_iter()
+                    .for_each(|(peer, reply)| own.overrides.handle_reply(clock, peer, reply));
+            }
+            Request::Votes(_) => {
+                let of = |reply| if let Reply::Votes(votes) = reply { Some(votes) } else { None };
+                own.resets.handle_replies(clock, &typed(replies, of));
+            }
+            Request::Serves(_) => {
+                let of = |reply| if let Reply::Serves(serves) = reply { Some(serves) } else { None };
+                own.demotion.handle_replies(typed(replies, of));
+            }
+        }
+    }
+
+    /// Puts the drains and the agreed resets in force, and sends the overrides where they are due.
+    fn after_coordination(&mut self, at: usize) {
+        let keys: Vec<_> = (0..self.backends.len()).map(|backend| key_of(&self.settings, backend)).collect();
+        let Some((own, clock)) = self.coordination(at) else { return };
+        while own.overrides.poll_event().is_some() {}
+        let those = |is_one: &dyn Fn(&ServiceBackend) -> bool| {
+            (0..keys.len()).filter(|at| is_one(&keys[*at])).collect()
+        };
+        let drained: BTreeSet<usize> = those(&|(service, backend)| {
+            let set = own.overrides.overrides().get(clock, &Subject::Backend(*service, *backend));
+            set.is_some_and(|set| set.value == OverrideValue::Drain)
+        });
+        let reset: BTreeSet<usize> = those(&|backend| own.resets.is_agreed(backend));
+        let (peers, request) =
+            (own.overrides.poll_peers(), Request::Overrides(own.overrides.overrides().to_wire(clock)));
+        for peer in peers {
+            self.ask(at, &[peer], &request);
+        }
+        let entry = &mut self.nodes[at];
+        if (&entry.drained, &entry.reset) != (&drained, &reset) {
+            (entry.drained, entry.reset) = (drained, reset);
+            self.select_backends(at, false);
+        }
+    }
+
+    /// Starts the graceful leave of a running member.
+    pub(super) fn begin_leave(&mut self, at: usize) {
+        let Some((own, _)) = self.coordination(at) else { return };
+        let steps = own.leave.handle_request();
+        self.nodes[at].leaving = true;
+        self.take_leave_steps(at, steps);
+    }
+
+    fn take_leave_steps(&mut self, at: usize, steps: &[LeaveStep]) {
+        for step in steps {
+            let (clock, life) = (self.nodes[at].clock(self.epoch, self.now), self.nodes[at].life);
+            let Some(process) = self.nodes[at].process.as_mut() else { return };
+            if *step == LeaveStep::Withdraw {
+                // In other runs the router probes the members, which have nothing to withdraw.
+                let delay = if self.settings.coordination { WITHDRAWN_FOR } else { Duration::ZERO };
+                let steps = process.coordination.leave.handle_withdrawn(clock, delay);
+                if self.settings.coordination {
+                    self.announce_to_router(at, false, life);
+                }
+                self.take_leave_steps(at, steps);
+                continue;
+            }
+            process.control.begin_leave(clock);
+            if *step == LeaveStep::Transfer {
+                self.with_membership(at, |membership, clock| membership.begin_leave(clock));
+            }
+            self.after_control(at);
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Random seeds with overrides, reset votes, self-demotion and withdrawals before a leave.
+
+use phalanx_sim::fault_detection;
+use phalanx_sim::faults::Fault;
+use phalanx_sim::runner::Options;
+
+use crate::random_seeds::assert_no_violations;
+
+fn options() -> Options {
+    Options { coordination: true, ..Options::default() }
+}
+
+#[test]
+fn members_decide_together_and_pass_all_checkers() {
+    assert_no_violations(0..20, options());
+}
+
+#[test]
+fn every_planted_fault_is_caught() {
+    for fault in Fault::COORDINATION {
+        let shows = |seed| fault_detection::caught_in(seed, fault, options()).contains("coordinates");
+        assert!((0..20).any(shows), "{} is not caught", fault.name());
+    }
+}

@@ -24,7 +24,6 @@ use phalanx_flow::encap::{
     self, DecapError, EncapError, HandOffError, HandOffHeader, IcmpError, LinkHeader, Outer, icmp_error,
     parse_hand_off,
 };
-use phalanx_flow::packet::tcp_flags::{ACK, RST, SYN};
 use phalanx_flow::packet::{
     Fragment, Frame, FrameBuf, HEADROOM, Link, Packet, PacketKind, ParseError, parse,
 };
@@ -389,7 +388,7 @@ impl<S: Sink> Processor<'_, '_, S> {
                 self.reply(frame, packet, link, Offload::NONE, |frame| encap::tcp_reset(frame, packet, None));
             }
             Target::Refuse => match packet.kind {
-                PacketKind::Tcp { flags } if flags & (SYN | ACK | RST) == SYN => {
+                PacketKind::TcpSyn => {
                     self.reply(frame, packet, link, Offload::NONE, |frame| {
                         encap::tcp_reset(frame, packet, None)
                     });

@@ -159,8 +159,10 @@ mod tests {
     #[test]
     fn nat_reply_table_survives_a_restart_as_far_as_it_fits() {
         let config = phalanx_testkit::config::small("");
-        let new_planner =
-            || super::super::first_planner(&config, &KeyRing::new(vec![[7; 32]]).unwrap()).unwrap();
+        let new_planner = || {
+            super::super::first_planner(&config, &config.services, &KeyRing::new(vec![[7; 32]]).unwrap())
+                .unwrap()
+        };
         let (id, mut planner) = (config.member.id.0, new_planner());
         let members = vec![(id, config.member.address, true)];
         planner.rows.restore(&Snapshot { members, ranked: vec![(id, 100, 0, 1)], view_digest: 0 }).unwrap();

@@ -174,7 +174,7 @@ fn failure_that_only_one_member_sees_drains_nothing() {
     site.reload(0, &services(&site, "", "false &&", &check));
     site.until_health(0, 0, ["unhealthy"; 2]);
     // The member has asked its peer several times when it demotes itself.
-    until("the member is demoted", || site.ask(0, "/healthz")["ready"] == false);
+    until("the member is demoted", || site.ask(1, "/v1/members")["members"][0]["weight"] == 0);
     assert!((0..2).all(|member| site.backend(member, 0, 0)["drain"] == false));
 }
 

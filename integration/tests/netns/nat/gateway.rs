@@ -5,7 +5,7 @@ use phalanx_integration::until;
 
 use super::echo::Connection;
 use super::network::{FAMILIES, ip};
-use super::{Site, other, web, web_services};
+use super::{Site, other, web, web_backends, web_services};
 
 #[test]
 fn rawsock_gateway_follows_its_vip_on_a_lan() {
@@ -42,7 +42,8 @@ fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp:
     {
         for family in FAMILIES {
             let holder = if answer_arp { site.holder(family) } else { site.split_directions(family) };
-            let connection = Connection::open(&network.client, web(family));
+            // The near backend then has a neighbour entry for the gateway.
+            let connection = Connection::open_to(&network.client, web(family), web_backends(family)[0]);
             let port = |change| ip(&network.switch, &format!("link set port1-{} {change}", 10 + holder));
             port(fault);
             until(&format!("{family:?}, {fault}: the gateway moves"), || {
@@ -51,7 +52,9 @@ fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp:
             });
             connection.assert_echoes(100, "the gateway has moved");
             Connection::open(&network.client, web(family)).assert_echoes(100, "the gateway has moved");
-            assert_eq!(site.ask(other(holder), "/healthz")["safe_to_lose"], false);
+            until("the last gateway is not safe to lose", || {
+                site.ask(other(holder), "/healthz")["safe_to_lose"] == false
+            });
             port(repair);
             site.until_safe();
             until("the gateway returns", || site.elected(1, family) == Some(holder));

@@ -110,11 +110,11 @@ fn unsuitable_program_gets_a_warning() {
     assert_eq!(warnings("/rootless"), [""; 0]);
 
     let path = std::env::temp_dir().join(format!("phalanx-script-{}", std::process::id()));
-    let missing = script_check::problem_on_this_host(&path);
+    let missing = crate::System::default().program_problem(&path);
     std::fs::write(&path, "").unwrap();
     let [plain, writable, good] = [0o644, 0o757, 0o755].map(|mode| {
         let _ = std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));
-        script_check::problem_on_this_host(&path)
+        crate::System::default().program_problem(&path)
     });
     std::fs::remove_file(&path).unwrap();
     assert!(missing.unwrap().contains("cannot be run") && plain.unwrap().contains("chmod +x"));

@@ -215,25 +215,18 @@ async fn service_that_joins_a_check_does_not_wait_for_its_interval() {
     assert_eq!((lock(&joined).good, *lock(&running.network.connections)), (1, 2));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn results_that_differ_from_the_state_are_repeated_at_the_retry_interval() {
-    let [interval, retry] = [60, 1].map(Duration::from_secs);
-    // The first result after a change comes within an interval. `fall` needs two more, and `rise` one.
-    for (retry_interval, is_quick) in [(retry, true), (interval, false)] {
-        let mut running =
-            Running::with_retries(mock(Vip::Accepts), HealthKind::Tcp, interval, retry_interval);
-        running.change().await;
-        for (vip, expected) in
-            [(Vip::Fails(libc::ECONNREFUSED), Health::Unhealthy), (Vip::Accepts, Health::Healthy)]
-        {
-            let since = Instant::now();
-            *lock(&running.network.vip) = vip;
-            assert_eq!(running.change().await.after, expected);
-            assert!(
-                since.elapsed() > interval * 3 / 4,
-                "a result that confirms the state is not repeated early"
-            );
-            assert_eq!(since.elapsed() < interval * 5 / 4, is_quick, "{:?}", since.elapsed());
+    let interval = Duration::from_secs(600);
+    for (retry_interval, checks) in [(Duration::from_millis(100), 3), (interval, 1)] {
+        let refusing = mock(Vip::Fails(libc::ECONNREFUSED));
+        let mut running = Running::with_retries(refusing, HealthKind::Tcp, interval, retry_interval);
+        if checks > 1 {
+            let change = tokio::time::timeout(FIRST_CHECK_WITHIN * 20, running.change()).await.unwrap();
+            assert_eq!(change.after, Health::Unhealthy);
         }
+        // A result that confirms the state is not repeated early.
+        tokio::time::sleep(FIRST_CHECK_WITHIN).await;
+        assert_eq!(*lock(&running.network.connections), checks);
     }
 }

@@ -1,0 +1,30 @@
+//! Runs commands in network namespaces.
+
+use std::process::{Command, Output, Stdio};
+
+use phalanx::lab::netns::Netns;
+
+/// Runs a command in a namespace, and returns its status and output.
+pub fn output(netns: &Netns, command: &mut Command) -> Output {
+    let child = netns.spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()));
+    child.expect("it is in PATH").wait_with_output().expect("an end")
+}
+
+/// Runs a command in a namespace, asserts that it succeeds, and returns its output.
+#[track_caller]
+pub fn stdout_of(netns: &Netns, command: &mut Command) -> String {
+    let output = output(netns, command);
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    text(&output.stdout)
+}
+
+/// Runs `ip` in a namespace, asserts that it succeeds, and returns its output.
+#[track_caller]
+pub fn ip(netns: &Netns, arguments: &str) -> String {
+    stdout_of(netns, Command::new("ip").args(arguments.split(' ')))
+}
+
+/// Converts a command's output to text.
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

@@ -5,23 +5,17 @@
 //! longer time that the step takes. The step without a change shows the share of the periodic work.
 
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use phalanx::lab::admin_socket::Edit;
-use phalanx::lab::bpffs::Pins;
-use phalanx::lab::member::{ClusterFile, Member, ProcessState, write_key};
-use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{World, WorldOptions};
 use phalanx_bench::cpu;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
-use phalanx_integration::{PrintLogsOnPanic, many_services, until};
-use serde_json::Value;
+use phalanx_integration::{Site, many_services, stdout_of};
 
 /// The shortest time over which a step is measured.
 const WINDOW: Duration = Duration::from_secs(3);
@@ -32,7 +26,6 @@ const BACKENDS: u32 = 10;
 /// Counts the packets that a member sends from `cluster.transfer_port`.
 const COUNT_QUIC: &str = "add table ip bench; add counter ip bench quic; \
     add chain ip bench out { type filter hook output priority 0; }; add rule ip bench out udp sport 7947 counter name quic";
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Applies many services to a cluster in network namespaces. Needs root and nft.
 #[derive(Debug, Parser)]
@@ -59,26 +52,16 @@ struct Options {
 }
 
 fn main() -> Result<()> {
-    let (options, temporary) = (Options::parse(), directory());
-    let directory = options.keep.as_deref().unwrap_or(temporary.path());
-    let _logs = PrintLogsOnPanic(directory.to_owned());
-    let (pins, key) = (Pins::mount(directory)?, directory.join("cluster.key"));
-    let world = World::build(WorldOptions { xdp: options.xdp, ..hosts(options.members, 1) })?;
-    write_key(&key)?;
+    let options = Options::parse();
     let forwarder = if options.xdp { ForwarderKind::Xdp } else { ForwarderKind::Rawsock };
     let program = options.program.canonicalize().context("--program")?;
-    let mut members = Vec::new();
-    for host in &world.members {
-        let file = ClusterFile { forwarder, pin_dir: Some(pins.of(host.number)), ..cluster_file(&world) };
-        let mut member = Member::new(host.number, host.netns.clone(), &program, directory);
-        let settings = file.settings_toml(host.number, host.v4, 100, &key);
-        member.configure(&member.with_state_dir(&member.with_socket(&settings)))?;
-        nft(&host.netns, COUNT_QUIC)?;
-        member.start()?;
-        members.push(member);
+    let builder = Site::builder(options.members).backends(1).forwarder(forwarder).pinned().state_dirs();
+    let mut site = builder.program(&program).keep(options.keep).build();
+    for host in &site.world.members {
+        nft(&host.netns, COUNT_QUIC);
     }
-    let mut cluster = Cluster { members, world };
-    until("the members are one cluster", || cluster.is_formed());
+    site.start("");
+    let mut cluster = Cluster(site);
 
     let apply = Edit::apply(many_services::to_toml(options.services, BACKENDS, options.own_backends, 0));
     let reweight = Edit::put_backend("s0", &many_services::backend(0).to_string(), "weight = 50".to_owned());
@@ -91,32 +74,19 @@ fn main() -> Result<()> {
     cluster
         .step("GET /v1/services on every member", |cluster| cluster.check_convergence(options.services))?;
 
-    let last = cluster.members.last_mut().context("no members")?;
-    last.kill()?;
+    cluster.0.kill(options.members);
     let begun = Instant::now();
-    last.start()?;
-    until("the member has rejoined", || cluster.is_formed());
+    cluster.0.spawn(options.members);
+    cluster.0.until_settled();
     println!("a killed member is back after {:.2} s", begun.elapsed().as_secs_f64());
     cluster.check_convergence(options.services)
 }
 
-struct Cluster {
-    members: Vec<Member>,
-    world: World,
-}
+struct Cluster(Site);
 
 impl Cluster {
-    fn is_formed(&self) -> bool {
-        self.ask_all("/healthz").all(|health| {
-            health["safe_to_lose"] == true || (self.members.len() == 1 && health["ready"] == true)
-        }) && self.ask_all("/v1/members").all(|view| {
-            let all = view["members"].as_array().into_iter().flatten();
-            all.filter(|member| member["state"] == "active").count() == self.members.len()
-        })
-    }
-
     fn edit(&self, edit: &Edit) -> Result<()> {
-        for lagging in edit.send(&self.members[0].socket())?.lagging {
+        for lagging in edit.send(&self.0.member(1).socket())?.lagging {
             println!("  {}", lagging.reason);
         }
         Ok(())
@@ -125,24 +95,14 @@ impl Cluster {
     /// Fails unless all members have the same catalog, and `count` services in force.
     fn check_convergence(&self, count: u32) -> Result<()> {
         let mut first = None;
-        for (member, answer) in self.members.iter().zip(self.ask_all("/v1/services")) {
+        for id in self.0.ids() {
+            let answer = self.0.ask(id, "/v1/services");
             let (etag, found) =
                 (&answer["catalog"]["etag"], answer["services"].as_array().map_or(0, Vec::len));
-            ensure!(found == count as usize, "member {} has {found} services", member.id);
-            ensure!(
-                first.get_or_insert_with(|| etag.clone()) == etag,
-                "member {} has another catalog",
-                member.id
-            );
+            ensure!(found == count as usize, "member {id} has {found} services");
+            ensure!(first.get_or_insert_with(|| etag.clone()) == etag, "member {id} has another catalog");
         }
         Ok(())
-    }
-
-    fn ask_all<'a>(&'a self, path: &'a str) -> impl Iterator<Item = Value> + 'a {
-        self.world
-            .members
-            .iter()
-            .map(|host| metrics::ask_within(&host.netns, path, TIMEOUT).unwrap_or_default())
     }
 
     fn step(&self, what: &str, act: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
@@ -151,7 +111,7 @@ impl Cluster {
         let elapsed = begun.elapsed();
         sleep(WINDOW.saturating_sub(elapsed).max(SETTLE));
         let after = self.usage()?;
-        let cpu = (after.0 - before.0).as_secs_f64() / self.members.len() as f64;
+        let cpu = (after.0 - before.0).as_secs_f64() / self.0.ids().count() as f64;
         println!(
             "{what:<40}{:>10.2}{cpu:>16.2}{:>12.1}",
             elapsed.as_secs_f64(),
@@ -163,25 +123,21 @@ impl Cluster {
     /// Returns the CPU time that all members have used, and the bytes that they have sent over QUIC.
     fn usage(&self) -> Result<(Duration, u64)> {
         let mut total = (Duration::ZERO, 0);
-        for (member, host) in self.members.iter().zip(&self.world.members) {
-            let ProcessState::Running(child) = &member.process_state else {
-                bail!("member {} is down", member.id)
-            };
-            let counter = nft(&host.netns, "list counter ip bench quic")?;
+        for id in self.0.ids() {
+            let pid = self.0.pid(id).with_context(|| format!("member {id} is down"))?;
+            let counter = nft(&self.0.host(id).netns, "list counter ip bench quic");
             let sent = counter
                 .split_whitespace()
                 .skip_while(|word| *word != "bytes")
                 .nth(1)
                 .context("no counter")?;
-            total = (total.0 + cpu::of_process(child.id())?, total.1 + sent.parse::<u64>()?);
+            total = (total.0 + cpu::of_process(pid)?, total.1 + sent.parse::<u64>()?);
         }
         Ok(total)
     }
 }
 
 /// Runs nftables commands in a namespace, and returns their output.
-fn nft(netns: &Netns, commands: &str) -> Result<String> {
-    let output = netns.spawn(Command::new("nft").arg(commands).stdout(Stdio::piped()))?.wait_with_output()?;
-    ensure!(output.status.success(), "nft {commands} failed");
-    Ok(String::from_utf8(output.stdout)?)
+fn nft(netns: &Netns, commands: &str) -> String {
+    stdout_of(netns, Command::new("nft").arg(commands))
 }

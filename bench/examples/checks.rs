@@ -17,11 +17,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
-use phalanx::lab::member::{Member, ProcessState, write_key};
 use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
+use phalanx_integration::{Daemons, SiteDirectory};
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer};
-use tempfile::TempDir;
 
 /// The time limit for a daemon's start. Version 0.2 with XDP needs more than 10 s of CPU time.
 const START_WITHIN: Duration = Duration::from_secs(120);
@@ -104,16 +103,16 @@ fn main() -> Result<()> {
 }
 
 fn measure(options: &Options, forwarder: &str, kind: &str) -> Result<Vec<Figures>> {
-    let start = |program: &PathBuf| Site::start(options, program, forwarder, kind);
+    let start = |program: &PathBuf| CheckedHosts::start(options, program, forwarder, kind);
     let mut sites = options.program.iter().map(start).collect::<Result<Vec<_>>>()?;
-    sites.iter_mut().try_for_each(Site::wait_until_ready)?;
+    sites.iter_mut().try_for_each(CheckedHosts::wait_until_ready)?;
     // After one interval every backend has had its first check.
     sleep(Duration::from_secs(if kind == UNCHECKED { 0 } else { options.interval } + 1));
-    let sample = |site: &Site| Ok((Instant::now(), site.cpu_seconds()?, site.connections()?));
+    let sample = |site: &CheckedHosts| Ok((Instant::now(), site.cpu_seconds()?, site.connections()?));
     let before = sites.iter().map(sample).collect::<Result<Vec<_>>>()?;
     sleep(Duration::from_secs(options.seconds));
     let after = sites.iter().map(sample).collect::<Result<Vec<_>>>()?;
-    let figures = |(site, (before, after)): (&Site, (Sample, Sample))| {
+    let figures = |(site, (before, after)): (&CheckedHosts, (Sample, Sample))| {
         let seconds = (after.0 - before.0).as_secs_f64();
         Ok(Figures {
             checks_per_second: (after.2 - before.2) / seconds,
@@ -130,15 +129,13 @@ fn measure(options: &Options, forwarder: &str, kind: &str) -> Result<Vec<Figures
 type Sample = (Instant, f64, f64);
 
 /// A member, and one host that has the addresses of all backends and all VIPs.
-struct Site {
-    member: Member,
-    member_host: Arc<Netns>,
+struct CheckedHosts {
+    daemons: Daemons,
     backend_host: Netns,
     _server: Server,
-    _directory: TempDir,
 }
 
-impl Site {
+impl CheckedHosts {
     fn start(options: &Options, program: &Path, forwarder: &str, kind: &str) -> Result<Self> {
         let (member_host, backend_host) = (Arc::new(Netns::new("member")?), Netns::new("backends")?);
         backend_host.sysctl(&[("net/ipv4/conf/all/arp_announce", "2")])?;
@@ -151,33 +148,33 @@ impl Site {
         if forwarder == "xdp" {
             backend_host.enter(|| prepare_xdp_peer("eth0"))??;
         }
-        let directory = tempfile::Builder::new().prefix("phalanx-checks-").tempdir()?;
+        let directory = SiteDirectory::temporary();
         let server = Server::start(&backend_host, kind, directory.path())?;
-        let key = directory.path().join("cluster.key");
-        write_key(&key)?;
-        let mut member = Member::new(1, Arc::clone(&member_host), program, directory.path());
-        member.configure(&member.with_socket(&configuration(options, forwarder, kind, &key)?))?;
-        member.start()?;
-        Ok(Self { member, member_host, backend_host, _server: server, _directory: directory })
+        let text = configuration(options, forwarder, kind, &directory.key())?;
+        let mut daemons = Daemons::new(vec![member_host], program, directory);
+        daemons.member(1).configure(&daemons.member(1).with_socket(&text))?;
+        daemons.spawn(1);
+        Ok(Self { daemons, backend_host, _server: server })
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {
         let began = Instant::now();
-        while !metrics::get(&self.member_host, "/healthz").is_ok_and(|(status, _)| status == 200) {
-            if let Some(exit) = self.member.poll_exit()? {
+        while !self.daemons.get(1, "/healthz").is_ok_and(|(status, _)| status == 200) {
+            if let Some(exit) = self.daemons.member_mut(1).poll_exit()? {
                 bail!(exit);
             }
-            ensure!(began.elapsed() < START_WITHIN, "the member is not ready{}", self.member.log_tail());
+            ensure!(
+                began.elapsed() < START_WITHIN,
+                "the member is not ready{}",
+                self.daemons.member(1).log_tail()
+            );
             sleep(Duration::from_millis(100));
         }
         Ok(())
     }
 
     fn process_directory(&self) -> Result<PathBuf> {
-        let ProcessState::Running(child) = &self.member.process_state else {
-            bail!("the member is not running")
-        };
-        Ok(format!("/proc/{}", child.id()).into())
+        Ok(format!("/proc/{}", self.daemons.pid(1).context("the member is not running")?).into())
     }
 
     fn cpu_seconds(&self) -> Result<f64> {
@@ -203,8 +200,7 @@ impl Site {
     }
 
     fn failed_checks(&self) -> Result<f64> {
-        let response = (0..10).find_map(|_| metrics::get(&self.member_host, "/metrics").ok());
-        let (_, text) = response.context("the member does not serve its metrics")?;
+        let (_, text) = self.daemons.get(1, "/metrics")?;
         let is_failure = |name: &str| {
             name.starts_with("phalanx_health_checks") && metrics::label(name, "result") == Some("bad")
         };

@@ -4,22 +4,15 @@
 //! time that the control task took to answer. It measures that by asking `/v1/explain`, which the control task serves,
 //! every [`PROBE_EVERY`]; the CPU times include those requests. The services have no health checks.
 
-use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
-use phalanx::lab::bpffs::Pins;
-use phalanx::lab::member::{ClusterFile, Member, ProcessState, write_key};
-use phalanx::lab::metrics::ADMIN;
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{World, WorldOptions};
 use phalanx_bench::{cpu, memory};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
-use phalanx_integration::many_services;
+use phalanx_integration::{Site, http, many_services};
 
 /// The interval between requests to the control task. A stall can be this much longer than reported.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
@@ -83,68 +76,52 @@ fn main() -> Result<()> {
 }
 
 fn measure(program: &Path, forwarder: ForwarderKind, layout: Layout) -> Result<()> {
-    let directory = directory();
-    let pins = Pins::mount(directory.path())?;
-    let world = World::build(WorldOptions { xdp: forwarder == ForwarderKind::Xdp, ..hosts(1, 1) })?;
-    let (host, key) = (&world.members[0], directory.path().join("cluster.key"));
-    write_key(&key)?;
-    let file = ClusterFile {
-        forwarder,
-        pin_dir: Some(pins.of(1)),
-        seeds: Vec::new(),
-        forwarder_lines: String::new(),
-        ..cluster_file(&world)
-    };
-    let mut member = Member::new(1, host.netns.clone(), program, directory.path());
-    let text = member.with_socket(&file.to_toml(1, host.v4, 100, &key));
-    let head = text.split("[[service]]").next().unwrap_or_default();
-    member.configure(&(head.to_owned() + &layout.services(100, 0)))?;
-    member.start()?;
-    let ProcessState::Running(child) = &member.process_state else { bail!("the daemon is not running") };
-    let daemon = Daemon {
-        pid: child.id(),
-        member: &member,
-        netns: &host.netns,
-        log: directory.path().join("member1.log"),
-    };
+    let mut site = Site::builder(1).backends(1).forwarder(forwarder).pinned().program(program).build();
+    site.file.seeds.clear();
+    site.file.cluster_lines.clear();
+    site.file.forwarder_lines.clear();
+    site.spawn_all(&layout.services(100, 0));
+    let daemon = Daemon { pid: site.pid(1).context("the daemon is not running")?, site };
 
     println!("{:<44}{:>8}{:>12}{:>11}{:>9}", "", "CPU s", "elapsed s", "stall ms", "RSS MB");
     let begun = Instant::now();
     while daemon.get(PROBE).is_err() {
-        ensure!(begun.elapsed() < TIMEOUT, "the daemon does not start:\n{}", member.log_tail());
+        ensure!(
+            begun.elapsed() < TIMEOUT,
+            "the daemon does not start:\n{}",
+            daemon.site.member(1).log_tail()
+        );
         sleep(PROBE_EVERY);
     }
     let elapsed = begun.elapsed();
     sleep(SETTLE);
     daemon.print("start with 100 services", Duration::ZERO, elapsed, None)?;
     daemon.step("no change", || true)?;
-    daemon.reload("one backend drained in all services", head, &layout.services(100, 100))?;
+    daemon.reload("one backend drained in all services", &layout.services(100, 100))?;
     let begun = Instant::now();
     daemon.step("the 10 s until their slots are unmarked", || begun.elapsed() >= REMAPPED)?;
-    if daemon.reload("reload to 1,000 services", head, &layout.services(1000, 0))? {
-        daemon.reload("one backend drained in one of them", head, &layout.services(1000, 1))?;
+    if daemon.reload("reload to 1,000 services", &layout.services(1000, 0))? {
+        daemon.reload("one backend drained in one of them", &layout.services(1000, 1))?;
     }
     let before = cpu::of_process(daemon.pid)?;
     (0..REQUESTS).try_for_each(|_| daemon.get("/v1/members"))?;
     println!("CPU time of one GET /v1/members: {:.1?}", (cpu::of_process(daemon.pid)? - before) / REQUESTS);
-    member.kill()
+    Ok(())
 }
 
-struct Daemon<'a> {
+struct Daemon {
     pid: u32,
-    member: &'a Member,
-    netns: &'a Netns,
-    log: PathBuf,
+    site: Site,
 }
 
-impl Daemon<'_> {
+impl Daemon {
     /// Measures a reload by SIGHUP, which every release supports. Returns whether it was applied.
-    fn reload(&self, what: &str, head: &str, services: &str) -> Result<bool> {
-        self.member.configure(&(head.to_owned() + services))?;
-        let log = || std::fs::read_to_string(&self.log).unwrap_or_default();
+    fn reload(&self, what: &str, services: &str) -> Result<bool> {
+        self.site.configure(1, services);
+        let log = || self.site.log(1);
         let known = log().len();
         let has = |words: &str| log()[known..].contains(words);
-        let mut signal = Some(|| self.member.reload());
+        let mut signal = Some(|| self.site.member(1).reload());
         self.step(what, || {
             signal.take().is_some_and(|signal| signal().is_err())
                 || has("configuration reloaded")
@@ -162,7 +139,7 @@ impl Daemon<'_> {
         let (begun, before) = (Instant::now(), cpu::of_process(self.pid)?);
         let (mut elapsed, mut stall) = (None, Duration::ZERO);
         while elapsed.is_none_or(|elapsed| begun.elapsed() < elapsed + SETTLE) {
-            ensure!(begun.elapsed() < TIMEOUT, "{what}: no end:\n{}", self.member.log_tail());
+            ensure!(begun.elapsed() < TIMEOUT, "{what}: no end:\n{}", self.site.member(1).log_tail());
             elapsed = elapsed.or_else(|| is_done().then(|| begun.elapsed()));
             let asked = Instant::now();
             self.get(PROBE)?;
@@ -188,14 +165,8 @@ impl Daemon<'_> {
 
     /// Sends a GET request, and waits for a successful response however long the daemon stalls.
     fn get(&self, path: &str) -> Result<()> {
-        let mut stream = self.netns.connect(ADMIN, TIMEOUT)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(
-            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").as_bytes(),
-        )?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        ensure!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+        let (status, body) = http::get(&self.site.host(1).netns, path, TIMEOUT)?;
+        ensure!(status == 200, "{path}: {status} {body}");
         Ok(())
     }
 }

@@ -76,7 +76,7 @@ fn main() -> Result<()> {
 
 /// Compares an unthrottled transfer with the plain stream.
 fn speed(program: &Path, rounds: usize, flows: u64) -> Result<()> {
-    let mut site = Site::new(program, flows, "transfer_rate = 100000000")?;
+    let mut site = TransferLab::new(program, flows, "transfer_rate = 100000000")?;
     site.fill(flows)?;
     let mut ratios = Vec::new();
     println!("round  records  transfer MB/s  plain stream MB/s  ratio");
@@ -104,7 +104,7 @@ fn speed(program: &Path, rounds: usize, flows: u64) -> Result<()> {
 
 /// Compares the packet rate during a transfer at the default `transfer_rate` with the rate without a transfer.
 fn forwarding(program: &Path, rounds: usize, flows: u64) -> Result<()> {
-    let mut site = Site::new(program, flows, "")?;
+    let mut site = TransferLab::new(program, flows, "")?;
     site.fill(flows)?;
     site.load.offer(u64::MAX);
     thread::sleep(Duration::from_secs(1));
@@ -156,14 +156,14 @@ fn summary(what: &str, ratios: &mut [f64], target: f64) {
 
 /// The test site: two member hosts, of which only the first runs at the start, a backend that counts packets, and the
 /// generator.
-struct Site {
+struct TransferLab {
     lab: Lab,
     log: PathBuf,
     load: Arc<Load>,
     _directory: tempfile::TempDir,
 }
 
-impl Site {
+impl TransferLab {
     fn new(program: &Path, flows: u64, cluster_lines: &str) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let mut lab = Lab::new(LabOptions {
@@ -479,7 +479,7 @@ impl Load {
     }
 }
 
-impl Drop for Site {
+impl Drop for TransferLab {
     fn drop(&mut self) {
         self.load.stop.store(true, Ordering::Relaxed);
     }

@@ -1,21 +1,17 @@
 //! A cluster of real members for synthetic traffic, and what can be measured of it.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use phalanx::lab::member::{BackendLine, ClusterFile, Member, ProcessState, write_key};
-use phalanx::lab::metrics::{self, ADMIN};
-use phalanx::lab::network::{Host, World};
+use phalanx::lab::member::{BackendLine, Member};
+use phalanx::lab::metrics::{self};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::manual_cluster::{cluster_file, directory};
-use phalanx_integration::{PrintLogsOnPanic, SOON};
+use phalanx_integration::{SOON, Site};
 use serde_json::Value;
-use tempfile::TempDir;
 use toml::Table;
 
 use super::generator::{Generator, backends, network};
@@ -112,60 +108,40 @@ impl Metrics {
 /// Member processes on one segment with the sink. They die with the thread that started them.
 #[derive(Debug)]
 pub struct Cluster {
-    members: Vec<Member>,
-    file: ClusterFile,
+    site: Site,
     settings: Vec<Setting>,
-    world: World,
-    _logs: PrintLogsOnPanic,
-    directory: TempDir,
 }
 
 impl Cluster {
     /// Starts the members, and waits until they are one cluster. Also returns a generator that sends through them.
     pub fn start(options: &ClusterOptions) -> Result<(Self, Generator)> {
-        let xdp = options.forwarder == ForwarderKind::Xdp;
-        let world = network(options.members, xdp)?;
-        let directory = directory();
-        write_key(&directory.path().join("cluster.key"))?;
+        let world = network(options.members, options.forwarder == ForwarderKind::Xdp)?;
+        let mut site = Site::builder(options.members)
+            .forwarder(options.forwarder)
+            .program(&options.program)
+            .build_on(world);
         let backend =
             |(address, number)| BackendLine { number, address, weight: 100, drain: false, site: None };
-        let file = ClusterFile {
-            method: "ipip".to_owned(),
-            backends: backends(&world).zip(1..).map(backend).collect(),
-            service_lines: "linger = \"1s\"".to_owned(),
-            forwarder: options.forwarder,
-            forwarder_lines: if xdp { "pin_dir = \"\"" } else { "" }.to_owned(),
-            ..cluster_file(&world)
-        };
-        let member =
-            |host: &Host| Member::new(host.number, host.netns.clone(), &options.program, directory.path());
-        let mut cluster = Self {
-            members: world.members.iter().map(member).collect(),
-            file,
-            settings: options.settings.clone(),
-            world,
-            _logs: PrintLogsOnPanic(directory.path().to_owned()),
-            directory,
-        };
+        site.file.method = "ipip".to_owned();
+        site.file.backends = backends(&site.world).zip(1..).map(backend).collect();
+        site.file.service_lines = "linger = \"1s\"".to_owned();
+        site.file.forwarder_lines.clear();
+        let mut cluster = Self { site, settings: options.settings.clone() };
         cluster.configure()?;
-        cluster.members.iter_mut().try_for_each(Member::start)?;
+        cluster.site.ids().for_each(|id| cluster.site.spawn(id));
         cluster.wait_for_members()?;
-        let generator = Generator::through_members(&cluster.world, false)?;
+        let generator = Generator::through_members(&cluster.site.world, false)?;
         Ok((cluster, generator))
     }
 
     /// The process IDs of the running members.
     pub fn pids(&self) -> Vec<u32> {
-        let pid = |member: &Member| match &member.process_state {
-            ProcessState::Running(child) | ProcessState::Paused(child) => Some(child.id()),
-            ProcessState::Down | ProcessState::Leaving(_) => None,
-        };
-        self.members.iter().filter_map(pid).collect()
+        self.site.ids().filter_map(|id| self.site.pid(id)).collect()
     }
 
     /// The directory with the members' configurations and logs.
     pub fn directory(&self) -> &Path {
-        self.directory.path()
+        self.site.directory.path()
     }
 
     /// Reads the members' use of resources, without involving them.
@@ -194,9 +170,11 @@ impl Cluster {
 
     /// The logs of all members.
     pub fn logs(&self) -> Result<String> {
-        let log =
-            |member: &Member| fs::read_to_string(self.directory().join(format!("member{}.log", member.id)));
-        Ok(self.members.iter().map(log).collect::<Result<_, _>>()?)
+        Ok(self
+            .site
+            .ids()
+            .map(|id| fs::read_to_string(self.site.member(id).log_path()))
+            .collect::<Result<_, _>>()?)
     }
 
     /// Polls until `done` returns true, and returns how long that took, or `None` after `limit`. Fails if a member exits.
@@ -207,8 +185,8 @@ impl Cluster {
     ) -> Result<Option<Duration>> {
         let start = Instant::now();
         while start.elapsed() < limit {
-            for member in &mut self.members {
-                if let Some(exit) = member.poll_exit()? {
+            for id in self.site.ids() {
+                if let Some(exit) = self.site.member_mut(id).poll_exit()? {
                     bail!(exit);
                 }
             }
@@ -235,14 +213,14 @@ impl Cluster {
 
     /// The first member, which [`kill_one`](Self::kill_one) spares. While it is paused, it is left out of scrapes.
     pub fn first_member(&mut self) -> &mut Member {
-        &mut self.members[0]
+        self.site.member_mut(1)
     }
 
     /// Drains half of the backends by a reload. Their connections then break if their records are lost.
     pub fn drain_half_of_the_backends(&mut self) -> Result<()> {
-        self.file.backends.iter_mut().step_by(2).for_each(|backend| backend.drain = true);
+        self.site.file.backends.iter_mut().step_by(2).for_each(|backend| backend.drain = true);
         self.configure()?;
-        self.members.iter().try_for_each(Member::reload)?;
+        self.site.ids().try_for_each(|id| self.site.member(id).reload())?;
         let reloaded = |cluster: &Self| {
             Ok(cluster.metrics()?.sum("phalanx_reloads_total{result=\"done\"}")
                 >= cluster.pids().len() as f64)
@@ -255,16 +233,15 @@ impl Cluster {
 
     /// Kills the last member, and removes it from the generator's next hops.
     pub fn kill_one(&mut self, generator: &mut Generator) -> Result<()> {
-        let last = self.pids().len() - 1;
-        self.members[last].kill()?;
-        generator.withdraw(&self.world.members[last]);
+        let last = self.pids().len() as u32;
+        self.site.kill(last);
+        generator.withdraw(self.site.host(last));
         Ok(())
     }
 
     fn configure(&self) -> Result<()> {
-        for (member, host) in self.members.iter().zip(&self.world.members) {
-            let text = self.file.to_toml(host.number, host.v4, 100, &self.directory().join("cluster.key"));
-            let mut file: Table = member.with_socket(&text).parse()?;
+        for id in self.site.ids() {
+            let mut file: Table = (self.site.settings(id) + &self.site.web()).parse()?;
             for Setting { section, field, value } in &self.settings {
                 let table = match file.get_mut(section) {
                     Some(toml::Value::Array(services)) => services[0].as_table_mut(),
@@ -273,7 +250,7 @@ impl Cluster {
                 let table = table.with_context(|| format!("the configuration has no section {section}"))?;
                 table.insert(field.clone(), value.clone());
             }
-            member.configure(&file.to_string())?;
+            self.site.member(id).configure(&file.to_string())?;
         }
         Ok(())
     }
@@ -289,24 +266,14 @@ impl Cluster {
                     == 0.0)
         };
         let waited = self.wait(SOON, formed)?;
-        ensure!(waited.is_some(), "the members did not agree on a view:{}", self.members[0].log_tail());
+        ensure!(waited.is_some(), "the members did not agree on a view:{}", self.site.member(1).log_tail());
         Ok(())
     }
 
-    /// Returns each running member's response body. Unlike the lab's client, this waits for an overloaded daemon.
+    /// Returns each running member's response body.
     pub fn get(&self, path: &str) -> Result<Vec<String>> {
-        let get = |host: &Host| -> Result<String> {
-            let mut stream = host.netns.connect(ADMIN, SOON)?;
-            stream.set_read_timeout(Some(SOON))?;
-            stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
-            let mut response = String::new();
-            stream.read_to_string(&mut response)?;
-            Ok(response.split_once("\r\n\r\n").context("the response has no body")?.1.to_owned())
-        };
-        let running = self.world.members.iter().zip(&self.members).filter(|(_, member)| member.is_running());
-        running
-            .map(|(host, _)| get(host).with_context(|| format!("GET {path} of member {}", host.number)))
-            .collect()
+        let get = |id| Ok(self.site.get(id, path).with_context(|| format!("GET {path} of member {id}"))?.1);
+        self.site.ids().filter(|id| self.site.member(*id).is_running()).map(get).collect()
     }
 }
 

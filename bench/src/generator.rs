@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
-use phalanx_integration::manual_cluster::hosts;
+use phalanx_integration::hosts;
 use phalanx_netlink::classic_bpf::{JEQ, LD_H_ABS, RET};
 use phalanx_netlink::{Address, BpfFilter, BpfInstruction};
 

@@ -4,22 +4,29 @@
 //! ones apart, or with `--test-threads=1`; `docs/contributing/testing.md` has the commands. A failing test prints the end of the members' logs,
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
+mod command;
+mod fixture;
+pub mod http;
 pub mod kubernetes;
-pub mod manual_cluster;
 pub mod many_services;
 pub mod veth_fixture;
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
 use phalanx::lab::network::Host;
 use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
+
+pub use self::command::{ip, output, stdout_of, text};
+pub use self::fixture::{
+    Connection, Daemons, FLOWS, MANY, Site, SiteBuilder, SiteDirectory, answers, backend_line, backends,
+    directory, hosts, udp_answers,
+};
 
 /// The timeout for conditions that should hold soon. It is generous because the machine may be busy.
 pub const SOON: Duration = Duration::from_secs(30);
@@ -42,16 +49,6 @@ pub fn within(limit: Duration, period: Duration, what: &str, mut done: impl FnMu
         assert!(start.elapsed() < limit, "not within {limit:?}: {what}");
         sleep(period);
     }
-}
-
-/// Runs `ip` in a namespace, and returns its output.
-///
-/// # Panics
-/// If the command fails.
-pub fn ip(netns: &Netns, arguments: &str) -> String {
-    let output = netns.enter(|| Command::new("ip").args(arguments.split(' ')).output()).unwrap().expect("ip");
-    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Returns the directory in which `PHALANX_KEEP` asks the current test to keep its files.
@@ -157,7 +154,7 @@ pub fn run(options: LabOptions) -> Report {
 
 /// Runs the lab, prints the report, and passes it to `check`. On a panic, also prints the end of each member's log.
 fn checked(mut options: LabOptions, check: impl FnOnce(&Report)) -> Report {
-    let temporary = manual_cluster::directory();
+    let temporary = directory();
     let keep = options.keep.get_or_insert_with(|| temporary.path().to_owned());
     let _logs = PrintLogsOnPanic(keep.clone());
     let report = lab::run(options).unwrap_or_else(|error| panic!("the lab failed: {error:#}"));

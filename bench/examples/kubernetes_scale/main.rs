@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use clap::Parser;
 use phalanx::lab::bpffs::Pins;
+use phalanx_integration::directory;
 use phalanx_integration::kubernetes::{Cluster, ProxyMode};
-use phalanx_integration::manual_cluster::directory;
 use phalanx_integration::{SOON, within};
 use serde_json::json;
 
-use crate::members::Site;
+use crate::members::Deployment;
 use crate::objects::{ENDPOINTS, Node, PORT};
 
 /// The pause between two polls.
@@ -59,7 +59,8 @@ fn main() -> Result<()> {
     let (options, temporary) = (Options::parse(), directory());
     let (services, rounds) = (usize::from(options.services), options.rounds);
     let pins = options.xdp.then(|| Pins::mount(temporary.path())).transpose()?;
-    let mut site = Site::start(Cluster::start(ProxyMode::Nftables), pins.as_ref().map(|pins| pins.of(1)));
+    let mut site =
+        Deployment::start(Cluster::start(ProxyMode::Nftables), pins.as_ref().map(|pins| pins.of(1)));
     let (api, nodes) = (site.cluster.api.clone(), objects::add_nodes(&site.cluster, options.nodes));
 
     println!(
@@ -88,7 +89,7 @@ fn main() -> Result<()> {
 }
 
 /// Takes a connection's backend away in even rounds, and gives it back in odd ones.
-fn change_backends(site: &Site, nodes: &[Node], rounds: u8) -> Result<()> {
+fn change_backends(site: &Deployment, nodes: &[Node], rounds: u8) -> Result<()> {
     let api = &site.cluster.api;
     let vip = objects::address(api, PROBED).context("the first Service has no address")?;
     let backend = site.picks(vip)[0].context("the first Service has no backend")?;
@@ -108,7 +109,7 @@ fn change_backends(site: &Site, nodes: &[Node], rounds: u8) -> Result<()> {
 }
 
 /// Creates [`NEW_SERVICES`] for each round, whose only endpoint is a listener on the first node.
-fn add_services(site: &Site, rounds: u8) -> Result<()> {
+fn add_services(site: &Deployment, rounds: u8) -> Result<()> {
     let (api, network) = (&site.cluster.api, &site.cluster.network);
     let (node, name) = (&network.nodes[0], |number| format!("new{number}"));
     let _listener = node.netns.listen((node.v4, PORT).into(), 1024)?;
@@ -142,14 +143,14 @@ fn add_services(site: &Site, rounds: u8) -> Result<()> {
     Ok(())
 }
 
-fn await_picks(site: &Site, vip: IpAddr, is_expected: impl Fn(IpAddr) -> bool) {
+fn await_picks(site: &Deployment, vip: IpAddr, is_expected: impl Fn(IpAddr) -> bool) {
     within(SOON, POLL, "the change is in force", || {
         site.picks(vip).into_iter().all(|picked| picked.is_some_and(&is_expected))
     });
 }
 
 /// Times `act` in each round, and prints one row.
-fn measure(site: &Site, what: &str, rounds: u8, act: impl Fn(u8) -> Result<()>) -> Result<()> {
+fn measure(site: &Deployment, what: &str, rounds: u8, act: impl Fn(u8) -> Result<()>) -> Result<()> {
     let (cpu_before, mut times) = (site.cpu()?, Vec::new());
     for round in 0..rounds {
         let begun = Instant::now();

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::objects::{self, PORT};
 
 /// A cluster with the DaemonSet's members, or with one XDP member outside.
-pub(crate) struct Site {
+pub(crate) struct Deployment {
     outside: Option<Outside>,
     pub(crate) cluster: Cluster,
 }
@@ -26,7 +26,7 @@ struct Outside {
     pool: String,
 }
 
-impl Site {
+impl Deployment {
     /// Starts the members. With a pin directory they use XDP.
     pub(crate) fn start(mut cluster: Cluster, pins: Option<PathBuf>) -> Self {
         let pool = objects::add_pool(&cluster.network);

@@ -1,14 +1,13 @@
 //! A client of the API server. It speaks plain HTTP to a `kubectl proxy`, which is much cheaper than running kubectl.
 
-use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use serde_json::Value;
 
 use super::Host;
-use crate::SOON;
+use crate::{SOON, http};
 
 /// The port of `kubectl proxy` on the control host's loopback interface.
 pub(super) const PROXY_PORT: u16 = 8001;
@@ -24,19 +23,15 @@ impl Api {
 
     /// Sends a request, and returns the status and the body, which is null if it is not JSON. `PATCH` is a merge patch.
     pub fn request(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(u16, Value)> {
-        let mut stream = self.0.netns.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, PROXY_PORT)), SOON)?;
+        let stream = self.0.netns.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, PROXY_PORT)), SOON)?;
         stream.set_read_timeout(Some(SOON))?;
         let body = body.map(Value::to_string).unwrap_or_default();
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         // An HTTP/1.0 response is never chunked.
-        let headers =
-            format!("Host: localhost\r\nContent-Type: application/{kind}\r\nContent-Length: {}", body.len());
-        stream.write_all(format!("{method} {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        let (head, body) = response.split_once("\r\n\r\n").context("incomplete response")?;
-        let status = head.split(' ').nth(1).context("no status")?.parse()?;
-        Ok((status, serde_json::from_str(body).unwrap_or_default()))
+        let headers = format!("Host: localhost\r\nContent-Type: application/{kind}");
+        let (status, body) =
+            http::exchange(stream, &format!("{method} {path} HTTP/1.0\r\n{headers}"), &body)?;
+        Ok((status, serde_json::from_str(&body).unwrap_or_default()))
     }
 
     /// Returns an object or list, or `None` if it does not exist or the API server is down.

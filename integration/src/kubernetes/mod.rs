@@ -33,7 +33,7 @@ pub use self::kubelet::Pods;
 pub use self::network::{Host, Network};
 pub use self::pod::{Pod, State};
 pub use self::routing::{Routes, Routing};
-use crate::{KillOnDrop, PrintLogsOnPanic, kept_directory, manual_cluster, within};
+use crate::{KillOnDrop, PrintLogsOnPanic, kept_directory, within};
 
 /// The namespace of the manifests.
 pub const NAMESPACE: &str = "phalanx-system";
@@ -92,7 +92,7 @@ impl Cluster {
     }
 
     fn new(proxy_mode: Option<ProxyMode>) -> Self {
-        let temporary = manual_cluster::directory();
+        let temporary = crate::directory();
         let directory = kept_directory().unwrap_or_else(|| temporary.path().to_owned());
         fs::create_dir_all(&directory).unwrap();
         let _logs = PrintLogsOnPanic(directory.clone());

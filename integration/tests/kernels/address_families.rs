@@ -3,11 +3,11 @@
 //! `backend_setup.rs` runs raw sockets on an IPv4 `member.address` and XDP on an IPv6 one. This file runs the other two pairs.
 
 use crate::backend_setup::{COMBINATIONS, backend_setup, harden, route_vip};
-use crate::network_fixture::{Site, service, within};
+use crate::network_fixture::{GuestSite, service, within};
 
 /// Runs the eight tunnel combinations to a backend behind the router, and the same to the member's own server.
 fn uploads_and_health_checks_pass(kind: &str, member_address: &str) {
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     let _server = site.member.serve();
     harden(&site.member);
     let (mut services, mut all_vips) = (String::new(), Vec::new());

@@ -6,7 +6,7 @@ use phalanx_integration::program;
 use phalanx_integration::veth_fixture::ip;
 use phalanx_netlink::{NextHop, Route};
 
-use crate::network_fixture::{Daemon, Host, PORT, Site, VIP4, VIP6};
+use crate::network_fixture::{Daemon, GuestSite, Host, PORT, VIP4};
 
 const UPLOAD_BYTES: usize = 100_000;
 
@@ -38,7 +38,7 @@ pub(crate) fn backend_setup(host: &Host, arguments: &str, status: i32) -> String
 }
 
 /// Routes a VIP to the member at `10.9.1.NUMBER`.
-pub(crate) fn route_vip(site: &Site, vip: &str, number: u8) {
+pub(crate) fn route_vip(site: &GuestSite, vip: &str, number: u8) {
     let (via, prefix) =
         if ip(vip).is_ipv4() { (format!("10.9.1.{number}"), 32) } else { (format!("fd09:1::{number}"), 128) };
     let route = Route::new(ip(vip), prefix, vec![NextHop::via(site.router.index("br0"), ip(&via))]);
@@ -46,7 +46,7 @@ pub(crate) fn route_vip(site: &Site, vip: &str, number: u8) {
 }
 
 /// Adds a host at `10.9.1.NUMBER` to the members' segment.
-pub(crate) fn add_host(site: &Site, name: &str, number: u8) -> Host {
+pub(crate) fn add_host(site: &GuestSite, name: &str, number: u8) -> Host {
     let host = Host::new(name);
     site.plug(&host, "eth0", name);
     host.address("eth0", 1, number);
@@ -80,7 +80,7 @@ fn settings(host: &Host) -> String {
 }
 
 /// Starts two separate members with every combination: raw sockets at `10.9.1.11`, and XDP at `fd09:1::12`.
-fn start_members(site: &Site, second: &Host) -> [Daemon; 2] {
+fn start_members(site: &GuestSite, second: &Host) -> [Daemon; 2] {
     let service = |(number, (method, vip, backend)): (usize, &(&str, &str, &str))| {
         format!(
             "[[service]]\nname = \"s{number}\"\naddress = \"{vip}\"\nport = {PORT}\nmethod = \"{method}\"\n\
@@ -96,7 +96,7 @@ fn start_members(site: &Site, second: &Host) -> [Daemon; 2] {
     })
 }
 
-fn assert_carries(site: &Site, vip: &str, when: &str) {
+fn assert_carries(site: &GuestSite, vip: &str, when: &str) {
     for (number, kind) in [(11, "rawsock"), (12, "xdp")] {
         route_vip(site, vip, number);
         if let Err(error) = site.client.upload(vip, UPLOAD_BYTES, 20) {
@@ -105,14 +105,14 @@ fn assert_carries(site: &Site, vip: &str, when: &str) {
     }
 }
 
-fn assert_fails(site: &Site, vip: &str, when: &str) {
+fn assert_fails(site: &GuestSite, vip: &str, when: &str) {
     route_vip(site, vip, 11);
     assert!(site.client.upload(vip, 1, 1).is_err(), "{vip} carries an upload {when}");
 }
 
 #[test]
 fn every_combination_works_after_the_command_and_after_its_script() {
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     let (second, adjacent) = (add_host(&site, "second", 12), add_host(&site, "adjacent", 22));
     let _server = adjacent.serve();
     let _members = start_members(&site, &second);

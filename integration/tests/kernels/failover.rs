@@ -11,7 +11,7 @@ use phalanx_integration::veth_fixture::ip;
 use phalanx_netlink::Mac;
 use serde_json::Value;
 
-use crate::network_fixture::{Daemon, Host, MTU, NEIGHBOUR4, PORT, Site, cable, service, within};
+use crate::network_fixture::{Daemon, GuestSite, Host, MTU, NEIGHBOUR4, PORT, cable, service, within};
 
 /// The VIP is in the LAN's subnet, so the router resolves it by ARP.
 pub(crate) const VIP: &str = "10.9.1.100";
@@ -55,7 +55,7 @@ fn failover_without_replication_breaks_connections() {
 
 /// Runs the scenario and returns the number of broken connections.
 fn broken_by_failover(forwarder: &str, link: Link, replication: bool) -> usize {
-    let site = Site::new();
+    let site = GuestSite::new();
     site.neighbour.accept_vips(&[VIP]);
     let new_backend = Host::new("new-backend");
     site.plug(&new_backend, "eth0", "new-backend");
@@ -128,7 +128,7 @@ pub(crate) fn finish(mut stream: TcpStream) -> io::Result<String> {
 }
 
 /// The MAC address that the router has for the VIP.
-pub(crate) fn advertised_mac(site: &Site) -> Option<Mac> {
+pub(crate) fn advertised_mac(site: &GuestSite) -> Option<Mac> {
     let entry = site.router.netlink().neighbour(site.router.index("br0"), ip(VIP));
     entry.expect("read the neighbour table").and_then(|entry| entry.mac)
 }
@@ -143,7 +143,7 @@ struct LanMember {
 }
 
 impl LanMember {
-    fn start(site: &Site, id: u8, forwarder: &str, link: Link, replication: bool) -> Self {
+    fn start(site: &GuestSite, id: u8, forwarder: &str, link: Link, replication: bool) -> Self {
         let host = Host::new(&format!("member{id}"));
         let ports = attach(site, &host, link, &format!("m{id}"));
         host.address("eth0", 1, 10 + id);
@@ -165,7 +165,7 @@ impl LanMember {
     }
 
     /// Cuts the cables as well, because a pinned XDP program outlives its daemon.
-    fn crash(&mut self, site: &Site) {
+    fn crash(&mut self, site: &GuestSite) {
         for port in &self.ports {
             site.router.netlink().set_down(site.router.index(port)).expect("cut a cable");
         }
@@ -174,7 +174,7 @@ impl LanMember {
 }
 
 /// Gives `host` an `eth0` of this kind on the LAN, and returns the names of the router's ports.
-fn attach(site: &Site, host: &Host, link: Link, port: &str) -> Vec<String> {
+fn attach(site: &GuestSite, host: &Host, link: Link, port: &str) -> Vec<String> {
     let mut ports = vec![port.to_owned()];
     match link {
         Link::Veth => site.plug(host, "eth0", port),

@@ -9,7 +9,8 @@ use std::process::Command;
 use phalanx_netlink::{Mac, Netlink};
 
 use crate::network_fixture::{
-    Daemon, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, cable, unchecked_service, within,
+    Daemon, GuestSite, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, cable, unchecked_service,
+    within,
 };
 
 /// The member's interface, whatever its kind.
@@ -43,7 +44,7 @@ fn xdp_forwards_on_every_kind_of_interface() {
 
 #[test]
 fn rawsock_refuses_lro_on_a_nic_below_its_interface() {
-    let site = Site::new();
+    let site = GuestSite::new();
     let _cards = Cards::take(&site, VMXNET3, "nic");
     site.member.ip(&format!("link add {UPLINK} type bond mode active-backup\nlink set nic master {UPLINK}"));
     site.member.address(UPLINK, 1, 11);
@@ -61,8 +62,8 @@ fn rawsock_refuses_lro_on_a_nic_below_its_interface() {
 }
 
 /// Takes a member through all kinds, and leaves it without an interface.
-fn every_kind(forwarder: &str) -> (Site, Daemon) {
-    let site = Site::new();
+fn every_kind(forwarder: &str) -> (GuestSite, Daemon) {
+    let site = GuestSite::new();
     println!("active-backup");
     bond(&site, UPLINK, "active-backup", 2);
     connect(&site);
@@ -116,7 +117,7 @@ fn every_kind(forwarder: &str) -> (Site, Daemon) {
 }
 
 /// Such a bond gives each neighbour the MAC address of one of its ports, so every port's address must work.
-fn balance_alb(site: &Site, member: &Daemon) {
+fn balance_alb(site: &GuestSite, member: &Daemon) {
     println!("balance-alb");
     bond(site, UPLINK, "balance-alb", 2);
     connect(site);
@@ -150,13 +151,13 @@ fn balance_alb(site: &Site, member: &Daemon) {
     disconnect(site);
 }
 
-fn config(site: &Site, forwarder: &str) -> String {
+fn config(site: &GuestSite, forwarder: &str) -> String {
     let services = unchecked_service(VIP4, &[NEIGHBOUR4]) + &unchecked_service(VIP6, &[NEIGHBOUR6]);
     site.config(MEMBER, forwarder, &[UPLINK], &services)
 }
 
 /// Creates a bond on the member, of `port0`, `port1` and so on. They are cabled to `peer0`, `peer1` and so on of the router's bridge.
-fn bond(site: &Site, name: &str, mode: &str, ports: u8) {
+fn bond(site: &GuestSite, name: &str, mode: &str, ports: u8) {
     let mut commands = format!("link add {name} mtu {MTU} type bond miimon 100 mode {mode}");
     for port in 0..ports {
         site.plug(&site.member, &format!("port{port}"), &format!("peer{port}"));
@@ -166,13 +167,13 @@ fn bond(site: &Site, name: &str, mode: &str, ports: u8) {
 }
 
 /// Gives the uplink the member's addresses, and makes the router forget the previous one.
-fn connect(site: &Site) {
+fn connect(site: &GuestSite) {
     site.member.address(UPLINK, 1, 11);
     site.router.ip("neighbour flush dev br0 nud all");
 }
 
 /// Deletes the uplink and all that was created for it.
-fn disconnect(site: &Site) {
+fn disconnect(site: &GuestSite) {
     let ports = (0..9).map(|port| format!("port{port}"));
     let names: Vec<String> =
         [UPLINK, "bond0", "tagged", "trunk"].map(str::to_owned).into_iter().chain(ports).collect();
@@ -186,7 +187,7 @@ fn disconnect(site: &Site) {
     }
 }
 
-fn expect_forwarding(site: &Site, member: &Daemon) {
+fn expect_forwarding(site: &GuestSite, member: &Daemon) {
     for vip in [VIP4, VIP6] {
         // Links take a moment to come up, and neighbours to be resolved.
         within(60, &format!("a connection to {vip}"), || site.client.upload(vip, 1, 1).is_ok());
@@ -196,13 +197,13 @@ fn expect_forwarding(site: &Site, member: &Daemon) {
 }
 
 /// Expects forwarding with both ports of a bond, and again after the first has lost its carrier.
-fn expect_failover(site: &Site, member: &Daemon) {
+fn expect_failover(site: &GuestSite, member: &Daemon) {
     expect_forwarding(site, member);
     site.router.ip("link set peer0 down");
     expect_forwarding(site, member);
 }
 
-fn expect_every_port_to_forward(site: &Site, member: &Daemon, ports: u8) {
+fn expect_every_port_to_forward(site: &GuestSite, member: &Daemon, ports: u8) {
     expect_forwarding(site, member);
     for port in (0..ports).map(|port| format!("port{port}")) {
         pin_neighbour(site, mac(&site.member, &port));
@@ -213,7 +214,7 @@ fn expect_every_port_to_forward(site: &Site, member: &Daemon, ports: u8) {
 }
 
 /// Makes the router send the member's IPv4 traffic to this MAC address.
-fn pin_neighbour(site: &Site, mac: Mac) {
+fn pin_neighbour(site: &GuestSite, mac: Mac) {
     site.router.ip(&format!("neighbour replace 10.9.1.11 lladdr {mac} dev br0"));
 }
 
@@ -226,7 +227,7 @@ struct Cards<'a>([(&'a Host, u32, String); 2]);
 
 impl<'a> Cards<'a> {
     /// Takes `card<number>` and the next. The member's is called `name`, and stays down.
-    fn take(site: &'a Site, number: u8, name: &str) -> Self {
+    fn take(site: &'a GuestSite, number: u8, name: &str) -> Self {
         let mut guest = Netlink::open().expect("open netlink");
         let cards = [(&site.member, number), (&site.router, number + 1)].map(|(host, number)| {
             let card = format!("card{number}");

@@ -12,7 +12,7 @@ const CONNECTIONS: u64 = 100;
 
 fn lab_breaks_nothing(forwarder: &str) {
     require_guest();
-    let directory = phalanx_integration::manual_cluster::directory();
+    let directory = phalanx_integration::directory();
     let _logs = PrintLogsOnPanic(directory.path().to_owned());
     let output = Command::new(program())
         .args(["lab", "--quiet", "--json", "--short-rate", "10", "--forwarder", forwarder])

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use phalanx_netlink::{BpfFilter, BpfInstruction};
 
-use crate::network_fixture::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, unchecked_service, within};
+use crate::network_fixture::{GuestSite, MEMBER, NEIGHBOUR4, NEIGHBOUR6, unchecked_service, within};
 use crate::reload::{Optmem, assert_kernel_receives, assert_served, reload, route_test_prefixes};
 
 const VIPS: u32 = 1000;
@@ -21,7 +21,7 @@ fn xdp_serves_a_thousand_vips() {
 }
 
 fn serve_a_thousand_vips(forwarder: &str) {
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     let _optmem = Optmem::set(&site.member, OPTMEM);
     route_test_prefixes(&site);
     let head = site.config(MEMBER, forwarder, &["eth0"], "");
@@ -58,7 +58,7 @@ fn serve_a_thousand_vips(forwarder: &str) {
 
 #[test]
 fn answer_arp_joins_the_groups_of_a_thousand_ipv6_vips() {
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     let _optmem = Optmem::set(&site.member, OPTMEM);
     site.neighbour.ip("route add local fd09:1::1:0/112 dev lo\nroute add local 10.9.1.128/25 dev lo");
     let vips6 = (0..VIPS).map(|number| format!("fd09:1::1:{number:x}"));
@@ -83,7 +83,7 @@ fn answer_arp_joins_the_groups_of_a_thousand_ipv6_vips() {
 #[test]
 fn long_filter_of_a_killed_0_2_member_is_removed() {
     const HANDLE: u32 = 0x5048_4c58;
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     // The test for hand-offs to 10.9.1.11, by which a member recognises its filter, after loads that stand for the VIPs.
     let hand_off = [
         (0x15, 0, 7, 0x0a09_010b),

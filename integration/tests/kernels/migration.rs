@@ -10,7 +10,7 @@ use phalanx::lab::privilege::raise_file_limit;
 use phalanx_integration::veth_fixture::ip;
 
 use crate::failover::{VIP, advertised_mac, finish};
-use crate::network_fixture::{Host, PORT, Server, Site, within};
+use crate::network_fixture::{GuestSite, Host, PORT, Server, within};
 
 mod machine;
 mod manual;
@@ -111,13 +111,13 @@ fn broken_by_migration(method: Method) -> (usize, usize) {
     (broken_earlier, broken_later)
 }
 
-/// The manual's machines and two backends, on the LAN of a [`Site`].
+/// The manual's machines and two backends, on the LAN of a [`GuestSite`].
 struct Migration {
     old: Machine,
     standby: Machine,
     members: [Machine; 2],
     _backends: [(Server, Host); 2],
-    site: Site,
+    site: GuestSite,
 }
 
 impl Migration {
@@ -125,7 +125,7 @@ impl Migration {
     fn new(method: Method) -> Self {
         // A test has up to three sets of connections, and both ends of each.
         raise_file_limit(8 * CONNECTIONS as u64).expect("enough files");
-        let site = Site::new();
+        let site = GuestSite::new();
         let host = |number: u8| {
             let name = format!("host{number}");
             let host = Host::new(&name);

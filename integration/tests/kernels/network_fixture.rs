@@ -24,15 +24,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use phalanx::lab::bpffs::Pins;
-use phalanx::lab::member::{HASH_SEED, Member, write_key};
+use phalanx::lab::member::{HASH_SEED, Member};
 use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
-use phalanx_integration::veth_fixture::ip;
-use phalanx_integration::{PrintLogsOnPanic, program};
+use phalanx_integration::program;
+use phalanx_integration::{SiteDirectory, veth_fixture::ip};
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, merge_received, prepare_xdp_peer};
 use socket2::SockRef;
-use tempfile::TempDir;
 
 pub(crate) const VIP4: &str = "192.0.2.1";
 pub(crate) const VIP6: &str = "2001:db8::1";
@@ -84,7 +82,7 @@ pub(crate) fn unchecked_service(vip: &str, backends: &[&str]) -> String {
 }
 
 /// The hosts of the diagram, and a directory for the members' files.
-pub(crate) struct Site {
+pub(crate) struct GuestSite {
     pub(crate) client: Host,
     pub(crate) router: Host,
     pub(crate) member: Host,
@@ -96,19 +94,14 @@ pub(crate) struct Site {
     /// Numbers the members' files and pin directories.
     daemons: Cell<u32>,
     configs: Cell<u32>,
-    // Fields are dropped in this order, so the logs are printed before their directory is deleted.
-    _logs: PrintLogsOnPanic,
-    pins: Pins,
-    directory: TempDir,
+    directory: SiteDirectory,
 }
 
-impl Site {
+impl GuestSite {
     /// Builds everything except the member's link.
     pub(crate) fn new() -> Self {
         require_guest();
-        let directory = phalanx_integration::manual_cluster::directory();
-        write_key(&directory.path().join("cluster.key")).expect("write the cluster key");
-        let pins = Pins::mount(directory.path()).expect("mount a BPF file system");
+        let directory = SiteDirectory::temporary().with_pins();
         let [client, router, member, backend, neighbour] =
             ["client", "router", "member", "backend", "neighbour"].map(Host::new);
 
@@ -139,8 +132,6 @@ impl Site {
             neighbour,
             daemons: Cell::new(0),
             configs: Cell::new(0),
-            _logs: PrintLogsOnPanic(directory.path().to_owned()),
-            pins,
             directory,
         };
         site.plug(&site.neighbour, "eth0", "neighbour");
@@ -175,7 +166,7 @@ impl Site {
     /// Each call names a new pin directory. To reload, change the services in the returned text.
     pub(crate) fn config(&self, member: &str, kind: &str, interfaces: &[&str], services: &str) -> String {
         self.configs.set(self.configs.get() + 1);
-        let pins = self.pins.of(self.configs.get());
+        let pins = self.directory.pin_dir(self.configs.get());
         let pin_dir = if kind == "xdp" { format!("pin_dir = {pins:?}") } else { String::new() };
         format!(
             "[member]\n{member}\n\

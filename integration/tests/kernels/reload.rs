@@ -4,7 +4,9 @@ use std::io::ErrorKind;
 
 use phalanx::lab::metrics;
 
-use crate::network_fixture::{Daemon, Host, MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, unchecked_service, within};
+use crate::network_fixture::{
+    Daemon, GuestSite, Host, MEMBER, NEIGHBOUR4, NEIGHBOUR6, unchecked_service, within,
+};
 
 const OLD_VIP: &str = "198.18.0.1";
 const NEW_VIP: &str = "2001:db8::2";
@@ -48,8 +50,8 @@ fn reload_beyond_a_limit_of_xdp_changes_nothing() {
 }
 
 /// Starts a member that serves [`OLD_VIP`]. Also returns its configuration without services, which `edit` may change.
-fn start(forwarder: &str, edit: impl Fn(&str) -> String) -> (Site, Daemon, String) {
-    let site = Site::with_veth();
+fn start(forwarder: &str, edit: impl Fn(&str) -> String) -> (GuestSite, Daemon, String) {
+    let site = GuestSite::with_veth();
     route_test_prefixes(&site);
     let head = edit(&site.config(MEMBER, forwarder, &["eth0"], ""));
     let member = site.start(&site.member, &(head.clone() + &unchecked_service(OLD_VIP, &[NEIGHBOUR4])));
@@ -62,19 +64,19 @@ fn new_service() -> String {
     unchecked_service(NEW_VIP, &[NEIGHBOUR6])
 }
 
-fn assert_refused(site: &Site, member: &Daemon, config: &str, cause: &str) {
+fn assert_refused(site: &GuestSite, member: &Daemon, config: &str, cause: &str) {
     assert!(!reload(member, config), "the reload is accepted");
     assert!(member.log().lines().any(|line| line.contains("reload refused") && line.contains(cause)));
     assert_in_force(site, member, OLD_VIP, NEW_VIP);
 }
 
 /// The control: without the obstacle the same change takes effect, and the refusals have left nothing in its way.
-fn assert_accepted(site: &Site, member: &Daemon, head: &str) {
+fn assert_accepted(site: &GuestSite, member: &Daemon, head: &str) {
     assert!(reload(member, &(head.to_owned() + &new_service())), "the reload is refused");
     assert_in_force(site, member, NEW_VIP, OLD_VIP);
 }
 
-fn assert_in_force(site: &Site, member: &Daemon, served: &str, absent: &str) {
+fn assert_in_force(site: &GuestSite, member: &Daemon, served: &str, absent: &str) {
     let (_, services) = member.get("/v1/services").expect("the API replies");
     assert!(services.contains(served) && !services.contains(absent), "{services}");
     assert_served(site, served);
@@ -117,7 +119,7 @@ pub(crate) fn reload(member: &Daemon, config: &str) -> bool {
 
 /// Routes 198.18.0.0/15 and 2001:db8::/32 to the member. The backend accepts all of these addresses. So does the member's kernel, which
 /// therefore resets every connection whose packets reach it.
-pub(crate) fn route_test_prefixes(site: &Site) {
+pub(crate) fn route_test_prefixes(site: &GuestSite) {
     site.router.ip("route add 198.18.0.0/15 via 10.9.1.11\nroute add 2001:db8::/32 via fd09:1::11");
     for host in [&site.member, &site.neighbour] {
         host.ip("route add local 198.18.0.0/15 dev lo\nroute add local 2001:db8::/32 dev lo");
@@ -125,12 +127,12 @@ pub(crate) fn route_test_prefixes(site: &Site) {
 }
 
 /// Asserts that `vip` is served. Requires [`route_test_prefixes`].
-pub(crate) fn assert_served(site: &Site, vip: &str) {
+pub(crate) fn assert_served(site: &GuestSite, vip: &str) {
     site.client.upload(vip, 100, 20).unwrap_or_else(|error| panic!("upload to {vip}: {error}"));
 }
 
 /// Asserts that the member's kernel receives packets for `address`. Requires [`route_test_prefixes`].
-pub(crate) fn assert_kernel_receives(site: &Site, address: &str) {
+pub(crate) fn assert_kernel_receives(site: &GuestSite, address: &str) {
     let result = site.client.upload(address, 100, 20).map_err(|error| error.kind());
     assert_eq!(result, Err(ErrorKind::ConnectionRefused), "connection to {address}");
 }

@@ -1,10 +1,10 @@
 //! The fixture itself: it carries traffic with a member, and none without.
 
-use crate::network_fixture::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, service};
+use crate::network_fixture::{GuestSite, MEMBER, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, service};
 
 #[test]
 fn site_carries_uploads_only_while_a_member_runs() {
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     let services = service(VIP4, "l2", &[NEIGHBOUR4]) + &service(VIP6, "l2", &[NEIGHBOUR6]);
     let mut member = site.start(&site.member, &site.config(MEMBER, "rawsock", &["eth0"], &services));
     for vip in [VIP4, VIP6] {

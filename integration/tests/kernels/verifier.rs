@@ -7,7 +7,7 @@ use aya::programs::{ProgramType, loaded_programs};
 use phalanx_forwarder_xdp::abi::STAGES;
 use phalanx_forwarder_xdp::object::OBJECT;
 
-use crate::network_fixture::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, service};
+use crate::network_fixture::{GuestSite, MEMBER, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, service};
 
 /// The verifier refuses a program after 1,000,000 instructions (`BPF_COMPLEXITY_LIMIT_INSNS`). The margin is for other kernels.
 const BUDGET: u32 = 600_000;
@@ -25,7 +25,7 @@ fn verified_instructions() -> BTreeMap<String, u32> {
 
 #[test]
 fn every_xdp_program_loads_within_the_budget_and_forwards() {
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     let services = service(VIP4, "l2", &[NEIGHBOUR4]) + &service(VIP6, "l2", &[NEIGHBOUR6]);
     let _member = site.start(&site.member, &site.config(MEMBER, "xdp", &["eth0"], &services));
     let programs = verified_instructions();
@@ -45,7 +45,7 @@ fn a_refusal_names_the_running_kernel_and_the_verifiers_objection() {
     /// `exit`, and an opcode that does not exist (RFC 9669 §7.4).
     const EXIT: [u8; 8] = [0x95, 0, 0, 0, 0, 0, 0, 0];
     const INVALID_OPCODE: u8 = 0xff;
-    let site = Site::with_veth();
+    let site = GuestSite::with_veth();
     let mut object = OBJECT.to_vec();
     for instruction in object.chunks_exact_mut(EXIT.len()).filter(|instruction| **instruction == EXIT) {
         instruction[0] = INVALID_OPCODE;

@@ -33,7 +33,7 @@ const STEPS: [(&str, Change); 7] = [
     ("member killed while the API server is down", kill_member_without_api_server),
 ];
 
-type Change = fn(&mut Site);
+type Change = fn(&mut LoadedCluster);
 
 #[test]
 fn no_connection_breaks_with_nftables_and_routes() {
@@ -64,7 +64,7 @@ fn plain_ecmp_breaks_connections() {
         let speakers = nodes_with_ready(&pods, "speaker");
         Routes::from([(vips[0], &speakers & &nodes_with_ready(&pods, "web")), (vips[1], speakers)])
     });
-    let broken = Site::new(cluster, "default", "speaker").run();
+    let broken = LoadedCluster::new(cluster, "default", "speaker").run();
     let [changes @ .., outage, _] = broken;
     assert!(changes.iter().all(|count| *count >= 25), "{broken:?}");
     assert_eq!(outage, 0, "nothing breaks while the routes stay the same");
@@ -79,7 +79,7 @@ fn assert_no_connection_breaks(mode: ProxyMode, advertising: Advertising) {
     let mut cluster = Cluster::start(mode);
     cluster.install(advertising, "");
     create_workload(&cluster);
-    let mut site = Site::new(cluster, NAMESPACE, "phalanx");
+    let mut site = LoadedCluster::new(cluster, NAMESPACE, "phalanx");
     assert_eq!(site.run(), [0; STEPS.len()], "broken connections in each step");
     assert_members_had_no_faults(&site.cluster);
 }
@@ -91,7 +91,7 @@ fn create_workload(cluster: &Cluster) {
     }
 }
 
-struct Site {
+struct LoadedCluster {
     cluster: Cluster,
     /// The namespace and name of the load balancer's DaemonSet.
     namespace: &'static str,
@@ -100,7 +100,7 @@ struct Site {
     vips: [IpAddr; 2],
 }
 
-impl Site {
+impl LoadedCluster {
     fn new(cluster: Cluster, namespace: &'static str, balancer: &'static str) -> Self {
         let vips = LOADS.map(|(name, ..)| workloads::await_address(&cluster, name));
         Self { cluster, namespace, balancer, vips }
@@ -201,47 +201,47 @@ pub(crate) fn finish(traffic: Traffic, pods: &Pods, what: &str) -> usize {
     broken.len()
 }
 
-fn update_pods(site: &mut Site) {
+fn update_pods(site: &mut LoadedCluster) {
     site.cluster.kubectl("rollout restart deployment/web");
     site.cluster.await_rollout("deployment/web");
 }
 
-fn drain_node(site: &mut Site) {
+fn drain_node(site: &mut LoadedCluster) {
     let node = site.cluster.pods().living("web")[0].node.clone();
     site.cluster.kubectl(&format!("drain {} --ignore-daemonsets --timeout 2m", node.name));
     site.cluster.await_rollout("deployment/web");
 }
 
 /// The node gets a member, and the Deployment's next pod.
-fn add_node(site: &mut Site) {
+fn add_node(site: &mut LoadedCluster) {
     site.cluster.add_node(INITIAL_NODES);
     let node = site.cluster.network.nodes[INITIAL_NODES].clone();
-    let runs = |site: &Site, app| nodes_with_ready(site.cluster.pods(), app).contains(&node.v4);
+    let runs = |site: &LoadedCluster, app| nodes_with_ready(site.cluster.pods(), app).contains(&node.v4);
     eventually("the new node has a member", || runs(site, site.balancer));
     site.cluster.kubectl(&format!("scale deployment/web --replicas {}", REPLICAS + 1));
     site.cluster.await_rollout("deployment/web");
     assert!(runs(site, "web"));
 }
 
-fn kill_member(site: &mut Site) {
+fn kill_member(site: &mut LoadedCluster) {
     let member = kill_busy_member(site);
     eventually("the member is back", || member.state().is_ready);
 }
 
-fn update_members(site: &mut Site) {
+fn update_members(site: &mut LoadedCluster) {
     let old = site.cluster.pods().living(site.balancer);
     site.cluster.kubectl(&format!("rollout restart {}", site.daemon_set()));
     site.await_balancer();
     assert!(old.iter().all(|pod| pod.state().ended.is_some()));
 }
 
-fn stop_api_server(site: &mut Site) {
+fn stop_api_server(site: &mut LoadedCluster) {
     site.cluster.control_plane.kill_api_server();
     sleep(Duration::from_secs(60));
     site.cluster.control_plane.restart_api_server();
 }
 
-fn kill_member_without_api_server(site: &mut Site) {
+fn kill_member_without_api_server(site: &mut LoadedCluster) {
     site.cluster.control_plane.kill_api_server();
     let member = kill_busy_member(site);
     // The member restarts meanwhile.
@@ -251,8 +251,8 @@ fn kill_member_without_api_server(site: &mut Site) {
 }
 
 /// Kills the member that answers ARP for the first VIP, or with routes one that shares its node with a pod.
-fn kill_busy_member(site: &Site) -> Arc<Pod> {
-    let Site { cluster, balancer, .. } = site;
+fn kill_busy_member(site: &LoadedCluster) -> Arc<Pod> {
+    let LoadedCluster { cluster, balancer, .. } = site;
     let neighbours = ip(&cluster.network.router.netns, &format!("neighbour show {}", site.vips[0]));
     let answers_arp = |node: &&Arc<Host>| {
         neighbours.contains(&node.netns.netlink().unwrap().link("eth0").unwrap().mac.unwrap().to_string())

@@ -4,8 +4,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use phalanx::lab::network::{Host, World};
-use phalanx_integration::manual_cluster::hosts;
-use phalanx_integration::{NOBODY, open_directory, program, until};
+use phalanx_integration::{NOBODY, hosts, open_directory, program, until};
 use phalanx_netlink::Reachability;
 use tempfile::TempDir;
 

@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::until;
+use phalanx_integration::{Connection, MANY, Site, until};
 use serde_json::Value;
-
-use crate::operator_site::{Connection, MANY, MEMBERS, Site};
 
 #[test]
 fn each_connection_is_listed_once_with_raw_sockets() {
@@ -19,17 +17,17 @@ fn each_connection_is_listed_once_with_xdp() {
 }
 
 fn each_connection_is_listed_once(forwarder: ForwarderKind) {
-    let mut site = Site::start_with(true, forwarder);
-    let mut open = site.connect_often();
+    let mut site = Site::builder(3).forwarder(forwarder).pinned().start();
+    let mut open = site.open_many();
     let expected = backends_by_port(&site, &open);
-    for member in 1..=MEMBERS {
+    for member in site.ids() {
         until("each member lists all connections", || {
             let all = list(&site, member, "--state established");
             listed(&all) == expected && all["coverage"]["complete"] == true
         });
     }
     // With a limit, the total is the sum of the members' counts, and would show a connection that two of them report.
-    let replicated = || (1..=MEMBERS).all(|id| site.ask(id, "/healthz")["safe_to_lose"] == true);
+    let replicated = || site.ids().all(|id| site.ask(id, "/healthz")["safe_to_lose"] == true);
     until("the backups have their records", || replicated() && records(&site) >= 2 * MANY as u64);
     let first = list(&site, 1, "--limit 5");
     assert_eq!((listed(&first), &first["matched"]), (expected[..5].to_vec(), &MANY.into()));
@@ -38,7 +36,7 @@ fn each_connection_is_listed_once(forwarder: ForwarderKind) {
     let explained =
         site.ask(2, &format!("/v1/explain?src={client}:{}&dst={}", expected[0].0, site.world.target()));
     assert_eq!((&entry["owner"], &entry["backup"]), (&explained["owner"], &explained["backup"]));
-    let table = site.run_ok(3, &["connections", "--limit", "1"]);
+    let table = site.run_clean(3, &["connections", "--limit", "1"]);
     let cells: Vec<&str> = table.lines().nth(1).expect("a row").split_whitespace().collect();
     let (source, target) = (format!("{client}:{}", expected[0].0), site.world.target().to_string());
     assert_eq!(cells[..6], ["tcp", &source, "web", &target, &expected[0].1, "established"]);
@@ -48,7 +46,7 @@ fn each_connection_is_listed_once(forwarder: ForwarderKind) {
         list(&site, 2, &format!("--limit 0 {filters}"))["matched"].as_u64().expect("a number") as usize
     };
     let at_first = open.iter().filter(|connection| connection.backend == 1).count();
-    assert_eq!(count(&format!("--service web --backend {}", site.backend(1))), at_first);
+    assert_eq!(count(&format!("--service web --backend {}", site.backend_address(1))), at_first);
     assert_eq!(count(&format!("--client {client}")), MANY);
     assert_eq!((count(&format!("--client {client}/24")), count("--client 203.0.113.0/24")), (MANY, 0));
     let owned = [1, 2, 3].map(|id| count(&format!("--member {id}")));
@@ -66,12 +64,12 @@ fn each_connection_is_listed_once(forwarder: ForwarderKind) {
 
     // The first listing begins before member 3 is suspected, and has to ask the others again.
     let expected = backends_by_port(&site, &open);
-    site.member(3).pause().expect("SIGSTOP");
+    site.member_mut(3).pause().expect("SIGSTOP");
     let without = list(&site, 1, "--state established");
     assert_eq!(listed(&without), expected);
     assert_eq!(without["coverage"]["missing"], serde_json::json!([3]));
     site.route(&[1, 2]);
-    site.member(3).kill().expect("SIGKILL");
+    site.kill(3);
     until("the remaining members have all connections", || {
         let all = list(&site, 2, &format!("--state established --limit {}", expected.len()));
         listed(&all) == expected && all["matched"] == expected.len() && all["coverage"]["complete"] == true
@@ -80,9 +78,11 @@ fn each_connection_is_listed_once(forwarder: ForwarderKind) {
 
 #[test]
 fn list_is_incomplete_if_an_absent_member_has_no_backups() {
-    let mut site = Site::start(false);
-    let _open = site.connect_often();
-    site.member(3).pause().expect("SIGSTOP");
+    let mut site = Site::builder(3).build();
+    site.file.replication = false;
+    site.start(&site.web());
+    let _open = site.open_many();
+    site.member_mut(3).pause().expect("SIGSTOP");
     let without = list(&site, 1, "");
     assert!(without["coverage"]["complete"] == false && listed(&without).len() < MANY, "{without}");
     let warning = "member 3 did not report its connections; some of its connections are not included";
@@ -91,7 +91,7 @@ fn list_is_incomplete_if_an_absent_member_has_no_backups() {
 
 fn list(site: &Site, member: u32, options: &str) -> Value {
     let words: Vec<&str> = ["connections", "--json"].into_iter().chain(options.split_whitespace()).collect();
-    serde_json::from_str(&site.run_ok(member, &words)).expect("JSON")
+    serde_json::from_str(&site.run_clean(member, &words)).expect("JSON")
 }
 
 /// The client's port and the backend of each listed connection.
@@ -111,7 +111,7 @@ fn listed(list: &Value) -> Vec<(u64, String)> {
 fn backends_by_port(site: &Site, connections: &[Connection]) -> Vec<(u64, String)> {
     let entry = |connection: &Connection| {
         let port = connection.client.local_addr().expect("an address").port();
-        (port.into(), site.backend(connection.backend as usize))
+        (port.into(), site.backend_address(connection.backend))
     };
     connections.iter().map(entry).collect::<BTreeMap<_, _>>().into_iter().collect()
 }

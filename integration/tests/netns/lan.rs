@@ -1,25 +1,23 @@
 //! Two members on a LAN without ECMP. One answers ARP and neighbour discovery for the VIP, as with VRRP. Needs root.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::member::{BackendLine, ClusterFile, Member, write_key};
-use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{CLIENT_MTU, Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
+use phalanx::lab::network::{CLIENT_MTU, INTERFACE, SERVICE_PORT};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
-use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
-use phalanx_netlink::{Address, Mac};
-use serde_json::Value;
-use tempfile::TempDir;
+use phalanx_integration::{SOON, Site, ip, until};
+use phalanx_netlink::Mac;
 
 /// The number of long-lived connections.
 const CONNECTIONS: usize = 100;
+
+/// How long the members must agree on which one answers.
+const STEADY: Duration = Duration::from_secs(2);
 
 /// A connection that makes no progress for this long is broken.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,146 +26,48 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// 6298 §5.5).
 const TWO_LOST: Duration = Duration::from_millis(6500);
 
-/// Two members, a backend and a client on one segment.
-struct Lan {
-    members: Vec<Member>,
-    service: SocketAddr,
-    _server: JoinHandle<()>,
-    world: World,
-    _logs: PrintLogsOnPanic,
-    _directory: TempDir,
+/// Starts two members on a segment with a backend and a client. Those in `answering` have `answer_arp`.
+fn start(forwarder: ForwarderKind, ipv6: bool, answering: &[u32]) -> Site {
+    let mut lan = Site::builder(2).backends(1).forwarder(forwarder).ipv6(ipv6).on_link().build();
+    let listener = lan.listen(0, lan.vip(SERVICE_PORT));
+    std::thread::spawn(move || serve(&listener));
+    for id in lan.ids() {
+        lan.file.member_lines = format!("answer_arp = {}", answering.contains(&id));
+        lan.configure(id, &lan.web());
+        lan.spawn(id);
+    }
+    // The client is an ordinary host on the segment.
+    ip(lan.client(), &format!("link set {INTERFACE} mtu {CLIENT_MTU}"));
+    // The only member that answers is never safe to lose.
+    if answering.len() > 1 {
+        lan.until_settled();
+    }
+    lan
 }
 
-impl Lan {
-    /// Starts both members, with `answer_arp` set on those in `answering`.
-    fn start(forwarder: ForwarderKind, ipv6: bool, answering: &[u32]) -> Self {
-        let world = World::build(WorldOptions { ipv6, xdp: forwarder == ForwarderKind::Xdp, ..hosts(3, 1) })
-            .expect("a site: these tests need root");
-        // The VIP is in the segment's subnet, but no host's kernel answers for it.
-        let service: IpAddr = if ipv6 { "fd00:1::200" } else { "10.0.1.200" }.parse().expect("an address");
-        let backend = &world.backends[0];
-        let mut netlink = backend.netns.netlink().expect("netlink");
-        let index = netlink.link("lo").expect("lo").index;
-        let prefix = if ipv6 { 128 } else { 32 };
-        netlink.add_address(&Address { index, address: service, prefix }).expect("an address");
-        let service = SocketAddr::new(service, SERVICE_PORT);
-        let listener = backend.netns.listen(service, 1024).expect("a server");
-        listener.set_nonblocking(false).expect("a listener that waits");
+fn until_both_report(lan: &Site, first: u32) {
+    until(&format!("member {first} answers"), || [1, 2].iter().all(|id| lan.answered_by(*id) == Some(first)));
+}
 
-        let directory = directory();
-        let path = directory.path();
-        let file = ClusterFile {
-            seeds: world.members[..2].iter().map(|host| host.v4).collect(),
-            service: service.ip(),
-            backends: vec![BackendLine {
-                number: 1,
-                address: backend.address(ipv6),
-                weight: 100,
-                drain: false,
-                site: None,
-            }],
-            forwarder,
-            forwarder_lines: "max_flows = 65536\npin_dir = \"\"".to_owned(),
-            ..cluster_file(&world)
-        };
-        let key = path.join("cluster.key");
-        write_key(&key).expect("a key");
-        let mut members = Vec::new();
-        for host in &world.members[..2] {
-            let mut member = Member::new(host.number, host.netns.clone(), &program(), path);
-            let text = file.to_toml(host.number, host.v4, 100, &key);
-            let answers = answering.contains(&host.number);
-            member
-                .configure(&text.replacen("[member]\n", &format!("[member]\nanswer_arp = {answers}\n"), 1))
-                .expect("write");
-            member.start().expect("start");
-            members.push(member);
-        }
-        // The client is an ordinary host on the segment.
-        let mut netlink = world.members[2].netns.netlink().expect("netlink");
-        let index = netlink.link(INTERFACE).expect("an interface").index;
-        netlink.set_mtu(index, CLIENT_MTU).expect("an MTU");
-        let lan = Self {
-            members,
-            service,
-            _server: std::thread::spawn(move || serve(&listener)),
-            _logs: PrintLogsOnPanic(path.to_owned()),
-            world,
-            _directory: directory,
-        };
-        // The only member that answers is never safe to lose.
-        if answering.len() > 1 {
-            lan.until_safe();
-        }
-        lan
-    }
+/// Returns the MAC address that the client has cached for the VIP.
+fn neighbour(lan: &Site) -> Option<Mac> {
+    let mut netlink = lan.client().netlink().expect("netlink");
+    let index = netlink.link(INTERFACE).expect("an interface").index;
+    netlink.neighbour(index, lan.file.service).expect("a neighbour").and_then(|neighbour| neighbour.mac)
+}
 
-    fn client(&self) -> &Netns {
-        &self.world.members[2].netns
-    }
+/// Waits until the client maps the VIP to the MAC address of member `id`.
+fn until_client_resolves_to(lan: &Site, id: u32) {
+    let mut netlink = lan.host(id).netns.netlink().expect("netlink");
+    let mac = netlink.link(INTERFACE).expect("an interface").mac;
+    until(&format!("the client sends to member {id}"), || neighbour(lan) == mac);
+}
 
-    fn ask(&self, id: u32, path: &str) -> Option<Value> {
-        metrics::ask(&self.host(id).netns, path)
-    }
-
-    fn host(&self, id: u32) -> &Host {
-        &self.world.members[id as usize - 1]
-    }
-
-    /// Returns the member that answers for the VIP, according to member `id`.
-    fn answers(&self, id: u32) -> Option<u64> {
-        self.ask(id, "/v1/services")?["services"][0]["answered_by"].as_u64()
-    }
-
-    /// Waits until both members have agreed for two seconds on which one answers, and returns that member.
-    fn first(&self) -> u32 {
-        const STEADY: Duration = Duration::from_secs(2);
-        let mut first = (None, Instant::now());
-        until("both members agree on which one answers", || {
-            let now = self.answers(1).filter(|first| self.answers(2) == Some(*first));
-            if now != first.0 {
-                first = (now, Instant::now());
-            }
-            first.0.is_some() && first.1.elapsed() > STEADY
-        });
-        first.0.expect("a member") as u32
-    }
-
-    fn until_both_report(&self, first: u32) {
-        until(&format!("member {first} answers"), || {
-            [1, 2].iter().all(|id| self.answers(*id) == Some(first.into()))
-        });
-    }
-
-    /// Waits until both members are safe to lose.
-    fn until_safe(&self) {
-        until("the members are safe to lose", || {
-            [1, 2]
-                .iter()
-                .all(|id| self.ask(*id, "/healthz").is_some_and(|health| health["safe_to_lose"] == true))
-        });
-    }
-
-    /// Returns the MAC address that the client has cached for the VIP.
-    fn neighbour(&self) -> Option<Mac> {
-        let mut netlink = self.client().netlink().expect("netlink");
-        let index = netlink.link(INTERFACE).expect("an interface").index;
-        netlink.neighbour(index, self.service.ip()).expect("a neighbour").and_then(|neighbour| neighbour.mac)
-    }
-
-    /// Waits until the client maps the VIP to the MAC address of member `id`.
-    fn until_client_resolves_to(&self, id: u32) {
-        let mut netlink = self.host(id).netns.netlink().expect("netlink");
-        let mac = netlink.link(INTERFACE).expect("an interface").mac;
-        until(&format!("the client sends to member {id}"), || self.neighbour() == mac);
-    }
-
-    /// Deletes the client's neighbour entry for the VIP, so that the next packet resolves it again.
-    fn flush_neighbour(&self) {
-        let mut netlink = self.client().netlink().expect("netlink");
-        let index = netlink.link(INTERFACE).expect("an interface").index;
-        let _ = netlink.delete_neighbour(index, self.service.ip());
-    }
+/// Deletes the client's neighbour entry for the VIP, so that the next packet resolves it again.
+fn flush_neighbour(lan: &Site) {
+    let mut netlink = lan.client().netlink().expect("netlink");
+    let index = netlink.link(INTERFACE).expect("an interface").index;
+    let _ = netlink.delete_neighbour(index, lan.file.service);
 }
 
 /// Echoes data until the client closes.
@@ -322,86 +222,82 @@ fn vip_fails_over_with_xdp_and_ipv6() {
 }
 
 fn members_come_and_go(forwarder: ForwarderKind, ipv6: bool) {
-    let mut lan = Lan::start(forwarder, ipv6, &[1, 2]);
-    let first = lan.first();
+    let mut lan = start(forwarder, ipv6, &[1, 2]);
+    let first = lan.agreed_holder(STEADY);
     let other = 3 - first;
-    let at = first as usize - 1;
-    let clients = Clients::start(lan.client(), lan.service);
-    lan.until_client_resolves_to(first);
-    lan.until_safe();
+    let clients = Clients::start(lan.client(), lan.vip(SERVICE_PORT));
+    until_client_resolves_to(&lan, first);
+    lan.until_settled();
     clients.check("both run");
 
-    lan.members[at].kill().expect("SIGKILL");
+    lan.kill(first);
     let killed = Instant::now();
-    lan.until_client_resolves_to(other);
+    until_client_resolves_to(&lan, other);
     println!("the client has heard of the other one after {} ms", killed.elapsed().as_millis());
     sleep(Duration::from_secs(3));
     let seen = clients.check("the first one was killed");
     assert!(seen.longest_connect < TWO_LOST, "{seen:?}");
 
-    lan.members[at].start().expect("start");
-    lan.until_client_resolves_to(first);
-    lan.until_both_report(first);
-    lan.until_safe();
+    lan.spawn(first);
+    until_client_resolves_to(&lan, first);
+    until_both_report(&lan, first);
+    lan.until_settled();
     clients.check("it is back");
 
-    lan.members[at].leave().expect("SIGTERM");
-    lan.until_client_resolves_to(other);
-    assert!(lan.members[at].has_process(), "the other one has the address before it goes");
-    until("it has left", || {
-        assert_eq!(lan.members[at].poll_exit().expect("poll"), None);
-        !lan.members[at].has_process()
-    });
+    lan.member_mut(first).leave().expect("SIGTERM");
+    until_client_resolves_to(&lan, other);
+    assert!(lan.member(first).has_process(), "the other one has the address before it goes");
+    until("it has left", || lan.has_left(first));
     sleep(Duration::from_secs(1));
     clients.check("it has left");
 
-    lan.members[at].start().expect("start");
-    lan.until_client_resolves_to(first);
-    lan.until_safe();
+    lan.spawn(first);
+    until_client_resolves_to(&lan, first);
+    lan.until_settled();
     clients.check("it is back again");
 
-    lan.members[at].pause().expect("SIGSTOP");
-    lan.until_client_resolves_to(other);
-    lan.members[at].resume().expect("SIGCONT");
-    lan.until_client_resolves_to(first);
-    lan.until_both_report(first);
+    lan.member_mut(first).pause().expect("SIGSTOP");
+    until_client_resolves_to(&lan, other);
+    lan.member_mut(first).resume().expect("SIGCONT");
+    until_client_resolves_to(&lan, first);
+    until_both_report(&lan, first);
     clients.check("the first member was paused");
 
     // A client without a neighbour entry must get a reply to its own request.
-    lan.flush_neighbour();
+    flush_neighbour(&lan);
     sleep(Duration::from_millis(500));
-    lan.until_client_resolves_to(first);
+    until_client_resolves_to(&lan, first);
     clients.check("the client has asked");
 }
 
 #[test]
 fn one_member_answers_after_a_partition_heals() {
-    let lan = Lan::start(ForwarderKind::Rawsock, false, &[1, 2]);
-    let first = lan.first();
+    let lan = start(ForwarderKind::Rawsock, false, &[1, 2]);
+    let first = lan.agreed_holder(STEADY);
     let other = 3 - first;
-    let clients = Clients::start(lan.client(), lan.service);
-    lan.until_safe();
+    let clients = Clients::start(lan.client(), lan.vip(SERVICE_PORT));
+    lan.until_settled();
     lan.host(first).cut().expect("a link that is down");
-    lan.until_client_resolves_to(other);
+    until_client_resolves_to(&lan, other);
     // Wait until each member has confirmed the other down.
     sleep(Duration::from_secs(4));
     lan.host(first).restore().expect("a link that is up");
-    lan.until_client_resolves_to(first);
-    assert_eq!(lan.first(), first);
+    until_client_resolves_to(&lan, first);
+    assert_eq!(lan.agreed_holder(STEADY), first);
     clients.check("a link was down");
 }
 
 /// Negative control: if only one member has `answer_arp`, the VIP is lost with it.
 #[test]
 fn vip_is_lost_without_a_second_answering_member() {
-    let mut lan = Lan::start(ForwarderKind::Rawsock, false, &[2]);
-    lan.until_both_report(2);
-    let connect = |timeout| lan.client().connect(lan.service, timeout);
+    let mut lan = start(ForwarderKind::Rawsock, false, &[2]);
+    until_both_report(&lan, 2);
+    let connect = |timeout| lan.client().connect(lan.vip(SERVICE_PORT), timeout);
     connect(SOON).expect("a connection");
-    lan.members[1].kill().expect("SIGKILL");
-    until("nobody answers", || lan.answers(1).is_none());
-    lan.flush_neighbour();
+    lan.kill(2);
+    until("nobody answers", || lan.answered_by(1).is_none());
+    flush_neighbour(&lan);
     lan.client()
-        .connect(lan.service, Duration::from_secs(4))
+        .connect(lan.vip(SERVICE_PORT), Duration::from_secs(4))
         .expect_err("no member should answer for the VIP");
 }

@@ -1,102 +1,60 @@
 //! ARP and NDP on a LAN whose links fail, whose hosts claim the VIP, and whose members are clients. Needs root.
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, TcpListener};
+use std::ops::{Deref, DerefMut};
 use std::os::fd::AsFd as _;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::member::{BackendLine, ClusterFile, Member, write_key};
-use phalanx::lab::metrics;
-use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
+use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
-use phalanx_integration::{PrintLogsOnPanic, program, until};
+use phalanx_integration::{Site, until};
 use phalanx_netlink::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind, Veth};
-use tempfile::TempDir;
 
 /// The interface of the clients' LAN, where that is not the one on which members gossip.
 const FRONT: &str = "eth1";
 
 /// Two members, a client (host 3) and a backend.
 struct Lan {
-    members: Vec<Member>,
-    vip: IpAddr,
+    site: Site,
     /// The interface on which the VIP is on-link.
     interface: &'static str,
     _server: TcpListener,
-    world: World,
-    _logs: PrintLogsOnPanic,
-    _directory: TempDir,
+}
+
+impl Deref for Lan {
+    type Target = Site;
+
+    fn deref(&self) -> &Site {
+        &self.site
+    }
+}
+
+impl DerefMut for Lan {
+    fn deref_mut(&mut self) -> &mut Site {
+        &mut self.site
+    }
 }
 
 impl Lan {
     /// Starts both members, and waits until the client is served.
     fn start(forwarder: ForwarderKind, ipv6: bool, interface: &'static str) -> Self {
-        let world = World::build(WorldOptions { ipv6, xdp: forwarder == ForwarderKind::Xdp, ..hosts(3, 1) })
-            .expect("a site: these tests need root");
-        let vip = match (interface, ipv6) {
-            (FRONT, _) => {
-                add_front_lan(&world, ipv6);
-                front_address(200, ipv6, 0).address
-            }
-            (_, true) => "fd00:1::200".parse().expect("an address"),
-            (_, false) => "10.0.1.200".parse().expect("an address"),
-        };
-        let backend = &world.backends[0];
-        let on_loopback =
-            Address { index: link(backend, "lo").index, address: vip, prefix: host_prefix(vip) };
-        netlink(backend).add_address(&on_loopback).expect("an address");
-        let server = backend.netns.listen(SocketAddr::new(vip, SERVICE_PORT), 4096).expect("a server");
+        let mut site = Site::builder(2).backends(1).forwarder(forwarder).ipv6(ipv6).on_link().build();
+        site.file.member_lines = "answer_arp = true".to_owned();
+        if interface == FRONT {
+            add_front_lan(&site.world, ipv6);
+            site.file.service = front_address(200, ipv6, 0).address;
+            site.file.interfaces = &[FRONT, INTERFACE];
+        }
+        let server = site.listen(0, site.vip(SERVICE_PORT));
         // Like a router, the client does not ask again while it has an answer.
         let family = if ipv6 { "ipv6" } else { "ipv4" };
         let setting = format!("net/{family}/neigh/{interface}/base_reachable_time_ms");
-        world.members[2].netns.sysctl(&[(&setting, "1200000")]).expect("a setting");
-
-        let directory = directory();
-        let file = ClusterFile {
-            seeds: world.members[..2].iter().map(|host| host.v4).collect(),
-            service: vip,
-            backends: vec![BackendLine {
-                number: 1,
-                address: backend.address(ipv6),
-                weight: 100,
-                drain: false,
-                site: None,
-            }],
-            forwarder,
-            forwarder_lines: "max_flows = 4096\npin_dir = \"\"".to_owned(),
-            member_lines: "answer_arp = true".to_owned(),
-            ..cluster_file(&world)
-        };
-        let key = directory.path().join("cluster.key");
-        write_key(&key).expect("a key");
-        let start = |host: &Host| {
-            let mut member = Member::new(host.number, host.netns.clone(), &program(), directory.path());
-            let mut text = file.to_toml(host.number, host.v4, 100, &key);
-            if interface == FRONT {
-                text = text.replacen("interfaces = [", &format!("interfaces = [\"{FRONT}\", "), 1);
-            }
-            member.configure(&text).expect("write");
-            member.start().expect("start");
-            member
-        };
-        let members = world.members[..2].iter().map(start).collect();
-        let logs = PrintLogsOnPanic(directory.path().to_owned());
-        let lan =
-            Self { members, vip, interface, _server: server, world, _logs: logs, _directory: directory };
-        until("the members are safe to lose", || {
-            [1, 2].iter().all(|id| lan.ask(*id, "/healthz")["safe_to_lose"] == true)
-        });
+        site.client().sysctl(&[(&setting, "1200000")]).expect("a setting");
+        site.start(&site.web());
+        let lan = Self { site, interface, _server: server };
         lan.until_served(3);
         lan
-    }
-
-    fn host(&self, id: u32) -> &Host {
-        &self.world.members[id as usize - 1]
-    }
-
-    fn ask(&self, id: u32, path: &str) -> serde_json::Value {
-        metrics::ask(&self.host(id).netns, path).unwrap_or_default()
     }
 
     fn warns(&self, id: u32, text: &str) -> bool {
@@ -105,25 +63,13 @@ impl Lan {
 
     /// Waits until the members have agreed on the holder for a second, and returns it and the other member.
     fn roles(&self) -> (u32, u32) {
-        let holder = |id| self.ask(id, "/v1/services")["services"][0]["answered_by"].as_u64();
-        let mut agreed = (None, Instant::now());
-        until("the members agree on the holder", || {
-            let now = holder(1).filter(|first| holder(2) == Some(*first));
-            if now != agreed.0 {
-                agreed = (now, Instant::now());
-            }
-            agreed.0.is_some() && agreed.1.elapsed() > Duration::from_secs(1)
-        });
-        let holder = agreed.0.expect("a member") as u32;
+        let holder = self.agreed_holder(Duration::from_secs(1));
         self.until_client_sends_to(holder);
         (holder, 3 - holder)
     }
 
     fn is_served(&self, id: u32) -> bool {
-        self.host(id)
-            .netns
-            .connect(SocketAddr::new(self.vip, SERVICE_PORT), Duration::from_millis(500))
-            .is_ok()
+        self.host(id).netns.connect(self.vip(SERVICE_PORT), Duration::from_millis(500)).is_ok()
     }
 
     /// Waits for eight connections in a row, so that both members own some.
@@ -134,7 +80,7 @@ impl Lan {
     /// The MAC address that the client has for the VIP.
     fn cached(&self) -> Option<Mac> {
         let index = link(self.host(3), self.interface).index;
-        netlink(self.host(3)).neighbour(index, self.vip).expect("a neighbour")?.mac
+        netlink(self.host(3)).neighbour(index, self.file.service).expect("a neighbour")?.mac
     }
 
     fn until_client_sends_to(&self, id: u32) {
@@ -148,7 +94,7 @@ impl Lan {
         let Link { index, mac: Some(Mac(mac)), .. } = link(backend, self.interface) else {
             panic!("no MAC address")
         };
-        let IpAddr::V4(vip) = self.vip else { panic!("ARP is for IPv4") };
+        let IpAddr::V4(vip) = self.file.service else { panic!("ARP is for IPv4") };
         let tag = vlan.map_or(Vec::new(), |vlan| vec![0x81, 0, 0, vlan]);
         let arp = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
         let frame = [&[0xff; 6][..], &mac, &tag, &arp, &mac, &vip.octets(), &[0; 6], &vip.octets()].concat();
@@ -166,10 +112,6 @@ fn netlink(host: &Host) -> Netlink {
 
 fn link(host: &Host, name: &str) -> Link {
     netlink(host).link(name).expect("an interface")
-}
-
-const fn host_prefix(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
 }
 
 fn front_address(number: u32, ipv6: bool, index: u32) -> Address {
@@ -312,9 +254,11 @@ fn probe_finds_a_host_with_an_ipv6_vip() {
     let Link { index, mac: Some(mac), .. } = link(lan.host(3), INTERFACE) else { panic!("no MAC address") };
     let claim = format!("{mac} claims");
     assert!(!lan.warns(holder, &claim));
-    netlink(lan.host(3)).add_address(&Address { index, address: lan.vip, prefix: 128 }).expect("an address");
+    netlink(lan.host(3))
+        .add_address(&Address { index, address: lan.file.service, prefix: 128 })
+        .expect("an address");
     // A new holder probes after five seconds, long before the periodic probe.
-    lan.members[holder as usize - 1].kill().expect("SIGKILL");
+    lan.kill(holder);
     until("the host is named", || lan.warns(standby, &claim));
 }
 
@@ -329,7 +273,7 @@ fn split_brain_is_reported_and_the_survivor_takes_the_client_back() {
     }
     until("the holder warns", || lan.warns(holder, "partitioned"));
     lan.until_client_sends_to(standby);
-    lan.members[standby as usize - 1].kill().expect("SIGKILL");
+    lan.kill(standby);
     let killed = Instant::now();
     lan.until_client_sends_to(holder);
     assert!(killed.elapsed() < Duration::from_secs(15), "the periodic refresh is no defence");
@@ -351,19 +295,19 @@ fn holder_is_a_client(forwarder: ForwarderKind, ipv6: bool) {
     let mut lan = Lan::start(forwarder, ipv6, INTERFACE);
     let (holder, standby) = lan.roles();
     let has_route = |lan: &Lan, id| {
-        let routes = netlink(lan.host(id)).routes(Family::of(lan.vip)).expect("routes");
-        routes.iter().any(|route| route.destination == lan.vip)
+        let routes = netlink(lan.host(id)).routes(Family::of(lan.file.service)).expect("routes");
+        routes.iter().any(|route| route.destination == lan.file.service)
     };
     until("the holder relies on the standby", || !has_route(&lan, holder));
     lan.until_served(holder);
     lan.until_served(standby);
 
-    lan.members[holder as usize - 1].kill().expect("SIGKILL");
+    lan.kill(holder);
     lan.until_served(standby);
     assert!(has_route(&lan, standby));
 
     // Negative control: without a member, the host is not served, and nothing is left in its kernel.
-    lan.members[standby as usize - 1].kill().expect("SIGKILL");
+    lan.kill(standby);
     until("the route is gone", || !has_route(&lan, standby));
     assert!(!lan.is_served(standby));
 }

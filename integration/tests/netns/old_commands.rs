@@ -4,10 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::until;
-
-use crate::service_site::{Site, run};
+use phalanx_integration::{Site, stdout_of, until};
 
 /// Each release's commit, and the commands that it added.
 const RELEASES: [(&str, &[&str]); 3] = [
@@ -20,7 +17,7 @@ const RELEASES: [(&str, &[&str]); 3] = [
 fn commands_of_every_release_read_backends_in_every_state() {
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/upgrade");
     let releases = std::env::var_os("PHALANX_OLD_RELEASES").map_or(built, PathBuf::from);
-    let mut site = Site::new(1, ForwarderKind::Rawsock, false);
+    let mut site = Site::builder(1).build();
     (0..2).for_each(|backend| site.serve(backend, 80));
     let check = "[service.health]\nkind = \"tcp\"\n";
     let undecided =
@@ -31,16 +28,16 @@ fn commands_of_every_release_read_backends_in_every_state() {
         site.service("refusing", 82, &format!("all_down = \"refuse\"\n{check}on_recovery = \"manual\"")),
     ];
     site.start(&settled.concat());
-    site.reload(0, &(settled.concat() + &site.service("undecided", 83, undecided)));
-    until("a service refuses", || site.ask(0, "/v1/services")["services"][2]["refuses"] == true);
-    assert_eq!(site.backend(0, 3, 0)["awaits_check"], true);
+    site.reload(1, &(settled.concat() + &site.service("undecided", 83, undecided)));
+    until("a service refuses", || site.ask(1, "/v1/services")["services"][2]["refuses"] == true);
+    assert_eq!(site.backend_status(1, 3, 0)["awaits_check"], true);
 
     let connections = site.connect(80);
     let values = [
         ("CLIENT", connections[0].local_addr().expect("an address").to_string()),
         ("VIP", site.vip(80).to_string()),
-        ("BACKEND", site.world.backends[0].v4.to_string()),
-        ("SOCKET", site.members[0].socket().display().to_string()),
+        ("BACKEND", site.backend_address(1)),
+        ("SOCKET", site.member(1).socket().display().to_string()),
     ];
     for (index, (commit, _)) in RELEASES.iter().enumerate() {
         let program = releases
@@ -51,7 +48,7 @@ fn commands_of_every_release_read_backends_in_every_state() {
         for line in RELEASES[..=index].iter().flat_map(|(_, added)| *added) {
             let line =
                 values.iter().fold((*line).to_owned(), |line, (name, value)| line.replace(name, value));
-            assert_ne!(run(&site.world.members[0].netns, Command::new(&program).args(line.split(' '))), "");
+            assert_ne!(stdout_of(&site.host(1).netns, Command::new(&program).args(line.split(' '))), "");
         }
     }
 }

@@ -7,25 +7,20 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx_integration::{program, until};
+use phalanx_integration::{MANY, Site, backends, program, stdout_of, text, until};
 use serde_json::Value;
 
-use crate::operator_site::{MANY, Site, backends, text};
-use crate::tools::cluster_fixture::output;
-
 /// Runs a read-only command on a member's host, and returns its output.
-fn query(site: &Site, member: usize, words: &[&str]) -> String {
-    let output = output(&site.world.members[member - 1].netns, Command::new(program()).args(words));
-    assert!(output.status.success(), "{output:?}");
-    text(&output.stdout)
+fn query(site: &Site, member: u32, words: &[&str]) -> String {
+    stdout_of(&site.host(member).netns, Command::new(program()).args(words))
 }
 
-fn query_json(site: &Site, member: usize, command: &str) -> Value {
+fn query_json(site: &Site, member: u32, command: &str) -> Value {
     serde_json::from_str(&query(site, member, &[command, "--json"])).expect("JSON")
 }
 
 /// The cluster's active and closing connections, as a member reports them once its count is complete.
-fn counts(site: &Site, member: usize) -> Option<(u64, u64)> {
+fn counts(site: &Site, member: u32) -> Option<(u64, u64)> {
     let status = query_json(site, member, "status");
     let counts = status["usage"]["active"].as_u64().zip(status["usage"]["closing"].as_u64());
     counts.filter(|_| status["coverage"]["complete"] == true)
@@ -33,8 +28,8 @@ fn counts(site: &Site, member: usize) -> Option<(u64, u64)> {
 
 #[test]
 fn connections_are_counted_once_as_active_or_closing() {
-    let mut site = Site::start(true);
-    let mut open = site.connect_often();
+    let mut site = Site::builder(3).start();
+    let mut open = site.open_many();
     let all = MANY as u64;
     for member in 1..=3 {
         until("each member counts all connections", || counts(&site, member) == Some((all, 0)));
@@ -60,7 +55,7 @@ fn connections_are_counted_once_as_active_or_closing() {
     });
 
     site.route(&[1, 2]);
-    site.members[2].kill().expect("SIGKILL");
+    site.kill(3);
     until("the backups count for the lost member", || {
         counts(&site, 1).is_some_and(|(active, _)| active == all - 10)
     });
@@ -69,19 +64,20 @@ fn connections_are_counted_once_as_active_or_closing() {
 
 #[test]
 fn drain_waits_for_active_connections_only() {
-    let site = Site::start(true);
-    let mut open = site.connect_often();
+    let site = Site::builder(3).start();
+    let mut open = site.open_many();
     assert_eq!(backends(&open), [1, 2].into());
     let (mut drained, _others): (Vec<_>, Vec<_>) =
         open.drain(..).partition(|connection| connection.backend == 1);
     let (count, mut last) = (drained.len(), drained.pop().expect("a connection"));
-    let mut command = Command::new(program());
-    command.args(["drain", "--wait", &site.backend(1), "--socket"]).arg(site.members[0].socket());
+    let mut command = site.command(1, &["drain", "--wait", &site.backend_address(1)]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run");
     drop(drained);
     sleep(Duration::from_secs(3));
     assert!(child.try_wait().expect("poll").is_none(), "one connection is still active");
-    assert!(query(&site, 2, &["status"]).contains(&format!("web {}: drain, set by", site.backend(1))));
+    assert!(
+        query(&site, 2, &["status"]).contains(&format!("web {}: drain, set by", site.backend_address(1)))
+    );
 
     // The client has sent its FIN, but the download continues.
     last.client.shutdown(Shutdown::Write).expect("FIN");
@@ -105,24 +101,19 @@ fn drain_waits_for_active_connections_only() {
 
 #[test]
 fn backend_removal_waits_for_its_connections_after_a_move_to_the_catalog() {
-    let site = Site::start(true);
-    let mut open = site.connect_often();
-    let directory = tempfile::tempdir().expect("a directory");
-    let exported = directory.path().join("services.toml");
+    let site = Site::builder(3).start();
+    let mut open = site.open_many();
+    let exported = site.directory.path().join("services.toml");
     fs::write(&exported, site.phalanx(1, &["export", "--source", "file"]).stdout).expect("write");
-    assert!(site.phalanx(1, &["apply", &exported.to_string_lossy()]).status.success());
+    site.run_ok(1, &["apply", &exported.to_string_lossy()]);
     assert!(query(&site, 2, &["status"]).contains("service conflicts: 1"));
-    for (id, member) in (1..).zip(&site.members) {
-        let file = fs::read_to_string(member.socket().with_extension("toml")).expect("its file");
-        member.configure(file.split("[[service]]").next().expect("a start")).expect("write");
-        assert!(site.phalanx(id, &["reload"]).status.success());
+    for id in site.ids() {
+        site.configure(id, "");
+        site.run_ok(id, &["reload"]);
     }
     assert_eq!(query_json(&site, 3, "services")["services"][0]["source"], "api");
 
-    let mut command = Command::new(program());
-    command
-        .args(["backend", "remove", "web", &site.backend(1), "--wait", "--socket"])
-        .arg(site.members[0].socket());
+    let mut command = site.command(1, &["backend", "remove", "web", &site.backend_address(1), "--wait"]);
     let mut child = command.stdout(Stdio::piped()).spawn().expect("run");
     until("the backend is removed", || query(&site, 2, &["services"]).contains("removed"));
     sleep(Duration::from_secs(3));
@@ -138,14 +129,14 @@ fn backend_removal_waits_for_its_connections_after_a_move_to_the_catalog() {
 
 #[test]
 fn waiting_drain_and_leave_return_when_the_member_is_done() {
-    let mut site = Site::start(true);
-    let _open = site.connect_often();
+    let mut site = Site::builder(3).start();
+    let _open = site.open_many();
     let drained = site.phalanx(2, &["drain", "--member", "3", "--wait"]);
     assert!(drained.status.success(), "{drained:?}");
     assert_eq!(site.ask(2, "/v1/members")["members"][2]["rows_owned"], 0);
 
     site.route(&[2, 3]);
-    let host = &site.world.members[0];
+    let host = site.host(1);
     let address = host.v4;
     let free_ports = || {
         let bind = move || {
@@ -162,8 +153,8 @@ fn waiting_drain_and_leave_return_when_the_member_is_done() {
 
 #[test]
 fn reload_reports_its_result_and_status_shows_it() {
-    let site = Site::start(true);
-    let file = site.members[0].socket().with_extension("toml");
+    let site = Site::builder(3).start();
+    let file = site.config_path(1);
     let good = fs::read_to_string(&file).expect("the file");
     let status = query(&site, 1, &["status"]);
     assert!(status.contains(": ready") && status.contains("last reload: none"), "{status}");
@@ -185,7 +176,7 @@ fn reload_reports_its_result_and_status_shows_it() {
     assert_eq!(query_json(&site, 1, "services")["services"][0]["name"], "www");
 
     fs::write(&file, "[member").expect("write");
-    site.members[0].reload().expect("SIGHUP");
+    site.member(1).reload().expect("SIGHUP");
     until("the signal's result is recorded", || {
         let last = &query_json(&site, 1, "status")["last_reload"];
         last["trigger"] == "signal" && last["applied"] == false

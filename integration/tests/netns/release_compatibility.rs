@@ -6,19 +6,13 @@
 mod inventory;
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Output};
 
 use inventory::{JsonField, LogEvent, assert_kept, check_metric, columns, ensure, json_type};
-use phalanx::lab::member::{ClusterFile, write_key};
 use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{Host, World};
-use phalanx::lab::router::Router;
-use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
-use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
+use phalanx_integration::{KillOnDrop, SOON, Site, http, output, program, until};
 use serde_json::Value;
 
 const HEALTH_CHECK: &str =
@@ -30,26 +24,19 @@ const SERVICES: &str = "[[service]]\nname = \"api\"\naddress = \"203.0.113.99\"\
 /// Two members serve one connection. Then a backend fails, member 2 dies, and member 1 reloads and leaves.
 #[test]
 fn running_cluster_keeps_the_released_interface() {
-    let world = World::build(hosts(2, 2)).expect("a site: this test needs root");
-    let temporary = directory();
-    let directory = temporary.path();
-    let _logs = PrintLogsOnPanic(directory.to_owned());
+    let mut site = Site::builder(2).build();
+    site.file.service_lines = HEALTH_CHECK.to_owned();
+    site.file.log_level = "off".to_owned();
+    site.route(&[1]);
+    let (world, directory, netns) = (&site.world, site.directory.path(), &*site.host(1).netns);
     let mut servers = world.listeners().expect("servers");
-    let mut router = Router::new(&world.router, world.service(), Duration::ZERO).expect("a router");
-    router.add(1, world.members[0].next_hop(false));
-    write_key(&directory.join("cluster.key")).expect("a key");
-    let [mut first, second] = [0, 1].map(|index| Daemon::start(&world, &world.members[index], directory));
-    let netns = &*world.members[0].netns;
-    let fetch = |target: &str| metrics::get(netns, target).map(|(_, body)| body).unwrap_or_default();
-    let get = |target: &str| serde_json::from_str::<Value>(&fetch(target)).unwrap_or_default();
+    let [mut first, second] = [1, 2].map(|id| start(&site, id));
+    let get = |target: &str| site.ask(1, target);
     until("both members are active", || {
         let members = get("/v1/members");
         (0..2).all(|index| members["members"][index]["state"] == "active") && get("/healthz")["ready"] == true
     });
 
-    let now = Instant::now();
-    router.handle_liveness(1, true, now);
-    router.poll(now).expect("a route");
     let connection = world.client.connect(world.target(), SOON).expect("a connection");
     let (client, vip) = (connection.local_addr().expect("an address"), world.target());
     let explain = format!("/v1/explain?src={client}&dst={vip}");
@@ -63,11 +50,7 @@ fn running_cluster_keeps_the_released_interface() {
 
     assert_hosts(netns);
 
-    let mut exposition = String::new();
-    until("the metrics are served", || {
-        exposition = fetch("/metrics");
-        !exposition.is_empty()
-    });
+    let (_, exposition) = site.get(1, "/metrics").expect("metrics");
     let controls = ["gauge phalanx_other", "gauge phalanx_flows other", "gauge phalanx_flows state=other"];
     assert_kept("metrics", &controls, |entry| check_metric(&exposition, entry));
 
@@ -125,17 +108,15 @@ fn running_cluster_keeps_the_released_interface() {
 fn assert_hosts(netns: &Netns) {
     let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("the host name");
     for (target, host, status) in [
-        ("/healthz", "checker.example", "200"),
-        ("/metrics", host_name.trim(), "200"),
-        ("/metrics", "proxy.example", "200"),
-        ("/metrics", "checker.example", "421"),
+        ("/healthz", "checker.example", 200),
+        ("/metrics", host_name.trim(), 200),
+        ("/metrics", "proxy.example", 200),
+        ("/metrics", "checker.example", 421),
     ] {
-        let mut stream = netns.connect(metrics::ADMIN, SOON).expect("a connection");
-        let request = format!("GET {target} HTTP/1.1\r\nHost: {host}:7980\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).expect("write");
-        let mut response = String::new();
-        stream.read_to_string(&mut response).expect("read");
-        assert_eq!(response.split(' ').nth(1), Some(status), "{target} for {host}: {response}");
+        let stream = netns.connect(metrics::ADMIN, SOON).expect("a connection");
+        let response = http::exchange(stream, &format!("GET {target} HTTP/1.1\r\nHost: {host}:7980"), "")
+            .expect("a response");
+        assert_eq!(response.0, status, "{target} for {host}: {response:?}");
     }
 }
 
@@ -186,43 +167,24 @@ fn assert_log(log: &[Value]) {
     });
 }
 
-/// A member's process, which is killed when this is dropped.
-struct Daemon(Child);
-
-impl Daemon {
-    /// Starts a member with a JSON log. Its file turns logging off, so any line shows that `PHALANX_LOG` overrides it.
-    fn start(world: &World, host: &Host, directory: &Path) -> Self {
-        let path = |extension| directory.join(format!("member{}.{extension}", host.number));
-        let file = ClusterFile {
-            service_lines: HEALTH_CHECK.to_owned(),
-            log_level: "off".to_owned(),
-            ..cluster_file(world)
-        };
-        let text = file
-            .to_toml(host.number, host.v4, 100, &directory.join("cluster.key"))
-            .replace("[log]\n", "[log]\nformat = \"json\"\n")
+/// Starts a member with a JSON log. Its file turns logging off, so any line shows that `PHALANX_LOG` overrides it.
+fn start(site: &Site, id: u32) -> KillOnDrop {
+    site.configure_with(id, &site.web(), |text| {
+        text.replace("[log]\n", "[log]\nformat = \"json\"\n")
             .replace("[admin]\n", "[admin]\nallowed_hosts = [\"proxy.example\"]\n")
-            .replace("[admin]\n", &format!("[admin]\nsocket = \"{}\"\n", path("sock").display()));
-        std::fs::write(path("toml"), text).expect("write");
-        let mut command = Command::new(program());
-        command.args(["run", "--config"]).arg(path("toml")).env("PHALANX_LOG", "info,phalanx=debug");
-        Self(host.netns.spawn(command.stderr(File::create(path("log")).expect("a log"))).expect("start"))
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+    });
+    let mut command = Command::new(program());
+    command.args(["run", "--config"]).arg(site.config_path(id)).env("PHALANX_LOG", "info,phalanx=debug");
+    command.stderr(File::create(site.member(id).log_path()).expect("a log"));
+    KillOnDrop(site.host(id).netns.spawn(&mut command).expect("start"))
 }
 
 /// Runs a command on member 1's host.
 fn run(netns: &Netns, directory: &Path, arguments: &str) -> Output {
     let mut command = Command::new(program());
-    command.args(arguments.split(' ')).current_dir(directory).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.args(arguments.split(' ')).current_dir(directory);
     command.env_remove("PHALANX_ADMIN").env("PHALANX_SOCKET", directory.join("member1.sock"));
-    netns.spawn(&mut command).expect("start").wait_with_output().expect("run")
+    output(netns, &mut command)
 }
 
 /// Parses the complete lines of a JSON log.

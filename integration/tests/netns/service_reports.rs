@@ -1,24 +1,20 @@
 //! What the commands show and do with NAT backends, port ranges, affinity, allowed sources and a takeover.
 
 use std::net::{SocketAddr, TcpListener};
-use std::process::Command;
-use std::time::Instant;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::until;
+use phalanx_integration::{FLOWS, Site, answers, ip, until};
 use serde_json::Value;
-
-use crate::service_site::{FLOWS, Site, answers, run};
 
 const PORT: u16 = 80;
 
 fn json(site: &Site, arguments: &[&str]) -> Value {
-    serde_json::from_str(&site.phalanx(&[arguments, &["--json"]].concat())).expect("JSON")
+    serde_json::from_str(&site.run_ok(1, &[arguments, &["--json"]].concat())).expect("JSON")
 }
 
 /// Runs a command that must be refused, and returns its error.
 fn refusal(site: &Site, arguments: &[&str]) -> String {
-    let output = site.command(arguments).output().expect("the program");
+    let output = site.phalanx(1, arguments);
     assert!(!output.status.success(), "{arguments:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -38,10 +34,10 @@ fn accepted(listener: &TcpListener, kept: &mut Vec<std::net::TcpStream>) -> usiz
 }
 
 fn nat_backends_are_named_by_address_and_port(forwarder: ForwarderKind, ipv6: bool) {
-    let mut site = Site::new(2, forwarder, ipv6);
-    let gateway = site.world.members[0].address(ipv6).to_string();
+    let mut site = Site::builder(2).forwarder(forwarder).ipv6(ipv6).build();
+    let gateway = site.host(1).address(ipv6).to_string();
     for host in &site.world.backends {
-        run(&host.netns, Command::new("ip").args(["route", "replace", "default", "via", &gateway]));
+        ip(&host.netns, &format!("route replace default via {gateway}"));
     }
     let servers = [(0, 8080), (0, 8081), (1, 8080)].map(|(index, port)| {
         let host = &site.world.backends[index];
@@ -51,17 +47,11 @@ fn nat_backends_are_named_by_address_and_port(forwarder: ForwarderKind, ipv6: bo
     let [first, second, other] = servers.each_ref().map(|(address, _)| address.to_string());
     let (shared, vip) = (servers[0].0.ip().to_string(), site.vip(PORT).to_string());
     site.start("");
-    site.phalanx(&[
-        "service",
-        "add",
-        "web",
-        &vip,
-        "--method",
-        "nat",
-        "--backend",
-        &format!("{first},{other}"),
-    ]);
-    site.phalanx(&["backend", "add", "web", &second]);
+    site.run_ok(
+        1,
+        &["service", "add", "web", &vip, "--method", "nat", "--backend", &format!("{first},{other}")],
+    );
+    site.run_ok(1, &["backend", "add", "web", &second]);
     let (mut clients, mut kept) = (Vec::new(), Vec::new());
     // Opens connections until exactly the servers with these indexes have received some, and fails if another one does.
     let mut reaches = |expected: &[usize]| {
@@ -87,33 +77,37 @@ fn nat_backends_are_named_by_address_and_port(forwarder: ForwarderKind, ipv6: bo
     assert_eq!(listed(&second)["matched"], counts[1]);
     assert_eq!(listed(&shared)["matched"], counts[0] + counts[1]);
     let connections = |backend| {
-        (0..2).map(|member| site.metric(member, "phalanx_backend_connections_total", backend)).sum::<f64>()
-            as usize
+        site.ids()
+            .map(|member| site.metric(member, "phalanx_backend_connections_total", backend))
+            .sum::<f64>() as usize
     };
     assert_eq!([connections(&first), connections(&second), connections(&other)], counts);
-    until("each backend has its own count", || site.backend(1, 0, 1)["usage"]["active"] == counts[1]);
-    assert_has(&site.phalanx(&["status"]), &["NAT replies translated by this member: "]);
-    assert!(site.metric(0, "phalanx_packets_total", "nat_reply") >= FLOWS as f64);
+    until("each backend has its own count", || site.backend_status(2, 0, 1)["usage"]["active"] == counts[1]);
+    assert_has(&site.run_ok(1, &["status"]), &["NAT replies translated by this member: "]);
+    assert!(site.metric(1, "phalanx_packets_total", "nat_reply") >= FLOWS as f64);
 
     let client = &listed(&second)["connections"][0]["client"];
     let address = client["address"].as_str().and_then(|text| text.parse().ok()).expect("an address");
     let client = SocketAddr::new(address, client["port"].as_u64().expect("a port") as u16).to_string();
     let reply = format!("{second} -> {client} becomes {vip} -> {client}");
-    assert_has(&site.phalanx(&["explain", &client, &vip]), &[&format!("recorded     {second}\n"), &reply]);
-    assert_has(&site.phalanx(&["explain", &second, &client]), &[&format!("translates its source to {vip}")]);
+    assert_has(&site.run_ok(1, &["explain", &client, &vip]), &[&format!("recorded     {second}\n"), &reply]);
+    assert_has(
+        &site.run_ok(1, &["explain", &second, &client]),
+        &[&format!("translates its source to {vip}")],
+    );
 
-    site.phalanx(&["drain", &second]);
-    assert_has(&site.ask(1, "/v1/status")["overrides"].to_string(), &[&second]);
+    site.run_ok(1, &["drain", &second]);
+    assert_has(&site.ask(2, "/v1/status")["overrides"].to_string(), &[&second]);
     reaches(&[0, 2]);
-    assert_has(&site.phalanx(&["drain", &shared]), &[&first, &second]);
+    assert_has(&site.run_ok(1, &["drain", &shared]), &[&first, &second]);
     reaches(&[2]);
     assert_has(&refusal(&site, &["drain", &other]), &["last usable backend"]);
-    site.phalanx(&["undrain", &second]);
+    site.run_ok(1, &["undrain", &second]);
     reaches(&[1, 2]);
-    site.phalanx(&["undrain", &shared]);
+    site.run_ok(1, &["undrain", &shared]);
     reaches(&[0, 1, 2]);
     assert_has(&refusal(&site, &["backend", "remove", "web", &shared]), &[&first, &second]);
-    site.phalanx(&["backend", "remove", "web", &first]);
+    site.run_ok(1, &["backend", "remove", "web", &first]);
     reaches(&[1, 2]);
 }
 
@@ -129,7 +123,7 @@ fn nat_backends_are_named_by_address_and_port_with_xdp() {
 
 #[test]
 fn range_is_counted_as_one_service_and_explained() {
-    let mut site = Site::new(2, ForwarderKind::Rawsock, false);
+    let mut site = Site::builder(2).build();
     (0..2).for_each(|backend| site.serve(backend, 85));
     let lines = "affinity = \"client\"\naffinity_prefix = 24";
     let restricted = site.service_on(0..2, "rest", "\"all\"", "allowed_sources = [\"203.0.113.0/24\"]");
@@ -138,7 +132,7 @@ fn range_is_counted_as_one_service_and_explained() {
     let backend =
         site.world.backends[usize::from(answers(&connections)[0].expect("an answer"))].v4.to_string();
     until("the range has the connections", || {
-        site.ask(0, "/v1/services")["services"][0]["usage"]["active"] == FLOWS
+        site.ask(1, "/v1/services")["services"][0]["usage"]["active"] == FLOWS
     });
     let listed = json(&site, &["connections", "--service", "range"]);
     assert_eq!(
@@ -146,12 +140,12 @@ fn range_is_counted_as_one_service_and_explained() {
         (&FLOWS.into(), &85.into())
     );
     assert_eq!(json(&site, &["connections", "--service", "rest"])["matched"], 0);
-    assert_has(&site.phalanx(&["services"]), &[":80-90 ", ":all "]);
+    assert_has(&site.run_ok(1, &["services"]), &[":80-90 ", ":all "]);
 
     // Another address of the client's /24 has the same backend.
     let SocketAddr::V4(client) = connections[0].local_addr().expect("an address") else { panic!("not IPv4") };
     let [a, b, c, _] = client.ip().octets();
-    let explain = |client: &str, port| site.phalanx(&["explain", client, &site.vip(port).to_string()]);
+    let explain = |client: &str, port| site.run_ok(1, &["explain", client, &site.vip(port).to_string()]);
     let neighbour = format!("{a}.{b}.{c}.222:1234");
     let expected = [
         "range (ports 80-90)",
@@ -169,15 +163,10 @@ fn range_is_counted_as_one_service_and_explained() {
 #[test]
 fn takeover_is_safe_only_after_the_switch_and_the_idle_timeout() {
     const PREVIOUS_HOP: u32 = 3;
-    let mut site = Site::new(2, ForwarderKind::Rawsock, false);
+    let mut site = Site::builder(2).build();
     (0..2).for_each(|backend| site.serve(backend, PORT));
-    let route = |site: &mut Site, hops: &[u32]| {
-        (1..=PREVIOUS_HOP)
-            .for_each(|hop| site.router.handle_liveness(hop, hops.contains(&hop), Instant::now()));
-        site.router.poll(Instant::now()).expect("a route");
-    };
     site.router.add(PREVIOUS_HOP, site.world.backends[1].next_hop(false));
-    route(&mut site, &[PREVIOUS_HOP]);
+    site.route(&[PREVIOUS_HOP]);
     let (old, previous) = (site.connect(PORT), site.world.backends[1].v4);
     site.start(&site.service_on(
         0..1,
@@ -187,30 +176,30 @@ fn takeover_is_safe_only_after_the_switch_and_the_idle_timeout() {
     ));
     let until_state = |site: &Site, state: &str| {
         until(&format!("the takeover is {state}"), || {
-            site.ask(0, "/v1/status")["takeovers"][0]["state"] == state
+            site.ask(1, "/v1/status")["takeovers"][0]["state"] == state
         });
     };
-    let is_safe = |site: &Site| site.metric(0, "phalanx_takeover_safe", "web") > 0.0;
+    let is_safe = |site: &Site| site.metric(1, "phalanx_takeover_safe", "web") > 0.0;
     until_state(&site, "waiting");
     assert_has(
-        &site.phalanx(&["explain", "203.0.113.7:1234", &site.vip(PORT).to_string()]),
+        &site.run_ok(1, &["explain", "203.0.113.7:1234", &site.vip(PORT).to_string()]),
         &[&format!("previous     {previous} receives")],
     );
 
-    route(&mut site, &[1, 2]);
+    site.route(&[1, 2]);
     until("the old connections are counted", || {
         assert_eq!(answers(&old), [Some(1); FLOWS]);
-        site.metric(1, "phalanx_takeover_connections", "web") as usize == FLOWS
+        site.metric(2, "phalanx_takeover_connections", "web") as usize == FLOWS
     });
-    assert_eq!(site.ask(0, "/v1/services")["services"][0]["backends"].as_array().map(Vec::len), Some(1));
+    assert_eq!(site.ask(1, "/v1/services")["services"][0]["backends"].as_array().map(Vec::len), Some(1));
     drop(old);
     until_state(&site, "quiet");
     assert!(!is_safe(&site));
     until_state(&site, "safe");
     assert!(is_safe(&site));
-    assert_has(&site.phalanx(&["status"]), &[&format!("takeover from {previous}: safe to retire")]);
+    assert_has(&site.run_ok(1, &["status"]), &[&format!("takeover from {previous}: safe to retire")]);
 
-    site.members[1].kill().expect("SIGKILL");
+    site.kill(2);
     until_state(&site, "unknown");
-    assert_has(&site.phalanx(&["status"]), &["keep it running", "no report from member 2"]);
+    assert_has(&site.run_ok(1, &["status"]), &["keep it running", "no report from member 2"]);
 }

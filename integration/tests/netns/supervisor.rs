@@ -4,14 +4,11 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::member::{ClusterFile, write_key};
-use phalanx::lab::network::World;
 use phalanx::lab::{Lab, LabOptions, metrics};
-use phalanx_integration::manual_cluster::{cluster_file, hosts};
-use phalanx_integration::{KillOnDrop, program};
+use phalanx_integration::{Site, output, program};
 
 /// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
@@ -99,24 +96,18 @@ fn ready_is_sent_when_the_member_is_ready() {
 #[test]
 fn startup_completes_although_the_member_is_not_ready() {
     let supervisor = Supervisor::new();
-    let world = World::build(hosts(2, 1)).expect("a site");
-    let (host, directory) = (&world.members[0], supervisor.directory.path());
-    write_key(&directory.join("cluster.key")).expect("a key");
+    let mut site = Site::builder(2).backends(1).program(&supervisor.directory.path().join("phalanx")).build();
     // The other member never starts, so this one keeps trying to join it.
-    let file = ClusterFile { cluster_lines: "bootstrap_wait = \"10m\"".to_owned(), ..cluster_file(&world) };
-    let text = file.to_toml(host.number, host.v4, 100, &directory.join("cluster.key"));
-    let text = text.replace("[admin]\n", "[admin]\nsocket = \"\"\n");
-    std::fs::write(directory.join("phalanx.toml"), text).expect("write");
-    let mut command = Command::new(directory.join("phalanx"));
-    command.args(["run", "--config"]).arg(directory.join("phalanx.toml"));
-    let _daemon = KillOnDrop(host.netns.spawn(&mut command).expect("start"));
+    site.file.cluster_lines = "bootstrap_wait = \"10m\"".to_owned();
+    site.configure(1, &site.web());
+    site.spawn(1);
 
     let received = supervisor.receive_until("READY=1");
-    assert_eq!(metrics::get(&host.netns, "/healthz").expect("an answer").0, 503, "{received:?}");
+    assert_eq!(site.get(1, "/healthz").expect("an answer").0, 503, "{received:?}");
     assert!(!received.iter().any(|message| message.contains("STATUS=Ready")), "{received:?}");
     let mut wait = Command::new(program());
-    wait.args(["wait", "--timeout", "500ms"]).env_remove("PHALANX_ADMIN").stderr(Stdio::piped());
-    let output = host.netns.spawn(&mut wait).expect("start").wait_with_output().expect("wait");
+    wait.args(["wait", "--timeout", "500ms"]).env_remove("PHALANX_ADMIN");
+    let output = output(&site.host(1).netns, &mut wait);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("joining"), "{output:?}");
 }

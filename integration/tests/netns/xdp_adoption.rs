@@ -4,7 +4,7 @@
 //! backend, and the negative controls without pins break connections.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use phalanx::lab::report::EventReport;
@@ -12,7 +12,7 @@ use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, open_directory,
-    poll_until, program, site, without_replication,
+    output, poll_until, program, site, without_replication,
 };
 
 const CONNECTIONS: u32 = 300;
@@ -170,11 +170,7 @@ fn new_object_replaces_the_program_under_load() {
 
 /// Runs `phalanx detach` on member 1's host, with its configuration or its pin directory.
 fn detach(lab: &Lab, option: &str, path: &Path) -> Output {
-    let mut command = Command::new(program());
-    command.args(["detach", option]).arg(path);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = lab.world().members[0].netns.spawn(&mut command).expect("spawn");
-    child.wait_with_output().expect("wait")
+    output(&lab.world().members[0].netns, Command::new(program()).args(["detach", option]).arg(path))
 }
 
 #[test]

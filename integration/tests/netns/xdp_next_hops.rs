@@ -11,19 +11,19 @@ use phalanx_netlink::{Mac, NextHop, Route};
 const WITHIN: Duration = Duration::from_millis(1_500);
 
 /// One member, and one backend that listens on the VIP.
-struct Site {
+struct XdpLab {
     lab: Lab,
     _server: TcpListener,
 }
 
-fn start() -> Site {
+fn start() -> XdpLab {
     let (lab, server) = xdp_site(None, |_| ());
-    let mut site = Site { lab, _server: server };
+    let mut site = XdpLab { lab, _server: server };
     assert!(site.connects_within(Duration::from_secs(5)), "the site does not work at all");
     site
 }
 
-impl Site {
+impl XdpLab {
     /// Returns true if a connection can be opened in time. It makes many short attempts, because TCP retransmits a lost
     /// SYN only after a second.
     fn connects_within(&mut self, within: Duration) -> bool {

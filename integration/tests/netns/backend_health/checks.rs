@@ -5,15 +5,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{KillOnDrop, SOON, until};
+use phalanx_integration::{KillOnDrop, SOON, Site, stdout_of, until};
 use phalanx_netlink::Address;
-
-use crate::service_site::{Site, run};
 
 #[test]
 fn backend_without_the_vip_is_told_from_a_dead_one() {
-    let mut site = Site::new(1, ForwarderKind::Rawsock, false);
+    let mut site = Site::builder(1).build();
     let lacking = &site.world.backends[0];
     let _server = lacking.netns.listen(SocketAddr::new(lacking.v4, 80), 128).expect("a listener");
     let mut netlink = lacking.netns.netlink().expect("netlink");
@@ -26,11 +23,12 @@ fn backend_without_the_vip_is_told_from_a_dead_one() {
         80,
         "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"\ntimeout = \"1s\"",
     ));
-    site.until_health(0, 0, ["unhealthy"; 2]);
-    let reason = |backend| site.backend(0, 0, backend)["reason"].as_str().expect("a reason").to_owned();
+    site.until_health(1, 0, ["unhealthy"; 2]);
+    let reason =
+        |backend| site.backend_status(1, 0, backend)["reason"].as_str().expect("a reason").to_owned();
     until("the reason names the VIP", || reason(0).contains("lacks the VIP: run `phalanx backend-setup`"));
     assert!(!reason(1).contains("VIP"), "negative control: {}", reason(1));
-    assert!(site.backend(0, 0, 0)["down_since_ms"].as_u64() > Some(started_ms));
+    assert!(site.backend_status(1, 0, 0)["down_since_ms"].as_u64() > Some(started_ms));
 }
 
 /// Answers a request in two parts, so that a RST in response to any earlier packet loses the second.
@@ -44,25 +42,24 @@ fn respond_slowly(mut stream: TcpStream) -> std::io::Result<()> {
 #[test]
 fn firewall_that_rejects_with_rst_fails_no_check() {
     for (ipv6, first_rule) in [(false, ""), (true, "ct state invalid drop;")] {
-        let mut site = Site::new(1, ForwarderKind::Rawsock, ipv6);
-        for backend in &site.world.backends {
-            let listener = backend.netns.listen(site.vip(80), 128).expect("a listener");
-            listener.set_nonblocking(false).expect("a listener that waits");
+        let mut site = Site::builder(1).ipv6(ipv6).build();
+        for backend in 0..2 {
+            let listener = site.listen(backend, site.vip(80));
             std::thread::spawn(move || {
                 listener.incoming().flatten().for_each(|stream| drop(respond_slowly(stream)))
             });
         }
-        let netns = site.world.members[0].netns.clone();
-        let nft = |command: &str| run(&netns, Command::new("nft").arg(command));
+        let netns = site.host(1).netns.clone();
+        let nft = |command: &str| stdout_of(&netns, Command::new("nft").arg(command));
         site.start(&site.service(
             "web",
             80,
             "[service.health]\nkind = \"http\"\ninterval = \"100ms\"\ntimeout = \"2s\"",
         ));
-        site.until_health(0, 0, ["healthy"; 2]);
+        site.until_health(1, 0, ["healthy"; 2]);
         assert_eq!(nft("list tables"), "", "a host without a firewall gets no table");
 
-        let count = |result| site.metric(0, "phalanx_health_checks_total", result);
+        let count = |result| site.metric(1, "phalanx_health_checks_total", result);
         let failed = count("bad");
         nft(&format!(
             "table inet host {{ chain input {{ type filter hook input priority 0; iif lo accept; \
@@ -75,11 +72,11 @@ fn firewall_that_rejects_with_rst_fails_no_check() {
         assert!(count("bad") <= failed);
         // Negative control: the firewall did reject replies, and still rejects other connections.
         assert!(!nft("list table inet host").contains("packets 0 "));
-        let member = SocketAddr::new(site.world.members[0].address(ipv6), u16::MAX);
+        let member = SocketAddr::new(site.host(1).address(ipv6), u16::MAX);
         let refusal = site.world.backends[0].netns.connect(member, SOON).expect_err("no connection");
         assert!(format!("{refusal:#}").contains("refused"), "{refusal:#}");
 
-        site.members[0].kill().expect("SIGKILL");
+        site.kill(1);
         until("the table ends with the process", || !nft("list tables").contains("phalanx_checks"));
     }
 }
@@ -87,7 +84,7 @@ fn firewall_that_rejects_with_rst_fails_no_check() {
 #[test]
 fn https_check_accepts_every_type_of_certificate() {
     const BOTH: &[&str] = &["-tls1_2", "-tls1_3"];
-    let mut site = Site::new(1, ForwarderKind::Rawsock, false);
+    let mut site = Site::builder(1).build();
     let netns = &site.world.backends[0].netns;
     let openssl = |arguments: &str| {
         let mut command = Command::new("openssl");
@@ -105,13 +102,16 @@ fn https_check_accepts_every_type_of_certificate() {
     ] {
         // Without extensions, `x509 -req` makes a version 1 certificate up to OpenSSL 3.1.
         let name = cases.len();
-        run(
+        stdout_of(
             netns,
             &mut openssl(&format!(
                 "req -new -nodes -subj /CN=test -newkey {key} -keyout {name}.key -out {name}.csr"
             )),
         );
-        run(netns, &mut openssl(&format!("x509 -req -in {name}.csr -signkey {name}.key -out {name}.crt")));
+        stdout_of(
+            netns,
+            &mut openssl(&format!("x509 -req -in {name}.csr -signkey {name}.key -out {name}.crt")),
+        );
         for version in versions {
             let port = 4430 + cases.len() as u16;
             let mut server = openssl(&format!(
@@ -132,6 +132,6 @@ fn https_check_accepts_every_type_of_certificate() {
     for (service, case) in cases.iter().enumerate() {
         println!("{case}");
         // Negative control: the second backend has no server.
-        site.until_health(0, service, ["healthy", "unhealthy"]);
+        site.until_health(1, service, ["healthy", "unhealthy"]);
     }
 }

@@ -6,9 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, until};
-
-use crate::service_site::{FLOWS, Site, answers, udp_answers};
+use phalanx_integration::{FLOWS, SOON, Site, answers, udp_answers, until};
 
 const PORT: u16 = 5432;
 const FORWARDERS: [ForwarderKind; 2] = [ForwarderKind::Rawsock, ForwarderKind::Xdp];
@@ -16,7 +14,7 @@ const QUICK: &str = "interval = \"200ms\"\nrise = 1\nfall = 1";
 
 /// Returns a site whose first backend is the primary.
 fn site(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Site {
-    let site = Site::new(members, forwarder, ipv6);
+    let site = Site::builder(members).forwarder(forwarder).ipv6(ipv6).build();
     (0..2).for_each(|backend| site.serve(backend, PORT));
     set_primary(&site, 0, true);
     site
@@ -48,7 +46,7 @@ fn services(site: &Site, lines: &str, script: &str, check_lines: &str) -> String
 
 fn until_all(site: &Site, field: &str, expected: bool) {
     until(&format!("{field} is {expected} on all members"), || {
-        (0..site.members.len()).all(|member| {
+        site.ids().all(|member| {
             let services = site.ask(member, "/v1/services");
             (0..2).all(|service| services["services"][service][field] == expected)
         })
@@ -56,7 +54,7 @@ fn until_all(site: &Site, field: &str, expected: bool) {
 }
 
 fn until_health(site: &Site, expected: [&str; 2]) {
-    for member in 0..site.members.len() {
+    for member in site.ids() {
         (0..2).for_each(|service| site.until_health(member, service, expected));
     }
 }
@@ -68,7 +66,7 @@ fn is_refused(site: &Site) -> bool {
 }
 
 fn warnings(site: &Site) -> String {
-    site.ask(0, "/v1/status")["warnings"].to_string()
+    site.ask(1, "/v1/status")["warnings"].to_string()
 }
 
 #[test]
@@ -97,7 +95,7 @@ fn service_without_a_primary_refuses_clients_and_ends_their_connections() {
         }
         until("the connections are reset", || answers(&connections) == [None; FLOWS]);
         assert!(warnings(&site).contains("refuses new connections"));
-        assert_eq!(site.metric(0, "phalanx_service_refusing", "tcp"), 1.0);
+        assert_eq!(site.metric(1, "phalanx_service_refusing", "tcp"), 1.0);
 
         set_primary(&site, 1, true);
         until_all(&site, "refuses", false);
@@ -138,18 +136,18 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
             ),
         );
         std::fs::write(&document, applied).expect("write");
-        (0..2).for_each(|member| site.reload(member, &text));
-        site.phalanx(&["apply", &document.to_string_lossy()]);
+        site.ids().for_each(|member| site.reload(member, &text));
+        site.run_ok(1, &["apply", &document.to_string_lossy()]);
         until("the applied service refuses", || {
-            site.ask(1, "/v1/services")["services"][2]["refuses"] == true
+            site.ask(2, "/v1/services")["services"][2]["refuses"] == true
         });
-        assert_eq!(site.phalanx(&["export"]).contains("on_recovery = \"manual\""), stays_drained);
+        assert_eq!(site.run_ok(1, &["export"]).contains("on_recovery = \"manual\""), stays_drained);
         until_health(&site, ["healthy", "unhealthy"]);
 
         set_primary(&site, 0, false);
         until_all(&site, "refuses", true);
         until("the failed primary is drained", || {
-            (0..2).all(|member| site.backend(member, 0, 0)["drain"] == stays_drained)
+            site.ids().all(|member| site.backend_status(member, 0, 0)["drain"] == stays_drained)
         });
         (0..2).for_each(|backend| set_primary(&site, backend, true));
         until_health(&site, ["healthy"; 2]);
@@ -160,7 +158,7 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
         );
         assert_eq!(warnings(&site).contains("phalanx undrain tcp"), stays_drained);
 
-        site.phalanx(&["undrain", "tcp", &site.world.backends[0].v4.to_string()]);
+        site.run_ok(1, &["undrain", "tcp", &site.backend_address(1)]);
         assert!(answers(&site.connect(PORT)).contains(&Some(0)));
         assert!(!warnings(&site).contains("phalanx undrain tcp"));
     }
@@ -171,11 +169,11 @@ fn failure_that_only_one_member_sees_drains_nothing() {
     let mut site = site(2, ForwarderKind::Rawsock, false);
     let check = format!("{QUICK}\non_recovery = \"manual\"");
     site.start(&services(&site, "", "", &check));
-    site.reload(0, &services(&site, "", "false &&", &check));
-    site.until_health(0, 0, ["unhealthy"; 2]);
+    site.reload(1, &services(&site, "", "false &&", &check));
+    site.until_health(1, 0, ["unhealthy"; 2]);
     // The member has asked its peer several times when it demotes itself.
-    until("the member is demoted", || site.ask(1, "/v1/members")["members"][0]["weight"] == 0);
-    assert!((0..2).all(|member| site.backend(member, 0, 0)["drain"] == false));
+    until("the member is demoted", || site.ask(2, "/v1/members")["members"][0]["weight"] == 0);
+    assert!(site.ids().all(|member| site.backend_status(member, 0, 0)["drain"] == false));
 }
 
 #[test]
@@ -185,13 +183,12 @@ fn starting_member_never_picks_the_replica() {
         // The replica's check has no result when the member becomes ready, and the next round is far away.
         let replica = site.world.backends[1].v4;
         let script = format!("sleep 1; [ $PHALANX_BACKEND != {replica} ] || sleep 15;");
-        site.file.cluster_lines = "bootstrap_wait = \"100ms\"".to_owned();
         site.start(&services(&site, "", &script, "interval = \"5m\""));
         let connect = |_| {
             site.world.client.connect(site.vip(PORT), Duration::from_millis(900)).expect("no SYN is dropped")
         };
         assert_eq!(answers(&(0..FLOWS).map(connect).collect::<Vec<_>>()), [Some(0); FLOWS]);
-        let replica = site.backend(0, 0, 1);
+        let replica = site.backend_status(1, 0, 1);
         assert_eq!((&replica["health"], &replica["awaits_check"]), (&"unchecked".into(), &true.into()));
     }
 }
@@ -201,10 +198,10 @@ fn joining_member_takes_the_results_of_its_peer() {
     let mut site = site(2, ForwarderKind::Rawsock, false);
     site.start(&services(&site, "", "", QUICK));
     until_health(&site, ["healthy", "unhealthy"]);
-    site.members[1].kill().expect("SIGKILL");
-    site.configure(1, &services(&site, "", "sleep 18;", QUICK));
-    site.members[1].start().expect("start");
+    site.kill(2);
+    site.configure(2, &services(&site, "", "sleep 18;", QUICK));
+    site.spawn(2);
     site.until_settled();
     assert_eq!(answers(&site.connect(PORT)), [Some(0); FLOWS]);
-    assert_eq!(site.backend(1, 0, 0)["awaits_check"], true, "the member has no result of its own");
+    assert_eq!(site.backend_status(2, 0, 0)["awaits_check"], true, "the member has no result of its own");
 }

@@ -6,8 +6,7 @@ use std::process::Command;
 
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
-
-use crate::service_site::{Site, run};
+use phalanx_integration::{Site, stdout_of};
 
 /// The MD5 digest of a million times `a`, which is a published test vector.
 const MILLION_A: &str = "7707d6ae4e027c70eea2a935c2296f21";
@@ -55,7 +54,7 @@ fn serve_dns(netns: &Netns, address: SocketAddr, code: u8) {
 
 /// In each service the first backend passes, and the second one fails. Services from the file come first.
 fn each_kind_tells_good_from_bad(forwarder: ForwarderKind, ipv6: bool) {
-    let mut site = Site::new(1, forwarder, ipv6);
+    let mut site = Site::builder(1).forwarder(forwarder).ipv6(ipv6).build();
     let [good, bad] = [0, 1].map(|index| &site.world.backends[index]);
     for (backend, letter, code) in [(good, "a", NOERROR), (bad, "b", REFUSED)] {
         serve_tcp(&backend.netns, site.vip(80), move |stream| send_page(stream, letter));
@@ -68,7 +67,7 @@ fn each_kind_tells_good_from_bad(forwarder: ForwarderKind, ipv6: bool) {
         site.service(name, port, &format!("protocol = \"{protocol}\"\n{health}"))
     };
     // The script lists its descriptors. It must inherit only those that any child of the test does.
-    let inherited = run(&good.netns, Command::new("ls").args(["-m", "/proc/self/fd"]));
+    let inherited = stdout_of(&good.netns, Command::new("ls").args(["-m", "/proc/self/fd"]));
     let script_reason = format!("script exited with status 1 instead of 0: {}", inherited.trim());
     let script = format!("ls -m /proc/self/fd; test $PHALANX_BACKEND = {}", good.address(ipv6));
     let in_file = service(
@@ -102,27 +101,27 @@ fn each_kind_tells_good_from_bad(forwarder: ForwarderKind, ipv6: bool) {
     let apply = ["apply", file.to_str().expect("UTF-8")];
     std::fs::write(&file, definitions).expect("write");
     site.start(&in_file);
-    site.phalanx(&apply);
+    site.run_ok(1, &apply);
 
     let reasons = applied.iter().map(|(name, .., reason)| (*name, *reason));
     for (name, expected) in reasons.chain([("script", script_reason.as_str())]) {
-        let services = site.ask(0, "/v1/services");
+        let services = site.ask(1, "/v1/services");
         let mut services = services["services"].as_array().expect("a list").iter();
         let index = services.position(|service| service["name"] == name).expect("the service");
-        site.until_health(0, index, ["healthy", "unhealthy"]);
-        let reason = site.backend(0, index, 1)["reason"].as_str().expect("a reason").to_owned();
+        site.until_health(1, index, ["healthy", "unhealthy"]);
+        let reason = site.backend_status(1, index, 1)["reason"].as_str().expect("a reason").to_owned();
         assert!(
             if name == "script" { reason == expected } else { reason.contains(expected) },
             "{name}: {reason}"
         );
     }
 
-    std::fs::write(&file, site.phalanx(&["export"])).expect("write");
-    let tag = || site.ask(0, "/v1/services")["catalog"]["etag"].take();
+    std::fs::write(&file, site.run_ok(1, &["export"])).expect("write");
+    let tag = || site.ask(1, "/v1/services")["catalog"]["etag"].take();
     let before = tag();
-    site.phalanx(&apply);
-    std::fs::write(&file, site.phalanx(&["export", "--source", "file"])).expect("write");
-    let refusal = site.command(&apply).output().expect("the program");
+    site.run_ok(1, &apply);
+    std::fs::write(&file, site.run_ok(1, &["export", "--source", "file"])).expect("write");
+    let refusal = site.phalanx(1, &apply);
     assert_eq!(refusal.status.code(), Some(2), "{refusal:?}");
     assert!(
         String::from_utf8_lossy(&refusal.stderr).contains("keep service script in the file"),

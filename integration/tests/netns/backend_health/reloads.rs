@@ -1,13 +1,10 @@
 //! Reloads that add or change checks and rename services, and the agreement on resets.
 
-use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{program, until};
-
-use crate::service_site::{FLOWS, Site, answers, run, udp_answers};
+use phalanx_integration::{FLOWS, Site, answers, udp_answers, until};
 
 /// Both backends serve this port.
 const PORT: u16 = 80;
@@ -19,7 +16,7 @@ const FIRST_ONLY: u16 = 81;
 const CLOSED: u16 = 82;
 
 fn site(forwarder: ForwarderKind, ipv6: bool) -> Site {
-    let site = Site::new(2, forwarder, ipv6);
+    let site = Site::builder(2).forwarder(forwarder).ipv6(ipv6).build();
     for (backend, port) in [(0, PORT), (1, PORT), (0, FIRST_ONLY)] {
         site.serve(backend, port);
     }
@@ -48,24 +45,24 @@ fn only_agreed_failure_ends_flows(forwarder: ForwarderKind, ipv6: bool) {
 
     // A check is added, and the services are renamed. The flows are used throughout.
     for name in ["web", "shop"] {
-        for member in 0..2 {
+        for member in site.ids() {
             site.reload(member, &services(&site, name, Some(PORT)));
             until("all backends have passed the check", || {
                 assert_eq!((answers(&tcp), udp_answers(&udp)), before);
-                (0..4).all(|at| site.backend(member, at / 2, at % 2)["health"] == "healthy")
+                (0..4).all(|at| site.backend_status(member, at / 2, at % 2)["health"] == "healthy")
             });
         }
     }
-    assert!(!site.ask(0, "/v1/changes").to_string().contains("no healthy backend"));
+    assert!(!site.ask(1, "/v1/changes").to_string().contains("no healthy backend"));
 
     // Only one member finds the second backend unhealthy.
-    site.reload(0, &services(&site, "shop", Some(FIRST_ONLY)));
-    site.until_health(0, 0, ["healthy", "unhealthy"]);
+    site.reload(1, &services(&site, "shop", Some(FIRST_ONLY)));
+    site.until_health(1, 0, ["healthy", "unhealthy"]);
     sleep(Duration::from_secs(1));
     assert_eq!(answers(&tcp), before.0);
 
     // Negative control: once the other member agrees, the connections are reset and the UDP flows move.
-    site.reload(1, &services(&site, "shop", Some(FIRST_ONLY)));
+    site.reload(2, &services(&site, "shop", Some(FIRST_ONLY)));
     let survivors: Vec<_> = before.0.iter().map(|backend| backend.filter(|index| *index == 0)).collect();
     until("the second backend's connections are reset", || answers(&tcp) == survivors);
     until("the UDP flows move", || udp_answers(&udp) == [0; FLOWS]);
@@ -87,10 +84,10 @@ fn check_that_fails_on_all_backends_resets_nothing() {
     site.start(&services(&site, "web", Some(PORT)));
     let tcp = site.connect(PORT);
     let before = answers(&tcp);
-    (0..2).for_each(|member| site.reload(member, &services(&site, "web", Some(CLOSED))));
+    site.ids().for_each(|member| site.reload(member, &services(&site, "web", Some(CLOSED))));
     until("both members fail open", || {
         assert_eq!(answers(&tcp), before);
-        (0..2).all(|member| site.ask(member, "/v1/services")["services"][0]["fail_open"] == true)
+        site.ids().all(|member| site.ask(member, "/v1/services")["services"][0]["fail_open"] == true)
     });
 }
 
@@ -101,31 +98,27 @@ fn drain_survives_swapped_names_and_a_restart() {
         site.service(first, PORT, "") + &site.service(second, FIRST_ONLY, "")
     };
     site.start(&named(&site, ["web", "api"]));
-    let act = |site: &Site, member: usize, verb: &str, service: &str| {
-        let mut command = Command::new(program());
-        command.args([verb, service, &site.world.backends[0].v4.to_string(), "--socket"]);
-        run(&site.world.members[member].netns, command.arg(site.members[member].socket()));
-    };
+    let first = site.backend_address(1);
     let until_drained = |site: &Site, expected: [bool; 2]| {
         until(&format!("the first backend's drains are {expected:?}"), || {
-            (0..2).all(|member| {
-                (0..2).all(|service| site.backend(member, service, 0)["drain"] == expected[service])
+            site.ids().all(|member| {
+                (0..2).all(|service| site.backend_status(member, service, 0)["drain"] == expected[service])
             })
         });
     };
-    act(&site, 0, "drain", "web");
-    site.reload(1, &named(&site, ["api", "web"]));
+    site.run_ok(1, &["drain", "web", &first]);
+    site.reload(2, &named(&site, ["api", "web"]));
     until_drained(&site, [true, false]);
     assert_eq!(answers(&site.connect(PORT)), [Some(1); FLOWS]);
 
     // The restarted member learns the drain from a peer that uses the other names.
-    site.members[1].kill().expect("SIGKILL");
-    site.members[1].start().expect("start");
+    site.kill(2);
+    site.spawn(2);
     site.until_settled();
     until_drained(&site, [true, false]);
 
     // Negative control: clearing the drain under its new name takes effect on both members.
-    act(&site, 1, "undrain", "api");
+    site.run_ok(2, &["undrain", "api", &first]);
     until_drained(&site, [false, false]);
     assert!(answers(&site.connect(PORT)).contains(&Some(0)));
 }

@@ -4,16 +4,14 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::until;
-
-use crate::service_site::{FLOWS, Site, answers, udp_answers};
+use phalanx_integration::{FLOWS, Site, answers, udp_answers, until};
 
 const PORT: u16 = 80;
 const REGULAR: u8 = 0;
 const SPARE: u8 = 1;
 
 fn site(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Site {
-    let site = Site::new(members, forwarder, ipv6);
+    let site = Site::builder(members).forwarder(forwarder).ipv6(ipv6).build();
     (0..2).for_each(|backend| site.serve(backend, PORT));
     site
 }
@@ -34,7 +32,7 @@ fn services(site: &Site, flag: &str) -> (String, PathBuf) {
 
 fn until_spares_are_used(site: &Site, expected: bool) {
     until(&format!("uses_spares is {expected} on all members"), || {
-        (0..site.members.len()).all(|member| {
+        site.ids().all(|member| {
             let services = site.ask(member, "/v1/services");
             services["services"]
                 .as_array()
@@ -63,13 +61,13 @@ fn spare_stands_in(forwarder: ForwarderKind, ipv6: bool) {
     let on_spare = connect_to(&site, SPARE);
     until("the UDP flows move", || udp_answers(&early_udp) == [SPARE; FLOWS]);
     let spare = format!("{} (spare)", site.world.backends[1].address(ipv6));
-    let table = site.phalanx(&["services"]);
+    let table = site.run_ok(1, &["services"]);
     assert!(table.contains("tcp (on spares)") && table.contains(&spare), "{table}");
     let ends = [on_spare[0].local_addr().expect("an address"), site.vip(PORT)].map(|end| end.to_string());
-    let explained = site.phalanx(&["explain", &ends[0], &ends[1]]);
+    let explained = site.run_ok(1, &["explain", &ends[0], &ends[1]]);
     assert!(explained.contains(&format!("recorded     {spare}")), "{explained}");
     let warns =
-        || site.ask(0, "/v1/status")["warnings"].to_string().contains("new connections go to its spares");
+        || site.ask(1, "/v1/status")["warnings"].to_string().contains("new connections go to its spares");
     assert!(warns());
 
     std::fs::remove_file(&flag).expect("remove");
@@ -101,24 +99,18 @@ fn applied_spare_takes_over_from_a_drained_backend() {
     let mut site = site(1, ForwarderKind::Rawsock, false);
     site.start("");
     let [regular, spare] = [0, 1].map(|index| site.world.backends[index].v4.to_string());
-    site.phalanx(&[
-        "service",
-        "add",
-        "web",
-        &site.vip(PORT).to_string(),
-        "--method",
-        "l2",
-        "--backend",
-        &regular,
-    ]);
-    site.phalanx(&["backend", "add", "web", &spare, "--spare"]);
-    assert!(site.phalanx(&["export"]).contains("spare = true"));
+    site.run_ok(
+        1,
+        &["service", "add", "web", &site.vip(PORT).to_string(), "--method", "l2", "--backend", &regular],
+    );
+    site.run_ok(1, &["backend", "add", "web", &spare, "--spare"]);
+    assert!(site.run_ok(1, &["export"]).contains("spare = true"));
     connect_to(&site, REGULAR);
 
-    assert!(site.phalanx(&["drain", &regular, "--json"]).contains("new connections go to its spares"));
+    assert!(site.run_ok(1, &["drain", &regular, "--json"]).contains("new connections go to its spares"));
     until_spares_are_used(&site, true);
     connect_to(&site, SPARE);
-    let refusal = site.command(&["drain", &spare]).output().expect("the program");
+    let refusal = site.phalanx(1, &["drain", &spare]);
     assert!(String::from_utf8_lossy(&refusal.stderr).contains("last usable backend"), "{refusal:?}");
 }
 
@@ -127,10 +119,10 @@ fn member_that_reaches_only_the_spare_yields() {
     let mut site = site(2, ForwarderKind::Rawsock, false);
     let [(common, _), (own, flag)] = ["never", "down"].map(|flag| services(&site, flag));
     site.start(&common);
-    site.reload(0, &own);
+    site.reload(1, &own);
     std::fs::write(flag, "").expect("write");
     until("the member is demoted", || {
-        site.ask(0, "/v1/status")["health"].to_string().contains("any regular backend")
+        site.ask(1, "/v1/status")["health"].to_string().contains("any regular backend")
     });
     until("the other member decides", || answers(&site.connect(PORT)) == [Some(REGULAR); FLOWS]);
 }

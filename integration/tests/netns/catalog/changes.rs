@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use phalanx::lab::{Action, LabOptions};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{at, lossless_with_a_third_deviating, site, until};
+use phalanx_integration::{Connection, Site, at, backends, lossless_with_a_third_deviating, site, until};
 
-use super::stored;
-use crate::operator_site::{Connection, MEMBERS, Site, backends};
+use super::{document, with_catalog};
 
 fn random_changes_break_nothing(forwarder: ForwarderKind) {
     lossless_with_a_third_deviating(LabOptions {
@@ -31,20 +30,21 @@ fn random_changes_break_nothing_with_xdp() {
 
 #[test]
 fn removed_backend_drains_and_a_service_with_connections_is_only_removed_by_force() {
-    let site = Site::with_catalog(MEMBERS, ForwarderKind::Rawsock);
-    let mut old = site.connect_often();
+    let site = with_catalog(Site::builder(3));
+    let mut old = site.open_many();
     assert_eq!(backends(&old), [1, 2].into());
-    site.run_ok(2, &["backend", "remove", "web", &site.backend(1)]);
+    site.run_clean(2, &["backend", "remove", "web", &site.backend_address(1)]);
     assert_eq!(site.backends_in_use(), [2].into());
     old.iter_mut().for_each(Connection::assert_works);
 
-    for words in [&["service", "remove", "web"][..], &["backend", "remove", "web", &site.backend(2)]] {
+    for words in [&["service", "remove", "web"][..], &["backend", "remove", "web", &site.backend_address(2)]]
+    {
         let message = site.run_refused(3, words);
         assert!(message.contains("connection") && message.contains("--force"), "{message}");
     }
     old.iter_mut().for_each(Connection::assert_works);
 
-    assert!(site.phalanx(3, &["service", "remove", "web", "--force"]).status.success());
+    site.run_ok(3, &["service", "remove", "web", "--force"]);
     let Connection { client, server, .. } = &mut old[0];
     client.write_all(b"ping").expect("the client writes");
     server.set_read_timeout(Some(Duration::from_millis(500))).expect("a timeout");
@@ -53,24 +53,20 @@ fn removed_backend_drains_and_a_service_with_connections_is_only_removed_by_forc
 
 #[test]
 fn service_moves_from_the_files_to_the_catalog_without_a_broken_connection() {
-    let mut site = Site::stopped(MEMBERS, ForwarderKind::Rawsock);
-    for id in 1..=MEMBERS {
-        site.configure(id, |member, settings| stored(member, settings) + &site.file.services_toml());
-    }
-    site.restart_all();
-    let mut old = site.connect_often();
+    let site = Site::builder(3).state_dirs().start();
+    let mut old = site.open_many();
     let source = |id| site.ask(id, "/v1/services")["services"][0]["source"].clone();
 
     // The applied service lacks a backend, so that half of the connections depend on their records after the move.
-    assert!(site.phalanx(1, &["apply", &site.document(&[2])]).status.success());
+    site.run_ok(1, &["apply", &document(&site, &[2])]);
     assert_eq!(site.backends_in_use(), [1, 2].into(), "the files win");
     assert!(site.ask(2, "/v1/services")["catalog"]["conflicts"][0].is_string());
-    for id in 1..=MEMBERS {
+    for id in site.ids() {
         assert_eq!(source(id), "file");
-        site.configure(id, stored);
-        assert!(site.phalanx(id, &["reload"]).status.success());
+        site.configure(id, "");
+        site.run_ok(id, &["reload"]);
         until("the applied service is in force", || source(id) == "api");
-        old.extend(site.connect_often());
+        old.extend(site.open_many());
         old.iter_mut().for_each(Connection::assert_works);
     }
     assert_eq!(site.backends_in_use(), [2].into());

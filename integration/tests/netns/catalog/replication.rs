@@ -1,29 +1,27 @@
 //! Members that miss a change: stopped, away or partitioned.
 
 use phalanx::lab::fault_injection::{LinkFault, v4_addresses};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::until;
+use phalanx_integration::{Site, until};
 use serde_json::json;
 
-use super::{LAGGING, assert_reports};
-use crate::operator_site::{MEMBERS, Site};
+use super::{LAGGING, assert_reports, document, exported, with_catalog};
 
 #[test]
 fn paused_member_is_named_and_a_returning_one_catches_up_before_it_is_ready() {
-    let mut site = Site::with_catalog(MEMBERS, ForwarderKind::Rawsock);
-    site.member(3).pause().expect("SIGSTOP");
-    assert_reports(&site.phalanx(1, &["apply", &site.document(&[2])]), LAGGING, "member 3");
-    site.member(3).resume().expect("SIGCONT");
-    until("member 3 has the change", || site.exported(3) == site.exported(1));
-    site.until_ready(&[1, 2, 3]);
+    let mut site = with_catalog(Site::builder(3));
+    site.member_mut(3).pause().expect("SIGSTOP");
+    assert_reports(&site.phalanx(1, &["apply", &document(&site, &[2])]), LAGGING, "member 3");
+    site.member_mut(3).resume().expect("SIGCONT");
+    until("member 3 has the change", || exported(&site, 3) == exported(&site, 1));
+    site.converge();
 
-    site.member(3).kill().expect("SIGKILL");
-    site.until_ready(&[1, 2]);
-    assert_reports(&site.phalanx(2, &["apply", &site.document(&[1])]), 0, "member 3 is down");
+    site.kill(3);
+    site.converge();
+    assert_reports(&site.phalanx(2, &["apply", &document(&site, &[1])]), 0, "member 3 is down");
     site.route(&[3]);
-    site.member(3).start().expect("start");
+    site.spawn(3);
     until("member 3 is ready", || site.ask(3, "/healthz")["ready"] == true);
-    assert_eq!(site.exported(3), site.exported(2));
+    assert_eq!(exported(&site, 3), exported(&site, 2));
     assert_eq!(site.backends_in_use(), [1].into());
     let log = site.log(3);
     assert!(log.rfind("service changed") < log.rfind("this member is active"), "{log}");
@@ -31,9 +29,9 @@ fn paused_member_is_named_and_a_returning_one_catches_up_before_it_is_ready() {
 
 #[test]
 fn partition_with_changes_on_both_sides_converges_and_logs_the_overwritten_write() {
-    let mut site = Site::with_catalog(MEMBERS, ForwarderKind::Rawsock);
+    let mut site = with_catalog(Site::builder(3));
     let split = LinkFault::Split(v4_addresses(site.world.members[..2].iter().map(|host| host.v4)));
-    let (mut router, port) = (site.world.router.netlink().expect("netlink"), site.world.members[2].port);
+    let (mut router, port) = (site.world.router.netlink().expect("netlink"), site.host(3).port);
     split.begin(&mut router, port).expect("a partition");
     until("each side has lost the other", || {
         [(1, 2), (3, 1)].iter().all(|(id, count)| {
@@ -42,23 +40,21 @@ fn partition_with_changes_on_both_sides_converges_and_logs_the_overwritten_write
     });
 
     // Each side wins one of the two records.
-    let (first, second) = (site.backend(1), site.backend(2));
+    let (first, second) = (site.backend_address(1), site.backend_address(2));
     for (member, backend, weight) in
         [(1, &first, "10"), (3, &first, "30"), (3, &second, "31"), (2, &second, "20")]
     {
-        assert!(
-            site.phalanx(member, &["backend", "add", "web", backend, "--weight", weight]).status.success()
-        );
+        site.run_ok(member, &["backend", "add", "web", backend, "--weight", weight]);
     }
-    assert_ne!(site.exported(1), site.exported(3));
+    assert_ne!(exported(&site, 1), exported(&site, 3));
 
     split.end(&mut router, port).expect("the end of the partition");
-    site.until_ready(&[1, 2, 3]);
+    site.converge();
     let expected = json!([{ "address": first, "weight": 30 }, { "address": second, "weight": 20 }]);
     until("all members have the later writes", || {
-        (1..=MEMBERS).all(|id| site.exported(id)[0]["backend"] == expected)
+        site.ids().all(|id| exported(&site, id)[0]["backend"] == expected)
     });
-    let logs: String = (1..=MEMBERS).map(|id| site.log(id)).collect();
+    let logs: String = site.ids().map(|id| site.log(id)).collect();
     for backend in [first, second] {
         let is_logged = |line: &str| line.contains("catalog change overwritten") && line.contains(&backend);
         assert!(logs.lines().any(is_logged), "the overwritten write to {backend} is not logged");

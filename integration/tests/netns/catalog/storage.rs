@@ -9,46 +9,44 @@ use std::time::Duration;
 use phalanx::lab::admin_socket::Edit;
 use phalanx::lab::bpffs::enter_private_mount_namespace;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::until;
+use phalanx_integration::{Connection, Site, backends, until};
 use serde_json::{Value, json};
 
-use super::{LAGGING, assert_reports, stored};
-use crate::operator_site::{Connection, MEMBERS, Site, backends};
+use super::{LAGGING, assert_reports, document, exported, with_catalog};
 
 /// The files in a state directory. Each has a second copy.
 const FILES: [&str; 2] = ["catalog", "overrides"];
 
 /// Starts members with the applied service, and drains its first backend.
 fn drained(members: u32) -> Site {
-    let site = Site::with_catalog(members, ForwarderKind::Rawsock);
-    assert!(site.phalanx(1, &["drain", &site.backend(1)]).status.success());
+    let site = with_catalog(Site::builder(members));
+    site.run_ok(1, &["drain", &site.backend_address(1)]);
     site
 }
 
 #[test]
 fn services_and_drains_survive_the_loss_of_all_members() {
-    let mut site = drained(MEMBERS);
-    let before = site.exported(1);
+    let mut site = drained(3);
+    let before = exported(&site, 1);
     site.kill_all();
     // The member that accepted the changes stays down, and member 3 has lost its disk.
     fs::remove_dir_all(site.member(3).state_dir()).expect("remove");
     for id in [2, 3] {
-        site.member(id).start().expect("start");
+        site.spawn(id);
     }
-    site.until_ready(&[2, 3]);
-    until("member 3 has the catalog", || site.exported(3) == before);
+    site.converge();
+    until("member 3 has the catalog", || exported(&site, 3) == before);
     until("only the second backend is in use", || site.backends_in_use() == [2].into());
-    assert!(site.phalanx(3, &["undrain", &site.backend(1)]).status.success());
+    site.run_ok(3, &["undrain", &site.backend_address(1)]);
     assert_eq!(site.backends_in_use(), [1, 2].into());
 }
 
 /// Negative control.
 #[test]
 fn without_a_state_directory_apply_warns_and_a_restart_loses_the_services() {
-    let mut site = Site::stopped(1, ForwarderKind::Rawsock);
-    site.configure(1, |_, settings| settings);
-    site.restart_all();
-    assert_reports(&site.phalanx(1, &["apply", &site.document(&[1])]), 0, "state_dir");
+    let mut site = Site::builder(1).build();
+    site.start("");
+    assert_reports(&site.phalanx(1, &["apply", &document(&site, &[1])]), 0, "state_dir");
     assert_eq!(site.backends_in_use(), [1].into());
     site.restart_all();
     assert_eq!(site.ask(1, "/v1/services")["services"], json!([]));
@@ -56,10 +54,10 @@ fn without_a_state_directory_apply_warns_and_a_restart_loses_the_services() {
 
 #[test]
 fn xdp_member_resumes_its_pinned_tables_with_the_applied_services() {
-    let mut site = Site::with_catalog(1, ForwarderKind::Xdp);
-    let mut old = site.connect_often();
+    let mut site = with_catalog(Site::builder(1).forwarder(ForwarderKind::Xdp).pinned());
+    let mut old = site.open_many();
     assert_eq!(backends(&old), [1, 2].into());
-    site.run_ok(1, &["backend", "remove", "web", &site.backend(1)]);
+    site.run_clean(1, &["backend", "remove", "web", &site.backend_address(1)]);
     site.restart_all();
     assert!(site.log(1).contains("resuming from pinned maps"));
     old.iter_mut().for_each(Connection::assert_works);
@@ -69,8 +67,8 @@ fn xdp_member_resumes_its_pinned_tables_with_the_applied_services() {
 #[test]
 fn kills_during_writes_lose_nothing_that_was_acknowledged() {
     const KILLS: u64 = 12;
-    let mut site = Site::with_catalog(1, ForwarderKind::Rawsock);
-    let (socket, backend) = (site.member(1).socket(), site.backend(1));
+    let mut site = with_catalog(Site::builder(1));
+    let (socket, backend) = (site.member(1).socket(), site.backend_address(1));
     // Each write raises the weight by one.
     let write = |weight: u64| Edit::put_backend("web", &backend, format!("weight = {weight}")).send(&socket);
     let mut weight = 101;
@@ -84,7 +82,7 @@ fn kills_during_writes_lose_nothing_that_was_acknowledged() {
             writer.join().expect("the writer").expect("a failed write")
         });
         site.restart_all();
-        let found = site.exported(1)[0]["backend"][0]["weight"].as_u64().expect("a weight");
+        let found = exported(&site, 1)[0]["backend"][0]["weight"].as_u64().expect("a weight");
         assert!((interrupted - 1..=interrupted).contains(&found), "{found} after write {interrupted} failed");
         weight = interrupted + 1;
     }
@@ -94,7 +92,7 @@ fn kills_during_writes_lose_nothing_that_was_acknowledged() {
 #[test]
 fn damaged_file_is_replaced_by_its_copy() {
     let mut site = drained(1);
-    let (before, state_dir) = (site.exported(1), site.member(1).state_dir());
+    let (before, state_dir) = (exported(&site, 1), site.member(1).state_dir());
     type Damage = fn(&mut Vec<u8>);
     let damages: [(&str, Damage); 4] = [
         ("", |bytes| bytes.truncate(bytes.len() / 2)),
@@ -115,7 +113,7 @@ fn damaged_file_is_replaced_by_its_copy() {
             fs::write(&path, bytes).expect("write");
         }
         site.restart_all();
-        assert_eq!(site.exported(1), before);
+        assert_eq!(exported(&site, 1), before);
         assert_eq!(site.backends_in_use(), [2].into());
         for name in FILES {
             fs::remove_file(state_dir.join(format!("{name}{suffix}.damaged")))
@@ -128,12 +126,12 @@ fn damaged_file_is_replaced_by_its_copy() {
 #[test]
 fn member_whose_files_are_all_damaged_refills_them_from_its_peer() {
     let mut site = drained(2);
-    let (before, state_dir) = (site.exported(1), site.member(2).state_dir());
-    site.member(2).kill().expect("SIGKILL");
+    let (before, state_dir) = (exported(&site, 1), site.member(2).state_dir());
+    site.kill(2);
     let files = FILES.iter().flat_map(|name| [state_dir.join(name), state_dir.join(format!("{name}.copy"))]);
     files.clone().for_each(|path| fs::write(path, "not a state file").expect("write"));
-    site.member(2).start().expect("start");
-    site.until_ready(&[1, 2]);
+    site.spawn(2);
+    site.converge();
     until("the files are refilled", || {
         site.ask(2, "/v1/services")["catalog"]["lagging"] == json!([])
             && site.ask(2, "/v1/services")["services"][0]["backends"][0]["overridden"] != Value::Null
@@ -141,29 +139,28 @@ fn member_whose_files_are_all_damaged_refills_them_from_its_peer() {
     });
 
     site.kill_all();
-    site.member(2).start().expect("start");
-    site.until_ready(&[2]);
-    assert_eq!(site.exported(2), before);
+    site.spawn(2);
+    site.converge();
+    assert_eq!(exported(&site, 2), before);
     assert_eq!(site.backends_in_use(), [2].into());
 }
 
 #[test]
 fn full_disk_is_reported_and_keeps_what_was_stored() {
-    let mut site = Site::stopped(1, ForwarderKind::Rawsock);
+    let mut site = Site::builder(1).state_dirs().build();
     let state_dir = site.member(1).state_dir();
     let _disk = SmallDisk::mount(&state_dir);
-    site.configure(1, stored);
-    site.restart_all();
-    site.run_ok(1, &["apply", &site.document(&[1])]);
+    site.start("");
+    site.run_clean(1, &["apply", &document(&site, &[1])]);
     let filler = state_dir.join("filler");
     fs::write(&filler, vec![1; SmallDisk::BYTES]).expect_err("the disk is full");
 
-    assert_reports(&site.phalanx(1, &["apply", &site.document(&[2])]), LAGGING, "member 1");
+    assert_reports(&site.phalanx(1, &["apply", &document(&site, &[2])]), LAGGING, "member 1");
     assert_eq!(site.backends_in_use(), [2].into(), "the change is in force");
     site.restart_all();
     assert_eq!(site.backends_in_use(), [1].into(), "the member starts with what it had stored");
 
-    assert_reports(&site.phalanx(1, &["apply", &site.document(&[2])]), LAGGING, "member 1");
+    assert_reports(&site.phalanx(1, &["apply", &document(&site, &[2])]), LAGGING, "member 1");
     fs::remove_file(filler).expect("remove");
     until("the member has stored the change", || {
         site.ask(1, "/v1/services")["catalog"]["lagging"] == json!([])

@@ -12,11 +12,9 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{program, site, until};
+use phalanx_integration::{program, site, stdout_of, until};
 use phalanx_testkit::conformance::frames::frame;
 use socket2::{Domain, Protocol, Socket, Type};
-
-use crate::tools::cluster_fixture::output;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A flood ends after this time or after [`FLOOD_PACKETS`] packets.
@@ -145,9 +143,7 @@ fn connections_survive_a_reported_syn_flood(forwarder: ForwarderKind) {
     let file = |id: u32, extension: &str| directory.path().join(format!("member{id}.{extension}"));
     let phalanx = |id: u32, words: &[&str]| {
         let netns = &lab.world().members[id as usize - 1].netns;
-        let output = output(netns, Command::new(program()).args(words));
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).expect("text")
+        stdout_of(netns, Command::new(program()).args(words))
     };
     let total = |name: &str| -> f64 {
         let of = |member: &phalanx::lab::network::Host| {

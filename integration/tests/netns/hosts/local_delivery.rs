@@ -5,20 +5,15 @@ use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd as _;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use phalanx::lab::member::{BackendLine, ClusterFile, Member, write_key};
-use phalanx::lab::metrics;
-use phalanx::lab::network::{Host, INTERFACE, World, WorldOptions};
+use phalanx::lab::network::{Host, INTERFACE};
 use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
-use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
-use phalanx_integration::{PrintLogsOnPanic, program, until};
-use phalanx_netlink::{Address, NextHop, Route};
-use serde_json::Value;
+use phalanx_integration::{KillOnDrop, Site, backend_line, program, stdout_of, until};
+use phalanx_netlink::Address;
 use socket2::{MaybeUninitSlice, MsgHdr, MsgHdrMut, SockAddr, Socket};
-use tempfile::TempDir;
 
 /// The chance that this many clients miss one of two servers is below one in 500 million.
 const CLIENTS: usize = 30;
@@ -28,119 +23,68 @@ const REPLY_BYTES: usize = 3000;
 /// The addresses that have opened a TCP connection to a server. Only health checks do.
 type Checkers = Arc<Mutex<BTreeSet<IpAddr>>>;
 
-/// Three hosts for members. The first two also run a server, and their members are started.
-struct Site {
-    members: Vec<Member>,
+/// The servers on the first two of three members' hosts.
+struct Servers {
     checkers: Vec<Checkers>,
-    decapsulators: Vec<Child>,
-    world: World,
-    _logs: PrintLogsOnPanic,
-    directory: TempDir,
+    _decapsulators: Vec<KillOnDrop>,
 }
 
-impl Site {
-    /// `rp_filter` has the values for `all` and `default`.
-    fn start(forwarder: ForwarderKind, method: &str, ipv6: bool, rp_filter: [&str; 2]) -> Self {
-        let world =
-            World::build(WorldOptions { ipv6, xdp: forwarder == Xdp, ..hosts(3, 0) }).expect("a site");
-        let servers = &world.members[..2];
-        let backend = |host: &Host| BackendLine {
-            number: host.number,
-            address: host.address(ipv6),
-            weight: 100,
-            drain: false,
-            site: None,
-        };
-        let file = ClusterFile {
-            seeds: servers.iter().map(|host| host.v4).collect(),
-            backends: servers.iter().map(backend).collect(),
-            method: method.to_owned(),
-            protocol: "udp",
-            service_lines: "[service.health]\nkind = \"tcp\"\nport = 80\ninterval = \"300ms\"".to_owned(),
-            forwarder,
-            forwarder_lines: "max_flows = 4096\nmax_half_open = 1024\npin_dir = \"\"".to_owned(),
-            ..cluster_file(&world)
-        };
-        let directory = directory();
-        let key = directory.path().join("cluster.key");
-        write_key(&key).expect("a key");
-        let member = |host: &Host| {
-            let member = Member::new(host.number, host.netns.clone(), &program(), directory.path());
-            member.configure(&file.to_toml(host.number, host.v4, 100, &key)).expect("write");
-            member
-        };
-        let decapsulator =
-            |host: &Host| host.netns.spawn(Command::new(program()).arg("decap")).expect("decap");
-        let mut site = Self {
-            members: world.members.iter().map(member).collect(),
-            checkers: servers.iter().map(|host| serve(host, world.target(), rp_filter)).collect(),
-            decapsulators: servers.iter().filter(|_| method != "l2").map(decapsulator).collect(),
-            world,
-            _logs: PrintLogsOnPanic(directory.path().to_owned()),
-            directory,
-        };
-        site.members[..2].iter_mut().for_each(|member| member.start().expect("start"));
-        for host in &site.world.members[..2] {
-            until("the member is safe to lose", || {
-                metrics::ask::<Value>(&host.netns, "/healthz")
-                    .is_some_and(|health| health["safe_to_lose"] == true)
-            });
-        }
-        site.route_to(0);
-        site
-    }
-
-    /// Makes the router send the VIP's traffic to one host.
-    fn route_to(&self, member: usize) {
-        let (vip, mut netlink) = (self.world.service(), self.world.router.netlink().expect("netlink"));
-        let hop = NextHop::via(0, self.world.members[member].address(vip.is_ipv6()));
-        netlink.replace_route(&Route::new(vip, host_prefix(vip), vec![hop])).expect("a route");
-    }
-
-    /// Sends a request from each of many new clients, and returns the servers that replied. `None` is no reply.
-    fn replies(&self) -> BTreeSet<Option<u8>> {
-        let target = self.world.target();
-        let client = |_| {
-            let socket = UdpSocket::bind(any(target, 0)).expect("bind");
-            socket.connect(target).and_then(|()| socket.send(b"request")).expect("send");
-            socket
-        };
-        let clients: Vec<UdpSocket> =
-            self.world.client.enter(|| (0..CLIENTS).map(client).collect()).expect("enter");
-        let mut timeout = Duration::from_secs(1);
-        let reply = |socket: &UdpSocket| {
-            let mut buffer = [0; REPLY_BYTES];
-            socket.set_read_timeout(Some(timeout)).expect("a timeout");
-            let server =
-                socket.recv(&mut buffer).ok().filter(|length| *length == REPLY_BYTES).map(|_| buffer[0]);
-            if server.is_none() {
-                timeout = Duration::from_millis(1);
-            }
-            server
-        };
-        clients.iter().map(reply).collect()
-    }
-
-    fn until_both_servers_reply(&self) {
-        until("every client gets a reply, from both servers", || self.replies() == [Some(1), Some(2)].into());
-    }
-
-    /// Waits for a new health check of `server` by `member` to connect.
-    fn until_checked(&self, server: usize, member: usize) {
-        let address = self.world.members[member].address(self.world.options.ipv6);
-        let checkers = || self.checkers[server].lock().expect("the checkers");
-        checkers().remove(&address);
-        until(&format!("{address} reaches server {}", server + 1), || checkers().contains(&address));
-    }
+/// Starts the servers and the members on their hosts. `rp_filter` has the values for `all` and `default`.
+fn start(forwarder: ForwarderKind, method: &str, ipv6: bool, rp_filter: [&str; 2]) -> (Site, Servers) {
+    let mut site = Site::builder(3).backends(0).forwarder(forwarder).ipv6(ipv6).build();
+    let hosts = &site.world.members[..2];
+    site.file.seeds.truncate(2);
+    site.file.backends = hosts.iter().map(|host| backend_line(host, ipv6)).collect();
+    site.file.method = method.to_owned();
+    site.file.protocol = "udp";
+    site.file.service_lines = "[service.health]\nkind = \"tcp\"\nport = 80\ninterval = \"300ms\"".to_owned();
+    site.file.forwarder_lines = "max_flows = 4096\nmax_half_open = 1024".to_owned();
+    let decapsulator =
+        |host: &Host| KillOnDrop(host.netns.spawn(Command::new(program()).arg("decap")).expect("decap"));
+    let servers = Servers {
+        checkers: hosts.iter().map(|host| serve(host, site.world.target(), rp_filter)).collect(),
+        _decapsulators: hosts.iter().filter(|_| method != "l2").map(decapsulator).collect(),
+    };
+    site.ids().for_each(|id| site.configure(id, &site.web()));
+    (1..=2).for_each(|id| site.spawn(id));
+    site.until_settled();
+    site.route(&[1]);
+    (site, servers)
 }
 
-impl Drop for Site {
-    fn drop(&mut self) {
-        for child in &mut self.decapsulators {
-            let _ = child.kill();
-            let _ = child.wait();
+/// Sends a request from each of many new clients, and returns the servers that replied. `None` is no reply.
+fn replies(site: &Site) -> BTreeSet<Option<u8>> {
+    let target = site.world.target();
+    let client = |_| {
+        let socket = UdpSocket::bind(any(target, 0)).expect("bind");
+        socket.connect(target).and_then(|()| socket.send(b"request")).expect("send");
+        socket
+    };
+    let clients: Vec<UdpSocket> =
+        site.world.client.enter(|| (0..CLIENTS).map(client).collect()).expect("enter");
+    let mut timeout = Duration::from_secs(1);
+    let reply = |socket: &UdpSocket| {
+        let mut buffer = [0; REPLY_BYTES];
+        socket.set_read_timeout(Some(timeout)).expect("a timeout");
+        let server = socket.recv(&mut buffer).ok().filter(|length| *length == REPLY_BYTES).map(|_| buffer[0]);
+        if server.is_none() {
+            timeout = Duration::from_millis(1);
         }
-    }
+        server
+    };
+    clients.iter().map(reply).collect()
+}
+
+fn until_both_servers_reply(site: &Site) {
+    until("every client gets a reply, from both servers", || replies(site) == [Some(1), Some(2)].into());
+}
+
+/// Waits for a new health check of the server on host `server` by `member` to connect.
+fn until_checked(site: &Site, servers: &Servers, server: usize, member: u32) {
+    let address = site.host(member).address(site.world.options.ipv6);
+    let checkers = || servers.checkers[server - 1].lock().expect("the checkers");
+    checkers().remove(&address);
+    until(&format!("{address} reaches server {server}"), || checkers().contains(&address));
 }
 
 const fn host_prefix(address: IpAddr) -> u8 {
@@ -211,27 +155,27 @@ fn reply_by_receiving_interface(socket: &Socket, ipv4: bool, number: u8) {
 }
 
 fn both_servers_work(forwarder: ForwarderKind, method: &str, ipv6: bool, rp_filter: [&str; 2]) {
-    let site = Site::start(forwarder, method, ipv6, rp_filter);
-    for (server, member) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        site.until_checked(server, member);
+    let (site, servers) = start(forwarder, method, ipv6, rp_filter);
+    for (server, member) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+        until_checked(&site, &servers, server, member);
     }
-    site.until_both_servers_reply();
+    until_both_servers_reply(&site);
 
     // udev makes the filter of a new interface strict or loose.
-    let host = &site.world.members[0];
+    let host = site.host(1);
     let devices = if method == "l2" { &["phx-in"][..] } else { &["phx-in", "phx-decap"] };
     for value in ["1", "2"] {
         for device in devices {
             host.netns.sysctl(&[(&format!("net/ipv4/conf/{device}/rp_filter"), value)]).expect("sysctl");
         }
-        site.until_checked(0, 0);
-        site.until_both_servers_reply();
+        until_checked(&site, &servers, 1, 1);
+        until_both_servers_reply(&site);
     }
 
     // Negative control: a host without the VIP serves nobody.
     let vip = vip_on_loopback(host, site.world.service());
     host.netns.netlink().expect("netlink").delete_address(&vip).expect("no VIP");
-    assert!(!site.replies().contains(&Some(1)));
+    assert!(!replies(&site).contains(&Some(1)));
 }
 
 #[test]
@@ -265,32 +209,26 @@ fn xdp_ipip_with_strict_default_filter() {
 }
 
 fn new_member_reaches_a_host_that_has_left(forwarder: ForwarderKind, ipv6: bool) {
-    let mut site = Site::start(forwarder, "l2", ipv6, ["0", "0"]);
-    site.until_both_servers_reply();
-    site.members[0].leave().expect("leave");
-    until("member 1 has left", || {
-        assert_eq!(site.members[0].poll_exit().expect("a process"), None);
-        !site.members[0].has_process()
-    });
-    site.members[2].start().expect("start");
-    site.until_checked(0, 2);
-    site.until_checked(0, 1);
+    let (mut site, servers) = start(forwarder, "l2", ipv6, ["0", "0"]);
+    until_both_servers_reply(&site);
+    site.member_mut(1).leave().expect("leave");
+    until("member 1 has left", || site.has_left(1));
+    site.spawn(3);
+    until_checked(&site, &servers, 1, 3);
+    until_checked(&site, &servers, 1, 2);
     // Negative control: what the router still sends to the host is dropped.
-    assert_eq!(site.replies(), [None].into());
-    site.route_to(2);
-    site.until_both_servers_reply();
+    assert_eq!(replies(&site), [None].into());
+    site.route(&[3]);
+    until_both_servers_reply(&site);
 
     // `detach` removes the filter, and the second MAC address of a member with XDP.
-    let host = &site.world.members[0];
-    let config = site.directory.path().join("member1.toml");
-    let mut detach =
-        host.netns.spawn(Command::new(program()).arg("detach").arg("--config").arg(config)).expect("detach");
-    assert!(detach.wait().expect("an exit status").success());
+    let host = site.host(1);
+    stdout_of(&host.netns, Command::new(program()).args(["detach", "--config"]).arg(site.config_path(1)));
     let mut netlink = host.netns.netlink().expect("netlink");
     let index = netlink.link(INTERFACE).expect("an interface").index;
     assert_eq!(netlink.filters(index).unwrap_or_default(), []);
-    site.route_to(0);
-    until("the router reaches the server", || site.replies() == [Some(1)].into());
+    site.route(&[1]);
+    until("the router reaches the server", || replies(&site) == [Some(1)].into());
 }
 
 #[test]

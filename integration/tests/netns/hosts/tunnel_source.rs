@@ -2,12 +2,12 @@
 
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{PrintLogsOnPanic, configuration, poll_until, program};
+use phalanx_integration::{PrintLogsOnPanic, configuration, output, poll_until, program, text};
 use phalanx_netlink::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -52,10 +52,8 @@ fn source_follows_the_route(forwarder: ForwarderKind, method: Method, backend_is
         log().matches("this member is active").count() == 2
     });
     let check = |lab: &Lab| {
-        let mut command = Command::new(program());
-        command.arg("check").arg(directory.path().join("member1.toml")).stdout(Stdio::piped());
-        let child = lab.world().members[0].netns.spawn(&mut command).expect("start phalanx check");
-        String::from_utf8_lossy(&child.wait_with_output().expect("wait").stdout).into_owned()
+        let file = directory.path().join("member1.toml");
+        text(&output(&lab.world().members[0].netns, Command::new(program()).arg("check").arg(file)).stdout)
     };
     let await_source = |lab: &mut Lab, expected: IpAddr| {
         // The member follows a change within milliseconds, but a first upload may overtake it.

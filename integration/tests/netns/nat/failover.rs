@@ -8,11 +8,11 @@ use std::thread;
 use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{program, until};
+use phalanx_integration::{program, stdout_of, until};
 
 use super::echo::Connection;
 use super::network::{FAMILIES, Family, ip};
-use super::{MEMBERS, Site, other, web, web_backends, web_services};
+use super::{MEMBERS, NatSite, other, web, web_backends, web_services};
 
 /// The connections to each backend of each family. Both members own some.
 const CONNECTIONS: usize = 6;
@@ -28,7 +28,7 @@ fn xdp_connections_survive_the_gateway_and_their_backend() {
 }
 
 fn connections_survive(forwarder: ForwarderKind) {
-    let mut site = Site::new(forwarder);
+    let mut site = NatSite::new(forwarder);
     site.start("", &web_services(0..3));
     let mut connections = Vec::new();
     for family in FAMILIES {
@@ -53,12 +53,12 @@ fn connections_survive(forwarder: ForwarderKind) {
     }
 
     for family in FAMILIES {
-        site.until_safe();
+        site.until_settled();
         let holder = site.split_directions(family);
         // The previous holder may have announced last, before it learned of the election. The holder repeats its own.
         until("the backend uses the elected member", || site.network.gateway_member(family) == Some(holder));
         FAMILIES.into_iter().for_each(|family| site.network.route_vip(family, other(holder)));
-        site.member(holder).kill().unwrap();
+        site.kill(holder);
         until("the gateways move", || {
             assert_alive("the gateway's member is killed");
             FAMILIES.iter().all(|family| site.network.gateway_member(*family) == Some(other(holder)))
@@ -66,24 +66,20 @@ fn connections_survive(forwarder: ForwarderKind) {
         assert_alive("the gateway has moved");
 
         // The new process can learn of the removed backend only from its peer.
-        let file = site.directory.path().join(format!("member{holder}.toml"));
-        let mut detach = Command::new(program());
-        detach.args(["detach", "--config"]).arg(file);
-        let detached = site.network.members[holder as usize - 1].enter(|| detach.output()).unwrap().unwrap();
-        assert!(detached.status.success(), "{detached:?}");
-        site.member(holder).start().unwrap();
+        let host = &site.network.members[holder as usize - 1];
+        stdout_of(host, Command::new(program()).args(["detach", "--config"]).arg(site.config_path(holder)));
+        site.spawn(holder);
         until("the gateway returns", || site.network.gateway_member(family) == Some(holder));
         assert_alive("the gateway's member has joined again");
     }
 
-    site.until_safe();
+    site.until_settled();
     let holder = site.split_directions(Family::V4);
     site.network.route_vip(Family::V6, other(holder));
-    site.member(holder).leave().unwrap();
+    site.member_mut(holder).leave().unwrap();
     until("the member has left", || {
         assert_alive("the gateway's member leaves");
-        assert_eq!(site.member(holder).poll_exit().unwrap(), None);
-        !site.member(holder).has_process()
+        site.has_left(holder)
     });
     assert_alive("the gateway's member has left");
 

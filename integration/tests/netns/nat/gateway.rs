@@ -5,7 +5,7 @@ use phalanx_integration::until;
 
 use super::echo::Connection;
 use super::network::{FAMILIES, ip};
-use super::{Site, other, web, web_backends, web_services};
+use super::{NatSite, other, web, web_backends, web_services};
 
 #[test]
 fn rawsock_gateway_follows_its_vip_on_a_lan() {
@@ -23,7 +23,7 @@ fn gateway_of_a_routed_vip_needs_the_uplink() {
 }
 
 fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp: bool) {
-    let mut site = Site::new(forwarder);
+    let mut site = NatSite::new(forwarder);
     site.cluster_subnet = 2;
     for member in &site.network.members {
         // By default the kernel takes up to 53 s to find that a neighbour has gone.
@@ -52,11 +52,9 @@ fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp:
             });
             connection.assert_echoes(100, "the gateway has moved");
             Connection::open(&network.client, web(family)).assert_echoes(100, "the gateway has moved");
-            until("the last gateway is not safe to lose", || {
-                site.ask(other(holder), "/healthz")["safe_to_lose"] == false
-            });
+            until("the last gateway is not safe to lose", || site.is_indispensable(other(holder)));
             port(repair);
-            site.until_safe();
+            site.until_settled();
             until("the gateway returns", || site.elected(1, family) == Some(holder));
         }
     }

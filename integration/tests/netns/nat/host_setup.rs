@@ -8,14 +8,14 @@ use phalanx_integration::until;
 
 use super::echo::Connection;
 use super::network::{FAMILIES, Family, ip};
-use super::{MEMBERS, Site, service, web, web_services};
+use super::{MEMBERS, NatSite, service, web, web_services};
 
 const ON: &str = "answer_arp = true\nroute_table = 100";
 
 #[test]
 fn nothing_is_advertised_until_a_reload_switches_it_on() {
     let (mut site, services, off) =
-        (Site::new(ForwarderKind::Rawsock), web_services(0..3), format!("{ON}\nadvertise = false"));
+        (NatSite::new(ForwarderKind::Rawsock), web_services(0..3), format!("{ON}\nadvertise = false"));
     site.start(&off, &services);
     site.until_healthy(6);
     let exported = |id: u32| {
@@ -48,7 +48,7 @@ fn nothing_is_advertised_until_a_reload_switches_it_on() {
     until("the VIPs are exported, and no gateway", || {
         exported(1) == FAMILIES.map(|family| family.vip().to_string())
     });
-    assert_eq!(site.ask(1, "/healthz")["safe_to_lose"], false);
+    assert!(site.is_indispensable(1));
 
     site.reload(1, &off, &services);
     until("the VIPs are withdrawn", || exported(1).is_empty());
@@ -57,7 +57,7 @@ fn nothing_is_advertised_until_a_reload_switches_it_on() {
 
 #[test]
 fn operator_is_told_what_nat_lacks() {
-    let mut site = Site::new(ForwarderKind::Rawsock);
+    let mut site = NatSite::new(ForwarderKind::Rawsock);
     site.start("", "");
     let family = Family::V4;
     let host = &site.network.members[0];
@@ -69,7 +69,7 @@ fn operator_is_told_what_nat_lacks() {
     until("the member warns", || warns(forwarding) && warns(own));
 
     until("the member holds the gateway", || site.elected(1, family) == Some(1));
-    let refused = site.command(1, &["leave"]);
+    let refused = site.phalanx(1, &["leave"]);
     let message = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && message.contains("can advertise gateway 10.0.2.1"), "{refused:?}");
 

@@ -11,7 +11,7 @@ use phalanx_integration::{SOON, until};
 use super::echo::{Connection, Server, pattern};
 use super::network::{FAMILIES, Family, ip};
 use super::translation::{receive, udp_socket};
-use super::{MEMBERS, Site, other, service, web, web_backends, web_services};
+use super::{MEMBERS, NatSite, other, service, web, web_backends, web_services};
 
 /// Enough for hundreds of full segments.
 const BULK: usize = 300_000;
@@ -45,20 +45,20 @@ with_each_forwarder!(
 );
 
 /// Starts a site whose members answer ARP and NDP for the VIPs.
-fn on_a_lan(forwarder: ForwarderKind) -> Site {
-    let mut site = Site::new(forwarder);
+fn on_a_lan(forwarder: ForwarderKind) -> NatSite {
+    let mut site = NatSite::new(forwarder);
     site.start("answer_arp = true", &web_services(0..3));
     until("the members share the VIPs with their hosts", || MEMBERS.iter().all(|id| rules(&site, *id) == 4));
     site
 }
 
 /// The number of a member's blackhole rules.
-fn rules(site: &Site, id: u32) -> usize {
+fn rules(site: &NatSite, id: u32) -> usize {
     let list = |flag| ip(&site.network.members[id as usize - 1], &format!("{flag} rule show priority 1081"));
     ["-4", "-6"].map(list).concat().lines().count()
 }
 
-fn nft(site: &Site, chain: &str, rule: &str) {
+fn nft(site: &NatSite, chain: &str, rule: &str) {
     let script = format!(
         "add table inet t; add chain inet t c {{ type {chain} priority 100; }}; add rule inet t c {rule}"
     );
@@ -69,7 +69,7 @@ fn nft(site: &Site, chain: &str, rule: &str) {
 }
 
 /// Returns the address from which a backend's own connection reaches the client's host.
-fn outside_address(site: &Site, family: Family) -> IpAddr {
+fn outside_address(site: &NatSite, family: Family) -> IpAddr {
     let server = udp_socket(&site.network.client, family.client(), 0);
     let backend = udp_socket(&site.network.near, family.near(), 0);
     backend.send_to(b"request", server.local_addr().unwrap()).unwrap();
@@ -111,7 +111,7 @@ fn members_are_clients(forwarder: ForwarderKind) {
     FAMILIES.into_iter().for_each(|family| _ = site.holder(family));
     site.network.members.iter().for_each(|host| connect(host));
 
-    site.member(2).kill().unwrap();
+    site.kill(2);
     let host = &site.network.members[0];
     until("the last member routes the VIPs to itself", || {
         FAMILIES.iter().all(|family| ip(host, &format!("route get {}", family.vip())).contains("phx-vip"))
@@ -139,7 +139,7 @@ fn backends_go_out_with_the_vip(forwarder: ForwarderKind) {
 }
 
 fn direct_clients_reach_the_backends_own_ports(forwarder: ForwarderKind) {
-    let mut site = Site::new(forwarder);
+    let mut site = NatSite::new(forwarder);
     // Two services of one VIP, of which only the first lists the client's subnet.
     let services = FAMILIES.map(|family| {
         let [listed, unlisted, _] = web_backends(family);
@@ -190,9 +190,9 @@ fn programs_keep_the_other_ports_of_a_vip(forwarder: ForwarderKind) {
     until("a deleted rule is restored", || rules(&site, 1) == 4);
     site.reload(1, "answer_arp = true", "");
     until("the rules go with the services", || rules(&site, 1) == 0);
-    site.member(2).kill().unwrap();
+    site.kill(2);
     assert_eq!(rules(&site, 2), 4);
     site.configure(2, "", "");
-    site.member(2).start().unwrap();
+    site.spawn(2);
     until("a new daemon removes the rules of a killed one", || rules(&site, 2) == 0);
 }

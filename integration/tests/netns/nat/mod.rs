@@ -10,54 +10,59 @@ mod network;
 mod translation;
 
 use std::net::{IpAddr, SocketAddr};
-use std::process::{Command, Output};
+use std::ops::{Deref, DerefMut};
 
-use phalanx::lab::bpffs::Pins;
-use phalanx::lab::member::{HASH_SEED, Member, write_key};
+use phalanx::lab::member::HASH_SEED;
 use phalanx::lab::metrics;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::manual_cluster::directory;
-use phalanx_integration::{PrintLogsOnPanic, program, until};
-use serde_json::Value;
-use tempfile::TempDir;
+use phalanx_integration::{Daemons, SiteDirectory, program, until};
 
 use self::echo::Server;
 use self::network::{FAMILIES, Family, Network};
 
 /// Two members and the servers of [`web_backends`].
-struct Site {
-    members: Vec<Member>,
+struct NatSite {
+    daemons: Daemons,
     forwarder: ForwarderKind,
     /// The subnet on which the members talk to each other.
     cluster_subnet: u8,
     _servers: Vec<Server>,
     network: Network,
-    pins: Pins,
-    _logs: PrintLogsOnPanic,
-    directory: TempDir,
+}
+
+impl Deref for NatSite {
+    type Target = Daemons;
+
+    fn deref(&self) -> &Daemons {
+        &self.daemons
+    }
+}
+
+impl DerefMut for NatSite {
+    fn deref_mut(&mut self) -> &mut Daemons {
+        &mut self.daemons
+    }
 }
 
 /// The IDs of the members.
 const MEMBERS: [u32; 2] = [1, 2];
 
-impl Site {
+impl NatSite {
     /// Builds the site, without starting the members.
     fn new(forwarder: ForwarderKind) -> Self {
-        let (network, directory) = (Network::build(MEMBERS.len() as u32, forwarder), directory());
-        write_key(&directory.path().join("cluster.key")).unwrap();
+        let network = Network::build(MEMBERS.len() as u32, forwarder);
         let hosts = [&network.near, &network.near, &network.far];
         let backends = FAMILIES.into_iter().flat_map(|family| hosts.into_iter().zip(web_backends(family)));
-        let member =
-            |(id, netns)| Member::new(id, std::sync::Arc::clone(netns), &program(), directory.path());
         Self {
-            members: MEMBERS.into_iter().zip(&network.members).map(member).collect(),
+            daemons: Daemons::new(
+                network.members.clone(),
+                &program(),
+                SiteDirectory::temporary().with_pins(),
+            ),
             forwarder,
             cluster_subnet: 1,
             _servers: backends.map(|(netns, address)| Server::start(netns, address)).collect(),
-            pins: Pins::mount(directory.path()).unwrap(),
-            _logs: PrintLogsOnPanic(directory.path().to_owned()),
             network,
-            directory,
         }
     }
 
@@ -70,50 +75,30 @@ impl Site {
              [forwarder]\nkind = \"{}\"\ninterfaces = [\"eth0\", \"eth1\"]\nmax_flows = 4096\npin_dir = \"{}\"\n\
              [admin]\nlisten = \"{}\"\n{services}",
             self.forwarder.as_str(),
-            self.pins.of(id).display(),
+            self.directory.pin_dir(id).display(),
             metrics::ADMIN,
         );
-        let member = &self.members[id as usize - 1];
+        let member = self.member(id);
         member.configure(&member.with_state_dir(&member.with_socket(&text))).unwrap();
     }
 
     fn start(&mut self, member_lines: &str, services: &str) {
         for id in MEMBERS {
             self.configure(id, member_lines, services);
-            self.member(id).start().unwrap();
+            self.spawn(id);
         }
-        self.until_safe();
+        self.until_settled();
     }
 
     fn reload(&self, id: u32, member_lines: &str, services: &str) {
         self.configure(id, member_lines, services);
-        self.succeed(id, &["reload"]);
+        self.run_ok(id, &["reload"]);
     }
 
-    fn member(&mut self, id: u32) -> &mut Member {
-        &mut self.members[id as usize - 1]
-    }
-
-    /// Runs a command against member `id`.
-    fn command(&self, id: u32, arguments: &[&str]) -> Output {
-        let socket = self.members[id as usize - 1].socket();
-        Command::new(program()).args(arguments).arg("--socket").arg(socket).output().unwrap()
-    }
-
-    fn succeed(&self, id: u32, arguments: &[&str]) {
-        let output = self.command(id, arguments);
-        assert!(output.status.success(), "{arguments:?}: {output:?}");
-    }
-
-    /// Returns a member's response, or null.
-    fn ask(&self, id: u32, path: &str) -> Value {
-        metrics::ask(&self.network.members[id as usize - 1], path).unwrap_or_default()
-    }
-
-    fn until_safe(&self) {
-        until("both members are safe to lose", || {
-            MEMBERS.iter().all(|id| self.ask(*id, "/healthz")["safe_to_lose"] == true)
-        });
+    /// Returns true if a member is ready, but not safe to lose.
+    fn is_indispensable(&self, id: u32) -> bool {
+        let health = self.ask(id, "/healthz");
+        health["ready"] == true && health["safe_to_lose"] == false
     }
 
     /// Returns the member that answers for the gateway, according to member `id`.
@@ -155,8 +140,7 @@ impl Site {
     fn until_healthy(&self, count: usize) {
         until("the backends pass their checks", || {
             MEMBERS.iter().all(|id| {
-                let (_, text) =
-                    metrics::get(&self.network.members[*id as usize - 1], "/metrics").unwrap_or_default();
+                let (_, text) = self.get(*id, "/metrics").unwrap_or_default();
                 let passed = metrics::samples(&text)
                     .filter(|(name, _)| name.starts_with("phalanx_health_checks") && name.contains("good"));
                 passed.filter(|(_, value)| *value > 0.0).count() == count

@@ -10,7 +10,7 @@ use phalanx_integration::until;
 
 use super::echo::{Connection, Server, pattern};
 use super::network::{FAMILIES, Family, Network, ip};
-use super::{Site, service, web, web_backends, web_services};
+use super::{NatSite, service, web, web_backends, web_services};
 
 /// Enough for hundreds of full segments.
 const BULK: usize = 300_000;
@@ -31,7 +31,7 @@ fn xdp_translates_an_applied_service() {
 }
 
 fn translates_an_applied_service(forwarder: ForwarderKind) {
-    let mut site = Site::new(forwarder);
+    let mut site = NatSite::new(forwarder);
     // The members answer for no address until a service brings a gateway.
     site.start("", "");
     let udp = |family: Family| {
@@ -41,9 +41,9 @@ fn translates_an_applied_service(forwarder: ForwarderKind) {
     };
     let file = site.directory.path().join("services.toml");
     std::fs::write(&file, web_services(0..3) + &FAMILIES.map(udp).concat()).unwrap();
-    site.succeed(1, &["apply", file.to_str().unwrap()]);
+    site.run_ok(1, &["apply", file.to_str().unwrap()]);
     site.until_healthy(6);
-    site.until_safe();
+    site.until_settled();
     for family in FAMILIES {
         let (holder, network) = (site.split_directions(family), &site.network);
         for backend in web_backends(family) {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use phalanx::lab::privilege::raise_file_limit;
+use phalanx_integration::Site;
 
-use super::{Flows, UDP, Variant, backends_of};
-use crate::service_site::Site;
+use super::{Flows, UDP, Variant, backends_of, kill_third_member};
 
 const SUBNETS: u16 = 20;
 const HOSTS: u16 = 8;
@@ -62,7 +62,7 @@ fn client_keeps_its_backend(variant: Variant) {
     assert!((24..=56).contains(&moved.len()), "{} clients moved", moved.len());
     assert_eq!(early.backends(), before, "open flows stay");
 
-    site.kill_third_member();
+    kill_third_member(&mut site);
     assert_eq!(reached(&site, HTTPS), after);
     assert_eq!(Flows::open(&site, &clients, HTTP).backends(), after);
     assert_eq!((early.backends(), late.backends()), (before, after));

@@ -3,14 +3,13 @@
 use std::io::{Read as _, Write as _};
 
 use phalanx::lab::network::client_address;
-use phalanx_integration::{SOON, until};
+use phalanx_integration::{SOON, Site, until};
 
 use super::{Flows, SILENCE, UDP, Variant, backends_of, is_answered};
-use crate::service_site::Site;
 
 const FILTERED: u16 = 80;
 const OPEN: u16 = 81;
-const MEMBERS: usize = 2;
+const MEMBERS: u32 = 2;
 
 test_variants!(only_allowed_sources_are_served);
 
@@ -26,25 +25,25 @@ fn services(site: &Site, allowed: &[&str]) -> String {
 }
 
 fn only_allowed_sources_are_served(variant: Variant) {
-    let site = variant.site(MEMBERS as u32, 1, &[FILTERED, OPEN]);
+    let site = variant.site(MEMBERS, 1, &[FILTERED, OPEN]);
     // Two hosts in each of three subnets. The list has the first subnet, and one host of the second.
     let clients = site.add_clients(3, 2);
     let (allowed, refused) = clients.split_at(3);
     let subnet = format!("{}/{}", client_address(variant.ipv6, 1 << 8), if variant.ipv6 { 64 } else { 24 });
     let host = allowed[2].to_string();
     let total =
-        |name, label| (0..MEMBERS).map(|member| site.metric(member, name, label) as usize).sum::<usize>();
+        |name, label| site.ids().map(|member| site.metric(member, name, label) as usize).sum::<usize>();
     let dropped = || total("phalanx_drops_total", "source_not_allowed");
     variant.deploy(&site, &services(&site, &[&subnet, &host]));
 
-    until("health checks pass", || total("phalanx_health_checks_total", "good") >= 5 * MEMBERS);
+    until("health checks pass", || total("phalanx_health_checks_total", "good") >= 5 * MEMBERS as usize);
     assert_eq!(total("phalanx_health_checks_total", "bad"), 0);
     let flows = Flows::open(&site, allowed, FILTERED);
     assert_eq!(flows.backends(), [0; 3]);
     assert_eq!(backends_of(&site.connect_from(refused, OPEN)), [0; 3], "another service has no list");
     assert_eq!(dropped(), 0);
 
-    assert!(!site.udp_flows_from(refused, FILTERED).iter().any(is_answered));
+    assert!(!site.udp_flows_from(refused, FILTERED, SILENCE).iter().any(is_answered));
     until("the datagrams are counted", || dropped() >= refused.len());
     assert_eq!(dropped(), refused.len(), "each packet counts once");
     for client in refused {

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use phalanx_integration::{KillOnDrop, SOON, until};
+use phalanx_integration::{KillOnDrop, SOON, Site, output, text, until};
 
 use super::{SILENCE, Variant};
-use crate::service_site::Site;
 
 const CONTROL_PORT: u16 = 21;
 const DATA_PORTS: &str = "20000-20100";
@@ -62,11 +61,6 @@ fn download(site: &Site, client: IpAddr, mode: &str) -> Result<String, String> {
     let mut command = Command::new("curl");
     command.args(["--disable", "--silent", "--show-error", "--globoff", "--noproxy", "*", mode]);
     command.args(["--max-time", &SOON.as_secs().to_string(), "--interface", &format!("host!{client}")]);
-    command
-        .arg(format!("ftp://{}/name", site.vip(CONTROL_PORT)))
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let output = site.world.client.spawn(&mut command).expect("curl").wait_with_output().expect("an end");
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let output = output(site.client(), command.arg(format!("ftp://{}/name", site.vip(CONTROL_PORT))));
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }

@@ -1,7 +1,8 @@
 //! Services on a range of ports and on all ports. Each service uses one backend, whose answer therefore names the service.
 
-use super::{Flows, SILENCE, UDP, Variant, is_answered};
-use crate::service_site::Site;
+use phalanx_integration::Site;
+
+use super::{Flows, SILENCE, UDP, Variant, is_answered, kill_third_member};
 
 const SINGLE: [u16; 1] = [80];
 const RANGE: [u16; 3] = [20_000, 20_050, 20_100];
@@ -45,14 +46,17 @@ fn most_specific_service_takes_the_port(variant: Variant) {
     let first = open(&site, &[0, 1]);
     for port in [81, 19_999, 20_101] {
         assert!(site.try_connect_from(clients[0], port, SILENCE).is_err(), "port {port} has no service");
-        assert!(!is_answered(&site.udp_flows_from(&clients[..1], port)[0]), "port {port} has no service");
+        assert!(
+            !is_answered(&site.udp_flows_from(&clients[..1], port, SILENCE)[0]),
+            "port {port} has no service"
+        );
     }
 
     variant.deploy(&site, &services(&site, &[0, 1, 2]));
     let second = open(&site, &[0, 1, 2]);
     for (ports, (name, _)) in groups.iter().zip(SERVICES) {
         let (client, vip) = (std::net::SocketAddr::new(clients[0], 1234), site.vip(ports[ports.len() / 2]));
-        let explained = site.phalanx(&["explain", &client.to_string(), &vip.to_string(), "--json"]);
+        let explained = site.run_ok(1, &["explain", &client.to_string(), &vip.to_string(), "--json"]);
         let explained: serde_json::Value = serde_json::from_str(&explained).expect("JSON");
         assert_eq!(explained["service"], name, "{vip}");
     }
@@ -60,7 +64,7 @@ fn most_specific_service_takes_the_port(variant: Variant) {
     // From here on, the open flows depend on their records.
     variant.deploy(&site, &services(&site, &[1, 2, 0]));
     let third = open(&site, &[1, 2, 0]);
-    site.kill_third_member();
+    kill_third_member(&mut site);
     [first, second, third].iter().for_each(|flows| assert_reach_their_backends(flows));
 }
 

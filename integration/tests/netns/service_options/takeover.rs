@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use phalanx_integration::{KillOnDrop, program, until};
+use phalanx_integration::{FLOWS, KillOnDrop, Site, answers, program, until};
 
-use super::{Source, Variant, backends_of};
-use crate::service_site::{FLOWS, Site, answers};
+use super::{Source, Variant, backends_of, kill_third_member};
 
 const TAKEN_OVER: u16 = 80;
 const WITHOUT_PREVIOUS: u16 = 81;
@@ -52,7 +51,7 @@ fn old_connections_stay_with_the_previous_load_balancer(variant: Variant) {
     until_counted(&site, FLOWS);
 
     // No member has seen a packet of the silent connections yet.
-    site.kill_third_member();
+    kill_third_member(&mut site);
     for connections in [&busy, &silent] {
         assert_eq!(backends_of(connections), [PREVIOUS; FLOWS]);
     }
@@ -62,8 +61,8 @@ fn old_connections_stay_with_the_previous_load_balancer(variant: Variant) {
 
 fn until_counted(site: &Site, connections: usize) {
     until(&format!("{connections} connections are counted"), || {
-        site.ask(0, "/v1/status")["takeovers"][0]["connections"] == connections
+        site.ask(1, "/v1/status")["takeovers"][0]["connections"] == connections
     });
-    let status = site.phalanx(&["status"]);
+    let status = site.run_ok(1, &["status"]);
     assert!(status.contains(&format!("web: {connections} connections still go to it")), "{status}");
 }

@@ -2,29 +2,23 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 use std::process::Command;
 
-use phalanx::lab::metrics;
-use phalanx::lab::network::World;
-use phalanx_integration::program;
+use phalanx_integration::{Site, output, program, stdout_of};
 
-use super::cluster_fixture::{Site, output};
+use super::cluster_fixture::{finish, start};
 
 /// The secrets of the tokens `ci` and `monitor`.
 const SECRETS: [&str; 2] = ["secret-of-the-writer", "secret-of-the-reader"];
 
 /// Runs a command that must succeed.
 fn run(site: &Site, command: &mut Command) {
-    let output = output(&site.world.members[0].netns, command.current_dir(site.directory.path()));
-    println!("{}", String::from_utf8_lossy(&output.stdout));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    println!("{}", stdout_of(&site.host(1).netns, command.current_dir(site.directory.path())));
 }
 
 /// Generates the package `phalanx_client` in the site's directory.
 fn generate(site: &Site) {
-    let (status, description) =
-        metrics::get(&site.world.members[0].netns, "/openapi.json").expect("an answer");
+    let (status, description) = site.get(1, "/openapi.json").expect("an answer");
     assert_eq!(status, 200);
     fs::write(site.directory.path().join("openapi.json"), description).expect("write");
     run(
@@ -37,21 +31,22 @@ fn generate(site: &Site) {
 
 #[test]
 fn generated_client_reads_state_and_errors_and_drains_a_backend() {
-    let site = Site::start();
+    let (site, traffic) = start(|_| String::new());
     generate(&site);
     run(
         &site,
         Command::new("python")
             .args(["-c", include_str!("client.py")])
-            .arg(site.socket(1))
+            .arg(site.member(1).socket())
             .arg(site.world.target().to_string())
             .arg(site.world.backends[0].v4.to_string()),
     );
-    site.finish();
+    finish(traffic);
 }
 
 /// Creates the second member's certificate, as the manual does, and its token file. Returns the settings for them.
-fn credentials(world: &World, directory: &Path) -> String {
+fn credentials(site: &Site) -> String {
+    let directory = site.directory.path();
     let openssl = Command::new("openssl")
         .args(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -subj /CN=phalanx"
@@ -60,7 +55,7 @@ fn credentials(world: &World, directory: &Path) -> String {
         .args(
             "-addext basicConstraints=critical,CA:FALSE -keyout admin.key -out admin.crt -addext".split(' '),
         )
-        .arg(format!("subjectAltName=IP:{}", world.members[1].v4))
+        .arg(format!("subjectAltName=IP:{}", site.host(2).v4))
         .current_dir(directory)
         .output();
     assert!(openssl.expect("openssl is in PATH").status.success());
@@ -72,8 +67,8 @@ fn credentials(world: &World, directory: &Path) -> String {
 
 #[test]
 fn generated_client_changes_the_catalog_over_tls() {
-    let site = Site::start_with(credentials);
-    let (directory, member) = (site.directory.path(), &site.world.members[1]);
+    let (site, traffic) = start(credentials);
+    let (directory, member) = (site.directory.path(), site.host(2));
     generate(&site);
     run(
         &site,
@@ -82,7 +77,7 @@ fn generated_client_changes_the_catalog_over_tls() {
             .args([format!("{}:7980", member.v4), site.world.backends[0].v4.to_string()])
             .args(SECRETS),
     );
-    let log = fs::read_to_string(directory.join("member2.log")).expect("the log");
+    let log = site.log(2);
     for (event, author) in [("service changed", "ci (alice)"), ("override set", "ci"), ("reload", "ci")] {
         let author = format!("\"{author}\"");
         assert!(
@@ -92,13 +87,12 @@ fn generated_client_changes_the_catalog_over_tls() {
     }
     assert!(!SECRETS.iter().any(|secret| log.contains(secret)), "a secret is in the log");
 
-    let check =
-        || output(&member.netns, Command::new(program()).arg("check").arg(directory.join("member2.toml")));
+    let check = || output(&member.netns, Command::new(program()).arg("check").arg(site.config_path(2)));
     let accepted = check();
     assert!(accepted.status.success() && !String::from_utf8_lossy(&accepted.stdout).contains("admin.listen"));
     fs::write(directory.join("admin.crt"), "").expect("write");
     let refused = check();
     assert_eq!(refused.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&refused.stderr).contains("admin.crt: admin.tls_cert"));
-    site.finish();
+    finish(traffic);
 }

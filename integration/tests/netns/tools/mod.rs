@@ -1,6 +1,6 @@
 //! Third-party tools against a running cluster: Prometheus and a generated API client. Needs root, and the tools in
 //! `PATH`.
 
-pub(crate) mod cluster_fixture;
+mod cluster_fixture;
 mod generated_client;
 mod prometheus;

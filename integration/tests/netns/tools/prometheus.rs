@@ -2,12 +2,12 @@
 //! alerts.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use phalanx_integration::until;
+use phalanx_integration::{KillOnDrop, Site, output, until};
 use serde_json::Value;
 
-use super::cluster_fixture::{COUNT, Site, output};
+use super::cluster_fixture::{COUNT, finish, start};
 
 /// Prometheus listens here, in the router's namespace.
 const ADDRESS: &str = "127.0.0.1:9090";
@@ -17,46 +17,33 @@ const MANUAL: &str = include_str!("../../../../docs/operate/monitoring.md");
 const ALERTS: &str = include_str!("../../../../packaging/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
 
-/// A Prometheus process, which is killed on drop. Debian's package also provides promtool.
-struct Prometheus(Child);
-
-impl Prometheus {
-    /// Starts Prometheus with the manual's configuration, sped up to scrape every second and fire alerts after two.
-    fn start(site: &Site) -> Self {
-        let directory = site.directory.path();
-        let example = MANUAL.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```"));
-        let targets: Vec<String> =
-            site.world.members.iter().map(|host| format!("\"{}:7980\"", host.v4)).collect();
-        let alerts = directory.join("alerts.yml");
-        let configuration = example
-            .expect("an example")
-            .0
-            .replace("15s", "1s")
-            .replace("/usr/share/phalanx/alerts.yml", &alerts.display().to_string())
-            .replace("\"10.0.1.11:7980\", \"10.0.1.12:7980\"", &targets.join(", "));
-        fs::write(directory.join("prometheus.yml"), configuration).expect("write");
-        let rules = ALERTS.lines().map(|line| match line.split_once("for: ") {
-            Some((indent, _)) => format!("{indent}for: 2s\n"),
-            None => format!("{line}\n"),
-        });
-        fs::write(alerts, rules.collect::<String>()).expect("write");
-        let mut command = Command::new("prometheus");
-        command
-            .arg(format!("--config.file={}", directory.join("prometheus.yml").display()))
-            .arg(format!("--storage.tsdb.path={}", directory.join("data").display()))
-            .arg(format!("--web.listen-address={ADDRESS}"));
-        let log = fs::File::create(directory.join("prometheus.log")).expect("a log");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        Self(site.world.router.spawn(&mut command).expect("prometheus is in PATH"))
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        // No graceful shutdown is needed, because the data is deleted with the test directory.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts Prometheus with the manual's configuration, sped up to scrape every second and fire alerts after two.
+fn start_prometheus(site: &Site) -> KillOnDrop {
+    let directory = site.directory.path();
+    let example = MANUAL.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```"));
+    let targets: Vec<String> =
+        site.world.members.iter().map(|host| format!("\"{}:7980\"", host.v4)).collect();
+    let alerts = directory.join("alerts.yml");
+    let configuration = example
+        .expect("an example")
+        .0
+        .replace("15s", "1s")
+        .replace("/usr/share/phalanx/alerts.yml", &alerts.display().to_string())
+        .replace("\"10.0.1.11:7980\", \"10.0.1.12:7980\"", &targets.join(", "));
+    fs::write(directory.join("prometheus.yml"), configuration).expect("write");
+    let rules = ALERTS.lines().map(|line| match line.split_once("for: ") {
+        Some((indent, _)) => format!("{indent}for: 2s\n"),
+        None => format!("{line}\n"),
+    });
+    fs::write(alerts, rules.collect::<String>()).expect("write");
+    let mut command = Command::new("prometheus");
+    command
+        .arg(format!("--config.file={}", directory.join("prometheus.yml").display()))
+        .arg(format!("--storage.tsdb.path={}", directory.join("data").display()))
+        .arg(format!("--web.listen-address={ADDRESS}"));
+    let log = fs::File::create(directory.join("prometheus.log")).expect("a log");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+    KillOnDrop(site.world.router.spawn(&mut command).expect("prometheus is in PATH"))
 }
 
 /// Returns the samples that a query finds. Fails if the query is invalid or finds no number.
@@ -94,8 +81,8 @@ fn is_raised(site: &Site, alert: &str, labels: &str) -> bool {
 
 #[test]
 fn dashboard_has_data_and_faults_raise_their_alerts() {
-    let mut site = Site::start();
-    let _prometheus = Prometheus::start(&site);
+    let (mut site, traffic) = start(|_| String::new());
+    let _prometheus = start_prometheus(&site);
     until("Prometheus reaches all members", || query(&site, &format!("sum(up) == {COUNT}")).is_ok());
 
     let queries = queries();
@@ -111,11 +98,12 @@ fn dashboard_has_data_and_faults_raise_their_alerts() {
     query(&site, "sum(rate(phalanx_packets_total))").expect_err("a rate over no time");
 
     until("all is well", || query(&site, "ALERTS{alertstate=\"firing\"}").is_err());
-    site.traffic.set_failing_checks(2, true);
+    traffic.set_failing_checks(2, true);
     let backend = format!(", backend=\"{}\"", site.world.backends[1].v4);
     until("an alert names the backend", || is_raised(&site, "PhalanxBackendUnhealthy", &backend));
     assert!(!is_raised(&site, "PhalanxMemberLost", ""));
     site.kill(2);
+    site.route(&[1]);
     until("the lost-member alert fires", || is_raised(&site, "PhalanxMemberLost", ""));
-    site.finish();
+    finish(traffic);
 }

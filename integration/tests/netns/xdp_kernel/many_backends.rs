@@ -30,7 +30,7 @@ fn plan(backends: u32, slots: &[Arc<Slots>]) -> Plan {
     Plan { backends: backends.collect(), ..slot_table::plan(slots, None) }
 }
 
-fn install(site: &Site, plan: &Plan) {
+fn install(site: &VethForwarder, plan: &Plan) {
     site.forwarder.install(plan.clone()).expect("a plan");
     let mut next_hops = World::default().next_hops(site.interface);
     next_hops.backends.resize(plan.backends.len(), next_hops.backends[0]);
@@ -38,7 +38,7 @@ fn install(site: &Site, plan: &Plan) {
 }
 
 /// Opens a connection that `service` hashes to the backend `index`, and asserts that its packets go there and are counted.
-fn assert_forwards(site: &Site, plan: &Plan, service: &PlanService, index: u32) {
+fn assert_forwards(site: &VethForwarder, plan: &Plan, service: &PlanService, index: u32) {
     let PlanService { address, port, protocol, .. } = *service;
     let is_wanted = |client: &(IpAddr, u16)| {
         let key = FlowKey::new(protocol, *client, (address, port)).expect("a key");

@@ -65,7 +65,7 @@ fn maps_of_earlier_releases_are_converted_and_keep_their_flows() {
         site.forwarder.install(three.clone()).expect("a plan");
         let flows = 10_000 + round * 50..10_050 + round * 50;
         site.process(flows.clone().map(syn).chain(flows.clone().map(ack)));
-        let backends_of = |site: &Site| -> Vec<_> {
+        let backends_of = |site: &VethForwarder| -> Vec<_> {
             flows.clone().map(|number| site.forwarder.get(&key(number)).expect("a record").backend).collect()
         };
         let before = backends_of(&site);

@@ -40,19 +40,19 @@ const XDP_TX: u32 = 3;
 const XDP_REDIRECT: u32 = 4;
 
 /// A forwarder on eth0, and the other end of its veth pair.
-struct Site {
+struct VethForwarder {
     forwarder: XdpForwarder,
     wire: Socket,
     interface: u32,
     netns: Netns,
 }
 
-fn start(limits: TableLimits) -> Site {
+fn start(limits: TableLimits) -> VethForwarder {
     start_pinned(limits, None)
 }
 
 /// Starts a forwarder whose programs and maps outlive it if `pins` is set.
-fn start_pinned(limits: TableLimits, pins: Option<PathBuf>) -> Site {
+fn start_pinned(limits: TableLimits, pins: Option<PathBuf>) -> VethForwarder {
     let netns = Netns::new("host").expect("a namespace");
     let mut netlink = netns.netlink().expect("netlink");
     let veth = Veth {
@@ -71,7 +71,7 @@ fn start_pinned(limits: TableLimits, pins: Option<PathBuf>) -> Site {
     });
     let forwarder = forwarder(&netns, limits, pins);
     let wire = netns.enter(|| packet_socket(peer)).expect("enter");
-    Site { forwarder, wire, interface, netns }
+    VethForwarder { forwarder, wire, interface, netns }
 }
 
 fn forwarder(netns: &Netns, limits: TableLimits, pins: Option<PathBuf>) -> XdpForwarder {
@@ -160,7 +160,7 @@ fn records(numbers: Range<u32>) -> Vec<Record> {
     numbers.map(established).collect()
 }
 
-impl Site {
+impl VethForwarder {
     /// Runs the program on the SYNs of these connections.
     fn open(&self, numbers: Range<u32>) {
         self.process(numbers.map(syn));

@@ -51,7 +51,7 @@ pub(super) fn world() -> World {
     World { nat: true, row: vec![1], ..World::default() }
 }
 
-impl Site {
+impl VethForwarder {
     /// Installs the NAT services, routes the clients through [`ROUTER`], and turns forwarding on.
     pub(super) fn with_nat(self) -> Self {
         let mut netlink = self.netns.netlink().expect("netlink");

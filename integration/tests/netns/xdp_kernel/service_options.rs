@@ -45,7 +45,7 @@ fn adopted_plan_keeps_its_ranges_sources_and_replies_until_they_are_removed() {
     let file_system = Pins::mount(keep.path()).expect("a BPF file system");
     let pins = file_system.of(1);
     let mut site = start_pinned(LIMITS, Some(pins.clone())).with_nat();
-    let actions = |site: &Site| {
+    let actions = |site: &VethForwarder| {
         let lines = [
             "CLIENT>VIP tcp 40000>1500 A",
             "CLIENT>VIP tcp 40000>5000 A",

@@ -32,7 +32,7 @@ pub(super) fn plan(slots: &[Arc<Slots>], before: Option<&[Arc<Slots>]>) -> Plan 
 
 /// Opens new connections to the first service, and asserts that each gets its backend among the first `count`. Returns
 /// those that raised an event, as a SYN in a remapped slot does.
-pub(super) fn assert_picks(site: &Site, round: u32, count: usize) -> HashSet<FlowKey> {
+pub(super) fn assert_picks(site: &VethForwarder, round: u32, count: usize) -> HashSet<FlowKey> {
     let numbers = round * SAMPLE..(round + 1) * SAMPLE;
     site.open(numbers.clone());
     for key in numbers.map(key) {

@@ -7,7 +7,7 @@ use super::*;
 const GROUP: u32 = 100;
 
 /// Stores records for four groups of connections, each in another way.
-fn store(site: &Site, first: u32) {
+fn store(site: &VethForwarder, first: u32) {
     let group = |index: u32| first + index * GROUP..first + (index + 1) * GROUP;
     // The program writes these, for a packet and for the daemon.
     site.forwarder.upsert(&group(0).map(half_open).collect::<Vec<_>>());
@@ -21,7 +21,7 @@ fn store(site: &Site, first: u32) {
 }
 
 /// Returns the number of these connections whose SYN is forwarded without a record.
-fn unrecorded(site: &Site, numbers: Range<u32>) -> u64 {
+fn unrecorded(site: &VethForwarder, numbers: Range<u32>) -> u64 {
     // The guard may have ended on a slow machine.
     site.open(50_000..50_200);
     let before = site.forwarder.counters().syns_unrecorded;
@@ -29,7 +29,7 @@ fn unrecorded(site: &Site, numbers: Range<u32>) -> u64 {
     site.forwarder.counters().syns_unrecorded - before
 }
 
-fn wait_for_filter(site: &Site, is_on: bool, meanwhile: impl Fn()) {
+fn wait_for_filter(site: &VethForwarder, is_on: bool, meanwhile: impl Fn()) {
     let start = Instant::now();
     while site.forwarder.has_tuple_filter() != is_on {
         assert!(start.elapsed() < Duration::from_secs(20), "the filter's state is not {is_on}");

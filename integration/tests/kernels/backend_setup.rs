@@ -6,7 +6,7 @@ use phalanx_integration::program;
 use phalanx_integration::veth_fixture::ip;
 use phalanx_netlink::{NextHop, Route};
 
-use crate::network_fixture::{Daemon, GuestSite, Host, PORT, VIP4};
+use crate::network_fixture::{Daemon, GuestSite, Host, PORT, VIP4, VIP6};
 
 const UPLOAD_BYTES: usize = 100_000;
 

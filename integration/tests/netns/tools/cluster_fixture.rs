@@ -27,7 +27,11 @@ pub(super) fn start(admin_lines: impl Fn(&Site) -> String) -> (Site, Traffic) {
         });
         site.spawn(id);
     }
-    site.until_settled();
+    // A member with tokens answers only `/healthz` without one.
+    until("the members are one cluster", || {
+        site.ask(1, "/v1/members")["members"].as_array().map(Vec::len) == Some(COUNT as usize)
+            && site.ids().all(|id| site.ask(id, "/healthz")["safe_to_lose"] == true)
+    });
     let options = TrafficOptions {
         target: site.world.target(),
         connections: CONNECTIONS,

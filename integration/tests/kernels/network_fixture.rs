@@ -27,8 +27,8 @@ use std::{fs, thread};
 use phalanx::lab::member::{HASH_SEED, Member};
 use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
-use phalanx_integration::program;
-use phalanx_integration::{SiteDirectory, veth_fixture::ip};
+use phalanx_integration::veth_fixture::ip;
+use phalanx_integration::{SiteDirectory, program};
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, merge_received, prepare_xdp_peer};
 use socket2::SockRef;
 

@@ -166,6 +166,8 @@ export interface ServiceStatus {
   takeover?: Takeover;
   /** True if no backend is healthy, so that all of them are used. */
   fail_open: boolean;
+  /** True if no backend is usable, so that new connections get a RST or an ICMP error (`all_down = "refuse"`). */
+  refuses: boolean;
   /** True if new flows go to the spare backends, because no regular one is usable. */
   uses_spares: boolean;
   /** Whether this member advertises the VIP to routers. Present only if `route_table` is configured. */
@@ -212,6 +214,8 @@ export interface BackendStatus {
   spare: boolean;
   /** The result of this member's health checks. */
   health: BackendHealth;
+  /** True if the backend has a health check that has not decided yet. `health` is then `unchecked`. */
+  awaits_check: boolean;
   /** The reason for the last failed check, while the backend is unhealthy. */
   reason: string | null;
   /** When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy. */
@@ -227,7 +231,7 @@ export interface BackendStatus {
 }
 
 /** The result of a backend's health checks. */
-export type BackendHealth = "unchecked" | "unknown" | "healthy" | "unhealthy";
+export type BackendHealth = "unchecked" | "healthy" | "unhealthy";
 
 /** The response of `/v1/changes`. */
 export interface Changes {

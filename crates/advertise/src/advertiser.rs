@@ -204,6 +204,10 @@ impl Advertiser {
         self.change(|state| replace(&mut state.inputs.links, links));
     }
 
+    pub(crate) fn set_lacks_default_route(&self, lacks: bool) {
+        self.change(|state| replace(&mut state.inputs.lacks_default_route, lacks));
+    }
+
     pub(crate) fn set_refused_routes(&self, refused: BTreeMap<IpAddr, String>) {
         self.change(|state| replace(&mut state.inputs.refused_routes, Some(refused)));
     }

@@ -29,8 +29,10 @@ pub(crate) fn elect<'a>(
     }
     let candidates = eligible.filter(|member| !is_old(member) && member.can_answer(address));
     let offered = |member: &Member| group.map(|group| group.offered_by(member.id));
+    let routes_replies =
+        |member: &Member| group.and(member.offer.as_ref()).map(|offer| !offer.lacks_default_route);
     candidates
-        .max_by_key(|member| (offered(member), !member.is_drained(), rank(member)))
+        .max_by_key(|member| (offered(member), routes_replies(member), !member.is_drained(), rank(member)))
         .map(|member| member.id)
 }
 

@@ -29,6 +29,7 @@ pub(crate) struct Inputs {
     /// The VIPs, each with the [digest of its services](service_digests).
     pub(crate) services: BTreeMap<IpAddr, Digest>,
     pub(crate) gateways: Gateways,
+    pub(crate) lacks_default_route: bool,
     /// The gossiped digest of the services in `services` and their backends.
     pub(crate) backends_digest: Digest,
     /// The VIPs whose backends are not [`Backends::Up`].
@@ -88,6 +89,7 @@ impl Evaluator {
             vips: BTreeMap::new(),
             open,
             gateways: Some(inputs.gateways.clone()),
+            lacks_default_route: inputs.lacks_default_route,
         };
         let mut verdicts = Vec::with_capacity(inputs.services.len());
         for (address, services) in inputs.addresses() {

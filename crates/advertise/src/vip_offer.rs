@@ -24,16 +24,21 @@ pub struct Offer {
     /// The services that take no new connections, but have open ones in the member's flow table.
     pub(crate) open: BTreeSet<ServiceKey>,
     /// `None` for version 0.3, which elects a member for each address separately, and ignores this field.
-    #[serde(deserialize_with = "absent_as_none")]
+    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) gateways: Option<Gateways>,
+    /// The member can deliver NAT replies only to nearby clients, so it has a gateway only if no other member can.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) lacks_default_route: bool,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.
 pub(crate) type Gateways = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
 /// Reads a last field, which earlier versions do not send. Postcard reports its absence as an error.
-fn absent_as_none<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Gateways>, D::Error> {
-    Ok(Option::deserialize(deserializer).unwrap_or(None))
+fn absent_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 /// One VIP in an [`Offer`], the list of VIPs that a member can advertise.

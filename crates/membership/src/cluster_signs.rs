@@ -122,6 +122,11 @@ impl ClusterSigns {
             .map(|(sign, _)| sign)
     }
 
+    /// Returns a [`Sign::Gossip`], however old it is.
+    pub(crate) fn any_gossip(&self) -> Option<&Sign> {
+        self.signs.values().map(|(sign, _)| sign).find(|sign| matches!(sign, Sign::Gossip(_)))
+    }
+
     /// Returns true if a seed is known to be starting too.
     pub(crate) fn has_waiting_seed(&self, now: Instant) -> bool {
         self.waiting_seeds.values().any(|until| now < *until)

@@ -56,6 +56,9 @@ pub struct Config {
     /// Delay the request to join an active cluster until [`crate::Membership::report_table_reserved`] is called, for at most 10
     /// s. Default false.
     pub waits_for_table_memory: bool,
+    /// The member starts without services. If a seed has another key, that seed goes first, and this member forms no
+    /// cluster that would keep it out.
+    pub has_no_services: bool,
     /// The initial value of [`crate::Membership::set_awaits_health_checks`].
     pub awaits_health_checks: bool,
 }
@@ -79,6 +82,7 @@ impl Config {
             resume: false,
             hold_joining: false,
             waits_for_table_memory: false,
+            has_no_services: false,
             awaits_health_checks: false,
         }
     }

@@ -124,6 +124,18 @@ impl Netlink {
         .map(drop)
     }
 
+    /// Makes the kernel verify a neighbour's known MAC address now, instead of when its entry has aged.
+    pub fn probe_neighbour(&mut self, index: u32, address: IpAddr) -> Result<()> {
+        let mut message = neighbour_message(index, address);
+        message.header.state = NeighbourState::Probe;
+        self.request(
+            &|| format!("probe the neighbour {address} on link {index}"),
+            RouteNetlinkMessage::NewNeighbour(message),
+            NLM_F_REPLACE,
+        )
+        .map(drop)
+    }
+
     /// Makes a NIC receive frames for another unicast address (`bridge fdb add MAC dev NIC self`). Succeeds if it
     /// already does.
     pub fn add_unicast_address(&mut self, index: u32, mac: Mac) -> Result<()> {

@@ -20,6 +20,8 @@ pub(super) struct ReplyPaths {
     obstacles: BTreeMap<IpAddr, String>,
     /// The routers that have failed to answer ARP or NDP, and have not answered since.
     silent: BTreeSet<IpAddr>,
+    /// The host has no default route in the address family of some gateway. That is normal if all clients are on the LAN.
+    pub(super) lacks_default_route: bool,
 }
 
 /// A next hop of the default route, on one of the forwarder's interfaces.
@@ -54,7 +56,8 @@ impl ReplyPaths {
         gateways: &Gateways,
         hears_all: impl Fn(IpAddr) -> bool,
     ) -> phalanx_netlink::Result<bool> {
-        let mut obstacles = BTreeMap::new();
+        let (mut obstacles, misses_hellos) = (BTreeMap::new(), |vip| !hears_all(vip));
+        self.lacks_default_route = false;
         if !gateways.is_empty() {
             let addresses =
                 gateways.keys().chain(gateways.values().flatten()).map(|address| (*address, false));
@@ -62,9 +65,12 @@ impl ReplyPaths {
             let mut links = netlink.links()?;
             links.retain(|link| interfaces.contains(&link.name));
             let silent = std::mem::take(&mut self.silent);
+            // Missing hellos show that either this member's port or a peer's is broken. The router tells which.
+            let is_in_doubt =
+                gateways.values().flatten().any(|vip| segments.contains_key(vip) && misses_hellos(*vip));
             let [v4, v6] = [REMOTE_V4, REMOTE_V6].map(|remote| {
                 let is_used = gateways.keys().any(|gateway| gateway.is_ipv4() == remote.is_ipv4());
-                if is_used { self.uplinks(netlink, &links, remote, &silent) } else { Vec::new() }
+                if is_used { self.uplinks(netlink, &links, remote, &silent, is_in_doubt) } else { Vec::new() }
             });
             for (gateway, vips) in gateways {
                 let Some(own) = segments.get(gateway) else { continue };
@@ -90,13 +96,17 @@ impl ReplyPaths {
         links: &[Link],
         remote: IpAddr,
         were_silent: &BTreeSet<IpAddr>,
+        is_urgent: bool,
     ) -> Vec<Uplink> {
         let hops = netlink.lookup_route(&Lookup::to(remote)).map(|route| route.hops).unwrap_or_default();
+        self.lacks_default_route |= hops.is_empty();
         let uplinks = hops.iter().map(|hop| {
             let link = links.iter().find(|link| link.index == hop.index)?;
             let obstacle = match hop.gateway {
                 _ if !is_running(link) => Some(link_down(&link.name)),
-                Some(router) if is_silent(netlink, link.index, router, were_silent.contains(&router)) => {
+                Some(router)
+                    if is_silent(netlink, link.index, router, were_silent.contains(&router), is_urgent) =>
+                {
                     self.silent.insert(router);
                     Some(format!("router {router} does not answer on {}", link.name))
                 }
@@ -128,10 +138,14 @@ impl Evidence<'_> {
 }
 
 /// Whether a router has failed to answer. Starts the next attempt, because the kernel does not see the replies that use it.
-fn is_silent(netlink: &mut Netlink, index: u32, router: IpAddr, was_silent: bool) -> bool {
+fn is_silent(netlink: &mut Netlink, index: u32, router: IpAddr, was_silent: bool, is_urgent: bool) -> bool {
     let Ok(entry) = netlink.neighbour(index, router) else { return was_silent };
-    if !entry.is_some_and(|entry| entry.is_fixed()) {
-        // The next check tries again.
+    // After an error, the next check tries again.
+    if is_urgent
+        && entry.is_some_and(|entry| matches!(entry.state, Reachability::Reachable | Reachability::Stale))
+    {
+        let _ = netlink.probe_neighbour(index, router);
+    } else if !entry.is_some_and(|entry| entry.is_fixed()) {
         let _ = netlink.resolve_neighbour(index, router);
     }
     match entry {

@@ -40,6 +40,9 @@ const PACKET_BYTES: usize = 512;
 
 const TOPIC: &str = "member.answer_arp";
 const GATEWAY_TOPIC: &str = "service.gateway";
+
+/// The topic of the warning that NAT replies have lost their route.
+const ROUTE_TOPIC: &str = "default route";
 const GROUPS_TOPIC: &str = "multicast groups";
 
 /// The inputs that the control task passes to the thread.
@@ -69,6 +72,8 @@ pub(super) struct Worker {
     warnings: Warnings,
     hairpin: Hairpin,
     reply_paths: ReplyPaths,
+    /// The last check of `reply_paths` had gateways, and so has looked for a default route.
+    has_checked_routes: bool,
     /// When the interfaces were last read, and when to read them next.
     segments_read: Instant,
     segments_at: Instant,
@@ -104,6 +109,7 @@ impl Worker {
             warnings: Warnings::default(),
             hairpin: Hairpin::new(SocketAddr::new(config.member.address, config.cluster.handoff_port)),
             reply_paths: ReplyPaths::default(),
+            has_checked_routes: false,
             segments_read: now,
             segments_at: now,
             has_link_event: false,
@@ -220,10 +226,20 @@ impl Worker {
     fn check_reply_paths(&mut self) {
         let Some(gateways) = &self.advertisements.offer().gateways else { return };
         let hears_all = |vip| matches!(self.speaker.link(vip), Link::Up { unheard } if unheard.is_empty());
+        let lacked_route = self.reply_paths.lacks_default_route || !self.has_checked_routes;
+        self.has_checked_routes = !gateways.is_empty();
         match self.reply_paths.update(&mut self.netlink, &self.interfaces, gateways, hears_all) {
             Ok(true) => self.publish_links(),
             Ok(false) => {}
             Err(error) => tracing::debug!(%error, "cannot check the paths to NAT clients"),
+        }
+        self.advertiser.set_lacks_default_route(self.reply_paths.lacks_default_route);
+        if !self.reply_paths.lacks_default_route {
+            self.notices.clear(ROUTE_TOPIC);
+        } else if !lacked_route {
+            let detail = "this host has lost its default route, so it can deliver NAT replies only to nearby clients, and has the \
+                          gateway only if no other member can; restore the route";
+            notice!(self.notices, ROUTE_TOPIC, Severity::Warning, "default route lost", detail);
         }
     }
 

@@ -7,7 +7,6 @@ use serde_json::json;
 use super::{single_error, warnings_for};
 use crate::DocumentFormat::{Json, Toml};
 use crate::fixtures::{SMALL, good};
-use crate::read::script_check;
 use crate::{HealthKind, Protocol, ServiceDefinitions, ServiceSpec, Validator, backends_digest};
 
 const BACKEND: &str = "[[service.backend]]";
@@ -110,11 +109,11 @@ fn unsuitable_program_gets_a_warning() {
     assert_eq!(warnings("/rootless"), [""; 0]);
 
     let path = std::env::temp_dir().join(format!("phalanx-script-{}", std::process::id()));
-    let missing = crate::System::default().program_problem(&path);
+    let missing = crate::Environment::program_problem(&crate::System::default(), &path);
     std::fs::write(&path, "").unwrap();
     let [plain, writable, good] = [0o644, 0o757, 0o755].map(|mode| {
         let _ = std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));
-        crate::System::default().program_problem(&path)
+        crate::Environment::program_problem(&crate::System::default(), &path)
     });
     std::fs::remove_file(&path).unwrap();
     assert!(missing.unwrap().contains("cannot be run") && plain.unwrap().contains("chmod +x"));

@@ -201,6 +201,13 @@ impl Membership {
             Step::Wait(JoinWait::Seeds)
         } else if let Some(sign) = self.joining.signs.current(now).find(|sign| self.counts(now, sign)) {
             Step::Wait(JoinWait::Cluster(sign.clone()))
+        } else if let Some(sign) = self
+            .joining
+            .signs
+            .any_gossip()
+            .filter(|_| self.config.has_no_services && self.peers().next().is_none())
+        {
+            Step::Wait(JoinWait::Cluster(sign.clone()))
         } else if waited < wait * 2 && self.peers().any(|member| !member.known) {
             // A member whose metadata is missing may be active.
             Step::Wait(JoinWait::Metadata)

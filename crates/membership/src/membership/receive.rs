@@ -68,7 +68,8 @@ impl Membership {
         if self.incompatible_peers.record_rejected(now, from, is_seed, why) {
             // Only a member that heeds the peer as a seed can promise to wait for it.
             if is_seed && self.state == MemberState::Joining {
-                self.transmit(from, starting_notice(self.config.id));
+                let rank = if self.config.has_no_services { MemberId(u32::MAX) } else { self.config.id };
+                self.transmit(from, starting_notice(rank));
             }
             let nonce = self.rng.random();
             let hello = Contact::Hello(self.greeting(nonce, from, None));

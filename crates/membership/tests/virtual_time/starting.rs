@@ -54,6 +54,22 @@ fn member_with_wrong_key_or_name_stays_out_until_the_cluster_is_gone() {
 }
 
 #[test]
+fn empty_member_with_a_wrong_key_lets_the_real_one_restart() {
+    for has_no_services in [true, false] {
+        let mut cluster = started(2, 1);
+        cluster.start(0, Config { has_no_services, ..with_key(1, restarted(1)) }).unwrap();
+        cluster.run_for(10 * SECOND);
+        cluster.kill(1);
+        cluster.run_for(10 * SECOND);
+        cluster.start(1, restarted(2)).unwrap();
+        assert_eq!(
+            cluster.run_until(STARTS_ALONE, |cluster| is_active(cluster, 1)).is_some(),
+            has_no_services
+        );
+    }
+}
+
+#[test]
 fn corrected_key_ends_the_wait_without_a_restart() {
     let mut cluster = started(2, 1);
     cluster.start(1, with_key(1, restarted(2))).unwrap();

@@ -343,7 +343,10 @@ impl ControlDriver {
                 if self.backends.resets.handle_votes(now, &replies, self.overrides.current()) {
                     self.update_backends();
                 }
-                let drains = self.backends.resets.poll_drains();
+                let has_answered = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
+                let is_member_missing =
+                    has_answered + 1 < self.core.view().members.len() || self.log.lost().next().is_some();
+                let drains = self.backends.poll_drains(is_member_missing);
                 if !drains.is_empty() {
                     self.overrides.exchange.set(now, wall_ms(), self.file.member.id, drains);
                     self.overrides.exchange.share();

@@ -118,6 +118,7 @@ pub(super) fn membership(
             _ => config.cluster.bootstrap_wait,
         },
         waits_for_table_memory: true,
+        has_no_services: effective.services.is_empty(),
         awaits_health_checks: HealthTable::at_start(&effective.services)
             .awaits_first_results(&effective.services),
         ..MembershipConfig::new(config.member.id, config.gossip_address(), keys)

@@ -115,7 +115,9 @@ fn check_schema(openapi: &Value, source: &str, field: &JsonField<'_>) -> Checked
     // A released client fails to parse a value that it does not know, so new information needs a new field.
     let added: Vec<_> =
         declared.iter().filter(|value| !field.values.is_empty() && !field.values.contains(value)).collect();
-    ensure(added.is_empty(), format!("the values {added:?} are new"))?;
+    // A definition has only the values that an operator has written, and the commands print it unparsed.
+    let is_definition = ["/v1/services/-/export", "/v1/services/{name}"].contains(&field.document);
+    ensure(added.is_empty() || is_definition, format!("the values {added:?} are new"))?;
     field.values.iter().try_for_each(|value| {
         let exists = if declared.is_empty() {
             source.contains(&format!("\"{value}\""))

@@ -177,6 +177,25 @@ fn failure_that_only_one_member_sees_drains_nothing() {
 }
 
 #[test]
+fn member_that_misses_its_peer_drains_only_a_backend_that_a_sibling_outlives() {
+    let mut site = site(2, ForwarderKind::Rawsock, false);
+    site.start(&services(&site, "", "", &format!("{QUICK}\non_recovery = \"manual\"")));
+    site.kill(2);
+    let is_drained = || site.backend_status(1, 0, 0)["drain"] == true;
+    // All checks fail, as they do on a member whose cable is pulled.
+    set_primary(&site, 0, false);
+    until("the peer is lost", || site.ask(1, "/v1/members")["lost"][0]["id"] == 2);
+    site.until_health(1, 0, ["unhealthy"; 2]);
+    std::thread::sleep(Duration::from_secs(2));
+    assert!(!is_drained());
+    set_primary(&site, 1, true);
+    until("the former primary is drained", is_drained);
+    assert!(
+        site.run_refused(1, &["weight", "50", "tcp", &site.backend_address(1)]).contains("stays drained")
+    );
+}
+
+#[test]
 fn starting_member_never_picks_the_replica() {
     for forwarder in FORWARDERS {
         let mut site = site(1, forwarder, false);

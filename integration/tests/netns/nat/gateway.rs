@@ -25,8 +25,8 @@ fn gateway_of_a_routed_vip_needs_the_uplink() {
 fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp: bool) {
     let mut site = NatSite::new(forwarder);
     site.cluster_subnet = 2;
-    for member in &site.network.members {
-        // By default the kernel takes up to 53 s to find that a neighbour has gone.
+    for member in site.network.members.iter().filter(|_| !answer_arp) {
+        // Without hellos, only the kernel's timers tell. By default the kernel takes up to 53 s to find that a neighbour has gone.
         for family in ["ipv4", "ipv6"] {
             let path = |setting| format!("net/{family}/neigh/eth0/{setting}");
             member
@@ -57,5 +57,27 @@ fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp:
             site.until_settled();
             until("the gateway returns", || site.elected(1, family) == Some(holder));
         }
+    }
+}
+
+#[test]
+fn gateway_leaves_a_member_that_has_lost_its_default_route() {
+    let mut site = NatSite::new(ForwarderKind::Rawsock);
+    site.start("answer_arp = true", &web_services(0..3));
+    for family in FAMILIES {
+        let holder = site.holder(family);
+        let connection = Connection::open_to(&site.network.client, web(family), web_backends(family)[0]);
+        let route = |verb| {
+            ip(
+                &site.network.members[holder as usize - 1],
+                &format!("route {verb} default via {}", family.router()),
+            )
+        };
+        route("del");
+        until("the gateway moves", || site.network.gateway_member(family) == Some(other(holder)));
+        connection.assert_echoes(100, "the gateway has moved");
+        assert!(site.ask(holder, "/v1/status")["warnings"].to_string().contains("lost its default route"));
+        route("add");
+        until("the gateway returns", || site.elected(1, family) == Some(holder));
     }
 }

@@ -103,6 +103,26 @@ impl Actions<'_> {
                 if takes_none && !order.force {
                     self.refuse_last_backend(service, backends)?;
                 }
+                let has_failed = |backend: &&BackendKey| {
+                    let set = self
+                        .exchange
+                        .overrides()
+                        .get(std::time::Instant::now(), &Subject::Backend(service.key(), **backend));
+                    set.is_some_and(|set| set.author == super::resets::FAILURE_AUTHOR)
+                };
+                // An override that expires would return the backend too.
+                if let Some(backend) = backends
+                    .iter()
+                    .find(has_failed)
+                    .filter(|_| (!takes_none || lasts.is_some()) && !order.force)
+                {
+                    let reason = format!(
+                        "backend {backend} of service {} has failed, and stays drained because on_recovery is \"manual\"; nothing \
+                         was changed; run `phalanx undrain` first",
+                        service.name
+                    );
+                    return Err(Refusal::forcible(reason, ", or use --force"));
+                }
                 let name = match backends[..] {
                     [backend] => {
                         self.exchange.overrides().describe(&Subject::Backend(service.key(), backend))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_config::{Config, ServiceSpec};
-use phalanx_control::overrides::Overrides;
+use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_control::{Control, Service};
@@ -121,6 +121,11 @@ impl Backends {
             }
         }
         affects_tables
+    }
+
+    /// See [`Resets::poll_drains`].
+    pub(super) fn poll_drains(&mut self, is_member_missing: bool) -> Vec<OverrideRequest> {
+        self.resets.poll_drains(is_member_missing, || self.checks.statuses())
     }
 
     /// Takes a peer's check results for the backends that have none here yet.

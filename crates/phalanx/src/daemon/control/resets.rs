@@ -10,7 +10,7 @@ use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::BackendKey;
-use phalanx_health::{Health, HealthTable};
+use phalanx_health::{BackendCheck, Health, HealthTable};
 
 /// The author of the drains that `on_recovery = "manual"` sets.
 pub(super) const FAILURE_AUTHOR: &str = "on_recovery";
@@ -24,6 +24,8 @@ pub(super) struct Resets {
     /// The backends that this member would drain: they have failed while in use, and have `on_recovery = "manual"`. A
     /// standby that never passed its check is not among them, so that it can still be promoted.
     to_drain: BTreeSet<ServiceBackend>,
+    /// For those of them that a sibling has outlived, the number of their failed checks at that time.
+    outlived_at: HashMap<ServiceBackend, u64>,
 }
 
 impl Resets {
@@ -52,8 +54,27 @@ impl Resets {
     }
 
     /// Returns the drains of the failed backends on which the members agree.
-    pub(super) fn poll_drains(&mut self) -> Vec<OverrideRequest> {
-        let agreed = self.to_drain.extract_if(.., |backend| self.agreement.is_agreed(backend));
+    ///
+    /// While a member is missing, this one may be the one that is cut off, and its drains would spread when it returns. It
+    /// then drains only a backend that still fails after another one of its service has passed a check.
+    pub(super) fn poll_drains(
+        &mut self,
+        is_member_missing: bool,
+        checks: impl FnOnce() -> Vec<BackendCheck>,
+    ) -> Vec<OverrideRequest> {
+        self.outlived_at.retain(|backend, _| self.to_drain.contains(backend));
+        let checks = if is_member_missing && !self.to_drain.is_empty() { checks() } else { Vec::new() };
+        let mut is_outlived = |backend @ (service, key): &ServiceBackend| {
+            let mut siblings = checks.iter().filter(|check| check.service == *service);
+            let own = siblings.clone().find(|check| BackendKey::of(&check.backend) == *key)?;
+            let since = own.failing_since?;
+            siblings.find(|sibling| sibling.last_success_at > Some(since))?;
+            // The first of two further checks may have begun too early.
+            Some(own.bad >= *self.outlived_at.entry(*backend).or_insert(own.bad) + 2)
+        };
+        let agreed = self.to_drain.extract_if(.., |backend| {
+            self.agreement.is_agreed(backend) && (!is_member_missing || is_outlived(backend) == Some(true))
+        });
         let drain = |(service, backend)| OverrideRequest {
             subject: Subject::Backend(service, backend),
             value: OverrideValue::Drain,

@@ -52,6 +52,34 @@ groups:
         annotations:
           summary: "{{ $labels.service }} refuses new connections"
           description: "No backend is usable. `phalanx services` shows which are unhealthy or drained."
+      - alert: PhalanxCatalogLags
+        expr: max by (job) (phalanx_catalog_lagging_members) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A member does not have the latest services in force and on disk"
+          description: "Run `phalanx status`, which names the member and the cause."
+      - alert: PhalanxCatalogConflict
+        expr: max by (job) (phalanx_catalog_conflicts) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A service is not in force as it was applied"
+          description: "Run `phalanx services` on each member, which lists the conflicts and their remedies."
+      - alert: PhalanxStateNotStored
+        expr: phalanx_state_directory_failing == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to its state directory"
+          description: "Free space there, or correct the permissions."
+      - alert: PhalanxStateVolatile
+        expr: phalanx_state_directory_volatile == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The state directory of {{ $labels.instance }} is in memory"
+          description: "A power failure would lose the applied services. Move member.state_dir to a disk."
       - alert: PhalanxBackendUnhealthy
         expr: max by (service, backend) (phalanx_backend_healthy) == 0
         for: 1m

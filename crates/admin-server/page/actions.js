@@ -1,5 +1,6 @@
 // Builds the confirmation text and the request for each action. Does not use the DOM.
 
+import { differences } from "./history.js";
 import { backendName } from "./model.js";
 import { counted } from "./units.js";
 
@@ -13,9 +14,11 @@ import { counted } from "./units.js";
  */
 
 /**
- * An action and its target: a member, or a backend of a service. The backend to add is entered in the form instead.
- * @typedef {{ verb: Verb, member: number } | { verb: Verb, service: string, backend: string }} Target
+ * An action and its target: a member, a backend of a service, or a revision. The backend to add is entered in the form instead.
+ * @typedef {{ verb: Verb, member: number } | { verb: Verb, service: string, backend: string } | Rollback} Target
  */
+
+/** @typedef {{ verb: "rollback", revision: string }} Rollback */
 
 /**
  * The content of the dialog.
@@ -49,6 +52,10 @@ const DEFAULT_WEIGHT = 100;
  * @returns {Confirmation | null}
  */
 export function confirmation(snapshot, target) {
+  if ("revision" in target) {
+    const effects = ["All applied services become what they were after this revision. That is a new revision, so it can be undone too."];
+    return { title: `Restore revision ${target.revision}?`, button: "Restore", fields: ["author"], weight: 0, effects };
+  }
   return "member" in target ? confirmMember(snapshot, target.verb, target.member) : confirmBackend(snapshot, target);
 }
 
@@ -148,6 +155,10 @@ function undrainEffect(override) {
  * @returns {Call}
  */
 export function request(target, choice, force) {
+  if ("revision" in target) {
+    const query = new URLSearchParams({ force: String(force), author: choice.author.trim() });
+    return { method: "POST", path: `v1/history/${encodeURIComponent(target.revision)}/rollback?${query}` };
+  }
   if ("service" in target && (target.verb === "add" || target.verb === "remove")) {
     const backend = target.verb === "add" ? choice.address.trim() : target.backend;
     const query = new URLSearchParams({ force: String(force), author: choice.author.trim() });
@@ -173,7 +184,7 @@ export function request(target, choice, force) {
  * @returns {Promise<Outcome>}
  */
 export async function perform(call, send) {
-  if (call.method !== "PUT") return outcome(await send(call));
+  if (call.method !== "PUT") return outcome(await send(call), call.path.startsWith("v1/history/"));
   // A PUT would replace all settings of an existing backend, so a dry run first checks that it adds one.
   const trial = await send({ ...call, path: `${call.path}&dry_run=true` });
   if (trial.status !== 200) return outcome(trial);
@@ -186,10 +197,20 @@ export async function perform(call, send) {
 }
 
 /**
+ * Describes what a rollback would change, by a dry run.
+ * @param {Call} call a result of `request`
+ * @param {Send} send
+ */
+export async function preview(call, send) {
+  return outcome(await send({ ...call, path: `${call.path}&dry_run=true` }), true).sentences;
+}
+
+/**
  * @param {{ status: number, text: string }} response
+ * @param {boolean} [isRollback] the request may have changed more than one backend
  * @returns {Outcome}
  */
-function outcome({ status, text }) {
+function outcome({ status, text }, isRollback = false) {
   if (status !== 200) {
     /** @type {import('./api').ErrorBody & { errors?: import('./api').FieldError[] }} */
     const { error, errors, forcible } = JSON.parse(text);
@@ -201,7 +222,8 @@ function outcome({ status, text }) {
   if ("done" in result) {
     return { stage: "done", tone: result.warnings.length > 0 || (result.broken ?? 0) > 0 ? "warn" : "good", sentences: [result.done, ...result.warnings] };
   }
-  const changes = result.changes.flatMap(({ service, backends }) => backends.map(({ backend, kind }) => `Backend ${backend} of ${service} was ${kind}.`));
+  const ofRollback = () => (result.changed ? differences(result.changes) : ["The services are as they were at this revision."]);
+  const changes = isRollback ? ofRollback() : result.changes.flatMap(({ service, backends }) => backends.map(({ backend, kind }) => `Backend ${backend} of ${service} was ${kind}.`));
   const problems = [...result.lagging.map(({ reason }) => reason), ...result.warnings];
   return { stage: "done", tone: problems.length > 0 ? "warn" : "good", sentences: [...changes, ...problems] };
 }

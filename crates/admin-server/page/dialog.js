@@ -64,7 +64,19 @@ export function open(snapshot, about) {
   stage("confirm");
   dialog().showModal();
   // Focus Cancel, so that an accidental Enter does not stop a member or remove a backend.
-  if (about.verb === "leave" || about.verb === "remove") byId("close").focus();
+  if (about.verb === "leave" || about.verb === "remove" || about.verb === "rollback") byId("close").focus();
+  if (about.verb === "rollback") void showPreview(about, confirmation.effects);
+}
+
+/**
+ * Adds the difference that a rollback would make to its effects.
+ * @param {Target} about
+ * @param {string[]} effects
+ */
+async function showPreview(about, effects) {
+  const call = actions.request(about, { address: "", weight: "", deadline: "", lasts: "", author: "" }, true);
+  const sentences = await actions.preview(call, (each) => request(each, TIMEOUT_MS)).catch(() => ["The member did not say what would change."]);
+  if (target === about) render(byId("effects"), [...effects, ...sentences].map((sentence) => element("p", {}, sentence)));
 }
 
 /**
@@ -135,6 +147,7 @@ export function start(snapshot, changed) {
     const data = event.target instanceof HTMLElement ? event.target.dataset : {};
     const verb = /** @type {actions.Verb | undefined} */ (data["verb"]);
     if (verb === undefined || now === null) return;
+    if (data["revision"] !== undefined) return open(now, { verb: "rollback", revision: data["revision"] });
     const { member, service = "", backend = "" } = /** @type {Record<string, string | undefined>} */ (data);
     open(now, member === undefined ? { verb, service, backend } : { verb, member: Number(member) });
   });

@@ -2,6 +2,7 @@
 
 import { request } from "./http.js";
 import * as dialog from "./dialog.js";
+import { revisionList } from "./history.js";
 import { memberTable, ORDERS } from "./members.js";
 import * as model from "./model.js";
 import { serviceList } from "./services.js";
@@ -37,6 +38,11 @@ let now = null;
  * @type {Date | null}
  */
 let answered = null;
+/**
+ * The catalog's revisions, and the state of the catalog for which they were read.
+ * @type {{ state: string, revisions: import('./api').Revision[] }}
+ */
+let history = { state: "", revisions: [] };
 let timer = 0;
 let polling = false;
 
@@ -69,6 +75,17 @@ async function readAll() {
   };
 }
 
+/**
+ * Reads the revisions if the catalog has changed, because they may be large. A joining member has none to show.
+ * @param {Snapshot} snapshot
+ */
+async function readHistory({ status: { catalog } }) {
+  const state = `${catalog?.etag} ${catalog?.conflicts.length}`;
+  if (state === history.state) return;
+  const { status, text } = await request({ path: "v1/history" }, TIMEOUT_MS);
+  if (status === 200) history = { state, revisions: /** @type {import('./api').History} */ (JSON.parse(text)).revisions };
+}
+
 async function poll() {
   clearTimeout(timer);
   if (polling) return;
@@ -77,6 +94,7 @@ async function poll() {
   let pause = POLL_INTERVAL_MS;
   try {
     const snapshot = await readAll();
+    await readHistory(snapshot);
     pause = Math.max(POLL_INTERVAL_MS, BACKOFF_FACTOR * (performance.now() - begun));
     announce(now, snapshot);
     [before, now] = [now, snapshot];
@@ -127,6 +145,7 @@ function show() {
   render(byId("service-list"), serviceList(now, filter));
   render(byId("in-progress"), view.inProgress(now));
   render(byId("change-list"), view.changeList(now));
+  render(byId("revision-list"), revisionList(history.revisions, now.actions.taken));
   render(byId("rates"), view.rateTable(before, now));
   render(byId("service"), view.serviceChoice(now));
   showServicePort();

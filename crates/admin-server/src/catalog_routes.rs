@@ -84,6 +84,7 @@ pub(crate) async fn apply<S: CatalogSource>(
         (status = 200, description = "The services, sorted by name", body = ServiceDefinitions, headers(("ETag" = String, description = "The catalog's entity tag"))),
         (status = 304, description = "The catalog still has the tag in `If-None-Match`; only with the source `api`"),
         (status = 400, description = "The request is malformed", body = Problem),
+        (status = 409, description = "The member has not joined the cluster, so it does not know the catalog", body = Problem),
         (status = 412, description = "`If-Match` does not have the catalog's tag", body = Problem),
     )
 )]
@@ -109,7 +110,7 @@ pub(crate) async fn export<S: CatalogSource>(
         // The other sources can change while the catalog's tag stays the same.
         preconditions.if_none_match = None;
     }
-    let Tagged { value, etag } = source.export(sources).await;
+    let Tagged { value, etag } = source.export(sources).await?;
     let mut response = match preconditions.short_response(etag.as_deref()) {
         Some(response) => response,
         None if accepts(&headers, TOML) => large_response(move || toml_response(&value)).await,
@@ -237,7 +238,7 @@ pub(crate) async fn remove_backend<S: CatalogSource>(
     request.submit(&*source, Edit::RemoveBackend { service, backend }).await
 }
 
-async fn no_method() -> ApiError {
+pub(crate) async fn no_method() -> ApiError {
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this route does not accept the method: see /openapi.json")
 }
 

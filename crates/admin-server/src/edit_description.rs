@@ -10,7 +10,7 @@ use utoipa::{IntoParams, IntoResponses};
 pub(crate) struct EditParameters {
     /// Validate the change and report the difference, but change nothing.
     dry_run: Option<bool>,
-    /// Proceed even if connections break, a service loses its last backend, or `prune` has a blank body.
+    /// Proceed even if connections break, a service loses its last backend, or `prune` has a body without services.
     force: Option<bool>,
     /// The name that is logged with the change, after the name of the token if there is one.
     author: Option<String>,
@@ -42,10 +42,10 @@ pub(crate) enum EditResponses {
     /// The listener or the token is read-only, or the request is cross-origin
     #[response(status = 403)]
     Forbidden(Problem),
-    /// There is no such service or backend
+    /// There is no such service, backend or revision
     #[response(status = 404)]
     Unknown(Problem),
-    /// The change would break connections, the configuration file defines the service, or a member is too old; nothing was changed
+    /// The change would break connections, the configuration file defines the service, or a member is too old, cannot hold the result or disagrees with this one's clock; nothing was changed
     #[response(status = 409)]
     Conflict(Problem),
     /// A precondition is false; nothing was changed

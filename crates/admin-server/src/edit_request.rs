@@ -151,6 +151,8 @@ fn describe(edit: &Edit) -> String {
     match edit {
         Edit::Apply { prune: false, .. } => "apply".to_owned(),
         Edit::Apply { prune: true, .. } => "apply and prune".to_owned(),
+        Edit::Rollback { revision } => format!("roll back to revision {}", shown(revision)),
+        Edit::Acknowledge => "acknowledge conflicts".to_owned(),
         Edit::PutService { service, .. } => format!("put service {}", shown(service)),
         Edit::RemoveService { service } => format!("remove service {}", shown(service)),
         Edit::PutBackend { service, backend, .. } => {

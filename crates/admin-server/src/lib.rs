@@ -27,6 +27,7 @@ mod edit_description;
 mod edit_request;
 mod error_response;
 pub mod exposition;
+mod history_routes;
 mod listeners;
 mod openapi;
 mod page;

@@ -9,7 +9,7 @@ use utoipa::openapi::{self, Content, Ref, RefOr, ResponseBuilder};
 use utoipa::{Modify, OpenApi};
 
 use crate::error_response::{PROBLEM, is_always_problem};
-use crate::{actions, catalog_routes, connection_route, routes};
+use crate::{actions, catalog_routes, connection_route, history_routes, routes};
 
 #[derive(OpenApi)]
 #[openapi(
@@ -43,6 +43,9 @@ use crate::{actions, catalog_routes, connection_route, routes};
         catalog_routes::remove_service,
         catalog_routes::put_backend,
         catalog_routes::remove_backend,
+        history_routes::history,
+        history_routes::rollback,
+        history_routes::acknowledge,
     )
 )]
 struct Description;

@@ -25,6 +25,7 @@ pub(crate) const FILES: &[File] = &[
     File { path: "/page/dialog.js", kind: SCRIPT, text: include_str!("../page/dialog.js") },
     File { path: "/page/members.js", kind: SCRIPT, text: include_str!("../page/members.js") },
     File { path: "/page/actions.js", kind: SCRIPT, text: include_str!("../page/actions.js") },
+    File { path: "/page/history.js", kind: SCRIPT, text: include_str!("../page/history.js") },
     File { path: "/page/table.js", kind: SCRIPT, text: include_str!("../page/table.js") },
     File { path: "/page/services.js", kind: SCRIPT, text: include_str!("../page/services.js") },
     File { path: "/page/traffic.js", kind: SCRIPT, text: include_str!("../page/traffic.js") },

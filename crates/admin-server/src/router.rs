@@ -11,7 +11,7 @@ use phalanx_admin::{AdminSource, CatalogSource};
 use crate::access_level::{AccessLevel, Authenticator, authenticate};
 use crate::error_response::{ApiError, accepts, negotiate_problem_type};
 use crate::routes::{changes, explain, health, liveness, members, metrics_text, status};
-use crate::{actions, catalog_routes, connection_route, page};
+use crate::{actions, catalog_routes, connection_route, history_routes, page};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
 pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLevel) -> Router {
@@ -33,6 +33,7 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
         .route("/openapi.json", get(description))
         .merge(actions::routes())
         .merge(catalog_routes::routes())
+        .merge(history_routes::routes())
         .route_layer(middleware::from_fn_with_state(Authenticator::new(access), authenticate))
         .merge(public)
         .fallback(no_route)

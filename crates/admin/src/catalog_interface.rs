@@ -4,7 +4,7 @@ use std::future::Future;
 
 use phalanx_config::{DocumentFormat, ServiceDefinition, ServiceDefinitions};
 
-use crate::catalog_types::{EditResult, FieldError, ServiceSource};
+use crate::catalog_types::{EditResult, FieldError, History, ServiceSource};
 use crate::daemon_interface::Refusal;
 
 /// A request body that defines services or a backend. It has not been validated.
@@ -54,6 +54,13 @@ pub enum Edit {
         /// The backend's name.
         backend: String,
     },
+    /// Restore the services as they were at a revision.
+    Rollback {
+        /// The revision's ID.
+        revision: String,
+    },
+    /// Accept the results of all conflicts between the sides of a partition.
+    Acknowledge,
 }
 
 /// The entity tags of an `If-Match` or `If-None-Match` header (RFC 9110 §13.1).
@@ -65,7 +72,7 @@ pub enum Tags {
     OneOf(Vec<String>),
 }
 
-/// An edit with its options. Preconditions refer to the catalog for [`Edit::Apply`], and otherwise to the service.
+/// An edit with its options. Preconditions refer to the service that it names, and otherwise to the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EditRequest {
     /// The change to make.
@@ -111,8 +118,13 @@ pub trait CatalogSource: Send + Sync + 'static {
         request: EditRequest,
     ) -> impl Future<Output = Result<Tagged<EditResult>, EditRefusal>> + Send;
     /// Returns the definitions of the services from these sources, sorted by name, with the catalog's tag. If two
-    /// sources define a service, the definition in force is returned.
-    fn export(&self, sources: &[ServiceSource]) -> impl Future<Output = Tagged<ServiceDefinitions>> + Send;
+    /// sources define a service, the definition in force is returned. A member that has not joined knows only its file's.
+    fn export(
+        &self,
+        sources: &[ServiceSource],
+    ) -> impl Future<Output = Result<Tagged<ServiceDefinitions>, Refusal>> + Send;
+    /// Returns the latest revisions, at most `limit`.
+    fn history(&self, limit: usize) -> impl Future<Output = Result<History, Refusal>> + Send;
     /// Returns the definition of one service. An applied service takes precedence here, because edits refer to it.
     fn definition(&self, service: &str) -> Result<Tagged<ServiceDefinition>, Refusal>;
 }

@@ -21,15 +21,45 @@ pub enum ServiceSource {
 pub struct EditResult {
     /// True if nothing was changed, because the request was a dry run.
     pub dry_run: bool,
+    /// True if the request has changed a service, or in a dry run would. Absent before version 0.4.
+    #[serde(default)]
+    pub changed: bool,
+    /// The ID of the revision that the change has created, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<String>,
     /// The services that the request changes. Empty if the catalog already had the requested state.
     pub changes: Vec<ServiceChange>,
-    /// The active members that do not yet have the change in force and on disk. They get it as soon as they can.
+    /// The active members that do not yet have the change in force and on disk. Each has the reason.
     pub lagging: Vec<LaggingMember>,
     /// Warnings of one sentence each.
     pub warnings: Vec<String>,
     /// The same warnings, each with its line as a field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warning_details: Vec<EditWarning>,
+}
+
+/// The latest revisions of the catalog.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct History {
+    /// The revisions, newest first.
+    pub revisions: Vec<Revision>,
+}
+
+/// One change to the catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Revision {
+    /// The ID, which is the same on all members.
+    pub id: String,
+    /// The Unix time of the change.
+    pub at_ms: u64,
+    /// The name of the operator or token.
+    pub author: String,
+    /// The member that accepted the change.
+    pub member: u32,
+    /// True if a concurrent change has overwritten this one, and nobody has acknowledged that.
+    pub overwritten: bool,
+    /// The difference that the change made. Empty for the state before the first recorded change.
+    pub changes: Vec<ServiceChange>,
 }
 
 /// A warning about a change to the catalog.
@@ -105,7 +135,7 @@ pub struct CatalogStatus {
     /// The active members that do not have the latest catalog in force and on disk.
     pub lagging: Vec<LaggingMember>,
     /// The applied services that are not in force as written, with one sentence each. For example, the configuration
-    /// file defines the same VIP, protocol and port.
+    /// file defines the same VIP, protocol and port, or a concurrent change has overwritten another.
     pub conflicts: Vec<String>,
 }
 

@@ -39,8 +39,8 @@ pub mod types;
 
 pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
 pub use catalog_types::{
-    BackendChange, CatalogStatus, ChangeKind, EditResult, EditWarning, FieldChange, FieldError,
-    LaggingMember, ServiceChange, ServiceSource,
+    BackendChange, CatalogStatus, ChangeKind, EditResult, EditWarning, FieldChange, FieldError, History,
+    LaggingMember, Revision, ServiceChange, ServiceSource,
 };
 pub use connection_types::{
     ConnectionBackend, ConnectionClient, ConnectionQuery, ConnectionService, ConnectionState,

@@ -96,6 +96,10 @@ metrics! {
     BACKEND_CONNECTIONS = Counter "phalanx_backend_connections" ["service", "backend"] "New connections that this member forwarded to the backend";
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
     SERVICE_REFUSING = Gauge "phalanx_service_refusing" ["service"] "1 while the service has no usable backend and refuses new connections, else 0";
+    CATALOG_LAGGING = Gauge "phalanx_catalog_lagging_members" [] "Active members that do not have the latest catalog in force and on disk";
+    CATALOG_CONFLICTS = Gauge "phalanx_catalog_conflicts" [] "Conflicts that `phalanx services` lists: services that are not in force as written, and overwritten changes";
+    STATE_FAILING = Gauge "phalanx_state_directory_failing" [] "1 while the member cannot write to its state directory, as with a full disk, else 0";
+    STATE_VOLATILE = Gauge "phalanx_state_directory_volatile" [] "1 if the state directory is in memory, as on tmpfs, else 0";
     /// Absent while the members have not reported.
     TAKEOVER_CONNECTIONS = Gauge "phalanx_takeover_connections" ["service"] "Connections of the whole cluster that go to the service's previous load balancer";
     TAKEOVER_QUIET = Gauge "phalanx_takeover_quiet_seconds" ["service"] "Time for which the cluster has received the VIP's traffic and sent none to the previous load balancer";

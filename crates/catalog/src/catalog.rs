@@ -8,7 +8,7 @@ use std::time::Duration;
 use siphasher::sip::SipHasher13;
 
 use crate::record::{Author, Key, Record, ReplicaId, Update, Version};
-use crate::service::{Definition, Service, hash_version};
+use crate::service::{Service, hash_version};
 use crate::version_vector::VersionVector;
 
 /// How long a tombstone is kept. During this time a removal wins over earlier writes from the other side of a
@@ -17,8 +17,7 @@ pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// One member's replica of the catalog. A clone shares the unchanged services.
 ///
-/// - **Commands**: [`write`](Self::write) what [`updates_to`](Self::updates_to) returns, and call
-///   [`expire`](Self::expire) now and then.
+/// - **Commands**: [`state`](Self::state) services, and call [`expire`](Self::expire) now and then.
 /// - **Synchronization**: send [`pull`](Self::pull) to a peer whose [`digest`](Self::digest) differs, and
 ///   [`merge`](Self::merge) its [`answer`](Self::answer).
 /// - **Storage**: save the [`snapshot`](Self::snapshot), and merge it into a new replica at the next start.
@@ -49,7 +48,7 @@ impl Catalog {
     }
 
     /// Returns the record with this key, which may be a tombstone.
-    pub fn record(&self, key: &Key) -> Option<&Record> {
+    pub(crate) fn record(&self, key: &Key) -> Option<&Record> {
         self.services.get(&key.service)?.records.get(&key.backend)
     }
 
@@ -71,41 +70,17 @@ impl Catalog {
         self.seen.latest_ms()
     }
 
-    /// Returns the fewest updates that give a service the `desired` state, or remove it if that is `None`.
-    pub fn updates_to(&self, identity: &str, desired: Option<&Definition>) -> Vec<Update> {
-        let update = |backend: Option<&str>, value: Option<&String>| Update {
-            key: Key { service: identity.to_owned(), backend: backend.map(str::to_owned) },
-            value: value.cloned(),
-        };
-        let service = self.services.get(identity);
-        let settings = service.and_then(|service| service.settings());
-        let Some(desired) = desired else {
-            return settings.map(|_| update(None, None)).into_iter().collect();
-        };
-        let backends: BTreeMap<&str, &str> = service.iter().flat_map(|service| service.backends()).collect();
-
-        let mut updates = Vec::new();
-        if settings != Some(&desired.settings) {
-            updates.push(update(None, Some(&desired.settings)));
-        }
-        for (backend, value) in &desired.backends {
-            // The hidden backends of a removed service are written again, because a peer may have expired them.
-            if settings.is_none() || backends.get(backend.as_str()) != Some(&value.as_str()) {
-                updates.push(update(Some(backend), Some(value)));
-            }
-        }
-        let unwanted = backends.keys().filter(|backend| !desired.backends.contains_key(**backend));
-        updates.extend(unwanted.map(|backend| update(Some(backend), None)));
-        updates
+    /// Returns the version that a write at the Unix time `wall_ms` gets.
+    pub(crate) fn next_version(&self, wall_ms: u64) -> Version {
+        Version { at_ms: wall_ms.max(self.seen.latest_ms().saturating_add(1)), replica: self.replica }
     }
 
     /// Writes one change, and returns its version. `wall_ms` is the Unix time. No updates make no change.
-    pub fn write(&mut self, wall_ms: u64, author: &Author, updates: Vec<Update>) -> Option<Version> {
+    pub(crate) fn write(&mut self, wall_ms: u64, author: &Author, updates: Vec<Update>) -> Option<Version> {
         if updates.is_empty() {
             return None;
         }
-        let at_ms = wall_ms.max(self.seen.latest_ms().saturating_add(1));
-        let version = Version { at_ms, replica: self.replica };
+        let version = self.next_version(wall_ms);
         let record = |value| Some(Record { version, author: author.clone(), value });
         self.replace(updates.into_iter().map(|Update { key, value }| (key, record(value))).collect());
         self.seen.add(version);
@@ -144,6 +119,7 @@ impl Catalog {
                     None => service.records.remove(&backend),
                 };
             }
+            service.drop_superseded();
             self.content = self.content.wrapping_add(service.digest());
             if !service.records.is_empty() {
                 self.services.insert(identity, Arc::new(service));

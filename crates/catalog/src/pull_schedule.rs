@@ -9,7 +9,7 @@ const EARLIER_DIGESTS: usize = 32;
 ///
 /// The caller runs one such pull at a time, so that a large change is transferred once and not from every peer.
 #[derive(Debug, Default)]
-pub struct PullSchedule {
+pub(crate) struct PullSchedule {
     /// For each peer, its digest and ours after the last pull. While both stay the same, only the peer has to act.
     pulled: BTreeMap<u32, (u64, u64)>,
     /// Our latest digests. A peer that gossips one of them has nothing new.
@@ -21,7 +21,7 @@ pub struct PullSchedule {
 impl PullSchedule {
     /// Returns the peer to pull from, if any. `own` is this replica's digest, and `peers` are the IDs and digests of
     /// the reachable peers, sorted by ID.
-    pub fn poll_peer(&mut self, own: u64, peers: &[(u32, u64)]) -> Option<u32> {
+    pub(crate) fn poll_peer(&mut self, own: u64, peers: &[(u32, u64)]) -> Option<u32> {
         self.pulled.retain(|id, _| peers.binary_search_by_key(id, |(peer, _)| *peer).is_ok());
         if self.earlier.front() != Some(&own) {
             self.earlier.push_front(own);
@@ -37,12 +37,12 @@ impl PullSchedule {
     }
 
     /// Notes a completed pull. `digest` is what the peer gossiped before it, and `own` is this replica's digest after it.
-    pub fn handle_pulled(&mut self, peer: u32, digest: u64, own: u64) {
+    pub(crate) fn handle_pulled(&mut self, peer: u32, digest: u64, own: u64) {
         self.pulled.insert(peer, (digest, own));
     }
 
     /// Returns true if this replica has what each of these peers had at some time since it started.
-    pub fn has_caught_up(&self, own: u64, peers: &[(u32, u64)]) -> bool {
+    pub(crate) fn has_caught_up(&self, own: u64, peers: &[(u32, u64)]) -> bool {
         peers.iter().all(|(id, digest)| {
             *digest == own || self.earlier.contains(digest) || self.pulled.contains_key(id)
         })

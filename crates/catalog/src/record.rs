@@ -27,14 +27,14 @@ pub struct Author {
 
 /// Names a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Key {
+pub(crate) struct Key {
     /// The service's identity.
-    pub service: String,
+    pub(crate) service: String,
     /// The backend's identity within the service, or `None` for the service's own settings.
-    pub backend: Option<String>,
+    pub(crate) backend: Option<String>,
 }
 
-/// The latest write to a [`Key`].
+/// The latest write to a service's settings, or to one of its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// Of two records with one key, the higher version wins.
@@ -47,9 +47,9 @@ pub struct Record {
 
 /// One part of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Update {
+pub(crate) struct Update {
     /// The record to write.
-    pub key: Key,
+    pub(crate) key: Key,
     /// The new settings, or `None` to remove the service or backend.
-    pub value: Option<String>,
+    pub(crate) value: Option<String>,
 }

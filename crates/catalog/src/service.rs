@@ -3,12 +3,17 @@
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 
+use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
+use crate::notes::NOTE;
 use crate::record::{Record, Version};
 
+/// The key of a tombstone that marks the latest write of the whole service. No backend has this identity.
+pub(crate) const STATED: &str = "";
+
 /// The desired state of one service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     /// The service's settings, without its backends.
     pub settings: String,
@@ -18,8 +23,8 @@ pub struct Definition {
 
 /// The records of a service and its backends.
 ///
-/// Removing a service writes only its own tombstone, and hides the backends. If a later write from the other side of a
-/// partition restores the service, it therefore has its backends again.
+/// An edit writes all of them, and supersedes every older one. Removing a service writes only its own tombstone, and hides
+/// the backends. A member of version 0.3 writes only the records that it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
     /// The service's own record has the key `None`.
@@ -71,12 +76,30 @@ impl Service {
         hasher.finish()
     }
 
+    /// Returns true if the latest write stated or removed the whole service.
+    pub(crate) fn is_whole(&self) -> bool {
+        let whole = if self.settings().is_some() { self.stated() } else { self.version() };
+        whole == self.latest().map(|record| record.version)
+    }
+
+    fn stated(&self) -> Option<Version> {
+        self.records.get(&Some(STATED.to_owned())).map(|record| record.version)
+    }
+
+    /// Drops the backends that are older than the latest write of the whole service.
+    pub(crate) fn drop_superseded(&mut self) {
+        let stated = self.stated();
+        self.records.retain(|backend, record| backend.is_none() || Some(record.version) >= stated);
+    }
+
     /// Iterates over the keys of the records that have expired, given the time before which removals are forgotten.
     pub(crate) fn expired(&self, before_ms: u64) -> impl Iterator<Item = &Option<String>> {
         let is_old = move |record: &Record| record.version.at_ms < before_ms;
-        let is_gone = self.settings().is_none() && self.latest().is_some_and(is_old);
+        let is_note = self.records.keys().flatten().next().is_some_and(|key| key == NOTE);
+        let is_gone = !is_note && self.settings().is_none() && self.latest().is_some_and(is_old);
         let is_expired = move |key: &Option<String>, record: &Record| {
-            is_gone || (key.is_some() && record.value.is_none() && is_old(record))
+            is_gone
+                || (key.as_ref().is_some_and(|key| key != STATED) && record.value.is_none() && is_old(record))
         };
         self.records.iter().filter(move |(key, record)| is_expired(key, record)).map(|(key, _)| key)
     }

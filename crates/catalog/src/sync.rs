@@ -4,12 +4,15 @@
 //! replicas have then seen the same writes but differ in content, one of them has expired a tombstone that the other
 //! never received. A snapshot settles that: a record that its sender has seen but lacks was removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
-use crate::record::{Key, Record};
+use crate::notes::{self, Conflict, NOTE};
+use crate::record::{Key, Record, Version};
+use crate::service::Service;
 use crate::version_vector::VersionVector;
 
 /// A request for a peer's records.
@@ -37,22 +40,16 @@ pub struct Delta {
 /// The result of [`Catalog::merge`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Merged {
-    /// The writes that lost to a concurrent one.
-    pub overwritten: Vec<Overwritten>,
+    /// The changes that lost to a concurrent one.
+    pub conflicts: Vec<Conflict>,
     /// True if the replica must also pull [`Pull::SNAPSHOT`] from the same peer.
     pub needs_snapshot: bool,
 }
 
-/// Two members wrote different values to one record, or one wrote a backend and the other removed its service. Neither
-/// had seen the other's write.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Overwritten {
-    /// The record that lost.
-    pub key: Key,
-    /// The write that is not in force.
-    pub loser: Record,
-    /// The write that is in force.
-    pub winner: Record,
+impl Delta {
+    pub(crate) fn is_of_empty_catalog(&self) -> bool {
+        self.seen.latest_ms() == 0
+    }
 }
 
 impl Catalog {
@@ -64,10 +61,13 @@ impl Catalog {
     /// Answers a peer's request.
     pub fn answer(&self, pull: &Pull) -> Delta {
         let is_new = |record: &Record| pull.seen.as_ref().is_none_or(|seen| !seen.covers(record.version));
-        let records =
-            self.records().filter(|(_, _, record)| is_new(record)).map(|(service, backend, record)| {
+        // Most requests are from members that are up to date.
+        let searched = if pull.seen.as_ref() == Some(&self.seen) { 0 } else { usize::MAX };
+        let records = self.records().take(searched).filter(|(_, _, record)| is_new(record)).map(
+            |(service, backend, record)| {
                 (Key { service: service.clone(), backend: backend.clone() }, record.clone())
-            });
+            },
+        );
         Delta {
             seen: self.seen.clone(),
             content_digest: self.content_digest(),
@@ -85,52 +85,78 @@ impl Catalog {
     /// any order.
     pub fn merge(&mut self, delta: Delta) -> Merged {
         let mut changes = if delta.is_snapshot { self.removed_from(&delta) } else { Vec::new() };
-        let (mut overwritten, ours_before) = (Vec::new(), self.seen.clone());
+        // For each service with new records: ours and those records, if the sender had not seen ours.
+        let mut concurrent = BTreeMap::<String, Option<(Arc<Service>, Service)>>::new();
         for (key, theirs) in delta.records {
             let is_new = !self.seen.covers(theirs.version);
-            let Some(ours) = self.record(&key) else {
-                // A record that we have seen but lack was removed, and its tombstone has expired.
-                changes.extend(is_new.then_some((key, Some(theirs))));
-                continue;
-            };
-            let theirs_wins = theirs.version > ours.version;
-            if is_new && !delta.seen.covers(ours.version) && ours.value != theirs.value {
-                let (loser, winner) = if theirs_wins { (ours, &theirs) } else { (&theirs, ours) };
-                overwritten.push(Overwritten {
-                    key: key.clone(),
-                    loser: loser.clone(),
-                    winner: winner.clone(),
+            if is_new && !key.service.starts_with(NOTE) {
+                let is_unseen =
+                    |ours: &&Arc<Service>| ours.latest().is_some_and(|one| !delta.seen.covers(one.version));
+                let entry = concurrent.entry(key.service.clone());
+                let entry = entry.or_insert_with(|| {
+                    Some((Arc::clone(self.service(&key.service).filter(is_unseen)?), Service::default()))
                 });
+                if let Some((_, new)) = entry {
+                    new.records.insert(key.backend.clone(), theirs.clone());
+                }
             }
-            changes.extend(theirs_wins.then_some((key, Some(theirs))));
+            // A record that we have seen but lack was superseded, or removed by a tombstone that has expired.
+            let wins = self.record(&key).map_or(is_new, |ours| theirs.version > ours.version);
+            changes.extend(wins.then_some((key, Some(theirs))));
         }
         self.replace(changes);
-        overwritten.extend(self.hidden_by_removal([&ours_before, &delta.seen]));
+        self.trim_history();
         self.seen.merge(&delta.seen);
+        let conflicts = concurrent.into_iter().filter_map(|(service, both)| {
+            both.and_then(|(ours, theirs)| self.conflict(service, &ours, &theirs))
+        });
         let differs = self.seen == delta.seen && self.content_digest() != delta.content_digest;
-        Merged { overwritten, needs_snapshot: differs && !delta.is_snapshot }
+        Merged { conflicts: conflicts.collect(), needs_snapshot: differs && !delta.is_snapshot }
     }
 
-    /// Lists the backends that one side of a merge wrote while the other removed their service. `sides` are the writes
-    /// that each had seen before.
-    fn hidden_by_removal(&self, sides: [&VersionVector; 2]) -> Vec<Overwritten> {
-        let seen_by = |record: &Record| sides.map(|seen| seen.covers(record.version));
-        let mut hidden = Vec::new();
-        for (identity, service) in &self.services {
-            let Some(removal) = service.records.get(&None).filter(|record| record.value.is_none()) else {
-                continue;
-            };
-            let [ours, theirs] = seen_by(removal);
-            let concurrent = service.records.iter().filter(|(_, record)| {
-                record.value.is_some() && ours != theirs && seen_by(record) == [theirs, ours]
-            });
-            hidden.extend(concurrent.map(|(backend, record)| Overwritten {
-                key: Key { service: identity.clone(), backend: backend.clone() },
-                loser: record.clone(),
-                winner: removal.clone(),
-            }));
-        }
-        hidden
+    /// Makes conflicts known to all members, until an operator acknowledges them.
+    pub(crate) fn record_conflicts(&mut self, conflicts: &[Conflict]) {
+        let Some(Conflict { winner: (_, author), .. }) = conflicts.first() else { return };
+        // This member's clock was not compared with its peers', so it stamps nothing.
+        self.write(0, author, conflicts.iter().map(notes::conflict).collect());
+    }
+
+    /// Returns true if the sender of `delta` has the same catalog.
+    pub(crate) fn is_same_as(&self, delta: &Delta) -> bool {
+        self.seen == delta.seen && self.content_digest() == delta.content_digest
+    }
+
+    /// Returns true if this catalog and that of the sender of `delta` have a writer in common.
+    pub(crate) fn is_related_to(&self, delta: &Delta) -> bool {
+        self.seen.entries().any(|version| delta.seen.covers(Version { at_ms: 0, ..version }))
+    }
+
+    /// Returns true if this replica has seen all that the sender of `pull` had, so that it can merge the answer.
+    pub fn has_seen(&self, pull: &Pull) -> bool {
+        pull.seen.iter().flat_map(VersionVector::entries).all(|version| self.seen.covers(version))
+    }
+
+    /// After a merge, describes what was lost of two concurrent changes: `ours` is our service before the merge, and
+    /// `theirs` has the records that were new to us.
+    fn conflict(&self, service: String, ours: &Service, theirs: &Service) -> Option<Conflict> {
+        let is_ours_later = ours.latest()?.version > theirs.latest()?.version;
+        let (loser, winner) = if is_ours_later { (theirs, ours) } else { (ours, theirs) };
+        let (lost, won, result) = (loser.latest()?, winner.latest()?, self.service(&service)?);
+        let is_lost = if loser.is_whole() && winner.is_whole() {
+            loser.definition() != result.definition()
+        } else {
+            let in_force = |key| result.settings().and(result.records.get(key)?.value.as_ref());
+            loser
+                .records
+                .iter()
+                .any(|(key, record)| record.version == lost.version && record.value.as_ref() != in_force(key))
+        };
+        is_lost.then(|| Conflict {
+            settings: ours.settings().or(theirs.settings()).unwrap_or_default().to_owned(),
+            service,
+            loser: (lost.version, lost.author.clone()),
+            winner: (won.version, won.author.clone()),
+        })
     }
 
     /// Lists our records that the sender of a snapshot has seen, but no longer has.

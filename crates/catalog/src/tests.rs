@@ -1,4 +1,9 @@
 use super::*;
+use crate::pull_schedule::PullSchedule;
+use crate::record::{Key, Update};
+
+mod history;
+mod turns;
 
 const LIFETIME_MS: u64 = TOMBSTONE_LIFETIME.as_millis() as u64;
 
@@ -12,20 +17,37 @@ fn definition(settings: &str, backends: &[&str]) -> Definition {
 }
 
 fn set(catalog: &mut Catalog, wall_ms: u64, service: &str, desired: Option<&Definition>) -> Option<Version> {
-    let updates = catalog.updates_to(service, desired);
-    catalog.write(wall_ms, &Author { name: format!("at {wall_ms}"), member: 1 }, updates)
+    catalog.state(wall_ms, statement(wall_ms, service, desired))
+}
+
+fn statement(wall_ms: u64, service: &str, desired: Option<&Definition>) -> Statement {
+    Statement {
+        services: [(service.to_owned(), desired.cloned())].into(),
+        restates: false,
+        acknowledges: false,
+        author: Author { name: format!("at {wall_ms}"), member: 1 },
+        stamp: Stamp::default(),
+    }
+}
+
+/// Adds a backend as version 0.3 does, which writes only that record.
+fn add_as_v0_3(catalog: &mut Catalog, wall_ms: u64, service: &str, backend: &str) {
+    let key = Key { service: service.to_owned(), backend: Some(backend.to_owned()) };
+    let update = Update { key, value: Some(format!("address {backend}")) };
+    catalog.write(wall_ms, &Author { name: format!("at {wall_ms}"), member: 3 }, vec![update]);
 }
 
 fn get(catalog: &Catalog, service: &str) -> Option<Definition> {
     catalog.service(service)?.definition()
 }
 
-fn pull(to: &mut Catalog, from: &Catalog) -> Vec<Overwritten> {
+fn pull(to: &mut Catalog, from: &Catalog) -> Vec<Conflict> {
     let merged = to.merge(from.answer(&to.pull()));
     if merged.needs_snapshot {
         to.merge(from.snapshot());
     }
-    merged.overwritten
+    to.record_conflicts(&merged.conflicts);
+    merged.conflicts
 }
 
 fn sync(a: &mut Catalog, b: &mut Catalog) {
@@ -46,26 +68,63 @@ fn writing_the_same_definition_again_changes_nothing() {
 }
 
 #[test]
-fn pull_transfers_only_the_changed_backend() {
+fn pull_transfers_only_the_changed_service() {
     let [mut a, mut b] = replicas();
-    set(&mut a, 10, "web", Some(&definition("v1", &["first", "second"])));
+    set(&mut a, 10, "web", Some(&definition("v1", &["first"])));
+    set(&mut a, 10, "mail", Some(&definition("v1", &["second"])));
     pull(&mut b, &a);
-    set(&mut a, 20, "web", Some(&definition("v1", &["first", "second", "third"])));
+    set(&mut a, 20, "web", Some(&definition("v1", &["first", "third"])));
     let delta = format!("{:?}", a.answer(&b.pull()));
-    assert!(delta.contains("third") && !delta.contains("first") && !delta.contains("v1"), "{delta}");
+    assert!(delta.contains("third") && !delta.contains("second"), "{delta}");
 }
 
 #[test]
-fn partition_keeps_both_sides_backends_and_reports_the_overwritten_write() {
+fn later_side_of_a_partition_wins_whole_and_the_loser_is_reported_until_acknowledged() {
     let [mut a, mut b] = replicas();
-    set(&mut a, 10, "web", Some(&definition("v1", &["x"])));
+    set(&mut a, 10, "web", Some(&definition("v1", &["x", "y"])));
     assert_eq!(pull(&mut b, &a), []);
-    set(&mut a, 20, "web", Some(&definition("earlier", &["x", "y"])));
-    set(&mut b, 30, "web", Some(&definition("later", &["x", "z"])));
-    let [Overwritten { loser, winner, .. }] = &pull(&mut a, &b)[..] else { panic!("one conflict") };
-    assert_eq!((loser.value.as_deref(), winner.value.as_deref()), (Some("earlier"), Some("later")));
-    sync(&mut a, &mut b);
-    assert_eq!(get(&b, "web"), Some(definition("later", &["x", "y", "z"])));
+    set(&mut a, 20, "web", Some(&definition("v1", &["x", "new"])));
+    set(&mut b, 30, "web", Some(&definition("v1", &["y"])));
+    for (mut one, mut other) in [(a.clone(), b.clone()), (b, a)] {
+        sync(&mut one, &mut other);
+        assert_eq!(get(&other, "web"), Some(definition("v1", &["y"])));
+        let [Conflict { loser, winner, .. }] = &other.conflicts().collect::<Vec<_>>()[..] else {
+            panic!("one conflict")
+        };
+        assert_eq!((&*loser.1.name, &*winner.1.name), ("at 20", "at 30"));
+
+        let mut acknowledged = other.clone();
+        acknowledged.state(40, Statement { acknowledges: true, ..statement(40, "other", None) });
+        set(&mut other, 40, "web", Some(&definition("v1", &["y"])));
+        pull(&mut one, &other);
+        assert_eq!(one.conflicts().chain(acknowledged.conflicts()).count(), 0);
+    }
+}
+
+#[test]
+fn restated_service_wins_over_an_earlier_removal() {
+    for restates in [true, false] {
+        let ([mut a, mut b], web) = (replicas(), definition("v1", &["x"]));
+        set(&mut a, 10, "web", Some(&web));
+        pull(&mut b, &a);
+        set(&mut a, 20, "web", None);
+        b.state(30, Statement { restates, ..statement(30, "web", Some(&web)) });
+        sync(&mut a, &mut b);
+        assert_eq!((get(&a, "web"), b.conflicts().count()), (restates.then_some(web), usize::from(restates)));
+    }
+}
+
+#[test]
+fn backend_from_version_0_3_survives_unless_a_later_edit_states_the_service() {
+    for (added_ms, backends, conflicts) in [(20, &["x"][..], 1), (40, &["x", "y"], 0)] {
+        let [mut a, mut old] = replicas();
+        set(&mut a, 10, "web", Some(&definition("v1", &["x"])));
+        pull(&mut old, &a);
+        add_as_v0_3(&mut old, added_ms, "web", "y");
+        set(&mut a, 30, "web", Some(&definition("v2", &["x"])));
+        assert_eq!(pull(&mut a, &old).len(), conflicts);
+        assert_eq!(get(&a, "web"), Some(definition("v2", backends)));
+    }
 }
 
 #[test]
@@ -90,15 +149,14 @@ fn later_update_restores_a_removed_service_with_its_backends() {
 }
 
 #[test]
-fn backend_that_a_concurrent_removal_hides_is_reported_on_either_side() {
+fn backend_from_version_0_3_that_a_removal_hides_is_reported_on_either_side() {
     let [mut a, mut b] = replicas();
     set(&mut a, 10, "web", Some(&definition("v1", &["x"])));
     pull(&mut b, &a);
-    set(&mut a, 20, "web", None);
-    set(&mut b, 30, "web", Some(&definition("v1", &["x", "y"])));
+    add_as_v0_3(&mut b, 20, "web", "y");
+    set(&mut a, 30, "web", None);
     for (mut to, from) in [(a.clone(), &b), (b.clone(), &a)] {
-        let [Overwritten { key, .. }] = &pull(&mut to, from)[..] else { panic!("one conflict") };
-        assert_eq!((key.backend.as_deref(), get(&to, "web")), (Some("y"), None));
+        assert_eq!((pull(&mut to, from).len(), get(&to, "web")), (1, None));
         assert_eq!(pull(&mut to, from), []);
     }
 }
@@ -127,7 +185,7 @@ fn member_that_missed_an_expired_removal_drops_the_service_and_keeps_its_own_wri
     set(&mut a, 20, "web", Some(&definition("v1", &["x"])));
     let digest = a.digest();
     a.expire(2 * LIFETIME_MS);
-    assert_eq!((a.digest(), a.records().count()), (digest, 2));
+    assert_eq!((a.digest(), a.service("old"), a.service("web").unwrap().records.len()), (digest, None, 3));
     sync(&mut away, &mut a);
     for catalog in [&a, &away] {
         assert_eq!(catalog.services().map(|(name, _)| name).collect::<Vec<_>>(), ["unsent", "web"]);
@@ -166,6 +224,7 @@ fn random_histories_converge() {
                     let desired = definition(["v1", "v2"][random(2)], &["x", "y", "z"][random(4)..]);
                     set(&mut all[one], wall_ms, service, Some(&desired));
                 }
+                2 if random(2) == 0 => add_as_v0_3(&mut all[one], wall_ms, service, ["x", "w"][random(2)]),
                 2 => drop(set(&mut all[one], wall_ms, service, None)),
                 3 => late.push((one, all[other].answer(&all[one].pull()))),
                 4 if !late.is_empty() => {

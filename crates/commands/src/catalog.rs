@@ -1,9 +1,10 @@
-//! The commands of the service catalog: `phalanx apply`, `service`, `backend` and `export`.
+//! The commands of the service catalog: `phalanx apply`, `service`, `backend`, `export` and those of its history.
 
 mod apply;
 mod backend;
 mod edit;
 mod export;
+mod history;
 mod service;
 
 pub use apply::format_of;
@@ -11,4 +12,5 @@ pub(crate) use apply::{Apply, apply};
 pub(crate) use backend::{BackendCommand, backend};
 pub(crate) use edit::EXIT_STATUS;
 pub(crate) use export::{Export, export};
+pub(crate) use history::{ListHistory, Rollback, acknowledge, history, rollback};
 pub(crate) use service::{ServiceCommand, service};

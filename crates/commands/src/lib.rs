@@ -54,6 +54,13 @@ pub enum Command {
     Backend(catalog::BackendCommand),
     /// Print the services in the form that `phalanx apply` accepts.
     Export(catalog::Export),
+    /// List the latest changes to the applied services, each with its revision, time, author and difference.
+    History(catalog::ListHistory),
+    /// Restore the applied services as they were at a revision, on the whole cluster. That is a new revision.
+    #[command(after_long_help = catalog::EXIT_STATUS)]
+    Rollback(catalog::Rollback),
+    /// Stop reporting the changes that the other side of a partition has overwritten. No service changes.
+    Acknowledge(Daemon),
     /// Make the daemon reload its configuration file, and report the result.
     ///
     /// Exit status: 0 if the file was applied, 2 if it was refused and nothing changed, 1 if the daemon did not respond.
@@ -91,6 +98,9 @@ impl Command {
             Self::Service(command) => catalog::service(&command).await,
             Self::Backend(command) => catalog::backend(&command).await,
             Self::Export(args) => catalog::export(&args).await,
+            Self::History(args) => catalog::history(&args).await,
+            Self::Rollback(args) => catalog::rollback(&args).await,
+            Self::Acknowledge(daemon) => catalog::acknowledge(&daemon).await,
             Self::Reload(daemon) => actions::reload(&daemon).await,
             Self::Drain(args) => actions::drain(args).await,
             Self::Undrain(args) => actions::undrain(args).await,

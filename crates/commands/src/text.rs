@@ -10,7 +10,7 @@ use phalanx_admin::{
     rough_duration,
 };
 
-pub(crate) use self::catalog::{Detail, changes};
+pub(crate) use self::catalog::{Detail, changes, history};
 pub(crate) use self::connections::connections;
 pub(crate) use self::explain::explain;
 pub(crate) use self::overview::{reload, status};

@@ -10,6 +10,8 @@ use phalanx_config::DocumentFormat::Json;
 use phalanx_config::{BackendSpec, ConfigError, ServiceSpec, Validator};
 use siphasher::sip::SipHasher13;
 
+use crate::history;
+
 /// The part of a name that [`distinct_name`] keeps, so that the result is within the limit of 64 bytes.
 const KEPT_NAME_BYTES: usize = 55;
 
@@ -19,7 +21,7 @@ pub(crate) struct Applied {
     pub(crate) catalog: Catalog,
     /// The valid services, sorted by identity and with unique names.
     pub(crate) services: Arc<Vec<ServiceSpec>>,
-    /// One sentence for each record that is not in `services` as written.
+    /// One sentence for each record that is not in `services` as written, and for each open conflict.
     pub(crate) problems: Vec<String>,
     pub(crate) parsed_at: Instant,
     parsed: BTreeMap<String, Arc<Parsed>>,
@@ -38,10 +40,17 @@ impl Applied {
         let parse_changed = |(identity, records): (&str, &Arc<Service>)| {
             let known = previous.and_then(|previous| previous.parsed.get(identity));
             let known = known.filter(|known| Arc::ptr_eq(&known.records, records)).cloned();
-            (identity.to_owned(), known.unwrap_or_else(|| Arc::new(parse(identity, records))))
+            let parse_anew = || {
+                let (spec, problems) = parse(identity, &records.definition().unwrap_or_default());
+                Arc::new(Parsed { records: Arc::clone(records), spec, problems })
+            };
+            (identity.to_owned(), known.unwrap_or_else(parse_anew))
         };
         let parsed: BTreeMap<String, Arc<Parsed>> = catalog.services().map(parse_changed).collect();
         let mut problems: Vec<String> = parsed.values().flat_map(|one| one.problems.clone()).collect();
+        problems.extend(phalanx_config::first(
+            catalog.conflicts().map(|conflict| history::describe(&catalog, &conflict)),
+        ));
         let mut services: Vec<ServiceSpec> = parsed.values().filter_map(|one| one.spec.clone()).collect();
         problems.extend(make_names_unique(&mut services));
         Self { catalog, services: Arc::new(services), problems, parsed_at: Instant::now(), parsed }
@@ -126,10 +135,13 @@ fn distinct_name(service: &ServiceSpec) -> String {
     format!("{:.KEPT_NAME_BYTES$}-{:08x}", service.name, hasher.finish() as u32)
 }
 
-/// Parses a service. Each write was valid, but concurrent ones may not fit together, such as a change to method `l2`
+/// Parses a service. Each write was valid, but concurrent ones of version 0.3 may not fit together, such as a change to method `l2`
 /// and a backend of the other address family. Then only that backend is left out.
-fn parse(identity: &str, records: &Arc<Service>) -> Parsed {
-    let (validator, settings) = (Validator::default(), records.settings().unwrap_or_default());
+pub(crate) fn parse(
+    identity: &str,
+    Definition { settings, backends }: &Definition,
+) -> (Option<ServiceSpec>, Vec<String>) {
+    let validator = Validator::default();
     let (name, mut problems) = (name_in(settings), Vec::new());
     let mut note = |what: String, reason: String| problems.push(format!("{what} is not in force: {reason}"));
     let reason = |errors: Vec<ConfigError>| {
@@ -141,10 +153,10 @@ fn parse(identity: &str, records: &Arc<Service>) -> Parsed {
         .ok()
         .map(|valid| valid.value);
     if let Some(spec) = &mut spec {
-        for (key, backend) in records.backends() {
+        for (key, backend) in backends {
             let what = || format!("backend {key} of service {name}");
             match validator.backend(spec, key, backend, Json).map(|valid| valid.value) {
-                Ok(backend) if backend_identity(&backend) == key => spec.backends.push(backend),
+                Ok(backend) if backend_identity(&backend) == *key => spec.backends.push(backend),
                 // The default port would be a guess, and could duplicate another record.
                 Ok(_) => note(
                     what(),
@@ -155,5 +167,5 @@ fn parse(identity: &str, records: &Arc<Service>) -> Parsed {
         }
         spec.backends.sort_by_key(BackendSpec::key);
     }
-    Parsed { records: Arc::clone(records), spec, problems }
+    (spec, problems)
 }

@@ -11,6 +11,7 @@ use phalanx_flow::MemberId;
 
 use crate::applied::make_names_unique;
 use crate::kubernetes::KubernetesServices;
+use crate::protocol::LeftOut;
 use crate::resolution::{resolve, resolve_kubernetes};
 
 /// The configured values of the settings that overrides can change.
@@ -29,6 +30,7 @@ pub struct Configured {
     /// The digest of `services`, which the member gossips. It ignores overrides, so that members with equal services
     /// report no mismatch while one spreads.
     pub backends_digest: u64,
+    pub(crate) left_out: LeftOut,
     /// The number of services that are from the file.
     from_file: usize,
     /// The index of the first service from Kubernetes.
@@ -40,9 +42,7 @@ impl Configured {
     /// service can move to the catalog without an outage: it is applied first, and then deleted from the files.
     /// Kubernetes comes last.
     pub fn new(file: &Config, applied: Arc<Vec<ServiceSpec>>, kubernetes: Arc<KubernetesServices>) -> Self {
-        let (in_force, mut conflicts) = resolve(file, &applied);
-        let mut services = file.services.clone();
-        services.extend(in_force);
+        let (mut services, mut conflicts, left_out) = resolve(file, &applied);
         let first_of_kubernetes = services.len();
         conflicts.extend(resolve_kubernetes(file, &mut services, &kubernetes.services));
         conflicts.extend(make_names_unique(&mut services));
@@ -53,6 +53,7 @@ impl Configured {
             applied,
             kubernetes,
             conflicts,
+            left_out,
             first_of_kubernetes,
             from_file: file.services.len(),
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use phalanx_admin::{BackendChange, ChangeKind, FieldChange, ServiceChange};
-use phalanx_catalog::{Author, Catalog};
+use phalanx_catalog::{Author, Catalog, Definition};
 use serde_json::Value;
 
 use crate::applied::name_in;
@@ -58,6 +58,11 @@ fn service(identity: &str, old: &Catalog, new: &Catalog) -> Option<(ServiceChang
     }
     let author = new.and_then(|new| new.latest()).map(|record| record.author.clone());
     let [old, new] = [old, new].map(|service| service?.definition());
+    Some((of(old, new)?, author))
+}
+
+/// Describes the change from one state of a service to another, if they differ.
+pub(crate) fn of(old: Option<Definition>, new: Option<Definition>) -> Option<ServiceChange> {
     if old == new {
         return None;
     }
@@ -78,7 +83,7 @@ fn service(identity: &str, old: &Catalog, new: &Catalog) -> Option<(ServiceChang
         ),
         backends: backends.collect(),
     };
-    Some((change, author))
+    Some(change)
 }
 
 const fn kind(existed: bool, exists: bool) -> ChangeKind {

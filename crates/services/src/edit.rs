@@ -1,16 +1,17 @@
 //! Validates an operator's edit, and computes the catalog that results from it. Nothing here changes any state.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, EditWarning, FieldError, Refusal, Tags};
-use phalanx_catalog::Author;
+use phalanx_catalog::{Author, Stamp, Statement, Version};
 use phalanx_config::{
     BackendSpec, Claims, ConfigError, ConfigErrorKind, ConfigWarning, DocumentFormat, ForwarderKind,
     ServiceSpec, Validated, Validator, check_limits, first, nearest, parse_socket, shown,
 };
 use phalanx_forwarder::BackendKey;
 
-use crate::applied::{Applied, definition, describe, identity};
+use crate::applied::{Applied, definition, describe, identity, parse};
+use crate::history;
 
 #[cfg(test)]
 mod tests;
@@ -26,12 +27,19 @@ pub(crate) struct Editor<'a> {
     pub(crate) forwarder: ForwarderKind,
     pub(crate) member: u32,
     pub(crate) wall_ms: u64,
+    pub(crate) stamp: Stamp,
+    /// A member that this one cannot ask may have made edits.
+    pub(crate) has_absent_member: bool,
 }
 
 /// The outcome of a valid edit.
 #[derive(Debug)]
 pub(crate) struct Edited {
     pub(crate) applied: Applied,
+    /// The version of the write, unless there was nothing to write.
+    pub(crate) version: Option<Version>,
+    /// The identities of the services that the edit wants in force.
+    pub(crate) stated: BTreeSet<String>,
     /// The identity of the one service that the edit addresses, or `None` if it addresses the catalog.
     pub(crate) target: Option<String>,
     /// The services in force whose connections the edit puts at risk, as they were before it.
@@ -59,27 +67,37 @@ impl Editor<'_> {
     pub(crate) fn edit(&self, request: &EditRequest) -> Result<Edited, EditRefusal> {
         self.check_preconditions(request)?;
         let mut warnings = Vec::new();
-        let (desired, target) = self.desired(&request.edit, &mut warnings)?;
+        let (desired, target) = self.desired(request, &mut warnings)?;
 
         let mut catalog = self.applied.catalog.clone();
-        let updates = desired.iter().flat_map(|(identity, service)| {
-            catalog.updates_to(identity, service.as_ref().map(definition).as_ref())
-        });
-        let updates = updates.collect();
-        catalog.write(self.wall_ms, &Author { name: request.author.clone(), member: self.member }, updates);
+        let statement = Statement {
+            services: desired
+                .iter()
+                .map(|(identity, service)| (identity.clone(), service.as_ref().map(definition)))
+                .collect(),
+            restates: self.has_absent_member,
+            acknowledges: request.edit == Edit::Acknowledge,
+            author: Author { name: request.author.clone(), member: self.member },
+            stamp: self.stamp,
+        };
+        let version = catalog.state(self.wall_ms, statement);
         let applied = Applied::new(catalog, Some(self.applied));
 
         let in_file: HashSet<String> = self.file.iter().map(identity).collect();
         self.check_together(&applied, &desired, &in_file, &mut warnings)?;
         let in_force = self.applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
         let at_risk = at_risk(in_force, &desired);
-        Ok(Edited { at_risk, applied, target, warnings: first(warnings.into_iter()) })
+        let stated =
+            desired.into_iter().filter_map(|(identity, service)| service.map(|_| identity)).collect();
+        Ok(Edited { at_risk, applied, version, stated, target, warnings: first(warnings.into_iter()) })
     }
 
     /// Evaluates `If-Match` and `If-None-Match` (RFC 9110 §13.2.2).
     fn check_preconditions(&self, request: &EditRequest) -> Result<(), EditRefusal> {
         let (what, etag) = match &request.edit {
-            Edit::Apply { .. } => ("the catalog".to_owned(), Some(self.applied.etag())),
+            Edit::Apply { .. } | Edit::Rollback { .. } | Edit::Acknowledge => {
+                ("the catalog".to_owned(), Some(self.applied.etag()))
+            }
             Edit::PutService { service, .. }
             | Edit::RemoveService { service }
             | Edit::PutBackend { service, .. }
@@ -111,12 +129,20 @@ impl Editor<'_> {
     /// Returns the desired state of the services that an edit touches, and the identity of the one that it addresses.
     fn desired(
         &self,
-        edit: &Edit,
+        request: &EditRequest,
         warnings: &mut Vec<EditWarning>,
     ) -> Result<(Desired, Option<String>), EditRefusal> {
-        let service = match edit {
+        let service = match &request.edit {
+            Edit::Acknowledge => return Ok((Desired::new(), None)),
+            Edit::Rollback { revision } => return Ok((self.services_at(revision)?, None)),
             Edit::Apply { document: Document { text, format }, prune } => {
                 let services = accept(self.validator.services(text, *format), warnings)?;
+                // A generator that fails often yields a document without services.
+                if *prune && services.is_empty() && !request.force {
+                    let message = "the document has no services, so pruning would remove every applied service; nothing \
+                                   was changed; use --force to remove them all";
+                    return Err(EditRefusal::Other(Refusal::Invalid("prune", message.to_owned())));
+                }
                 let mut desired = self.replacing(services);
                 if *prune {
                     for (identity, _) in self.applied.catalog.services() {
@@ -160,6 +186,18 @@ impl Editor<'_> {
         };
         let identity = identity(&service);
         Ok((Desired::from([(identity.clone(), Some(service))]), Some(identity)))
+    }
+
+    /// Returns what the services were at a revision, for those that have changed since.
+    fn services_at(&self, revision: &str) -> Result<Desired, EditRefusal> {
+        let version = history::find(&self.applied.catalog, revision).map_err(EditRefusal::Other)?;
+        let restore = |(identity, then): (String, Option<_>)| match then.map(|then| parse(&identity, &then)) {
+            Some((_, ref problems)) if let Some(problem) = problems.first() => Err(EditRefusal::Other(
+                Refusal::Conflict(format!("revision {revision} cannot be restored: {problem}")),
+            )),
+            parsed => Ok((identity, parsed.and_then(|(service, _)| service))),
+        };
+        self.applied.catalog.services_at(version).into_iter().map(restore).collect()
     }
 
     /// Returns `services`, and the removal of each applied service whose name one of them takes.

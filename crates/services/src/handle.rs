@@ -3,17 +3,22 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use phalanx_admin::{CatalogStatus, EditRefusal, EditRequest, EditResult, Refusal, ServiceSource, Tagged};
-use phalanx_config::{ServiceDefinition, ServiceDefinitions, ServiceSpec};
+use phalanx_admin::{
+    CatalogStatus, EditRefusal, EditRequest, EditResult, History, Refusal, ServiceSource, Tagged,
+};
+use phalanx_catalog::{Answer, Delta, Origin, Ticket};
+use phalanx_config::{ForwarderKind, ServiceDefinition, ServiceDefinitions, ServiceSpec, check_limits};
 use phalanx_flow::MemberId;
-use phalanx_membership::{CatalogSummary, View};
+use phalanx_forwarder::engine::wall_ms;
+use phalanx_membership::{CatalogSummary, MemberState, View};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::applied::{Applied, identity, make_names_unique};
 use crate::configured::Configured;
 use crate::edit::unknown_service;
-use crate::lag;
 use crate::protocol::CatalogRequest;
+use crate::store::StateDirectory;
+use crate::{history, lag};
 
 pub(crate) type EditReply = oneshot::Sender<Result<Tagged<EditResult>, EditRefusal>>;
 
@@ -29,12 +34,16 @@ pub(crate) enum Command {
 pub(crate) struct Published {
     pub(crate) applied: Arc<Applied>,
     pub(crate) summary: CatalogSummary,
+    pub(crate) origin: Origin,
+    pub(crate) ticket: Option<Ticket>,
 }
 
 /// Reads the catalog without waiting, and passes changes to the [`CatalogDriver`](crate::CatalogDriver).
 #[derive(Clone)]
 pub struct CatalogHandle {
     pub(crate) local: MemberId,
+    pub(crate) forwarder: ForwarderKind,
+    pub(crate) directory: Option<Arc<StateDirectory>>,
     pub(crate) commands: mpsc::UnboundedSender<Command>,
     pub(crate) published: watch::Receiver<Published>,
     pub(crate) view: watch::Sender<Arc<View>>,
@@ -67,17 +76,36 @@ impl CatalogHandle {
     }
 
     /// Answers a peer's request in the background.
-    pub fn handle_request(&self, from: MemberId, request: CatalogRequest, reply: oneshot::Sender<Vec<u8>>) {
-        match request {
-            // This bypasses the driver, which may itself be waiting for the requester.
-            CatalogRequest::Pull(pull) => {
-                let applied = self.applied();
-                tokio::task::spawn_blocking(move || {
-                    postcard::to_stdvec(&applied.catalog.answer(&pull)).map(|answer| reply.send(answer))
-                });
-            }
-            CatalogRequest::Sync => drop(self.commands.send(Command::Sync(from, reply))),
+    pub fn handle_request(
+        &self,
+        from: MemberId,
+        request: CatalogRequest,
+        configured: &Arc<Configured>,
+        reply: oneshot::Sender<Vec<u8>>,
+    ) {
+        if request == CatalogRequest::Sync {
+            return drop(self.commands.send(Command::Sync(from, reply)));
         }
+        // The other requests bypass the driver, which may itself be waiting for the requester.
+        let (Published { applied, origin, ticket, .. }, wall_ms) =
+            (self.published.borrow().clone(), Some(wall_ms()));
+        let (configured, forwarder) = (Arc::clone(configured), self.forwarder);
+        tokio::task::spawn_blocking(move || {
+            let encoded = match request {
+                CatalogRequest::Pull(pull) => postcard::to_stdvec(&applied.catalog.answer(&pull)),
+                CatalogRequest::Fetch(pull) => postcard::to_stdvec(&Answer {
+                    delta: applied.catalog.answer(&pull),
+                    ticket,
+                    wall_ms,
+                    origin,
+                }),
+                CatalogRequest::Check(delta) => {
+                    postcard::to_stdvec(&exceeded_limit(&applied, delta, &configured, forwarder))
+                }
+                CatalogRequest::Sync => return,
+            };
+            let _ = encoded.map(|bytes| reply.send(bytes));
+        });
     }
 
     /// Changes the catalog. Returns `None` if the daemon is shutting down.
@@ -98,8 +126,12 @@ impl CatalogHandle {
     }
 
     /// See [`phalanx_admin::CatalogSource::export`]. It takes time in proportion to the number of backends.
-    pub fn export(&self, configured: &Configured, sources: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
-        let applied = self.applied();
+    pub fn export(
+        &self,
+        configured: &Configured,
+        sources: &[ServiceSource],
+    ) -> Result<Tagged<ServiceDefinitions>, Refusal> {
+        let applied = if sources == [ServiceSource::File] { self.applied() } else { self.current()? };
         let of = |source, services| if sources.contains(&source) { services } else { &[][..] };
         let all = of(ServiceSource::File, configured.file_services())
             .iter()
@@ -111,7 +143,7 @@ impl CatalogHandle {
         make_names_unique(&mut services);
         services.sort_by(|a, b| a.name.cmp(&b.name));
         let service = services.iter().map(ServiceSpec::definition).collect();
-        Tagged { value: ServiceDefinitions { service }, etag: Some(applied.etag()) }
+        Ok(Tagged { value: ServiceDefinitions { service }, etag: Some(applied.etag()) })
     }
 
     /// See [`phalanx_admin::CatalogSource::definition`].
@@ -121,6 +153,9 @@ impl CatalogHandle {
         name: &str,
     ) -> Result<Tagged<ServiceDefinition>, Refusal> {
         let applied = self.applied();
+        if !configured.file_services().iter().any(|service| service.name == name) {
+            self.current()?;
+        }
         if let Some(service) = applied.find(name) {
             return Ok(Tagged { value: service.definition(), etag: applied.etag_of(&identity(service)) });
         }
@@ -135,7 +170,43 @@ impl CatalogHandle {
         }
     }
 
+    /// See [`phalanx_admin::CatalogSource::history`].
+    pub fn history(&self, limit: usize) -> Result<History, Refusal> {
+        Ok(history::latest(&self.current()?.catalog, limit))
+    }
+
+    /// The state directory, if the member has one.
+    pub fn state_directory(&self) -> Option<&StateDirectory> {
+        self.directory.as_deref()
+    }
+
+    /// Returns the catalog, unless the cluster's may be another.
+    fn current(&self) -> Result<Arc<Applied>, Refusal> {
+        let has_joined =
+            self.view.borrow().get(self.local).is_some_and(|own| own.state != MemberState::Joining);
+        let refusal = "this member has not joined the cluster yet, so its catalog may be outdated or empty: repeat the \
+                       command after `phalanx wait`, or use another member";
+        (has_joined || self.summary().has_caught_up)
+            .then(|| self.applied())
+            .ok_or_else(|| Refusal::Conflict(refusal.to_owned()))
+    }
+
     fn applied(&self) -> Arc<Applied> {
         Arc::clone(&self.published.borrow().applied)
     }
+}
+
+/// Returns the limit of this member's forwarder that its file and the catalog would exceed after a change, if any.
+fn exceeded_limit(
+    applied: &Applied,
+    change: Delta,
+    configured: &Configured,
+    forwarder: ForwarderKind,
+) -> Option<String> {
+    let mut catalog = applied.catalog.clone();
+    catalog.merge(change);
+    let (changed, mut keys) = (Applied::new(catalog, Some(applied)), HashSet::new());
+    let all = configured.file_services().iter().chain(changed.services.iter());
+    let services: Vec<ServiceSpec> = all.filter(|service| keys.insert(service.key())).cloned().collect();
+    check_limits(forwarder, &services).err().map(|error| error.to_string())
 }

@@ -1,12 +1,14 @@
 //! Finds and describes the members whose catalog is not current.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use phalanx_admin::{EditResult, LaggingMember};
+use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_membership::{CatalogSummary, MemberState, MemberView, View};
 
-use crate::protocol::Progress;
+use crate::protocol::{LeftOut, Progress};
 
 /// The time that gossip may need to show that a member has a change, which that member may already have confirmed.
 const GOSSIP_DELAY: Duration = Duration::from_secs(2);
@@ -46,21 +48,44 @@ pub(crate) fn lagging(
     active().filter_map(lag).collect()
 }
 
-/// Adds each member's answer to the result of an edit. A member is given by its ID and its description.
-pub(crate) fn report(result: &mut EditResult, answers: Vec<(MemberId, String, anyhow::Result<Progress>)>) {
+/// A member's answer to the request to pull an edit.
+pub(crate) struct Confirmation {
+    pub(crate) id: MemberId,
+    pub(crate) name: String,
+    pub(crate) answer: Result<(Progress, LeftOut), NoReply>,
+}
+
+/// Adds each member's answer to the result of an edit that wants the services `stated` in force. The members in `silent`
+/// did not answer before the edit.
+pub(crate) fn report(
+    result: &mut EditResult,
+    stated: &BTreeSet<String>,
+    silent: &[(u32, String)],
+    answers: Vec<Confirmation>,
+) {
     let (mut unstored, members) = (Vec::new(), answers.len());
-    for (id, name, answer) in answers {
+    for Confirmation { id, name, answer } in answers {
         let reason = match answer {
             Err(error) => {
-                format!("{name} did not confirm the change ({error:#}); it gets it when it is reachable")
+                format!("{name} did not confirm the change ({error}); it gets it when it is reachable")
             }
-            Ok(Progress { not_in_force: Some(why), .. }) => {
+            Ok((Progress { not_in_force: Some(why), .. }, _)) => {
                 format!("{name} does not have the change in force: {why}")
             }
-            Ok(Progress { not_stored: Some(why), .. }) => {
+            Ok((_, ref left_out))
+                if let Some((_, why)) = left_out.iter().find(|(service, _)| stated.contains(service)) =>
+            {
+                format!("{name} does not have the change in force: {why}")
+            }
+            Ok((Progress { not_stored: Some(why), .. }, _)) => {
                 format!("{name} has the change in force, but not on disk: {why}")
             }
-            Ok(Progress { has_state_directory, .. }) => {
+            Ok(_) if let Some((_, why)) = silent.iter().find(|(member, _)| *member == id.0) => {
+                format!(
+                    "{name} did not answer before the change ({why}), so it may have accepted a conflicting one"
+                )
+            }
+            Ok((Progress { has_state_directory, .. }, _)) => {
                 unstored.extend((!has_state_directory).then_some(name));
                 continue;
             }

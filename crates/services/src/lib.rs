@@ -11,12 +11,14 @@
 //! through [`Daemon`]. `docs/contributing/design/catalog.md` describes the design.
 
 mod applied;
+mod catalog_store;
 mod configured;
 mod difference;
 mod driver;
 mod edit;
 mod effective;
 mod handle;
+mod history;
 mod kubernetes;
 mod lag;
 mod override_store;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_catalog::Origin;
 use phalanx_control::overrides::{Overrides, WireOverrides};
 use phalanx_forwarder::engine::wall_ms;
 use serde::{Deserialize, Serialize};
@@ -33,8 +34,11 @@ pub struct OverrideStore {
 
 impl OverrideStore {
     /// Loads the stored overrides, and starts the task that writes them. Without a directory nothing is stored.
-    pub fn start(directory: Option<Arc<StateDirectory>>) -> (Self, Overrides) {
-        let overrides = directory.as_deref().map(|directory| load(directory, wall_ms())).unwrap_or_default();
+    ///
+    /// `origin` is that of the stored catalog, and tells whose the directory is.
+    pub fn start(directory: Option<Arc<StateDirectory>>, origin: Origin) -> (Self, Overrides) {
+        let overrides =
+            directory.as_deref().map(|directory| load(directory, origin, wall_ms())).unwrap_or_default();
         let (wanted, latest) = watch::channel((0, Arc::default()));
         let (results, written) = watch::channel((0, Ok(())));
         if let Some(directory) = directory {
@@ -61,9 +65,14 @@ impl OverrideStore {
 }
 
 /// Loads the overrides. The time since they were saved counts towards their deadlines.
-pub(crate) fn load(directory: &StateDirectory, wall_ms: u64) -> Overrides {
+pub(crate) fn load(directory: &StateDirectory, origin: Origin, wall_ms: u64) -> Overrides {
     let mut overrides = Overrides::default();
-    for stored in directory.load::<Stored>(FILE) {
+    let copies: Vec<Stored> = match origin {
+        Origin::Own => directory.load_of_any_cluster(FILE).into_iter().map(|(stored, _)| stored).collect(),
+        Origin::Unknown => directory.load(FILE),
+        Origin::Foreign => Vec::new(),
+    };
+    for stored in copies {
         overrides.merge(Instant::now(), stored.overrides.aged(wall_ms.saturating_sub(stored.saved_at_ms)));
     }
     overrides

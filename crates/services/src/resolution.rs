@@ -7,15 +7,18 @@ use std::collections::HashMap;
 
 use phalanx_config::{Claims, Config, ServiceSpec, check_limits};
 
-use crate::applied::describe;
+use crate::applied::{definition, describe, identity};
+use crate::protocol::LeftOut;
 
-/// Returns the applied services that are in force, in their order, and a sentence for each conflict.
+/// Returns the file's services followed by the applied ones that are in force, a sentence for each conflict, and the conflicts that
+/// change how packets are forwarded.
 ///
 /// The file wins over the catalog. Within the catalog the lower VIP and port wins, and not the older record: a later
 /// edit of the winner would then reverse the result.
-pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpec>, Vec<String>) {
+pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpec>, Vec<String>, LeftOut) {
     let all: Vec<&ServiceSpec> = file.services.iter().chain(applied).collect();
     let mut resolver = Resolver { file, all: &all, claims: Claims::default(), conflicts: Vec::new() };
+    let (mut admitted, mut left_out) = (HashMap::new(), LeftOut::new());
     for (holder, service) in file.services.iter().enumerate() {
         // A valid file has no conflicts of its own.
         let _ = resolver.claims.claim_ports(service, holder);
@@ -26,9 +29,46 @@ pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpe
     let holders = file.services.len()..all.len();
     let mut by_priority: Vec<usize> = holders.clone().collect();
     by_priority.sort_by_key(|holder| (all[*holder].address, all[*holder].port));
-    let mut admitted: HashMap<usize, ServiceSpec> =
-        by_priority.into_iter().filter_map(|holder| Some((holder, resolver.admit(holder)?))).collect();
-    (holders.filter_map(|holder| admitted.remove(&holder)).collect(), resolver.conflicts)
+    for &holder in &by_priority {
+        let known = resolver.conflicts.len();
+        admitted.extend(resolver.admit(holder).map(|service| (holder, service)));
+        // While a service moves to the catalog, the file has it with the same definition.
+        let is_twin = |other: &ServiceSpec| {
+            other.key() == all[holder].key() && definition(other) == definition(all[holder])
+        };
+        if let Some(reason) = resolver.conflicts.get(known).filter(|_| !file.services.iter().any(is_twin)) {
+            left_out.push((identity(all[holder]), reason.clone()));
+        }
+    }
+    let mut services = file.services.clone();
+    services.extend(holders.filter_map(|holder| admitted.remove(&holder)));
+    // Each side of a partition may have applied as much as fits.
+    if let Some((surplus, error)) = cut_to_limits(file, &mut services, file.services.len()) {
+        let reason = format!(
+            "applied service {} and those with higher VIPs are not in force: {error}",
+            surplus[0].name
+        );
+        left_out.extend(surplus.iter().map(|service| (identity(service), reason.clone())));
+        resolver.conflicts.push(reason);
+    }
+    (services, resolver.conflicts, left_out)
+}
+
+/// Removes as many of the services from index `first` on as the forwarder cannot hold, because it would refuse all.
+/// Returns those, if any, with the limit that they exceed.
+fn cut_to_limits(
+    file: &Config,
+    services: &mut Vec<ServiceSpec>,
+    first: usize,
+) -> Option<(Vec<ServiceSpec>, String)> {
+    let error = check_limits(file.forwarder.kind, services).err()?;
+    // All members must leave out the same ones. Pools are used from the bottom, so the highest VIPs are mostly new.
+    services[first..].sort_by_key(ServiceSpec::socket);
+    let lengths: Vec<usize> = (first + 1..=services.len()).collect();
+    let fitting =
+        lengths.partition_point(|length| check_limits(file.forwarder.kind, &services[..*length]).is_ok());
+    let surplus = services.split_off(first + fitting);
+    (!surplus.is_empty()).then(|| (surplus, error.to_string()))
 }
 
 /// Appends to `services` those from Kubernetes that can be in force beside them. Returns a sentence for each conflict.
@@ -59,19 +99,10 @@ pub(crate) fn resolve_kubernetes(
         };
         conflicts.push(format!("Kubernetes service {} is not in force, because {reason}", service.name));
     }
-    // The forwarder would refuse all changes, also those of the services that fit.
-    if let Err(error) = check_limits(file.forwarder.kind, services) {
-        // All members must leave out the same ones. Pools are used from the bottom, so the highest VIPs are mostly new.
-        services[others..].sort_by_key(ServiceSpec::socket);
-        let lengths: Vec<usize> = (others + 1..=services.len()).collect();
-        let fitting =
-            lengths.partition_point(|length| check_limits(file.forwarder.kind, &services[..*length]).is_ok());
-        if let Some(first) = services.drain(others + fitting..).next() {
-            conflicts.push(format!(
-                "Kubernetes service {} and those with higher VIPs are not in force: {error}",
-                first.name
-            ));
-        }
+    if let Some((surplus, error)) = cut_to_limits(file, services, others) {
+        let first = &surplus[0].name;
+        conflicts
+            .push(format!("Kubernetes service {first} and those with higher VIPs are not in force: {error}"));
     }
     conflicts
 }
@@ -149,9 +180,9 @@ mod tests {
     /// Resolves the services in both orders, and returns a line for each one in force, and the conflicts.
     fn outcome(file: ServiceSpec, mut applied: Vec<ServiceSpec>) -> (Vec<String>, Vec<String>) {
         let file = Config { services: vec![file], ..good(SMALL) };
-        let (services, conflicts) = resolve(&file, &applied);
+        let (services, conflicts) = in_force(&file, &applied);
         applied.reverse();
-        let (mut reversed, same_conflicts) = resolve(&file, &applied);
+        let (mut reversed, same_conflicts) = in_force(&file, &applied);
         reversed.reverse();
         assert_eq!((&services, &conflicts), (&reversed, &same_conflicts));
         let line = |service: &ServiceSpec| {
@@ -159,6 +190,27 @@ mod tests {
             format!("{} {}", service.name, backends.join(" "))
         };
         (services.iter().map(line).collect(), conflicts)
+    }
+
+    /// Returns the applied services that are in force, and the conflicts.
+    fn in_force(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpec>, Vec<String>) {
+        let (mut services, conflicts, _) = resolve(file, applied);
+        (services.split_off(file.services.len()), conflicts)
+    }
+
+    #[test]
+    fn only_what_exceeds_the_limit_or_differs_from_the_file_is_left_out() {
+        let file = phalanx_testkit::config::small("");
+        let twin = file.services[0].clone();
+        let on_vip = |number| ServiceSpec {
+            address: std::net::Ipv4Addr::from_bits(0xc612_0000 + number).into(),
+            ..twin.clone()
+        };
+        let many: Vec<_> = (0..phalanx_forwarder::MAX_VIPS as u32 + 2).map(on_vip).collect();
+        let (services, _, left_out) = resolve(&file, &many);
+        assert_eq!((services.len(), left_out.len()), (phalanx_forwarder::MAX_VIPS, 3));
+        let changed = ServiceSpec { backends: Vec::new(), ..twin.clone() };
+        assert_eq!([twin, changed].map(|applied| resolve(&file, &[applied]).2.len()), [0, 1]);
     }
 
     #[test]
@@ -198,9 +250,9 @@ mod tests {
             let previous = phalanx_config::Previous { address, method: phalanx_flow::Method::L2 };
             [ServiceSpec { gateway: Some(address), previous: Some(previous), ..plain.clone() }]
         };
-        let (services, conflicts) = resolve(&file, &with(file.member.address));
+        let (services, conflicts) = in_force(&file, &with(file.member.address));
         assert_eq!((services, conflicts.len()), (vec![plain.clone()], 2));
         let elsewhere = with([10, 0, 1, 5].into());
-        assert_eq!(resolve(&file, &elsewhere), (elsewhere.to_vec(), vec![]));
+        assert_eq!(in_force(&file, &elsewhere), (elsewhere.to_vec(), vec![]));
     }
 }

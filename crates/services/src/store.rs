@@ -1,14 +1,16 @@
 //! The state directory, which keeps the catalog and the overrides across restarts.
 //!
 //! A file is a header line, `phalanx-state VERSION CLUSTER CHECKSUM`, followed by JSON. Each is written twice, as `NAME`
-//! and `NAME.copy`, so that one damaged file loses nothing even on a member without peers.
+//! and `NAME.copy`, so that one damaged file loses nothing even on a member without peers. A file may have a log,
+//! `NAME.log` and `NAME.copy.log`, whose entries each have that form.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::hash::Hasher as _;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use phalanx_config::Config;
 use phalanx_status::{ChangeLevel, Notices, Severity, notice};
@@ -19,8 +21,12 @@ use siphasher::sip::SipHasher13;
 #[cfg(test)]
 mod tests;
 
+const LOG: &str = ".log";
 const MAGIC: &str = "phalanx-state";
 const FORMAT_VERSION: u32 = 1;
+
+/// `TMPFS_MAGIC` and `RAMFS_MAGIC` (include/uapi/linux/magic.h).
+const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// The directory `member.state_dir`. No problem with it keeps the member from running.
 pub struct StateDirectory {
@@ -28,6 +34,8 @@ pub struct StateDirectory {
     cluster: String,
     /// The directory, open and locked against other members on this host, or why it is unusable.
     directory: Result<File, String>,
+    /// The files whose last write has failed.
+    failing: Mutex<BTreeSet<String>>,
     notices: Notices,
 }
 
@@ -35,7 +43,7 @@ pub struct StateDirectory {
 #[derive(Debug, PartialEq, Eq)]
 enum Unusable {
     Damaged(String),
-    /// The file is intact, but from another cluster or a later release.
+    /// The file is intact, but from another cluster, or from a later release.
     Foreign(String),
 }
 
@@ -51,31 +59,99 @@ impl StateDirectory {
             path,
             cluster: config.cluster.name.clone(),
             directory,
+            failing: Mutex::default(),
             notices: notices.clone(),
         }))
     }
 
-    /// Returns the contents of each usable copy of a file. Unusable ones are set aside.
-    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Vec<T> {
-        let copies =
-            copies(name).into_iter().filter(|_| self.directory.is_ok()).map(|copy| self.path.join(copy));
-        let load = |path: PathBuf| {
-            let read = read_regular(&path).transpose()?.map_err(|error| Unusable::Damaged(error.to_string()));
-            read.and_then(|bytes| self.decode(&bytes)).map_err(|reason| self.set_aside(&path, reason)).ok()
-        };
-        copies.filter_map(load).collect()
+    /// Returns true if the directory is unusable, or the last write of a file has failed.
+    pub fn is_failing(&self) -> bool {
+        self.directory.is_err() || !self.failing.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// Replaces a file, and returns when it is on disk. After a failure or a crash, each copy has either its old or its
-    /// new contents. A notice shows the failure until a later call succeeds.
+    /// Returns true if the directory is in memory, so that a reboot empties it.
+    pub fn is_volatile(&self) -> bool {
+        let file_system =
+            self.directory.as_ref().ok().and_then(|directory| rustix::fs::fstatfs(directory).ok());
+        file_system.is_some_and(|file_system| IN_MEMORY.contains(&(file_system.f_type as u32)))
+    }
+
+    /// Returns the contents of each usable copy of a file. Unusable ones are set aside, as are another cluster's.
+    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Vec<T> {
+        self.load_copies(name, |(value, cluster)| match cluster == self.cluster {
+            true => Ok(value),
+            false => Err(Unusable::Foreign(format!("it belongs to cluster {cluster}"))),
+        })
+    }
+
+    /// Like [`Self::load`], but takes the cluster's name for a label. Also returns whether each copy has this one's.
+    pub(crate) fn load_of_any_cluster<T: DeserializeOwned>(&self, name: &str) -> Vec<(T, bool)> {
+        self.load_copies(name, |(value, cluster)| Ok((value, cluster == self.cluster)))
+    }
+
+    fn load_copies<T: DeserializeOwned, U>(
+        &self,
+        name: &str,
+        accept: impl Fn((T, String)) -> Result<U, Unusable>,
+    ) -> Vec<U> {
+        let load = |path: PathBuf| {
+            let read = read_regular(&path).transpose()?.map_err(|error| Unusable::Damaged(error.to_string()));
+            read.and_then(|bytes| accept(decode(&bytes)?))
+                .map_err(|reason| self.set_aside(&path, reason))
+                .ok()
+        };
+        self.paths(name, "").filter_map(load).collect()
+    }
+
+    /// Returns the intact entries of both copies of a file's log, one copy after the other.
+    pub(crate) fn load_log<T: DeserializeOwned>(&self, name: &str) -> Vec<T> {
+        let mut entries = Vec::new();
+        for bytes in self.paths(name, LOG).filter_map(|path| read_regular(&path).ok()?) {
+            let lines: Vec<&[u8]> = bytes.split_inclusive(|byte| *byte == b'\n').collect();
+            entries.extend(
+                lines.chunks(2).map_while(|entry| decode(&entry.concat()).ok()).map(|(entry, _)| entry),
+            );
+        }
+        entries
+    }
+
+    fn paths(&self, name: &str, suffix: &str) -> impl Iterator<Item = PathBuf> {
+        let copies = [format!("{name}{suffix}"), format!("{name}.copy{suffix}")];
+        copies.into_iter().filter(|_| self.directory.is_ok()).map(|copy| self.path.join(copy))
+    }
+
+    /// Replaces a file and removes its log, and returns when that is on disk. After a failure or a crash, each copy has
+    /// either its old or its new contents.
     pub(crate) fn save(&self, name: &str, value: &impl Serialize) -> Result<(), String> {
+        self.reported(name, |directory| self.write(directory, name, &self.encode(value)?))
+    }
+
+    /// Adds an entry to a file's log, and returns its size when it is on disk. After a failure, only [`Self::save`] may
+    /// follow.
+    pub(crate) fn append(&self, name: &str, entry: &impl Serialize) -> Result<usize, String> {
+        self.reported(name, |directory| {
+            let bytes = self.encode(entry)?;
+            for path in self.paths(name, LOG) {
+                let mut file = File::options().append(true).create(true).mode(0o600).open(path)?;
+                file.write_all(&bytes)?;
+                file.sync_all()?;
+            }
+            directory.sync_all().map(|()| bytes.len())
+        })
+    }
+
+    /// Writes a file. A notice shows a failure until a later write succeeds.
+    fn reported<T>(&self, name: &str, write: impl FnOnce(&File) -> io::Result<T>) -> Result<T, String> {
         let result = self.directory.as_ref().map_err(String::clone).and_then(|directory| {
-            self.write(directory, name, value)
+            write(directory)
                 .map_err(|error| format!("cannot write {} ({error})", self.path.join(name).display()))
         });
+        let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
+        failing.remove(name);
+        failing.extend(result.is_err().then(|| name.to_owned()));
         let topic = format!("stored {name}");
         match &result {
-            Ok(()) => self.notices.clear(&topic),
+            Ok(_) => self.notices.clear(&topic),
             Err(error) => {
                 let detail = format!("changes of the {name} are in force, but not stored: {error}");
                 notice!(
@@ -90,46 +166,30 @@ impl StateDirectory {
         result
     }
 
-    fn write(&self, directory: &File, name: &str, value: &impl Serialize) -> io::Result<()> {
+    fn encode(&self, value: &impl Serialize) -> io::Result<Vec<u8>> {
         let mut body = serde_json::to_vec(value)?;
         body.push(b'\n');
         let header =
             format!("{MAGIC} {FORMAT_VERSION} {} {}\n", self.cluster, checksum(&self.cluster, &body));
-        let temporary = self.path.join(format!("{name}.new"));
-        let replace = |copy: &str| {
-            let mut file =
-                File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-            file.write_all(header.as_bytes())?;
-            file.write_all(&body)?;
-            file.sync_all()?;
-            fs::rename(&temporary, self.path.join(copy))
-        };
-        // A partial file would keep a full disk full.
-        copies(name)
-            .iter()
-            .try_for_each(|copy| replace(copy))
-            .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-        directory.sync_all()
+        Ok([header.into_bytes(), body].concat())
     }
 
-    fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, Unusable> {
-        let damaged = |reason: &str| Unusable::Damaged(reason.to_owned());
-        let end = bytes.iter().position(|byte| *byte == b'\n').ok_or_else(|| damaged("it has no header"))?;
-        let (header, body) = (String::from_utf8_lossy(&bytes[..end]), &bytes[end + 1..]);
-        let fields: Vec<&str> = header.split(' ').collect();
-        let [MAGIC, version, rest @ ..] = &fields[..] else { return Err(damaged("it has no header")) };
-        match (version.parse::<u32>(), rest) {
-            (Ok(version), _) if version > FORMAT_VERSION => {
-                Err(Unusable::Foreign(format!("its format {version} is from a later release")))
-            }
-            (Ok(FORMAT_VERSION), [cluster, sum]) if *sum == checksum(cluster, body) => {
-                if *cluster != self.cluster {
-                    return Err(Unusable::Foreign(format!("it belongs to cluster {cluster}")));
-                }
-                serde_json::from_slice(body).map_err(|error| damaged(&error.to_string()))
-            }
-            _ => Err(damaged("its checksum is wrong")),
-        }
+    fn write(&self, directory: &File, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let temporary = self.path.join(format!("{name}.new"));
+        let replace = |copy: PathBuf| {
+            let mut file =
+                File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+            file.write_all(bytes)?;
+            file.sync_all()?;
+            fs::rename(&temporary, copy)
+        };
+        // A partial file would keep a full disk full.
+        self.paths(name, "").try_for_each(replace).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+        directory.sync_all()?;
+        self.paths(name, LOG).try_for_each(|log| match fs::remove_file(log) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        })
     }
 
     fn set_aside(&self, path: &Path, reason: Unusable) {
@@ -146,8 +206,23 @@ impl StateDirectory {
     }
 }
 
-fn copies(name: &str) -> [String; 2] {
-    [name.to_owned(), format!("{name}.copy")]
+/// Returns a file's contents, and the name of the cluster that wrote it.
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, String), Unusable> {
+    let damaged = |reason: &str| Unusable::Damaged(reason.to_owned());
+    let end = bytes.iter().position(|byte| *byte == b'\n').ok_or_else(|| damaged("it has no header"))?;
+    let (header, body) = (String::from_utf8_lossy(&bytes[..end]), &bytes[end + 1..]);
+    let fields: Vec<&str> = header.split(' ').collect();
+    let [MAGIC, version, rest @ ..] = &fields[..] else { return Err(damaged("it has no header")) };
+    match (version.parse::<u32>(), rest) {
+        (Ok(version), _) if version > FORMAT_VERSION => {
+            Err(Unusable::Foreign(format!("its format {version} is from a later release")))
+        }
+        (Ok(FORMAT_VERSION), [cluster, sum]) if *sum == checksum(cluster, body) => {
+            let value = serde_json::from_slice(body).map_err(|error| damaged(&error.to_string()))?;
+            Ok((value, (*cluster).to_owned()))
+        }
+        _ => Err(damaged("its checksum is wrong")),
+    }
 }
 
 fn lock(path: &Path) -> io::Result<File> {

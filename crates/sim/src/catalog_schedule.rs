@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use phalanx_catalog::TOMBSTONE_LIFETIME;
+use phalanx_catalog::{Definition, TOMBSTONE_LIFETIME};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
@@ -56,6 +56,23 @@ pub enum Edit {
     RemoveBackend(usize),
 }
 
+impl Edit {
+    /// Returns the service after this edit, whose values are those of the edit with this number alone.
+    pub(crate) fn applied_to(&self, mut service: Option<Definition>, number: usize) -> Option<Definition> {
+        let (value, name) = (format!("w{number}"), |backend: &usize| format!("b{backend}"));
+        match self {
+            Self::Apply(backends) => {
+                let backends = backends.iter().map(|backend| (name(backend), value.clone())).collect();
+                service = Some(Definition { settings: value, backends });
+            }
+            Self::Remove => service = None,
+            Self::PutBackend(backend) => drop(service.as_mut()?.backends.insert(name(backend), value)),
+            Self::RemoveBackend(backend) => drop(service.as_mut()?.backends.remove(&name(backend))),
+        }
+        service
+    }
+}
+
 impl fmt::Display for CatalogChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -68,8 +85,45 @@ impl fmt::Display for CatalogChange {
     }
 }
 
+/// Returns true if the run has no partition, and no other fault that lets two members edit without each other.
+pub(crate) const fn is_unpartitioned(settings: &Settings) -> bool {
+    settings.catalog && settings.seed % 2 == 1
+}
+
+/// Generates edits that reach several members at once. One member at a time crashes among them, or has a wrong clock.
+fn concurrent_edits(settings: &Settings) -> Schedule {
+    let (mut rng, mut schedule) = (stream(settings.seed, 30), Schedule::new());
+    for round in 0..6 {
+        let mut add = |ms: u64, change| {
+            schedule.push((FLOWS_FROM + Duration::from_millis(3_000 + round * 12_000 + ms), change))
+        };
+        for burst in [0, 40, 500, 5_000] {
+            (0..3).for_each(|_| add(burst + rng.random_range(0..3), random_edit(&mut rng, settings.members)));
+        }
+        let node = rng.random_range(0..settings.members);
+        if rng.random_bool(0.5) {
+            add(rng.random_range(0..120), Change::Crash(node));
+            add(*pick(&mut rng, &[200, 4_000, 6_000]), Change::Start(node));
+        } else {
+            add(
+                0,
+                Change::Catalog(CatalogChange::SetClock(
+                    node,
+                    *pick(&mut rng, &[-HOUR_MS, HOUR_MS, LONG_AGO_MS]),
+                )),
+            );
+            add(6_000, Change::Catalog(CatalogChange::SetClock(node, 0)));
+        }
+    }
+    schedule.sort_by_key(|(at, _)| *at);
+    schedule
+}
+
 /// Generates a random schedule. At its end all members start, so that those that were away return.
 pub fn generate(settings: &Settings) -> Schedule {
+    if is_unpartitioned(settings) {
+        return concurrent_edits(settings);
+    }
     let mut rng = stream(settings.seed, 30);
     let nodes = settings.members + settings.spares;
     let (mut schedule, mut at) = (Schedule::new(), FLOWS_FROM);

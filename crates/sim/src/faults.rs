@@ -90,6 +90,8 @@ pub enum Fault {
     FullDiskIgnored,
     /// Versions count writes, and ignore the wall clock.
     WallClockIgnored,
+    /// Members do not tell their peers that they are making an edit.
+    TicketsHidden,
     /// A NAT reply entry is dropped as soon as its backend is removed from the configuration.
     NatReplyDropped,
     /// Members do not pull each other's lists of NAT reply entries.
@@ -140,13 +142,14 @@ impl Fault {
     ];
 
     /// The faults that runs with a catalog expose.
-    pub const CATALOG: [Self; 6] = [
+    pub const CATALOG: [Self; 7] = [
         Self::ReplicaIdReused,
         Self::DigestsIgnored,
         Self::SnapshotNotPulled,
         Self::StoreNotFlushed,
         Self::FullDiskIgnored,
         Self::WallClockIgnored,
+        Self::TicketsHidden,
     ];
 
     /// The faults that runs with NAT expose.
@@ -195,6 +198,7 @@ impl Fault {
             Self::StoreNotFlushed => "store-not-flushed",
             Self::FullDiskIgnored => "full-disk-ignored",
             Self::WallClockIgnored => "wall-clock-ignored",
+            Self::TicketsHidden => "tickets-hidden",
             Self::NatReplyDropped => "nat-reply-dropped",
             Self::NatListsNotPulled => "nat-lists-not-pulled",
             Self::AffinityIgnored => "affinity-ignored",

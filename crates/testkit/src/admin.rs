@@ -324,7 +324,8 @@ impl CatalogSource for Fake {
     async fn edit(&self, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
         EDITS.with_borrow_mut(|edits| edits.push(request.clone()));
         let service = match &request.edit {
-            Edit::Apply { .. } => "web",
+            Edit::Apply { .. } | Edit::Acknowledge => "web",
+            Edit::Rollback { revision } => revision,
             Edit::PutService { service, .. }
             | Edit::RemoveService { service }
             | Edit::PutBackend { service, .. }
@@ -348,6 +349,8 @@ impl CatalogSource for Fake {
             _ => Ok(Tagged {
                 value: EditResult {
                     dry_run: request.dry_run,
+                    changed: true,
+                    revision: Some("0a1b2c3d".into()),
                     changes: vec![change],
                     lagging,
                     ..EditResult::default()
@@ -357,12 +360,16 @@ impl CatalogSource for Fake {
         }
     }
 
-    async fn export(&self, sources: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
+    async fn export(&self, sources: &[ServiceSource]) -> Result<Tagged<ServiceDefinitions>, Refusal> {
         let text = if sources.contains(&ServiceSource::Api) { WEB } else { "" };
-        Tagged {
+        Ok(Tagged {
             value: ServiceDefinitions { service: definitions(text, DocumentFormat::Toml) },
             etag: Some("c1".into()),
-        }
+        })
+    }
+
+    async fn history(&self, _: usize) -> Result<History, Refusal> {
+        Ok(History::default())
     }
 
     fn definition(&self, service: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {

@@ -36,7 +36,7 @@ pub(super) struct EditOptions {
     pub(super) force: bool,
     /// Print every difference. By default, a large change is summarised.
     #[arg(long)]
-    verbose: bool,
+    pub(super) verbose: bool,
     #[command(flatten)]
     pub(super) daemon: Daemon,
 }
@@ -57,8 +57,20 @@ impl EditOptions {
         response: &Response,
         file: Option<&Path>,
     ) -> anyhow::Result<ExitCode> {
+        let detail = if self.verbose { Detail::All } else { Detail::Summarised };
+        self.report_as(client, response, file, |result| text::changes(result, detail))
+    }
+
+    /// Like [`Self::report`], with another text for an accepted change.
+    pub(super) fn report_as(
+        &self,
+        client: &Client,
+        response: &Response,
+        file: Option<&Path>,
+        describe: impl Fn(&EditResult) -> String,
+    ) -> anyhow::Result<ExitCode> {
         if response.status() == StatusCode::OK {
-            return self.report_result(client, response, file);
+            return self.report_result(client, response, file, describe);
         }
         let errors = client.parse::<Invalid>(response).map(|invalid| invalid.errors).unwrap_or_default();
         if errors.is_empty() {
@@ -76,13 +88,13 @@ impl EditOptions {
         client: &Client,
         response: &Response,
         file: Option<&Path>,
+        describe: impl Fn(&EditResult) -> String,
     ) -> anyhow::Result<ExitCode> {
         let result: EditResult = client.parse(response)?;
         let printed = if self.daemon.json {
             print_json(&client.parse::<serde_json::Value>(response)?)?
         } else {
-            let printed =
-                print(&text::changes(&result, if self.verbose { Detail::All } else { Detail::Summarised }));
+            let printed = print(&describe(&result));
             for warning in compat_v0_3::warning_details(&result) {
                 print_error(&warning_line(&warning, file));
             }
@@ -97,7 +109,7 @@ impl EditOptions {
             .for_each(|member| print_error(&format!("lagging: {}", printable(&member.reason))));
         let ids: Vec<String> = result.lagging.iter().map(|member| member.member.to_string()).collect();
         print_error(&format!(
-            "phalanx: accepted, but not yet in force and on disk on member{} {}: `phalanx services` shows who still lags",
+            "phalanx: accepted, but not yet in force and on disk on member{} {}: `phalanx services` there shows what remains",
             if ids.len() == 1 { "" } else { "s" },
             ids.join(", ")
         ));

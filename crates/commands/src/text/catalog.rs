@@ -1,6 +1,8 @@
-//! The difference that `phalanx apply`, `service` and `backend` print.
+//! The difference that `phalanx apply`, `service`, `backend` and `history` print.
 
-use phalanx_admin::{ChangeKind, EditResult, FieldChange, ServiceChange};
+use std::time::{Duration, UNIX_EPOCH};
+
+use phalanx_admin::{ChangeKind, EditResult, FieldChange, History, Revision, ServiceChange};
 use phalanx_config::counted;
 
 /// A difference of more lines than this is summarised, so that it fits on a screen.
@@ -45,6 +47,23 @@ pub(crate) fn changes(result: &EditResult, detail: Detail) -> String {
     let all = services.into_iter().chain(backends).collect::<Vec<_>>().join("; ");
     lines.push(if result.dry_run { format!("dry run, nothing was changed: {all}") } else { all });
     lines.join("\n") + "\n"
+}
+
+/// Formats the revisions, each with its difference.
+pub(crate) fn history(History { revisions }: History, detail: Detail) -> String {
+    if revisions.is_empty() {
+        return "no revisions\n".to_owned();
+    }
+    let revision = |Revision { id, at_ms, author, member, overwritten, changes: made }| {
+        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms));
+        if made.is_empty() {
+            return format!("revision {id}, {time}: the services before the first recorded change\n");
+        }
+        let note = if overwritten { ", overwritten after a partition" } else { "" };
+        let difference = changes(&EditResult { changes: made, ..EditResult::default() }, detail);
+        format!("revision {id}, {time}, by {author} on member {member}{note}\n{difference}")
+    };
+    revisions.into_iter().map(revision).collect::<Vec<_>>().join("\n")
 }
 
 fn in_full(change: &ServiceChange) -> Vec<String> {

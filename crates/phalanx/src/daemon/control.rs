@@ -308,7 +308,7 @@ impl ControlDriver {
             Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
             Incoming::Usage(request, reply) => self.source.answer_census(request.0, reply),
             Incoming::Catalog(request, reply) => {
-                self.catalog.handle_request(from, request.0, reply.into_sender())
+                self.catalog.handle_request(from, request.0, &self.effective.configured, reply.into_sender())
             }
             Incoming::Connections(request, reply) => {
                 self.source.answer_connections(request.0, request.1, reply)

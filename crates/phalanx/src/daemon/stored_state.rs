@@ -24,7 +24,7 @@ pub(super) struct StoredState {
 impl StoredState {
     pub(super) fn load(file: &Config, directory: Option<Arc<StateDirectory>>, notices: Notices) -> Self {
         let (catalog_driver, catalog) = CatalogDriver::load(file, directory.clone(), notices.clone());
-        let (override_store, overrides) = OverrideStore::start(directory);
+        let (override_store, overrides) = OverrideStore::start(directory, catalog_driver.origin());
         Self { notices, catalog, catalog_driver, overrides, override_store, kubernetes: Arc::default() }
     }
 

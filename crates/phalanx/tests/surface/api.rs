@@ -7,8 +7,8 @@ use std::sync::Arc;
 use phalanx_admin::metrics;
 use phalanx_admin::{
     Action, AdminSource, CatalogSource, Changes, ConnectionQuery, Connections, Done, Edit, EditRefusal,
-    EditRequest, EditResult, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload,
-    Sample, ServiceSource, Services, Tagged,
+    EditRequest, EditResult, Explain, FlowQuery, Freshness, Health, History, Members, Overview, Refusal,
+    Reload, Sample, ServiceSource, Services, Tagged,
 };
 use phalanx_admin_server::exposition::{self, Format};
 use phalanx_admin_server::{AccessLevel, Tokens, local_names_only, router};
@@ -278,8 +278,12 @@ impl CatalogSource for Stub {
         }
     }
 
-    async fn export(&self, _: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
-        tagged(json!({"service": []}))
+    async fn export(&self, _: &[ServiceSource]) -> Result<Tagged<ServiceDefinitions>, Refusal> {
+        Ok(tagged(json!({"service": []})))
+    }
+
+    async fn history(&self, _: usize) -> Result<History, Refusal> {
+        Ok(History::default())
     }
 
     fn definition(&self, name: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {

@@ -1,51 +1,73 @@
 //! Carries out an operator's edit, and waits until the other members have it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use phalanx_admin::{EditRefusal, EditRequest, EditResult, Refusal, Tagged};
+use phalanx_admin::{ChangeKind, EditRefusal, EditRequest, EditResult, Refusal, Tagged, rough_duration};
+use phalanx_catalog::{Catalog, Coordinator, Denied, Host as _, Turn, WrongClock};
 use phalanx_config::{ServiceSpec, System, Validator, counted, first, unsupported_setting};
+use phalanx_control::peer_replies::NoReply;
+use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{MemberState, View};
 use tokio::task::{JoinSet, block_in_place};
 
-use super::{CatalogDriver, Daemon, install};
+use super::Daemon;
+use super::replica::{Change, Replica};
 use crate::edit::{Edited, Editor, Risk};
 use crate::handle::EditReply;
+use crate::lag::Confirmation;
 use crate::protocol::{CatalogRequest, Progress};
 use crate::{difference, lag};
 
-impl CatalogDriver {
-    pub(super) async fn edit(&mut self, daemon: &Arc<impl Daemon>, request: EditRequest, reply: EditReply) {
-        match self.edit_here(daemon, &request).await {
-            Ok(mut result) if !request.dry_run => {
+impl<D: Daemon> Replica<D> {
+    pub(super) async fn edit(
+        &mut self,
+        coordinator: &mut Coordinator,
+        request: EditRequest,
+        reply: EditReply,
+    ) {
+        let turn = match request.dry_run {
+            true => coordinator.refresh(self).await,
+            false => coordinator.take_turn(self, self.state.local.0).await,
+        };
+        let turn = match turn {
+            Ok(turn) => turn,
+            Err(denied) => return drop(reply.send(Err(conflict(explain(&denied))))),
+        };
+        let result = self.edit_in_turn(coordinator, &turn, &request).await;
+        self.set_ticket(None);
+        match result {
+            Ok((mut result, stated)) if !request.dry_run => {
                 // The driver goes on meanwhile, because a peer may be waiting for it in the same way.
-                let confirmations = self.confirmations(daemon);
+                let confirmations = self.confirmations();
                 tokio::spawn(async move {
-                    lag::report(&mut result.value, confirmations.await);
+                    lag::report(&mut result.value, &stated, &turn.silent, confirmations.await);
                     let _ = reply.send(Ok(result));
                 });
             }
-            result => drop(reply.send(result)),
+            result => drop(reply.send(result.map(|(result, _)| result))),
         }
     }
 
-    async fn edit_here(
+    /// Returns the result, and the identities of the services that the edit wants in force.
+    async fn edit_in_turn(
         &mut self,
-        daemon: &Arc<impl Daemon>,
+        coordinator: &Coordinator,
+        turn: &Turn,
         request: &EditRequest,
-    ) -> Result<Tagged<EditResult>, EditRefusal> {
-        self.catch_up(&**daemon).await;
-        self.pull_latest(&**daemon).await;
-        let view = Arc::clone(&self.view.borrow());
-        let Edited { mut applied, target, at_risk, mut warnings } =
-            block_in_place(|| self.validate(&**daemon, &view, request))?;
-        let changes = block_in_place(|| difference::between(&self.applied.catalog, &applied.catalog));
+    ) -> Result<(Tagged<EditResult>, BTreeSet<String>), EditRefusal> {
+        let view = self.view();
+        let Edited { mut applied, version, target, stated, at_risk, mut warnings } =
+            block_in_place(|| self.validate(&view, turn, request))?;
+        let changes = block_in_place(|| difference::between(&self.state.applied.catalog, &applied.catalog));
 
-        let mut obstacles = self.obstacles(&view);
+        let mut obstacles = self.obstacles(coordinator, &view);
         obstacles.extend(self.unsupported_setting(&view, &applied.services));
+        obstacles.extend(self.objections(&view, &applied.catalog, &changes).await);
         let is_forcible = obstacles.is_empty();
-        let risks = if request.force { Vec::new() } else { connections_at_risk(daemon, &at_risk).await };
+        let risks =
+            if request.force { Vec::new() } else { connections_at_risk(&self.daemon, &at_risk).await };
         obstacles.extend(first(risks.iter().map(|risk| format!("{risk}, or use --force"))));
         if request.dry_run {
             warnings.extend(
@@ -58,81 +80,125 @@ impl CatalogDriver {
             } else {
                 Refusal::Conflict(message)
             }));
-        } else if !changes.is_empty() {
-            let installed = install(&**daemon, &applied).await;
+        } else if version.is_some() {
+            let installed = self.install(&applied).await;
             installed
                 .map_err(|error| conflict(format!("this member cannot put the change in force: {error}")))?;
             applied.catalog.expire(wall_ms());
-            self.commit(&**daemon, applied, &changes).await;
-        } else if self.progress.not_in_force.is_some() || self.progress.not_stored.is_some() {
-            self.install_and_store(&**daemon).await;
+            self.replace(applied, &changes).await;
+        } else if self.state.progress.has_failure() {
+            self.install_and_store().await;
         }
 
-        let etag =
-            target.map_or_else(|| Some(self.applied.etag()), |identity| self.applied.etag_of(&identity));
-        let changes = changes.into_iter().map(|(change, _)| change).collect();
-        let mut value = EditResult { dry_run: request.dry_run, changes, ..EditResult::default() };
+        let current = &self.state.applied;
+        let etag = target.map_or_else(|| Some(current.etag()), |identity| current.etag_of(&identity));
+        let changed = !changes.is_empty();
+        let mut value = EditResult {
+            dry_run: request.dry_run,
+            changed,
+            revision: version.filter(|_| changed && !request.dry_run).map(|version| version.revision_id()),
+            changes: changes.into_iter().map(|(change, _)| change).collect(),
+            ..EditResult::default()
+        };
         warnings.into_iter().for_each(|warning| value.warn(warning));
-        Ok(Tagged { value, etag })
+        Ok((Tagged { value, etag }, stated))
     }
 
-    fn validate(
-        &self,
-        daemon: &impl Daemon,
-        view: &View,
-        request: &EditRequest,
-    ) -> Result<Edited, EditRefusal> {
-        let (configured, host) = (daemon.configured(), System::default());
+    fn validate(&self, view: &View, turn: &Turn, request: &EditRequest) -> Result<Edited, EditRefusal> {
+        let (state, configured, host) = (&self.state, self.daemon.configured(), System::default());
         let members = view.members.iter().map(|member| member.address.ip());
-        let others =
-            members.chain(self.seeds.iter().copied()).filter(|other| *other != self.address).collect();
+        let others: Vec<_> =
+            members.chain(state.seeds.iter().copied()).filter(|other| *other != state.address).collect();
+        let has_met_none = state.met.is_empty() && !others.is_empty();
         let editor = Editor {
-            applied: &self.applied,
+            applied: &state.applied,
             file: configured.file_services(),
             kubernetes: configured.kubernetes_services(),
-            validator: Validator { member: Some(self.address), others, environment: Some(&host) },
-            forwarder: self.forwarder,
-            member: self.local.0,
+            validator: Validator { member: Some(state.address), others, environment: Some(&host) },
+            forwarder: state.forwarder,
+            member: state.local.0,
             wall_ms: wall_ms(),
+            stamp: state.stamp,
+            has_absent_member: has_met_none
+                || !turn.silent.is_empty()
+                || state.met.iter().any(|id| view.get(*id).is_none()),
         };
         editor.edit(request)
     }
 
     /// Lists the reasons why the cluster cannot take any edit now.
-    fn obstacles(&self, view: &View) -> Vec<String> {
+    fn obstacles(&self, coordinator: &Coordinator, view: &View) -> Vec<String> {
         let old = view.members.iter().filter(|member| member.known && member.metadata.catalog.is_none());
         let old = old.map(|member| {
             let (name, version) = (lag::describe(member), &member.metadata.version);
             format!("{name} runs version {version}, which has no service catalog: upgrade it first")
         });
         // A member that has not met the cluster cannot tell what an edit would replace, or whether anyone received it.
-        let is_starting = !self.has_caught_up && self.progress.not_in_force.is_none();
+        let is_starting = !coordinator.has_caught_up() && self.is_in_force();
         let starting = "this member has not joined the cluster yet: repeat the command after `phalanx wait`";
-        first(old.chain(is_starting.then(|| starting.to_owned())))
+        // An edit would stamp the catalog as this cluster's own.
+        let is_foreign = !coordinator.foreign_peers().is_empty()
+            && (self.origin() == phalanx_catalog::Origin::Foreign
+                || self
+                    .peers()
+                    .iter()
+                    .any(|peer| peer.is_active && coordinator.foreign_peers().contains(&peer.id)));
+        let foreign = "the members have the catalogs of different clusters: see `phalanx status`";
+        first(
+            old.chain(
+                [(is_starting, starting), (is_foreign, foreign)]
+                    .into_iter()
+                    .filter(|(applies, _)| *applies)
+                    .map(|(_, why)| why.to_owned()),
+            ),
+        )
+    }
+
+    /// Asks the peers whether they can hold a catalog that has grown. One that does not answer lags later, if it cannot.
+    async fn objections(&self, view: &View, edited: &Catalog, changes: &[Change]) -> Vec<String> {
+        let grows = |(change, _): &Change| {
+            change.kind == ChangeKind::Added
+                || change.backends.iter().any(|backend| backend.kind == ChangeKind::Added)
+        };
+        if !changes.iter().any(grows) {
+            return Vec::new();
+        }
+        let peers: Vec<u32> =
+            self.peers().iter().filter(|peer| peer.is_active && peer.is_alive).map(|peer| peer.id).collect();
+        let request = CatalogRequest::Check(edited.answer(&self.state.applied.catalog.pull()));
+        let replies = peers.iter().zip(self.ask_all::<Option<String>>(&peers, &request).await);
+        first(replies.filter_map(|(id, reply)| {
+            Some(format!(
+                "{} could not hold the result: {}",
+                lag::describe(view.get(MemberId(*id))?),
+                reply.ok()??
+            ))
+        }))
     }
 
     /// Returns why an older member would leave out one of the services that an edit changes, if it would.
     fn unsupported_setting(&self, view: &View, edited: &[ServiceSpec]) -> Option<String> {
         let members = view.members.iter().filter(|member| member.metadata.catalog.is_some());
         let members = members.map(|member| (member.id.0, member.address.ip(), &*member.metadata.version));
-        let before: HashMap<_, _> = self.applied.services.iter().map(|one| (one.key(), one)).collect();
+        let before: HashMap<_, _> = self.state.applied.services.iter().map(|one| (one.key(), one)).collect();
         unsupported_setting(edited.iter().filter(|one| before.get(&one.key()) != Some(one)), members)
     }
 
     /// Asks every member to pull from this one, and collects the answers of the active ones, including this one's.
-    fn confirmations<D: Daemon>(
-        &self,
-        daemon: &Arc<D>,
-    ) -> impl Future<Output = Vec<(phalanx_flow::MemberId, String, anyhow::Result<Progress>)>> + use<D> {
+    fn confirmations(&self) -> impl Future<Output = Vec<Confirmation>> + use<D> {
         let mut answers = JoinSet::new();
-        for member in &self.view.borrow().members {
-            let (daemon, id, name) = (Arc::clone(daemon), member.id, lag::describe(member));
-            let own = (id == self.local).then(|| self.progress.clone());
+        for member in &self.view().members {
+            let (daemon, id, name) = (Arc::clone(&self.daemon), member.id, lag::describe(member));
+            let own = (id == self.state.local)
+                .then(|| (self.state.progress.clone(), daemon.configured().left_out.clone()));
             let is_awaited = own.is_some() || member.state == MemberState::Active;
             let answer = async move {
-                let ask =
-                    async { Ok(postcard::from_bytes(&daemon.request(id, CatalogRequest::Sync).await?)?) };
-                (id, name, if let Some(own) = own { Ok(own) } else { ask.await })
+                let ask = async {
+                    let reply = daemon.request(id, CatalogRequest::Sync).await?;
+                    Progress::decode(&reply)
+                        .map_err(|error| NoReply::Silent(format!("its reply is invalid: {error}")))
+                };
+                Confirmation { id, name, answer: if let Some(own) = own { Ok(own) } else { ask.await } }
             };
             if is_awaited {
                 answers.spawn(answer);
@@ -142,9 +208,24 @@ impl CatalogDriver {
         }
         async move {
             let mut answers = answers.join_all().await;
-            answers.sort_by_key(|(id, ..)| *id);
+            answers.sort_by_key(|one| one.id);
             answers
         }
+    }
+}
+
+fn explain(denied: &Denied) -> String {
+    match denied {
+        Denied::Busy(member) => {
+            format!(
+                "member {member} has been making another change for a minute; nothing was changed: try again"
+            )
+        }
+        Denied::Clock(WrongClock { peer, ahead_ms }) => format!(
+            "this member's clock is {} {} that of member {peer}; nothing was changed: correct the clock, or use another member",
+            rough_duration(ahead_ms.unsigned_abs()),
+            if *ahead_ms > 0 { "ahead of" } else { "behind" },
+        ),
     }
 }
 

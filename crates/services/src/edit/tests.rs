@@ -37,6 +37,8 @@ impl Member {
             forwarder: ForwarderKind::Xdp,
             member: 1,
             wall_ms: 1,
+            stamp: Stamp::default(),
+            has_absent_member: false,
         }
         .edit(request)
     }
@@ -192,7 +194,7 @@ fn concurrent_writes_that_do_not_fit_together_lose_as_little_as_possible() {
     let mut catalog = a.0.catalog.clone();
     catalog.merge(b.0.catalog.snapshot());
     let merged = Applied::new(catalog, Some(&a.0));
-    assert_eq!(merged.problems.len(), 2, "{:?}", merged.problems);
+    assert_eq!(merged.problems.len(), 1, "{:?}", merged.problems);
     assert_eq!(merged.find("mail").unwrap().backends.len(), 1);
     let names: HashSet<&str> = merged.services.iter().map(|service| service.name.as_str()).collect();
     assert_eq!(names.len(), 3);
@@ -259,22 +261,53 @@ fn range_keeps_its_identity_and_must_not_overlap_either_source() {
     assert_eq!(member.commit(apply(&range("all").replace("mail", "rest"), false)), ["rest added"]);
 }
 
+/// Concurrent writes of version 0.3 can leave such a backend.
 #[test]
-fn backend_written_for_another_method_is_left_out_until_the_next_edit() {
-    let (mut a, mut b) = (Member::new(1), Member::new(2));
-    a.commit(put_backend("mail", "10.0.2.22", ""));
-    b.commit(apply(&nat(""), false));
-    let mut catalog = a.0.catalog.clone();
-    catalog.merge(b.0.catalog.snapshot());
-    let mut merged = Member(Applied::new(catalog, None));
-    assert_eq!(merged.0.services, b.0.services);
-    let [problem] = &merged.0.problems[..] else { panic!("{:?}", merged.0.problems) };
+fn backend_written_for_another_method_is_left_out() {
+    let mut member = Member::new(1);
+    member.commit(apply(&nat(""), false));
+    let mut mixed = definition(&member.0.services[0]);
+    mixed.backends.insert("10.0.2.22".to_owned(), r#"{"address":"10.0.2.22"}"#.to_owned());
+    let (service, problems) = parse("", &mixed);
+    assert_eq!(service.as_ref(), member.0.services.first());
+    let [problem] = &problems[..] else { panic!("{problems:?}") };
     assert!(
         problem.starts_with("backend 10.0.2.22 of service mail is not in force: it has no port"),
         "{problem}"
     );
-    merged.commit(put_backend("mail", "10.0.2.22", ""));
-    assert_eq!((merged.0.problems.len(), merged.0.services[0].backends.len()), (0, 2));
+}
+
+#[test]
+fn rollback_is_a_new_revision_and_is_guarded_like_any_edit() {
+    let mut member = Member::new(1);
+    let first = member.0.services.clone();
+    member.commit(put_backend("mail", "10.0.2.22", ""));
+    member.commit(apply(&MAIL.replace("mail", "other").replace("25", "26"), false));
+    let oldest = history::latest(&member.0.catalog, 9).revisions.pop().unwrap().id;
+    let rollback = || Edit::Rollback { revision: oldest.clone() };
+    assert_eq!(member.risks(rollback()), [Risk::Removed]);
+    assert_eq!(member.commit(rollback()), ["mail updated backend 10.0.2.22 removed", "other removed"]);
+    assert_eq!((&member.0.services, history::latest(&member.0.catalog, 9).revisions.len()), (&first, 4));
+    let unknown = member.try_edit(Edit::Rollback { revision: "0".to_owned() });
+    assert!(matches!(unknown, Err(EditRefusal::Other(Refusal::Unknown("revision", _)))));
+}
+
+#[test]
+fn pruning_to_no_services_needs_force() {
+    let member = Member::new(1);
+    let json = |text: &str| Document { text: text.to_owned(), format: DocumentFormat::Json };
+    let documents =
+        ["{}", "[]", r#"{"service":null}"#].map(|text| Edit::Apply { document: json(text), prune: true });
+    for edit in documents.into_iter().chain([apply("# generated", true)]) {
+        assert!(matches!(
+            member.try_edit(edit.clone()),
+            Err(EditRefusal::Other(Refusal::Invalid("prune", _)))
+        ));
+        assert_eq!(
+            *member.try_request(&EditRequest { force: true, ..request(edit) }).unwrap().applied.services,
+            []
+        );
+    }
 }
 
 #[test]
@@ -285,8 +318,12 @@ fn script_check_in_a_record_is_not_in_force() {
     script.kind = phalanx_config::HealthKind::Script { command: vec!["/bin/true".to_owned()] };
     // These writes bypass the validation of edits, as a peer's records do.
     let mut write = |service: &ServiceSpec| {
-        let updates = catalog.updates_to(&identity(service), Some(&definition(service)));
-        catalog.write(2, &Author { name: "peer".to_owned(), member: 2 }, updates);
+        let services = [(identity(service), Some(definition(service)))].into();
+        let author = Author { name: "peer".to_owned(), member: 2 };
+        catalog.state(
+            2,
+            Statement { services, restates: false, acknowledges: false, author, stamp: Stamp::default() },
+        );
         let applied = Applied::new(catalog.clone(), None);
         assert!(applied.problems[0].contains("only the configuration file"), "{:?}", applied.problems);
         applied.services

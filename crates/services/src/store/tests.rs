@@ -1,11 +1,12 @@
 use std::time::Instant;
 
-use phalanx_catalog::{Catalog, ReplicaId};
+use phalanx_catalog::{Author, Catalog, Definition, Origin, ReplicaId, Stamp, Statement};
 use phalanx_testkit::config::small;
 use tempfile::TempDir;
 
 use super::*;
 use crate::applied::Applied;
+use crate::catalog_store::CatalogStore;
 use crate::override_store;
 
 fn open(directory: &TempDir, cluster: &str) -> Arc<StateDirectory> {
@@ -68,6 +69,45 @@ fn second_member_neither_reads_nor_writes_a_locked_directory() {
     assert!(second.save("list", &[4]).unwrap_err().contains("another member"));
 }
 
+/// Adds a service, and stores the catalog.
+fn add(store: &mut CatalogStore, catalog: &mut Catalog, service: &str) {
+    let services = [(service.to_owned(), Some(Definition::default()))].into();
+    let author = Author { name: String::new(), member: 1 };
+    catalog.state(
+        1,
+        Statement { services, restates: false, acknowledges: false, author, stamp: Stamp::default() },
+    );
+    store.save(catalog).unwrap();
+}
+
+#[test]
+fn log_survives_a_damaged_copy_and_a_rename_but_is_never_applied_over_a_gap() {
+    let directory = TempDir::new().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let load = |cluster| {
+        let mut catalog = Catalog::new(ReplicaId(2));
+        let (_, is_renamed) = CatalogStore::load(open(&directory, cluster), &mut catalog);
+        (catalog.services().map(|(name, _)| name).collect::<String>(), is_renamed)
+    };
+    let mut catalog = Catalog::new(ReplicaId(1));
+    let (mut store, _) = CatalogStore::load(open(&directory, "lab"), &mut catalog);
+    add(&mut store, &mut catalog, "a");
+    let backup = fs::read(path("catalog")).unwrap();
+    add(&mut store, &mut catalog, "b");
+    assert_eq!(fs::read(path("catalog")).unwrap(), backup, "only the log has grown");
+    store.forget();
+    ["c", "d", "e"].into_iter().for_each(|service| add(&mut store, &mut catalog, service));
+    drop(store);
+
+    let log = fs::read(path("catalog.log")).unwrap();
+    fs::write(path("catalog.log"), &log[..log.len() / 4]).unwrap();
+    assert_eq!(load("renamed"), ("abcde".to_owned(), true));
+    fs::write(path("catalog.copy.log"), &log[..log.len() - 2]).unwrap();
+    assert_eq!(load("lab"), ("abcd".to_owned(), false));
+    ["catalog", "catalog.copy"].into_iter().for_each(|name| fs::write(path(name), &backup).unwrap());
+    assert_eq!(load("lab").0, "a");
+}
+
 /// The fixtures were written by a daemon. They must never be regenerated: every release has to read them.
 #[test]
 fn format_1_is_read() {
@@ -90,7 +130,8 @@ fn format_1_is_read() {
     assert_eq!(services, expected.unwrap().value);
 
     // One drain lasts, and one weight ends an hour after it was stored.
-    let active = |wall_ms| override_store::load(&store, wall_ms).active(Instant::now()).count();
+    let active =
+        |wall_ms| override_store::load(&store, Origin::Unknown, wall_ms).active(Instant::now()).count();
     let stored_ms = applied.catalog.latest_ms();
     assert_eq!([active(stored_ms + 1_800_000), active(stored_ms + 7_200_000)], [2, 1]);
 }

@@ -1,16 +1,16 @@
-//! The `durable` checker: no acknowledged change to the catalog is lost, except to a later write.
+//! The `durable` checker: each service is as one edit left it, and no acknowledged edit is lost, except to a later one.
 //!
-//! The checker orders writes by what their writers had seen and by their wall clocks. It uses the catalog's versions
+//! The checker orders edits by what their members had seen and by their wall clocks. It uses the catalog's versions
 //! only to identify them. The run itself checks that the replicas converge ([`crate::world::World::disagreement`]).
 
-use phalanx_catalog::{Catalog, Key, TOMBSTONE_LIFETIME};
+use phalanx_catalog::{Catalog, TOMBSTONE_LIFETIME};
 
 use super::{Checker, Findings};
 use crate::schedule::Change;
 use crate::world::World;
-use crate::world::catalog_history::{History, WriteId};
+use crate::world::catalog_history::{EditId, History};
 
-/// Checks a member's catalog against the history of all writes, when it starts and when the cluster has settled.
+/// Checks a member's catalog against the history of all edits, when it starts and when the cluster has settled.
 #[derive(Debug)]
 pub struct Durable;
 
@@ -30,43 +30,41 @@ impl Checker for Durable {
     }
 }
 
-/// Checks the writes that were acknowledged for a member's current disk.
+/// Checks the edits that were acknowledged for a member's current disk.
 fn check_member(world: &World, node: usize, findings: &mut Findings) {
     let (history, Some(catalog)) = (&world.catalog.history, world.catalog_of(node)) else { return };
-    for (id, write) in
-        history.writes.iter().enumerate().filter(|(_, write)| write.acknowledged_by.contains(&node))
-    {
-        for update in write.updates.iter().filter(|update| !survives(history, id, &update.key, catalog)) {
-            let found = catalog.record(&update.key);
-            findings.violate(format!("m{} acknowledged write {id}, {update:?}, but has {found:?}", node + 1));
+    for (id, edit) in history.edits.iter().enumerate() {
+        if edit.version.is_some() && edit.acknowledged_by.contains(&node) && !survives(history, id, &catalog)
+        {
+            let found = catalog.service(&edit.service);
+            findings.violate(format!(
+                "m{} acknowledged edit {id}, {:?}, but has {found:?}",
+                node + 1,
+                edit.result
+            ));
         }
     }
 }
 
-/// Returns true if `catalog` has the value that write `id` gave to `key`, or that of a later write.
-fn survives(history: &History, id: WriteId, key: &Key, catalog: &Catalog) -> bool {
-    let Some(record) = catalog.record(key) else { return is_forgotten(history, id, key) };
-    let is_its_source = |other: &WriteId| {
-        let write = &history.writes[*other];
-        write.version == record.version && write.value(key) == Some(record.value.as_deref())
+/// Returns true if `catalog` has the service as edit `id` left it, or as a later edit did.
+fn survives(history: &History, id: EditId, catalog: &Catalog) -> bool {
+    let Some(service) = catalog.service(&history.edits[id].service) else { return is_forgotten(history, id) };
+    let is_its_source = |other: &EditId| {
+        let edit = &history.edits[*other];
+        edit.version == service.version() && edit.result == service.definition()
     };
-    let Some(winner) = (0..history.writes.len()).find(is_its_source) else { return false };
-    // An expired tombstone no longer wins over the writes that it had not seen.
+    let Some(winner) = (0..history.edits.len()).find(is_its_source) else { return false };
+    // An expired tombstone no longer wins over the edits that it had not seen.
     history.may_replace(winner, id)
-        || (is_forgotten(history, id, key) && !history.writes[id].seen.contains(&winner))
+        || (is_forgotten(history, id) && !history.edits[id].seen.contains(&winner))
 }
 
-/// Returns true if an expired removal may have erased what write `id` did to `key`.
-fn is_forgotten(history: &History, id: WriteId, key: &Key) -> bool {
-    let service = Key { backend: None, ..key.clone() };
+/// Returns true if an expired removal may have erased the service of edit `id`.
+fn is_forgotten(history: &History, id: EditId) -> bool {
     let expired_before_ms = history.latest_wall_ms.saturating_sub(TOMBSTONE_LIFETIME.as_millis() as u64);
-    let mut old = history.writes.iter().enumerate().filter(|(_, write)| write.wall_ms < expired_before_ms);
-    old.any(|(other, write)| {
-        let removes_key = write.value(key) == Some(None) && history.may_replace(other, id);
-        // A service's removal also takes the backends that were added concurrently.
-        let removes_service = key.backend.is_some()
-            && write.value(&service) == Some(None)
-            && !history.writes[id].seen.contains(&other);
-        removes_key || removes_service
+    history.edits.iter().enumerate().any(|(other, edit)| {
+        let removes =
+            edit.service == history.edits[id].service && edit.version.is_some() && edit.result.is_none();
+        removes && edit.wall_ms < expired_before_ms && history.may_replace(other, id)
     })
 }

@@ -2,6 +2,7 @@
 
 pub mod backend_stickiness;
 pub mod catalog_durability;
+pub mod catalog_order;
 pub mod client_affinity;
 pub mod convergence;
 pub mod coordination;
@@ -103,6 +104,7 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(memory_leaks::NoGrowth::default()),
         Box::new(memory_leaks::NoImmortal),
         Box::new(catalog_durability::Durable),
+        Box::new(catalog_order::Serial),
         Box::new(nat_translation::Translates::default()),
         Box::new(client_affinity::Affinity::default()),
         Box::new(coordination::Coordinates::default()),
@@ -110,7 +112,7 @@ pub fn all() -> Vec<Box<dyn Checker>> {
 }
 
 /// The names of all checkers, and of the errors that the simulated daemons report.
-pub const NAMES: [&str; 14] = [
+pub const NAMES: [&str; 15] = [
     "one-owner",
     "no-loop",
     "sticky",
@@ -120,6 +122,7 @@ pub const NAMES: [&str; 14] = [
     "no-growth",
     "no-immortal",
     "durable",
+    "serial",
     "translates",
     "affinity",
     "coordinates",

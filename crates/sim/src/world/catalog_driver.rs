@@ -1,17 +1,22 @@
-//! Connects each member's catalog to simulated requests, disks and clocks, as `crates/services` connects it to real ones.
-//!
-//! Like the daemon's task, a member does one job at a time. It works on a draft, stores it, and only then publishes it.
+//! Connects each member's catalog task to simulated requests, disks and clocks, as `crates/services` connects it to real
+//! ones.
 
-use std::collections::VecDeque;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
-use phalanx_catalog::{Catalog, Delta, Pull, PullSchedule, ReplicaId};
+use phalanx_catalog::{Answer, Catalog, Origin, Peer, Presence, Pull, ReplicaId};
+use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{CatalogSummary, MemberState, MemberView};
 use rand::RngExt as _;
 
 use super::World;
-use super::catalog_history::{Seen, WriteId};
+use super::catalog_daemon::{self, Effect, Job, Mailbox};
+use super::catalog_history::{EditId, Seen};
 use super::catalog_hosts::Stored;
 use super::event::Event;
 use crate::catalog_schedule::Edit;
@@ -19,90 +24,81 @@ use crate::faults::Fault;
 
 /// The interval at which an idle member compares digests.
 const COMPARE_EVERY: Duration = Duration::from_millis(200);
-/// The time after which a member gives up a pull.
+/// The time after which a member gives up a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that a write to the disk takes.
 const MAX_STORE_TIME: Duration = Duration::from_millis(30);
 
 /// The catalog's part of a daemon.
 pub(crate) struct Driver {
-    /// The catalog that peers pull from.
-    pub(super) published: Replica,
-    pub(super) is_store_failing: bool,
-    has_caught_up: bool,
-    schedule: PullSchedule,
-    waiting: VecDeque<Job>,
-    running: Option<(Job, Replica)>,
-    /// Identifies the request that the running job waits for. A late answer to an earlier one is ignored.
-    request: u64,
-}
-
-/// A catalog, and the writes that it has merged.
-#[derive(Clone)]
-pub(super) struct Replica {
-    pub(super) catalog: Catalog,
+    task: Pin<Box<dyn Future<Output = ()>>>,
+    pub(super) mailbox: Rc<RefCell<Mailbox>>,
+    /// The edits that the published catalog has merged.
     pub(super) seen: Seen,
+    /// The edits in the answers that the task has received since it last committed.
+    fetched: Seen,
+    pub(super) is_store_failing: bool,
+    /// The answers of the running fetch, by member ID.
+    answers: BTreeMap<u32, Option<Answer>>,
+    /// Identifies the effect that the task waits for. A late result of an earlier one is ignored.
+    effect: u64,
 }
 
-/// The work of a [`Driver`]. Peers are given by node index.
-#[derive(Clone, Debug)]
-pub(super) enum Job {
-    /// Pull from a peer that gossips this digest.
-    Compare { peer: usize, digest: u64 },
-    /// Pull from the peer that accepted this write, and confirm it.
-    Sync { peer: usize, write: WriteId },
-    /// Change a service.
-    Edit { service: usize, edit: Edit },
-    /// Store this local write, and ask the peers to pull it.
-    Announce(WriteId),
-    /// Repeat a failed write to the disk.
-    Store,
-}
-
-/// An input of a [`Driver`].
+/// An input of a [`Driver`]. Peers are given by node index.
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
     Timer,
     Pull {
         from: usize,
         life: u64,
-        request: u64,
+        effect: u64,
         pull: Pull,
     },
     Answer {
-        request: u64,
-        delta: Delta,
+        from: u32,
+        effect: u64,
+        answer: Answer,
         seen: Seen,
     },
-    TimedOut {
-        request: u64,
+    /// A sleep has ended, or a fetch has timed out.
+    Ended {
+        effect: u64,
     },
-    Stored,
+    /// This catalog, which may have a local edit, has reached the disk.
+    Stored {
+        catalog: Catalog,
+        edit: Option<EditId>,
+    },
     Sync {
         from: usize,
-        write: WriteId,
+        edit: EditId,
     },
-    /// A peer has stored a write, on the disk with this number.
+    /// A peer has stored an edit, on the disk with this number.
     Confirmed {
         from: usize,
         disk: u32,
-        write: WriteId,
+        edit: EditId,
     },
 }
 
 impl Driver {
-    pub(super) fn summary(&self) -> CatalogSummary {
+    fn summary(&self) -> CatalogSummary {
+        let mailbox = self.mailbox.borrow();
         CatalogSummary {
-            digest: self.published.catalog.digest(),
-            latest_ms: self.published.catalog.latest_ms(),
+            digest: mailbox.published.digest(),
+            latest_ms: mailbox.published.latest_ms(),
             is_in_force: true,
             is_store_failing: self.is_store_failing,
-            has_caught_up: self.has_caught_up,
+            has_caught_up: mailbox.has_caught_up,
         }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        self.running.is_none() && self.waiting.is_empty()
+    /// Lets the task go on after an effect.
+    fn end_effect(&mut self) {
+        self.effect += 1;
+        let answers = std::mem::take(&mut self.answers).into_values();
+        self.mailbox.borrow_mut().result =
+            Some(answers.map(|answer| answer.ok_or_else(|| "timeout".to_owned())).collect());
     }
 }
 
@@ -111,20 +107,21 @@ impl World {
     pub(super) fn start_catalog(&mut self, at: usize) {
         let is_reused = self.settings.fault == Some(Fault::ReplicaIdReused);
         let id = ReplicaId(if is_reused { at as u64 } else { self.catalog.rng.random() });
-        let mut published = Replica { catalog: Catalog::new(id), seen: Seen::new() };
-        if let Some(Stored { snapshot, seen }) = self.catalog.hosts[at].stored.clone() {
-            published.catalog.merge(snapshot);
-            published.seen = seen;
+        let (mut catalog, mut seen) = (Catalog::new(id), Seen::new());
+        if let Some(Stored { snapshot, seen: stored }) = self.catalog.hosts[at].stored.clone() {
+            catalog.merge(snapshot);
+            seen = stored;
         }
+        let (member, mailbox) = (self.nodes[at].id.0, Rc::new(RefCell::new(Mailbox::new(catalog))));
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         process.catalog = Some(Driver {
-            published,
+            task: Box::pin(catalog_daemon::run(member, Rc::clone(&mailbox))),
+            mailbox,
+            seen,
+            fetched: Seen::new(),
             is_store_failing: false,
-            has_caught_up: false,
-            schedule: PullSchedule::default(),
-            waiting: VecDeque::new(),
-            running: None,
-            request: 0,
+            answers: BTreeMap::new(),
+            effect: 0,
         });
         self.gossip_catalog(at);
         self.wake_catalog(at, COMPARE_EVERY, Input::Timer);
@@ -132,52 +129,62 @@ impl World {
 
     /// Handles an input, unless the daemon that it was meant for has exited.
     pub(super) fn catalog_input(&mut self, at: usize, life: u64, input: Input) {
-        let is_current = self.nodes[at].life == life;
+        let (is_current, id, fault) = (self.nodes[at].life == life, self.nodes[at].id.0, self.settings.fault);
+        let wall_ms = Some(self.read_wall_clock(at));
         let Some(driver) = self.driver(at).filter(|_| is_current) else { return };
         match input {
             Input::Timer => {
-                if driver.is_idle() {
-                    self.compare_digests(at);
+                let is_idle = driver.mailbox.borrow().is_idle;
+                driver.mailbox.borrow_mut().jobs.extend(is_idle.then_some(Job::Compare));
+                if driver.is_store_failing {
+                    self.write_disk(at);
                 }
                 self.wake_catalog(at, COMPARE_EVERY, Input::Timer);
             }
-            Input::Pull { from, life, request, pull } => {
-                let Replica { catalog, seen } = &driver.published;
-                let answer = Input::Answer { request, delta: catalog.answer(&pull), seen: seen.clone() };
-                if self.nodes[from].life == life {
+            Input::Pull { from, life, effect, pull } => {
+                let (delta, ticket) =
+                    (driver.mailbox.borrow().published.answer(&pull), driver.mailbox.borrow().ticket);
+                let ticket = ticket.filter(|_| fault != Some(Fault::TicketsHidden));
+                let answer = Answer { delta, ticket, wall_ms, origin: Origin::Own };
+                let answer = Input::Answer { from: id, effect, answer, seen: driver.seen.clone() };
+                if self.nodes[from].life == life
+                    && (pull != Pull::SNAPSHOT || fault != Some(Fault::SnapshotNotPulled))
+                {
                     self.send_catalog(at, from, answer);
                 }
             }
-            Input::Answer { request, delta, seen } if request == driver.request => {
-                self.merge(at, delta, seen)
+            Input::Answer { from, effect, answer, seen } if effect == driver.effect => {
+                driver.answers.insert(from, Some(answer));
+                driver.fetched.extend(seen);
+                if driver.answers.values().all(Option::is_some) {
+                    driver.end_effect();
+                }
             }
-            Input::TimedOut { request } if request == driver.request => {
-                driver.request += 1;
-                driver.running = None;
-            }
-            Input::Answer { .. } | Input::TimedOut { .. } => {}
-            Input::Stored => {
-                let Some((job, draft)) = driver.running.take() else { return };
-                driver.published = draft;
+            Input::Ended { effect } if effect == driver.effect => driver.end_effect(),
+            Input::Answer { .. } | Input::Ended { .. } => {}
+            Input::Stored { catalog, edit } => {
+                let digest = catalog.digest();
+                driver.mailbox.borrow_mut().published = catalog;
+                driver.seen.extend(std::mem::take(&mut driver.fetched).into_iter().chain(edit));
+                driver.end_effect();
                 self.write_disk(at);
-                self.finish_job(at, &job);
+                self.log(|| format!("m{id} has catalog {digest:016x}"));
+                edit.into_iter().for_each(|edit| self.announce(at, edit));
             }
-            Input::Sync { from, write } => driver.waiting.push_back(Job::Sync { peer: from, write }),
-            Input::Confirmed { from, disk, write } => self.catalog.acknowledge(write, from, disk),
+            Input::Sync { from, edit } => {
+                driver.mailbox.borrow_mut().jobs.push_back(Job::Sync { peer: from as u32 + 1, edit })
+            }
+            Input::Confirmed { from, disk, edit } => self.catalog.acknowledge(edit, from, disk),
         }
-        self.start_jobs(at);
+        self.run_catalog_task(at);
     }
 
-    /// Queues an operator's edit, after a pull from the peer with the latest write.
+    /// Queues an operator's edit.
     pub(super) fn request_edit(&mut self, at: usize, service: usize, edit: Edit) {
-        let latest = self.catalog_peers(at, |_| true).into_iter().max_by_key(|(_, its)| its.latest_ms);
-        let Some(driver) = self.driver(at).filter(|driver| driver.has_caught_up) else { return };
-        if let Some((peer, its)) = latest.filter(|(_, its)| its.latest_ms > driver.summary().latest_ms) {
-            driver.waiting.push_back(Job::Compare { peer: peer as usize, digest: its.digest });
-        }
-        driver.waiting.push_back(Job::Edit { service, edit });
+        let Some(driver) = self.driver(at) else { return };
+        driver.mailbox.borrow_mut().jobs.push_back(Job::Edit { service, edit });
         if self.nodes[at].runs() {
-            self.start_jobs(at);
+            self.run_catalog_task(at);
         }
     }
 
@@ -185,115 +192,92 @@ impl World {
         self.nodes[at].process.as_mut()?.catalog.as_mut()
     }
 
-    fn compare_digests(&mut self, at: usize) {
+    /// Runs the task until it has to wait, and begins what it waits for.
+    fn run_catalog_task(&mut self, at: usize) {
+        let (wall_ms, id) = (self.read_wall_clock(at), self.nodes[at].id);
+        let Some(process) = self.nodes[at].process.as_mut() else { return };
+        let (view, Some(driver)) = (&process.last_view, &mut process.catalog) else { return };
+        let own = driver.summary();
+        let hides_digests = own.has_caught_up && self.settings.fault == Some(Fault::DigestsIgnored);
         let is_active = |member: &MemberView| member.known && member.state != MemberState::Joining;
-        let digests = |peers: Vec<(u32, CatalogSummary)>| -> Vec<(u32, u64)> {
-            peers.into_iter().map(|(peer, its)| (peer, its.digest)).collect()
+        let peer = |member: &MemberView| {
+            let digest = if hides_digests { own.digest } else { member.metadata.catalog?.digest };
+            Some(Peer {
+                id: member.id.0,
+                is_active: is_active(member),
+                is_alive: member.liveness == Liveness::Alive,
+                digest,
+            })
         };
-        let (all, active) =
-            (digests(self.catalog_peers(at, |_| true)), digests(self.catalog_peers(at, is_active)));
-        let process = self.nodes[at].process.as_ref();
-        let has_cluster = process.is_some_and(|process| process.last_view.members.iter().any(is_active));
-        let ignores_digests = self.settings.fault == Some(Fault::DigestsIgnored);
-        let Some(driver) = self.driver(at) else { return };
-        let own = driver.published.catalog.digest();
-        let due = driver.schedule.poll_peer(own, &all).filter(|_| !ignores_digests || !driver.has_caught_up);
-        if let Some(&(peer, digest)) = all.iter().find(|(peer, _)| Some(*peer) == due) {
-            driver.waiting.push_back(Job::Compare { peer: peer as usize, digest });
+        let mut mailbox = driver.mailbox.borrow_mut();
+        mailbox.peers = view.members.iter().filter(|member| member.id != id).filter_map(peer).collect();
+        mailbox.wall_ms = wall_ms;
+        mailbox.presence = match (view.get(id).is_some_and(is_active), view.members.iter().any(is_active)) {
+            (true, _) => Presence::Active,
+            (false, true) => Presence::Joining,
+            (false, false) => Presence::Searching,
+        };
+        drop(mailbox);
+        let _ = driver.task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let (effect, number) = (driver.mailbox.borrow_mut().effect.take(), driver.effect);
+        if let Some(effect) = effect {
+            self.begin_effect(at, number, effect);
         }
-        driver.waiting.extend(driver.is_store_failing.then_some(Job::Store));
-        driver.has_caught_up |= has_cluster && driver.schedule.has_caught_up(own, &active);
         self.gossip_catalog(at);
     }
 
-    /// Returns the node indexes and gossiped summaries of the reachable peers that are `wanted`.
-    fn catalog_peers(&self, at: usize, wanted: impl Fn(&MemberView) -> bool) -> Vec<(u32, CatalogSummary)> {
-        let members = self.nodes[at].process.iter().flat_map(|process| &process.last_view.members);
-        let peers =
-            members.filter(|member| member.id != self.nodes[at].id && member.liveness == Liveness::Alive);
-        let summary = |member: &MemberView| Some((self.node_of(member.id)? as u32, member.metadata.catalog?));
-        peers.filter(|member| wanted(member)).filter_map(summary).collect()
-    }
-
-    /// Starts waiting jobs until one has to wait for a peer or the disk.
-    fn start_jobs(&mut self, at: usize) {
-        while let Some(driver) = self.driver(at).filter(|driver| driver.running.is_none())
-            && let Some(job) = driver.waiting.pop_front()
-        {
-            let mut draft = driver.published.clone();
-            match job {
-                Job::Compare { peer, .. } | Job::Sync { peer, .. } => {
-                    self.pull(at, peer, draft.catalog.pull(), job, draft)
+    fn begin_effect(&mut self, at: usize, number: u64, effect: Effect) {
+        let (life, disk) = (self.nodes[at].life, self.catalog.hosts[at].disk);
+        let store_time = self.catalog.rng.random_range(Duration::ZERO..MAX_STORE_TIME);
+        let Some(driver) = self.driver(at) else { return };
+        let ends_in = match effect {
+            Effect::Fetch(peers, pull) => {
+                driver.answers = peers.iter().map(|peer| (*peer, None)).collect();
+                for peer in peers.iter().filter_map(|peer| self.node_of(MemberId(*peer))).collect::<Vec<_>>()
+                {
+                    self.send_catalog(
+                        at,
+                        peer,
+                        Input::Pull { from: at, life, effect: number, pull: pull.clone() },
+                    );
                 }
-                Job::Edit { service, edit } => {
-                    if let Some(write) = self.write_edit(at, &mut draft, service, &edit) {
-                        self.store(at, Job::Announce(write), draft);
-                    }
-                }
-                Job::Announce(_) | Job::Store => self.store(at, job, draft),
+                if peers.is_empty() { Duration::ZERO } else { REQUEST_TIMEOUT }
             }
-        }
-    }
-
-    fn pull(&mut self, at: usize, peer: usize, pull: Pull, job: Job, draft: Replica) {
-        let life = self.nodes[at].life;
-        let Some(driver) = self.driver(at) else { return };
-        driver.running = Some((job, draft));
-        let request = driver.request;
-        self.send_catalog(at, peer, Input::Pull { from: at, life, request, pull });
-        self.wake_catalog(at, REQUEST_TIMEOUT, Input::TimedOut { request });
-    }
-
-    fn merge(&mut self, at: usize, delta: Delta, seen: Seen) {
-        let Some(driver) = self.driver(at) else { return };
-        driver.request += 1;
-        let Some((job @ (Job::Compare { peer, .. } | Job::Sync { peer, .. }), mut draft)) =
-            driver.running.take()
-        else {
-            return;
+            Effect::Sleep(time) => time,
+            Effect::Confirm { peer, edit } => {
+                if !driver.is_store_failing {
+                    self.send_catalog(at, peer as usize - 1, Input::Confirmed { from: at, disk, edit });
+                }
+                Duration::ZERO
+            }
+            Effect::Commit(catalog, pulled) => {
+                self.catalog.history.overwritten += pulled.conflicts.len() as u64;
+                return self.wake_catalog(at, store_time, Input::Stored { catalog, edit: None });
+            }
+            Effect::Write { service, edit, is_ordered } => {
+                // What the task has fetched without committing, it had already.
+                driver.seen.extend(std::mem::take(&mut driver.fetched));
+                let (mut catalog, seen) = (driver.mailbox.borrow().published.clone(), driver.seen.clone());
+                let edit = self.write_edit(at, (&mut catalog, seen), service, edit, is_ordered);
+                return self.wake_catalog(at, store_time, Input::Stored { catalog, edit: Some(edit) });
+            }
         };
-        let merged = draft.catalog.merge(delta);
-        draft.seen.extend(seen);
-        let is_unchanged = draft.catalog.digest() == driver.published.catalog.digest();
-        self.catalog.history.overwritten += merged.overwritten.len() as u64;
-        if merged.needs_snapshot && self.settings.fault != Some(Fault::SnapshotNotPulled) {
-            self.pull(at, peer, Pull::SNAPSHOT, job, draft);
-        } else if is_unchanged {
-            self.finish_job(at, &job);
-        } else {
-            self.store(at, job, draft);
-        }
+        self.wake_catalog(at, ends_in, Input::Ended { effect: number });
     }
 
-    fn store(&mut self, at: usize, job: Job, mut draft: Replica) {
-        draft.catalog.expire(self.read_wall_clock(at));
-        let Some(driver) = self.driver(at) else { return };
-        driver.running = Some((job, draft));
-        let takes = self.catalog.rng.random_range(Duration::ZERO..MAX_STORE_TIME);
-        self.wake_catalog(at, takes, Input::Stored);
-    }
-
-    fn finish_job(&mut self, at: usize, job: &Job) {
+    /// Asks the peers to pull a local edit, which is published.
+    fn announce(&mut self, at: usize, edit: EditId) {
         let disk = self.catalog.hosts[at].disk;
         let Some(driver) = self.driver(at) else { return };
-        let (own, is_stored) = (driver.published.catalog.digest(), !driver.is_store_failing);
-        match *job {
-            Job::Compare { peer, digest } => driver.schedule.handle_pulled(peer as u32, digest, own),
-            Job::Sync { peer, write } if is_stored => {
-                self.send_catalog(at, peer, Input::Confirmed { from: at, disk, write });
-            }
-            Job::Announce(write) => {
-                if is_stored {
-                    self.catalog.acknowledge(write, at, disk);
-                }
-                for (peer, _) in self.catalog_peers(at, |_| true) {
-                    self.send_catalog(at, peer as usize, Input::Sync { from: at, write });
-                }
-            }
-            Job::Sync { .. } | Job::Edit { .. } | Job::Store => {}
+        let (peers, is_stored) = (driver.mailbox.borrow().peers.clone(), !driver.is_store_failing);
+        let active = peers.iter().filter(|peer| peer.is_active).map(|peer| peer.id as usize - 1);
+        self.catalog.history.edits[edit].awaited.extend(active);
+        if is_stored {
+            self.catalog.acknowledge(edit, at, disk);
         }
-        self.log(|| format!("m{} has catalog {own:016x} after {job:?}", at + 1));
-        self.gossip_catalog(at);
+        for peer in peers {
+            self.send_catalog(at, peer.id as usize - 1, Input::Sync { from: at, edit });
+        }
     }
 
     /// Publishes the member's summary in its metadata, if it has changed.

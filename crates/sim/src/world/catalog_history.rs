@@ -1,53 +1,62 @@
-//! The record of all writes to the catalog, which only the checkers read.
+//! The record of all edits of the catalog, which only the checkers read.
 
 use std::collections::BTreeSet;
 
-use phalanx_catalog::{Key, Update, Version};
+use phalanx_catalog::{Definition, Version};
 
-/// A write's index in [`History::writes`].
-pub(crate) type WriteId = usize;
+use crate::catalog_schedule::Edit;
 
-/// The writes that a replica has merged. The simulator passes this set along with every copy of the catalog.
-pub(crate) type Seen = BTreeSet<WriteId>;
+/// An edit's index in [`History::edits`].
+pub(crate) type EditId = usize;
 
-/// One change that a member accepted.
+/// The edits that a replica has merged. The simulator passes this set along with every copy of the catalog.
+pub(crate) type Seen = BTreeSet<EditId>;
+
+/// One edit that a member accepted.
 #[derive(Debug)]
-pub(crate) struct Write {
-    pub(crate) version: Version,
-    pub(crate) updates: Vec<Update>,
-    /// The writer's wall clock.
+pub(crate) struct Accepted {
+    pub(crate) service: String,
+    pub(crate) edit: Edit,
+    /// The service as the edit left it.
+    pub(crate) result: Option<Definition>,
+    /// `None` if the edit changed nothing.
+    pub(crate) version: Option<Version>,
+    /// The member's wall clock.
     pub(crate) wall_ms: u64,
-    /// The writes that the writer had seen.
+    /// The edits that the member had seen.
     pub(crate) seen: Seen,
-    /// The nodes that told the writer that they had stored it, and have not lost their disk since.
+    /// All active peers answered before the edit.
+    pub(crate) is_ordered: bool,
+    /// The nodes whose confirmation the command still waits for.
+    pub(crate) awaited: BTreeSet<usize>,
+    /// The nodes that told the member that they had stored it, and have not lost their disk since.
     pub(crate) acknowledged_by: BTreeSet<usize>,
 }
 
-impl Write {
-    /// Returns the value that this write gave to `key`, if any. `Some(None)` is a removal.
-    #[expect(clippy::option_option, reason = "the inner option is a record's value")]
-    pub(crate) fn value(&self, key: &Key) -> Option<Option<&str>> {
-        self.updates.iter().find(|update| update.key == *key).map(|update| update.value.as_deref())
+impl Accepted {
+    /// Returns true if the command has ended with exit status 0.
+    pub(crate) fn has_succeeded(&self) -> bool {
+        self.is_ordered && self.awaited.is_empty()
     }
 }
 
-/// All writes, in the order of virtual time.
+/// All edits, in the order of virtual time.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    pub(crate) writes: Vec<Write>,
+    pub(crate) edits: Vec<Accepted>,
     /// The latest time that any member's wall clock has shown.
     pub(crate) latest_wall_ms: u64,
-    /// The number of times that a member reported an overwritten write.
+    /// The number of times that a member reported an overwritten edit.
     pub(crate) overwritten: u64,
 }
 
 impl History {
-    /// Returns true if `winner` is the same write as `loser`, or a later one. Of two concurrent writes, the wall clocks
-    /// decide, but a writer may advance its clock past all writes that it has seen.
-    pub(crate) fn may_replace(&self, winner: WriteId, loser: WriteId) -> bool {
-        let (new, old) = (&self.writes[winner], &self.writes[loser]);
-        let clock_ms = new.seen.iter().map(|seen| self.writes[*seen].wall_ms).fold(new.wall_ms, u64::max);
-        !old.seen.contains(&winner) && clock_ms + new.seen.len() as u64 >= old.wall_ms
+    /// Returns true if `winner` is the same edit as `loser`, or a later one. Of two concurrent edits, the wall clocks
+    /// decide, but a member may advance its clock past all writes that it has seen, including those of conflicts.
+    pub(crate) fn may_replace(&self, winner: EditId, loser: EditId) -> bool {
+        let (new, old) = (&self.edits[winner], &self.edits[loser]);
+        let clock_ms = new.seen.iter().map(|seen| self.edits[*seen].wall_ms).fold(new.wall_ms, u64::max);
+        !old.seen.contains(&winner) && clock_ms + new.seen.len() as u64 + self.overwritten >= old.wall_ms
     }
 }
 
@@ -64,9 +73,9 @@ pub struct WriteCounts {
 
 impl From<&History> for WriteCounts {
     fn from(history: &History) -> Self {
-        let acknowledged = history.writes.iter().filter(|write| !write.acknowledged_by.is_empty());
+        let acknowledged = history.edits.iter().filter(|write| !write.acknowledged_by.is_empty());
         Self {
-            accepted: history.writes.len() as u64,
+            accepted: history.edits.len() as u64,
             acknowledged: acknowledged.count() as u64,
             overwritten: history.overwritten,
         }

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use phalanx_catalog::{Author, Catalog, Definition, Delta};
+use phalanx_catalog::{Author, Catalog, Delta, Stamp, Statement};
 use rand::rngs::StdRng;
 
 use super::World;
-use super::catalog_driver::Replica;
-use super::catalog_history::{History, Seen, Write, WriteId};
+use super::catalog_history::{Accepted, EditId, History, Seen};
 use super::node::WALL_MS;
 use crate::catalog_schedule::{CatalogChange, Edit};
 use crate::faults::Fault;
@@ -51,18 +50,19 @@ impl CatalogHosts {
         }
     }
 
-    /// Notes that the operator was told that `node` has stored a write on this disk.
-    pub(super) fn acknowledge(&mut self, write: WriteId, node: usize, disk: u32) {
+    /// Notes that the operator was told that `node` has stored an edit on this disk.
+    pub(super) fn acknowledge(&mut self, edit: EditId, node: usize, disk: u32) {
+        self.history.edits[edit].awaited.remove(&node);
         if self.hosts[node].disk == disk {
-            self.history.writes[write].acknowledged_by.insert(node);
+            self.history.edits[edit].acknowledged_by.insert(node);
         }
     }
 }
 
 impl World {
     /// Returns the catalog of a running daemon.
-    pub(crate) fn catalog_of(&self, node: usize) -> Option<&Catalog> {
-        Some(&self.nodes[node].process.as_ref()?.catalog.as_ref()?.published.catalog)
+    pub(crate) fn catalog_of(&self, node: usize) -> Option<Catalog> {
+        Some(self.nodes[node].process.as_ref()?.catalog.as_ref()?.mailbox.borrow().published.clone())
     }
 
     pub(super) fn change_catalog(&mut self, change: &CatalogChange) {
@@ -71,8 +71,8 @@ impl World {
             CatalogChange::LoseDisk(node) if self.nodes[node].process.is_none() => {
                 let host = &mut self.catalog.hosts[node];
                 (host.disk, host.stored, host.unflushed) = (host.disk + 1, None, None);
-                for write in &mut self.catalog.history.writes {
-                    write.acknowledged_by.remove(&node);
+                for edit in &mut self.catalog.history.edits {
+                    edit.acknowledged_by.remove(&node);
                 }
             }
             CatalogChange::LoseDisk(_) => {}
@@ -89,12 +89,13 @@ impl World {
             let Some(driver) = node.process.as_ref().and_then(|process| process.catalog.as_ref()) else {
                 continue;
             };
-            if !driver.is_idle() || driver.is_store_failing {
+            let mailbox = driver.mailbox.borrow();
+            if !mailbox.is_idle || driver.is_store_failing {
                 return Some(format!("m{} is still pulling or storing its catalog", node.id));
             }
-            let catalog = &driver.published.catalog;
+            let catalog = &mailbox.published;
             let services: Vec<_> =
-                catalog.services().map(|(name, service)| (name, service.definition())).collect();
+                catalog.services().map(|(name, service)| (name.to_owned(), service.definition())).collect();
             let own = (catalog.digest(), services);
             let (id, other) = first.get_or_insert_with(|| (node.id, own.clone()));
             if *other != own {
@@ -104,38 +105,44 @@ impl World {
         None
     }
 
-    /// Writes an edit to a draft, unless it changes nothing. Each write has values of its own.
+    /// Makes an edit to a draft, which has merged the edits `seen`.
     pub(super) fn write_edit(
         &mut self,
         at: usize,
-        draft: &mut Replica,
+        (draft, seen): (&mut Catalog, Seen),
         service: usize,
-        edit: &Edit,
-    ) -> Option<WriteId> {
-        let id = self.catalog.history.writes.len();
-        let (identity, value) = (format!("s{service}"), format!("w{id}"));
-        let backend = |number: &usize| format!("b{number}");
-        let mut desired = draft.catalog.service(&identity).and_then(|service| service.definition());
-        match edit {
-            Edit::Apply(backends) => {
-                let backends = backends.iter().map(|number| (backend(number), value.clone())).collect();
-                desired = Some(Definition { settings: value, backends });
-            }
-            Edit::Remove => desired = None,
-            Edit::PutBackend(number) => drop(desired.as_mut()?.backends.insert(backend(number), value)),
-            Edit::RemoveBackend(number) => drop(desired.as_mut()?.backends.remove(&backend(number))),
-        }
-        let updates = draft.catalog.updates_to(&identity, desired.as_ref());
+        edit: Edit,
+        is_ordered: bool,
+    ) -> EditId {
+        let (id, service) = (self.catalog.history.edits.len(), format!("s{service}"));
+        let result = edit.applied_to(draft.service(&service).and_then(|service| service.definition()), id);
+        let statement = Statement {
+            services: [(service.clone(), result.clone())].into(),
+            restates: false,
+            acknowledges: false,
+            author: Author { name: "operator".to_owned(), member: self.nodes[at].id.0 },
+            stamp: Stamp::default(),
+        };
         let wall_ms = self.read_wall_clock(at);
         let used_ms = if self.settings.fault == Some(Fault::WallClockIgnored) { WALL_MS } else { wall_ms };
-        let author = Author { name: "operator".to_owned(), member: self.nodes[at].id.0 };
-        let version = draft.catalog.write(used_ms, &author, updates.clone())?;
-        self.log(|| format!("m{} makes write {id}, {version:?}: {updates:?}", at + 1));
-        let write =
-            Write { version, updates, wall_ms, seen: draft.seen.clone(), acknowledged_by: Seen::new() };
-        self.catalog.history.writes.push(write);
-        draft.seen.insert(id);
-        Some(id)
+        let version = draft.state(used_ms, statement);
+        let version =
+            version.filter(|_| draft.service(&service).and_then(|service| service.version()) == version);
+        draft.expire(wall_ms);
+        self.log(|| format!("m{} makes edit {id}, {version:?}: {service} is {result:?}", at + 1));
+        let (awaited, acknowledged_by) = ([at].into(), Seen::new());
+        self.catalog.history.edits.push(Accepted {
+            service,
+            edit,
+            result,
+            version,
+            wall_ms,
+            seen,
+            is_ordered,
+            awaited,
+            acknowledged_by,
+        });
+        id
     }
 
     /// Writes a member's published catalog to its disk, unless that is full.
@@ -144,7 +151,7 @@ impl World {
         let Some(driver) = self.driver(at) else { return };
         driver.is_store_failing = is_full && fault != Some(Fault::FullDiskIgnored);
         let stored =
-            Stored { snapshot: driver.published.catalog.snapshot(), seen: driver.published.seen.clone() };
+            Stored { snapshot: driver.mailbox.borrow().published.snapshot(), seen: driver.seen.clone() };
         let host = &mut self.catalog.hosts[at];
         if !is_full {
             host.stored = if fault == Some(Fault::StoreNotFlushed) {

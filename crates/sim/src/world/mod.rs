@@ -1,6 +1,7 @@
 //! The simulated world and its event loop: one thread, one ordered queue, and generators derived from one seed.
 
 mod apply_changes;
+mod catalog_daemon;
 mod catalog_driver;
 pub mod catalog_history;
 mod catalog_hosts;

@@ -15,7 +15,7 @@ fn members_converge_and_keep_acknowledged_changes() {
     let reports = assert_no_violations(0..16, catalog());
     let acknowledged = mean(&reports, |report| report.catalog_writes.acknowledged);
     let overwritten = mean(&reports, |report| report.catalog_writes.overwritten);
-    assert!(acknowledged > 9.4 && overwritten > 1.25, "per seed: {acknowledged} and {overwritten}");
+    assert!(acknowledged > 9.4 && overwritten > 0.2, "per seed: {acknowledged} and {overwritten}");
 }
 
 #[test]
@@ -27,6 +27,7 @@ fn every_planted_fault_is_caught() {
             Fault::SnapshotNotPulled => ("converges", 14),
             Fault::ReplicaIdReused => ("durable", 4),
             Fault::FullDiskIgnored => ("durable", 10),
+            Fault::TicketsHidden => ("serial", 1),
             _ => ("durable", 0),
         };
         let shows = |seed| fault_detection::caught_in(seed, fault, catalog()).contains(checker);

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{
-    CatalogSource, EditRefusal, EditRequest, EditResult, Freshness, Refusal, ServiceSource, Tagged,
+    CatalogSource, EditRefusal, EditRequest, EditResult, Freshness, History, Refusal, ServiceSource, Tagged,
 };
 use phalanx_config::{ServiceDefinition, ServiceDefinitions, ServiceSpec};
+use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_services::{CatalogRequest, Configured, Daemon};
@@ -36,14 +37,19 @@ impl CatalogSource for Source {
                 .lost
                 .iter()
                 .map(|(id, ..)| format!("member {id} is down, and gets the change when it returns"));
-            result.value.warnings.extend(phalanx_config::first(lost));
+            phalanx_config::first::<String>(lost).into_iter().for_each(|warning| result.value.warn(warning));
         }
         Ok(result)
     }
 
-    async fn export(&self, sources: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
+    async fn export(&self, sources: &[ServiceSource]) -> Result<Tagged<ServiceDefinitions>, Refusal> {
         let (catalog, configured, sources) = (self.catalog.clone(), self.configured(), sources.to_vec());
         super::run_blocking(move || catalog.export(&configured, &sources)).await
+    }
+
+    async fn history(&self, limit: usize) -> Result<History, Refusal> {
+        let catalog = self.catalog.clone();
+        super::run_blocking(move || catalog.history(limit)).await
     }
 
     fn definition(&self, service: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
@@ -52,7 +58,7 @@ impl CatalogSource for Source {
 }
 
 impl Daemon for Source {
-    async fn request(&self, to: MemberId, request: CatalogRequest) -> anyhow::Result<Vec<u8>> {
+    async fn request(&self, to: MemberId, request: CatalogRequest) -> Result<Vec<u8>, NoReply> {
         let limits = Limits { timeout: SYNC_TIMEOUT, max_bytes: MAX_CATALOG_BYTES };
         Ok(self.peers.ask(to, peer_rpc::Catalog(request), limits).await?.0)
     }

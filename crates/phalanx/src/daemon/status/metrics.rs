@@ -38,6 +38,19 @@ impl Source {
             push(&metrics::MEMBERS, &[liveness_name(liveness)], count as u64);
         }
         push(&metrics::MEMBERS, &[liveness_name(Liveness::Down)], status.lost.len() as u64);
+        let (catalog, directory) = (self.catalog.status(&status.configured), self.catalog.state_directory());
+        push(&metrics::CATALOG_LAGGING, &[], catalog.lagging.len() as u64);
+        push(&metrics::CATALOG_CONFLICTS, &[], catalog.conflicts.len() as u64);
+        push(
+            &metrics::STATE_FAILING,
+            &[],
+            u64::from(directory.is_some_and(|directory| directory.is_failing())),
+        );
+        push(
+            &metrics::STATE_VOLATILE,
+            &[],
+            u64::from(directory.is_some_and(|directory| directory.is_volatile())),
+        );
         push(&metrics::VIEW_CHANGES, &[], status.view_changes);
         push(&metrics::LEASE_VALID, &[], u64::from(self.shared.lease.missing_for().is_zero()));
         push(&metrics::REPLICATED_RECORDS, &["out"], {

@@ -1,0 +1,221 @@
+//! The member's replica of the catalog, as the [`Coordinator`](phalanx_catalog::Coordinator) uses it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use phalanx_catalog::{
+    Answer, Author, Catalog, Conflict, Host, Origin, Peer, Presence, Pull, Pulled, Ticket,
+};
+use phalanx_control::peer_replies::NoReply;
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::engine::wall_ms;
+use phalanx_membership::{MemberState, MemberView, View};
+use phalanx_status::{ChangeLevel, Severity, notice};
+use serde::de::DeserializeOwned;
+use tokio::task::block_in_place;
+
+use super::{CatalogDriver, Daemon};
+use crate::applied::{Applied, name_in};
+use crate::protocol::CatalogRequest;
+use crate::{difference, history};
+
+/// One change adds at most this many entries to the member's list of recent changes, which is short.
+const LISTED_CHANGES: usize = 10;
+
+/// A changed service, and the author of its latest record.
+pub(super) type Change = (phalanx_admin::ServiceChange, Option<Author>);
+
+/// The driver's state, with the running daemon.
+pub(super) struct Replica<D> {
+    pub(super) state: CatalogDriver,
+    pub(super) daemon: Arc<D>,
+}
+
+impl<D: Daemon> Replica<D> {
+    pub(super) fn view(&self) -> Arc<View> {
+        Arc::clone(&self.state.view.borrow())
+    }
+
+    /// Makes `new` the member's catalog, and returns when it is in force and stored, or that has failed.
+    pub(super) async fn replace(&mut self, new: Applied, changes: &[Change]) {
+        self.state.applied = Arc::new(new);
+        self.install_and_store().await;
+        self.log(changes);
+    }
+
+    /// Puts the services in force, unless they already are.
+    pub(super) async fn install(&self, applied: &Applied) -> Result<(), String> {
+        if self.daemon.configured().applied == applied.services {
+            return Ok(());
+        }
+        self.daemon.install(Arc::clone(&applied.services)).await
+    }
+
+    pub(super) async fn install_and_store(&mut self) {
+        const TOPIC: &str = "applied services";
+        self.state.progress.not_in_force = self.install(&self.state.applied).await.err();
+        self.store();
+        let notices = &self.state.notices;
+        match &self.state.progress.not_in_force {
+            Some(error) => {
+                let (severity, instead) = if self.daemon.configured().applied.is_empty() {
+                    (Severity::NotReady, "this member has none")
+                } else {
+                    (Severity::Warning, "the previous ones stay")
+                };
+                let detail = format!("the applied services cannot be put in force, so {instead}: {error}");
+                notice!(notices, TOPIC, severity, "cannot install the catalog", &detail);
+            }
+            None => notices.clear(TOPIC),
+        }
+        self.state.publish();
+    }
+
+    pub(super) fn store(&mut self) {
+        let CatalogDriver { store, applied, progress, is_renamed, has_caught_up, .. } = &mut self.state;
+        // The name in the files is the only sign that a catalog without a stamp may be another cluster's.
+        let keeps_name = *is_renamed && !*has_caught_up;
+        if let Some(store) = store.as_mut().filter(|_| applied.catalog.latest_ms() > 0 && !keeps_name) {
+            progress.not_stored = block_in_place(|| store.save(&applied.catalog)).err();
+        }
+    }
+
+    /// Sends a request to several members at once, and returns their replies in the same order.
+    pub(super) async fn ask_all<T: DeserializeOwned>(
+        &self,
+        members: &[u32],
+        request: &CatalogRequest,
+    ) -> Vec<Result<T, NoReply>> {
+        let ask = |member: &u32| {
+            let (daemon, member, request) = (Arc::clone(&self.daemon), MemberId(*member), request.clone());
+            tokio::spawn(async move { daemon.request(member, request).await })
+        };
+        let mut received = Vec::new();
+        for task in members.iter().map(ask).collect::<Vec<_>>() {
+            received.push(task.await.unwrap_or_else(|error| Err(NoReply::Silent(error.to_string()))));
+        }
+        let decode = |bytes: Vec<u8>| {
+            postcard::from_bytes(&bytes)
+                .map_err(|error| NoReply::Silent(format!("its reply is invalid: {error}")))
+        };
+        block_in_place(|| received.into_iter().map(|reply| decode(reply?)).collect())
+    }
+
+    /// Logs each changed service with its author.
+    fn log(&self, changes: &[Change]) {
+        for (index, (change, author)) in changes.iter().enumerate() {
+            let (service, verb) = (&change.service, difference::verb(change.kind));
+            let origin = author.as_ref().map(|author| tracing::field::display(author.member));
+            let name = author.as_ref().map(|author| author.name.as_str());
+            let detail = difference::summary(change);
+            tracing::info!(service, change = verb, detail, author = name, origin, "service changed");
+            let by = author.as_ref().map(|author| format!(" by {} on member {}", author.name, author.member));
+            let entry = match index {
+                ..LISTED_CHANGES => format!("service {service} {verb}{}: {detail}", by.unwrap_or_default()),
+                LISTED_CHANGES => format!("further services changed: {}; see the log", changes.len() - index),
+                _ => continue,
+            };
+            self.state.notices.history().add(ChangeLevel::Info, &entry);
+        }
+    }
+
+    fn log_conflicts(&self, catalog: &Catalog, conflicts: &[Conflict]) {
+        for (index, conflict @ Conflict { loser: (_, loser), winner: (_, winner), .. }) in
+            conflicts.iter().enumerate()
+        {
+            let detail = history::describe(catalog, conflict);
+            tracing::warn!(
+                service = name_in(&conflict.settings),
+                // Version 0.3 has this field if only one backend's change was lost.
+                backend = None::<&str>,
+                author = loser.name,
+                origin = %loser.member,
+                winner = winner.name,
+                detail,
+                "catalog change overwritten"
+            );
+            if index < LISTED_CHANGES {
+                self.state.notices.history().add(ChangeLevel::Warning, &detail);
+            }
+        }
+    }
+}
+
+fn is_active(member: &MemberView) -> bool {
+    member.known && member.state != MemberState::Joining
+}
+
+impl<D: Daemon> Host for Replica<D> {
+    fn catalog(&self) -> &Catalog {
+        &self.state.applied.catalog
+    }
+
+    fn origin(&self) -> Origin {
+        self.state.origin()
+    }
+
+    fn is_in_force(&self) -> bool {
+        self.state.progress.not_in_force.is_none()
+    }
+
+    fn peers(&self) -> Vec<Peer> {
+        let peer = |member: &MemberView| {
+            let (id, is_alive) = (member.id.0, member.liveness == Liveness::Alive);
+            Some(Peer { id, is_active: is_active(member), is_alive, digest: member.metadata.catalog?.digest })
+        };
+        self.view().members.iter().filter(|member| member.id != self.state.local).filter_map(peer).collect()
+    }
+
+    fn presence(&self) -> Presence {
+        let view = self.view();
+        if view.get(self.state.local).is_some_and(is_active) {
+            Presence::Active
+        } else if view.members.iter().any(is_active) {
+            Presence::Joining
+        } else {
+            Presence::Searching
+        }
+    }
+
+    fn wall_ms(&self) -> u64 {
+        wall_ms()
+    }
+
+    fn set_ticket(&mut self, ticket: Option<Ticket>) {
+        // The gossiped summary stays the same, so nobody is woken.
+        self.state.published.send_if_modified(|published| {
+            published.ticket = ticket;
+            false
+        });
+    }
+
+    async fn fetch(&mut self, peers: &[u32], pull: &Pull) -> Vec<Result<Answer, String>> {
+        let mut answers = self.ask_all::<Answer>(peers, &CatalogRequest::Fetch(pull.clone())).await;
+        let is_old = |answer: &Result<Answer, NoReply>| matches!(answer, Err(NoReply::Unsupported));
+        let old: Vec<u32> =
+            peers.iter().zip(&answers).filter(|(_, answer)| is_old(answer)).map(|(id, _)| *id).collect();
+        let deltas = self.ask_all(&old, &CatalogRequest::Pull(pull.clone())).await;
+        for (answer, delta) in answers.iter_mut().filter(|answer| is_old(answer)).zip(deltas) {
+            *answer =
+                delta.map(|delta| Answer { delta, ticket: None, wall_ms: None, origin: Origin::Unknown });
+        }
+        answers.into_iter().map(|answer| answer.map_err(|why| why.to_string())).collect()
+    }
+
+    async fn commit(&mut self, catalog: Catalog, pulled: Pulled) {
+        if let Some(store) = self.state.store.as_mut().filter(|_| pulled.has_snapshot) {
+            store.forget();
+        }
+        let (applied, changes) = block_in_place(|| {
+            let changes = difference::between(&self.state.applied.catalog, &catalog);
+            self.log_conflicts(&catalog, &pulled.conflicts);
+            (Applied::new(catalog, Some(&self.state.applied)), changes)
+        });
+        self.replace(applied, &changes).await;
+    }
+
+    async fn sleep(&mut self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
+}

@@ -6,18 +6,24 @@ use std::process::ExitCode;
 use phalanx_commands::format_of;
 use phalanx_config::{
     ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceDefinitions, ServiceSpec, Validated,
-    Validator, check_limits, counted, first, printable,
+    Validator, check_limits, counted, field_names, first, printable,
 };
 use toml::de::DeTable;
 
 use super::Show;
 use crate::output::{print, print_error, report_invalid_file};
 
-/// Returns true for JSON, which is never a configuration file, and for TOML whose only sections are services.
+/// Returns true for JSON, which is never a configuration file, and for TOML that is not empty and has none of a member's
+/// own sections.
 pub(super) fn is_only_services(text: &str) -> bool {
-    // A syntax error in a service must not turn into errors about the missing `[member]`.
-    format_of(text) == DocumentFormat::Json
-        || DeTable::parse_recoverable(text).0.get_ref().keys().map(|key| &**key.get_ref()).eq(["service"])
+    if format_of(text) == DocumentFormat::Json {
+        return true;
+    }
+    // A syntax error or a misspelled header must not turn into errors about the missing `[member]`.
+    let (document, _) = DeTable::parse_recoverable(text);
+    let keys: Vec<&str> = document.get_ref().keys().map(|key| &**key.get_ref()).collect();
+    let mut member_sections = field_names().filter(|name| !name.contains('.') && *name != "service");
+    !keys.is_empty() && !member_sections.any(|name| keys.contains(&name))
 }
 
 /// Checks what does not depend on the cluster: neither a member's host nor the services in force are known here.

@@ -58,6 +58,23 @@ fn script_check_is_rejected_as_by_apply() {
 }
 
 #[test]
+fn misspelled_header_does_not_demand_a_members_sections() {
+    const MISSING: &str = "the section is missing";
+    for (content, words) in [
+        (WEB.replace("[[service]]", "[[services]]"), "/dev/stdin:1: services: unknown field"),
+        (format!("{WEB}[helth]\nkind = \"tcp\"\n"), "/dev/stdin:7: helth: unknown field"),
+    ] {
+        let output = check(&[], &content);
+        assert_rejected(&output, words);
+        assert!(!text(&output.stderr).contains(MISSING), "{output:?}");
+        assert_rejected(&check(&["--config"], &content), MISSING);
+    }
+    for section in ["member", "cluster", "forwarder", "admin", "log", "kubernetes"] {
+        assert_rejected(&check(&[], &format!("{WEB}[{section}]\n")), MISSING);
+    }
+}
+
+#[test]
 fn incomplete_configuration_is_still_rejected() {
     assert_rejected(&check(&["--config"], WEB), "[member]");
     assert_rejected(&check(&[], ""), "error");

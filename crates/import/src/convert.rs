@@ -32,7 +32,7 @@ pub(crate) fn services(
             let mut service = service(server, location, address, ports, notes);
             let (name, key) = (service.name(), (address, ports, server.protocol));
             if let Some(first) = sockets.get(&key) {
-                notes.left_out(
+                notes.lost(
                     &service.location,
                     format!("service {name}"),
                     format!("{first} already defines it"),
@@ -42,23 +42,24 @@ pub(crate) fn services(
             if service.method == Method::Nat {
                 if ports.single().is_none() {
                     let why = "NAT needs a single port, so write a service for each port";
-                    notes.left_out(&service.location, format!("service {name}"), why);
+                    notes.lost(&service.location, format!("service {name}"), why);
                     continue;
                 }
                 claim_nat_backends(&mut service, &mut nat_backends, notes);
-                service.gateway = gateway::find(&service, &director.floating, notes);
+                gateway::assign(&mut service, &director.floating, notes);
             }
             if service.backends.is_empty() && !server.real_servers.is_empty() {
-                notes.left_out(&service.location, format!("service {name}"), "none of its backends is left");
+                notes.lost(&service.location, format!("service {name}"), "none of its backends is left");
                 continue;
             }
             match (&options.previous, server.protocol) {
-                (Some(_), Protocol::Udp) => notes.review(
+                (Some(_), Protocol::Udp) => notes.review_traffic(
                     &server.location,
                     "UDP has no takeover, so at the switch a client may move to another backend",
                 ),
                 (previous, _) => service.previous.clone_from(previous),
             }
+            note_ftp(&service, notes);
             sockets.insert(key, service.location.clone());
             services.push(service);
         }
@@ -93,10 +94,10 @@ fn frontends(server: &VirtualServer, options: &Options, notes: &mut Notes) -> Ve
                         "only the firewall's rules say which packets have this mark, so name them with --fwmark \
                          {mark}=VIP:PORT"
                     );
-                    notes.left_out(location, format!("fwmark {mark}"), why);
+                    notes.lost(location, format!("fwmark {mark}"), why);
                 } else {
                     let protocol = server.protocol.as_str();
-                    notes.changed(
+                    notes.rerouted(
                         location,
                         format!(
                             "fwmark {mark} becomes a {protocol} service for each --fwmark, while IPVS balances every \
@@ -128,6 +129,7 @@ fn service(
         affinity_prefix: None,
         idle_timeout: server.idle_timeout.clone(),
         gateway: None,
+        is_gateway_guessed: false,
         previous: None,
         backends: Vec::new(),
     };
@@ -135,22 +137,21 @@ fn service(
     for real in &server.real_servers {
         let what = format!("backend {}", real.address);
         if real.method != service.method {
-            notes.left_out(
-                &real.location,
-                what,
-                "its forwarding method differs from that of the first backend",
-            );
+            notes.lost(&real.location, what, "its forwarding method differs from that of the first backend");
             continue;
         }
         let backend = backend(real, &service, notes);
         if seen.insert((backend.address, backend.port)) {
             service.backends.push(backend);
         } else {
-            notes.left_out(&real.location, what, "the service already has it");
+            notes.lost(&real.location, what, "the service already has it");
         }
     }
     if server.real_servers.iter().all(|real| real.is_sorry_server) {
-        notes.review(&server.location, "there are no real servers, so add backends and set the method");
+        notes.review_traffic(
+            &server.location,
+            "there are no real servers, so add backends and set the method",
+        );
     }
     if server.protocol == Protocol::Udp && server.idle_timeout.is_none() {
         // IPVS's default is not copied, because a DNS service would need five times the flow records.
@@ -177,7 +178,7 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
         let address = check.address.filter(|address| *address != real.address).filter(|address| {
             let is_vip = *address == service.address && service.method != Method::Nat;
             if !is_vip {
-                notes.changed(&location, format!("the check goes to {} instead of {address}", real.address));
+                notes.rerouted(&location, format!("the check goes to {} instead of {address}", real.address));
             }
             is_vip
         });
@@ -216,6 +217,7 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
 /// Approximates the scheduler with weights, spares and affinity.
 fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
     let At { value: name, location } = &server.scheduler;
+    let has_sorry_server = service.backends.iter().any(|backend| backend.is_spare);
     let mut regular: Vec<&mut Backend> =
         service.backends.iter_mut().filter(|backend| !backend.is_spare && backend.weight > 0).collect();
     let highest = regular.iter().map(|backend| backend.weight).max().unwrap_or_default();
@@ -227,15 +229,27 @@ fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
     }
     let hashing = if ignores_weights { "hashing with equal weights" } else { "weighted hashing" };
     let becomes = |counterpart: &str| format!("scheduler {} becomes {counterpart}", shown(name));
+    let mut note: fn(&mut Notes, &Location, String) = Notes::changed;
     let difference = match name.as_str() {
         "sh" | "mh" if !server.hashes_port => {
             service.has_affinity = true;
+            note = Notes::rerouted;
             Some(becomes("client affinity, whose hash may give a client another backend than IPVS did"))
         }
         "rr" | "wrr" | "sh" | "mh" => None,
         "fo" => {
             regular.iter_mut().for_each(|backend| backend.is_spare = true);
-            Some(becomes("hashing over the backends with the highest weight, and the others become spares"))
+            note = Notes::rerouted;
+            let ranks: HashSet<u32> = regular.iter().map(|backend| backend.weight).collect();
+            let order = if ranks.len() + usize::from(has_sorry_server) > 1 {
+                "; the order among the spares is lost, so they all get connections at the same time"
+            } else {
+                ""
+            };
+            Some(
+                becomes("hashing over the backends with the highest weight, and the others become spares")
+                    + order,
+            )
         }
         "dh" | "lblc" | "lblcr" => {
             Some(becomes("weighted hashing, which does not keep a VIP on one backend"))
@@ -243,7 +257,7 @@ fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
         _ => Some(becomes(&format!("{hashing}, which does not count connections"))),
     };
     match difference.filter(|_| has_choice) {
-        Some(what) => notes.changed(location, what),
+        Some(what) => note(notes, location, what),
         None => {
             notes.harmless(location, becomes(hashing), "the backends keep their shares of the connections")
         }
@@ -276,6 +290,23 @@ fn scale_weights(service: &mut Service, notes: &mut Notes) {
     }
 }
 
+/// IPVS gives an FTP service the connections to the VIP's data ports (`ip_vs_service_find`), and with NAT translates the
+/// addresses in the control connection (`ip_vs_ftp`).
+fn note_ftp(service: &Service, notes: &mut Notes) {
+    const FTP_PORT: u16 = 21;
+    if service.protocol != Protocol::Tcp || service.ports.single() != Some(FTP_PORT) {
+        return;
+    }
+    let what = if service.method == Method::Nat {
+        "FTP's data connections are not translated, as they are by IPVS's ip_vs_ftp, so transfers fail: use another \
+         method than NAT, and add a service for the passive ports"
+    } else {
+        "FTP's passive ports do not belong to the service on port 21, as they do in IPVS: they need a service of \
+         their own, and both need client affinity"
+    };
+    notes.review_traffic(&service.location, what);
+}
+
 /// Removes the backends that an earlier NAT service has. A reply's source must identify its service.
 fn claim_nat_backends(
     service: &mut Service,
@@ -290,7 +321,7 @@ fn claim_nat_backends(
                 "with NAT, an address and port can belong to only one service, here {owner}, so let the backend listen \
                  on a second port"
             );
-            notes.left_out(&backend.location, format!("backend {} of service {name}", backend.address), why);
+            notes.lost(&backend.location, format!("backend {} of service {name}", backend.address), why);
         }
         *owner == name
     });

@@ -75,10 +75,10 @@ pub(crate) fn read(
         match result {
             Ok(()) => rule.note_rest(&location, notes),
             Err(why) if is_service => {
-                notes.left_out(&location, "the service", why);
+                notes.lost(&location, "the service", why);
                 unusable += 1;
             }
-            Err(why) => notes.left_out(&location, "the real server", why),
+            Err(why) => notes.lost(&location, "the real server", why),
         }
     }
     notes.review(file, "IPVS rules have no health checks, so add [service.health] to each service");

@@ -117,8 +117,23 @@ impl Reader<'_> {
     /// Leaves out a statement with its block, because it cannot be used.
     fn leave_out(&mut self, statement: &Statement, why: &str) {
         self.refuse_if(statement.has_variable(), statement);
-        self.notes.left_out(&statement.location, statement.label(), why);
+        self.note_left_out(statement, why);
         statement.dismiss();
+    }
+
+    /// Like [`Self::leave_out`], for the entry of a group, which stands for services but has no keyword.
+    fn leave_out_entry(&mut self, entry: &Statement, why: &str) {
+        self.refuse_if(entry.has_variable(), entry);
+        self.notes.lost(&entry.location, entry.label(), why);
+        entry.dismiss();
+    }
+
+    fn note_left_out(&mut self, statement: &Statement, why: &str) {
+        if statement.is_essential() {
+            self.notes.lost(&statement.location, statement.label(), why);
+        } else {
+            self.notes.left_out(&statement.location, statement.label(), why);
+        }
     }
 
     /// Leaves out a statement that makes no difference to the clients.

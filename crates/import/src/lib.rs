@@ -34,7 +34,7 @@ mod validate;
 
 pub use files::{Disk, Files, NoFiles, read_limited};
 pub use ipvs::{FirewallMark, Ports};
-pub use notes::{Location, Note, Refusal};
+pub use notes::{Importance, Location, Note, Refusal};
 
 use notes::Notes;
 use validate::Validator;
@@ -87,7 +87,7 @@ pub struct Input<'a> {
 /// The result of an import.
 #[derive(Debug)]
 pub struct Outcome {
-    /// What was changed or left out, with the harmless notes last. After a refusal, they may explain its cause.
+    /// What was changed or left out, with the most important notes first. After a refusal, they may explain its cause.
     pub notes: Vec<Note>,
     /// The configuration, or the reason why there is none.
     pub result: Result<Imported, Refusal>,

@@ -97,16 +97,18 @@ pub(crate) fn note_advertising(
     notes: &mut Notes,
 ) {
     let used = used_addresses(services);
+    let guessed = services.iter().filter(|service| service.is_gateway_guessed);
+    let guessed: HashSet<IpAddr> = guessed.filter_map(|one| Some(one.gateway.as_ref()?.value)).collect();
     for floating in &director.floating {
         let (address, location) = (floating.address, &floating.location);
         if !used.contains(&address) {
             let why = "members advertise only the VIPs and NAT gateways of their services";
-            notes.left_out(location, "this address", why);
+            notes.not_advertised(location, address, why);
         } else if floating.is_vip {
             let what = "members advertise a VIP without adding it to an interface: check whether a program on the \
                         director uses its other ports";
             notes.review(location, what);
-        } else {
+        } else if !guessed.contains(&address) {
             let interface = floating.interface.as_ref().map(|name| format!(" on {}", shown(&name.value)));
             let interface = interface.unwrap_or_default();
             let what = format!("{address}{interface} becomes the gateway");
@@ -118,17 +120,17 @@ pub(crate) fn note_advertising(
         if service.method == Method::Nat && service.gateway.is_none() {
             let what = "NAT backends must route their replies through the members, and no floating gateway was found: \
                         set gateway in the service";
-            notes.review(&service.location, what);
+            notes.review_traffic(&service.location, what);
         }
         if member.answer_arp && !floating.is_empty() && !floating.contains(&service.address) {
             let what = format!("no VRRP instance has {}, but the members will advertise it", service.address);
-            notes.review(&service.location, what);
+            notes.review_traffic(&service.location, what);
         }
     }
     if !member.answer_arp && member.route_table.is_none() {
         let what = "no VRRP instance has a VIP, so the members advertise none: unless routers have static routes to \
                     them, use --answer-arp or --route-table";
-        notes.review(file, what);
+        notes.review_traffic(file, what);
     }
     if member.is_alone {
         let what = format!("the only seed is this host ({}): name all members with --seeds", member.seeds[0]);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -55,6 +56,19 @@ pub(crate) struct At<T> {
     pub(crate) location: Location,
 }
 
+/// How much a kind of note matters, from most to least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Importance {
+    /// A service, a backend or a check is not in the output.
+    Loss,
+    /// Traffic may go elsewhere, or by another protocol.
+    Traffic,
+    /// Any other difference in behaviour.
+    Other,
+    /// A summary of differences that do not affect the clients.
+    Harmless,
+}
+
 /// One thing that an import changed or left out, or a summary of harmless ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
@@ -62,15 +76,22 @@ pub struct Note {
     pub locations: Vec<Location>,
     /// One sentence, without the final full stop.
     pub message: String,
-    /// True for a summary of differences that do not affect the clients.
-    pub is_harmless: bool,
+    /// How much the note matters.
+    pub importance: Importance,
+}
+
+impl Note {
+    /// Returns true for a summary of differences that do not affect the clients.
+    pub fn is_harmless(&self) -> bool {
+        self.importance == Importance::Harmless
+    }
 }
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((first, others)) = self.locations.split_first() else { return Ok(()) };
         write!(f, "{first}: {}", printable(&self.message))?;
-        if !self.is_harmless && !others.is_empty() {
+        if !self.is_harmless() && !others.is_empty() {
             let lines: Vec<String> = others.iter().map(|other| other.line.to_string()).collect();
             write!(f, " (also line{} {})", if lines.len() == 1 { "" } else { "s" }, lines.join(", "))?;
         }
@@ -104,29 +125,52 @@ impl fmt::Display for Refusal {
 
 impl std::error::Error for Refusal {}
 
+/// A note's text, with the importance of its kind.
+type Message = (Importance, String);
+
 /// Collects notes. Equal notes on several lines of a file become one, and so do harmless ones with the same reason.
 #[derive(Default)]
 pub(crate) struct Notes {
     /// The places of each message in each file.
-    changes: BTreeMap<(Arc<str>, String), BTreeSet<Location>>,
+    changes: BTreeMap<(Arc<str>, Message), BTreeSet<Location>>,
     /// The subjects and places of each reason.
     harmless: BTreeMap<&'static str, (BTreeSet<String>, BTreeSet<Location>)>,
 }
 
 impl Notes {
+    /// Notes a service, a backend or a check that is not in the output.
+    pub(crate) fn lost(&mut self, location: &Location, what: impl fmt::Display, why: impl fmt::Display) {
+        self.add(location, (Importance::Loss, format!("left out: {what}: {why}")));
+    }
+
+    /// Notes a floating address that the members do not advertise.
+    pub(crate) fn not_advertised(&mut self, location: &Location, address: IpAddr, why: &str) {
+        self.add(location, (Importance::Traffic, format!("left out: address {address}: {why}")));
+    }
+
+    /// Notes a setting whose counterpart sends traffic elsewhere, or by another protocol.
+    pub(crate) fn rerouted(&mut self, location: &Location, what: impl fmt::Display) {
+        self.add(location, (Importance::Traffic, format!("changed: {what}")));
+    }
+
+    /// Notes something that the operator must verify or complete, or else traffic may not arrive.
+    pub(crate) fn review_traffic(&mut self, location: &Location, what: impl fmt::Display) {
+        self.add(location, (Importance::Traffic, format!("review: {what}")));
+    }
+
     /// Notes a setting whose counterpart behaves differently.
     pub(crate) fn changed(&mut self, location: &Location, what: impl fmt::Display) {
-        self.add(location, format!("changed: {what}"));
+        self.add(location, (Importance::Other, format!("changed: {what}")));
     }
 
     /// Notes a setting that is not in the output.
     pub(crate) fn left_out(&mut self, location: &Location, what: impl fmt::Display, why: impl fmt::Display) {
-        self.add(location, format!("left out: {what}: {why}"));
+        self.add(location, (Importance::Other, format!("left out: {what}: {why}")));
     }
 
     /// Notes something that the operator should verify or complete.
     pub(crate) fn review(&mut self, location: &Location, what: impl fmt::Display) {
-        self.add(location, format!("review: {what}"));
+        self.add(location, (Importance::Other, format!("review: {what}")));
     }
 
     /// Notes a difference that does not affect the clients.
@@ -136,24 +180,24 @@ impl Notes {
         locations.insert(location.clone());
     }
 
-    fn add(&mut self, location: &Location, message: String) {
+    fn add(&mut self, location: &Location, message: Message) {
         self.changes.entry((Arc::clone(&location.file), message)).or_default().insert(location.clone());
     }
 
-    /// Returns the notes that change behaviour and then the harmless ones, each by file and line.
+    /// Returns the notes by importance, and within that by file and line.
     pub(crate) fn into_sorted(self) -> Vec<Note> {
-        let changes = self.changes.into_iter().map(|((_, message), locations)| Note {
+        let changes = self.changes.into_iter().map(|((_, (importance, message)), locations)| Note {
             locations: Vec::from_iter(locations),
             message,
-            is_harmless: false,
+            importance,
         });
         let summaries = self.harmless.into_iter().map(|(why, (subjects, locations))| Note {
             locations: Vec::from_iter(locations),
             message: format!("harmless: {}: {why}", Vec::from_iter(subjects).join(", ")),
-            is_harmless: true,
+            importance: Importance::Harmless,
         });
         let mut notes: Vec<Note> = changes.chain(summaries).collect();
-        notes.sort_by_key(|note| (note.is_harmless, note.locations.first().cloned()));
+        notes.sort_by_key(|note| (note.importance, note.locations.first().cloned()));
         notes
     }
 }

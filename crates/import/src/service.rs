@@ -20,6 +20,8 @@ pub(crate) struct Service {
     pub(crate) affinity_prefix: Option<At<u8>>,
     pub(crate) idle_timeout: Option<At<Duration>>,
     pub(crate) gateway: Option<At<IpAddr>>,
+    /// True if the input does not show which floating address the backends route through.
+    pub(crate) is_gateway_guessed: bool,
     pub(crate) previous: Option<Previous>,
     pub(crate) backends: Vec<Backend>,
 }

@@ -61,7 +61,7 @@ impl<'a> Validator<'a> {
                         .map_err(|why| location.refuse(format!("--previous does not fit: {why}")))?;
                     accepted.push(repaired);
                 }
-                Err(why) => notes.left_out(&location, what, why),
+                Err(why) => notes.lost(&location, what, why),
             }
         }
         Ok(accepted)
@@ -86,6 +86,9 @@ impl<'a> Validator<'a> {
             fits(Service { gateway: Some(at.clone()), ..bare.clone() }, &at.location, "the gateway")
         });
         let with = |backend: Backend| Service { backends: vec![backend], ..bare.clone() };
+        let mut fits = |trial: Service, location: &Location, what: &str| {
+            self.check(&trial).inspect_err(|why| notes.lost(location, what, why)).is_ok()
+        };
         for mut backend in backends {
             let (check, what) = (backend.check.take(), format!("backend {}", backend.address));
             if fits(with(backend.clone()), &backend.location, &what) {

@@ -88,7 +88,7 @@ fn import(args: ImportArgs) -> Result<String, String> {
     }
     let imported = outcome.result.map_err(|refusal| refusal.to_string())?;
     let services = counted(imported.services, "service", "services");
-    let to_read = counted(outcome.notes.iter().filter(|note| !note.is_harmless).count(), "note", "notes");
+    let to_read = counted(outcome.notes.iter().filter(|note| !note.is_harmless()).count(), "note", "notes");
     print_error(&format!("imported {services}, with {to_read} on behaviour"));
     if imported.left_out > 0 {
         let services = counted(imported.left_out, "service is", "services are");

@@ -45,14 +45,15 @@ pub(super) fn group(group: &Statement, reader: &mut Reader<'_>) -> Vec<At<Fronte
         match single(entry, 0).map(|one| vec![one]).or_else(several) {
             Some(found) if found.len() > MAX_RANGE || frontends.len() + found.len() > MAX_GROUP => {
                 let why = format!("a range may have {MAX_RANGE} addresses, and a group {MAX_GROUP}");
-                reader.leave_out(entry, &why);
+                reader.leave_out_entry(entry, &why);
             }
             Some(found) if !found.is_empty() => {
                 frontends.extend(found.into_iter().map(|one| entry.location.with(one)))
             }
-            _ => {
-                reader.leave_out(entry, "expected an address or a range with a port, or fwmark with a number")
-            }
+            _ => reader.leave_out_entry(
+                entry,
+                "expected an address or a range with a port, or fwmark with a number",
+            ),
         }
     }
     frontends

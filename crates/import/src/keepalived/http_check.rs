@@ -5,6 +5,7 @@ use regex_syntax::hir::HirKind;
 use super::statement::{Scope, Statement};
 use super::{Reader, defaults, quoting};
 use crate::ipvs::{self, HttpProbe, Probe};
+use crate::notes::At;
 
 /// Reads the checker that is innermost in `scope`.
 pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
@@ -23,14 +24,14 @@ pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, 
     if let Some(statement) =
         path.filter(|path| path.argument(0).is_some_and(|text| reader.passwords.in_url(text)))
     {
-        let what = "the URL seems to have a password, which is never copied, so the check only connects";
-        reader.notes.changed(&statement.location, what);
+        let why = "the URL seems to have a password, which is never copied, so the check only connects";
+        reader.notes.lost(&statement.location, "the HTTP request", why);
         url.dismiss();
         return Ok(Probe::Tcp);
     }
     let path =
         reader.value(path, "a path", |text| (!ipvs::has_delimited_variable(text)).then(|| text.to_owned()));
-    let path = path.map_or_else(
+    let path = path.map(|at| encoded(at, reader)).map_or_else(
         || "/".to_owned(),
         |at| {
             if at.value.starts_with('/') {
@@ -59,6 +60,23 @@ pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, 
         body: body(url, reader),
         md5: digest.map(|at| at.value),
     }))
+}
+
+/// Percent-encodes what a request line cannot contain. keepalived sends the path as it is (`request_template` in
+/// `check_http.c`).
+fn encoded(path: At<String>, reader: &mut Reader<'_>) -> At<String> {
+    // The original bytes of a replacement character are unknown, and a path with a version is meant as more than a path.
+    let is_unclear = path.value.contains(char::REPLACEMENT_CHARACTER) || path.value.contains(" HTTP/");
+    if is_unclear || path.value.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return path;
+    }
+    let what = "spaces and other special characters in the path are percent-encoded, or removed at its ends, while \
+                keepalived sends them as they are: check that the backend accepts the request";
+    reader.notes.changed(&path.location, what);
+    let encode = |byte: u8| {
+        if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") }
+    };
+    path.location.with(path.value.trim_ascii().bytes().map(encode).collect())
 }
 
 fn statuses(url: &Statement, reader: &mut Reader<'_>) -> Vec<(u16, u16)> {

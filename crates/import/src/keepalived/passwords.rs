@@ -24,9 +24,12 @@ const SHORT_OPTIONS: &[(&str, &str)] = &[
     ("ldap", "-P"),
     ("snmp", "-c"),
     ("snmp", "-C"),
-    ("curl", "-u"),
     ("curl", "--user"),
+    ("curl", "--proxy-user"),
 ];
+
+/// curl's short options without a value. They may precede `u` in one word, as in `-fsu`.
+const CURL_FLAGS: &str = "#012346aBfgGiIjJklLnNOpqRsSvZ";
 
 /// The passwords that the input has in places meant for them.
 #[derive(Default)]
@@ -42,8 +45,7 @@ impl Passwords {
 
     /// Returns true if an argument of the command looks like a password.
     pub(super) fn in_command(&self, command: &[String]) -> bool {
-        // An argument may itself be a command, as for `sh -c`.
-        let words: Vec<&str> = command.iter().flat_map(|word| word.split_whitespace()).collect();
+        let words: Vec<&str> = words(command).collect();
         let has_program = |name: &str| words.iter().any(|word| word.to_ascii_lowercase().contains(name));
         let has_option = |option: &str| words.iter().any(|word| word.starts_with(option));
         let is_password_option =
@@ -53,9 +55,8 @@ impl Passwords {
         SHORT_OPTIONS.iter().any(|(program, option)| has_program(program) && has_option(option))
             || words.windows(2).any(|pair| pair[0] == "-p" && is_not_port(pair[1]))
             || words.iter().any(|word| word.strip_prefix("-p").is_some_and(is_not_port))
-            || words
-                .iter()
-                .any(|word| is_password_option(word) || word.eq_ignore_ascii_case("authorization:"))
+            || has_program("curl") && words.iter().any(|word| is_curl_user_option(word))
+            || words.iter().any(|word| is_password_option(word) || is_credential_header(word))
             || words.iter().any(|word| self.in_url(word))
     }
 
@@ -70,6 +71,35 @@ impl Passwords {
             || text.split(['?', '&']).any(names_credential)
             || authority.split_once('@').is_some_and(|(user, _)| user.contains(':'))
     }
+}
+
+/// Returns true if an argument has the form `user:password`. Harmless arguments can have it too.
+pub(super) fn may_have_login(command: &[String]) -> bool {
+    words(command)
+        .filter_map(pair)
+        .any(|(name, value)| !value.is_empty() && !value.contains(':') && !name.eq_ignore_ascii_case("host"))
+}
+
+/// Returns the words of a command. An argument may itself be a command, as for `sh -c`.
+fn words(command: &[String]) -> impl Iterator<Item = &str> {
+    command.iter().flat_map(|word| word.split_whitespace()).map(|word| word.trim_matches(['"', '\'']))
+}
+
+/// Splits `name:value`, unless it is a URL or a host with a port.
+fn pair(word: &str) -> Option<(&str, &str)> {
+    let (name, value) = word.split_once(':')?;
+    let is_port = value.split('/').next().is_some_and(|port| port.parse::<u16>().is_ok());
+    (!name.is_empty() && !name.contains('/') && !value.starts_with('/') && !is_port).then_some((name, value))
+}
+
+fn is_credential_header(word: &str) -> bool {
+    pair(word).is_some_and(|(name, _)| !name.contains(['.', '=']) && is_credential(name))
+}
+
+fn is_curl_user_option(word: &str) -> bool {
+    word.strip_prefix('-').is_some_and(|flags| {
+        flags.trim_start_matches(|flag| CURL_FLAGS.contains(flag)).starts_with(['u', 'U'])
+    })
 }
 
 /// Returns true if an option, variable or parameter of this name probably holds a credential.

@@ -4,7 +4,7 @@
 //! (`misc_path_handler` in `check_misc.c`).
 
 use super::statement::Statement;
-use super::{Reader, quoting};
+use super::{Reader, passwords, quoting};
 use crate::ipvs::{self, Probe};
 
 /// A word that starts with one of these was probably written for a shell.
@@ -31,6 +31,11 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
             "its command seems to have a password, which is never copied; add the check, and let the script \
                     read the password from a file",
         );
+    }
+    if passwords::may_have_login(&command) {
+        let what = "an argument of the command looks like user:password, and the admin API shows commands: if it is a \
+                    credential, let the script read it from a file";
+        reader.notes.review(location, what);
     }
     if !ignored.is_empty() {
         let why = "keepalived ignores them too, unless the whole command is in quotes";

@@ -129,6 +129,13 @@ impl Statement {
         self.has_slip || self.peek(0) == Some(self.label()) && self.label() != exact
     }
 
+    /// Returns true if the statement stands for a service, a backend or a check.
+    pub(super) fn is_essential(&self) -> bool {
+        let keyword = self.keyword.as_str();
+        ["virtual_server", "real_server", "sorry_server", "url", "host"].contains(&keyword)
+            || CHECKERS.contains(&keyword)
+    }
+
     pub(super) fn has_variable(&self) -> bool {
         self.words.iter().any(|word| ipvs::has_variable(word))
     }

@@ -122,7 +122,7 @@ pub(super) fn note(block: &Statement, reader: &mut Reader<'_>) {
                 }
                 note(statement, reader);
             }
-            Usage::Overridden => reader.notes.left_out(location, label, "another line overrides it"),
+            Usage::Overridden => reader.note_left_out(statement, "another line overrides it"),
             Usage::Unread => {
                 // A variable in place of a keyword may stand for whole blocks.
                 reader.refuse_if(statement.peek(0).is_some_and(ipvs::has_variable), statement);
@@ -136,7 +136,7 @@ pub(super) fn note(block: &Statement, reader: &mut Reader<'_>) {
                     }
                     (why, _) => {
                         let why = why.unwrap_or("it has no counterpart, or is not valid in this place");
-                        reader.notes.left_out(location, label, why);
+                        reader.note_left_out(statement, why);
                     }
                 }
             }

@@ -117,7 +117,7 @@ fn protocol(
         None => {
             let what = "there is no protocol, so keepalived balances UDP, and so does this service: if TCP is meant, \
                         add `protocol TCP` and import again";
-            reader.notes.review(&block.location, what);
+            reader.notes.review_traffic(&block.location, what);
             Ok(defaults::PROTOCOL)
         }
     }

@@ -34,7 +34,10 @@ pub(super) fn read_all(
                             .floating
                             .push(FloatingAddress { is_vip: vips.contains(&found.address), ..found });
                     }
-                    Some(_) => reader.leave_out(entry, "there are too many floating addresses"),
+                    Some(found) => {
+                        let why = "there are too many floating addresses";
+                        reader.notes.not_advertised(&found.location, found.address, why);
+                    }
                     None => reader.leave_out(entry, "expected an IP address"),
                 }
             }

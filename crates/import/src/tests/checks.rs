@@ -83,3 +83,15 @@ fn checkers_without_a_counterpart_are_noted() {
             .notes(5, &format!("left out: {checker}"));
     }
 }
+
+#[test]
+fn path_with_special_characters_is_encoded() {
+    let with = |path: &str| accepted(real_server(&format!("HTTP_GET {{ url {{\npath \"{path}\"\n}} }}")));
+    for (path, encoded) in
+        [("/health check?a=1#x", "/health%20check?a=1#x"), ("/é%41", "/%C3%A9%41"), (" /health ", "/health")]
+    {
+        with(path).has(&format!("path = \"{encoded}\"")).notes(6, "percent-encoded");
+    }
+    with("/a%20b").has("path = \"/a%20b\"").is_silent_on("percent-encoded");
+    with("/ HTTP/1.1").lacks("kind").notes(5, "left out: the health check");
+}

@@ -1,11 +1,12 @@
 //! The order and the number of notes.
 
 use super::*;
+use crate::Importance;
 
 #[test]
 fn notes_on_behaviour_come_before_the_summaries() {
     let notes = outcome(DIRECT_ROUTING.as_bytes(), &options()).notes;
-    assert!(notes.is_sorted_by_key(|note| note.is_harmless), "{notes:#?}");
+    assert!(notes.is_sorted_by_key(Note::is_harmless), "{notes:#?}");
     let shown = |text: &str| notes.iter().map(ToString::to_string).find(|note| note.contains(text)).unwrap();
     assert!(
         shown("no VRRP;")
@@ -13,6 +14,41 @@ fn notes_on_behaviour_come_before_the_summaries() {
     );
     assert!(shown("notify_down").starts_with("k.conf:37: left out: "));
     assert!(shown("connections reset").ends_with("(also line 41)."));
+}
+
+#[test]
+fn losses_come_first_and_then_changes_of_traffic() {
+    let text = "global_defs {\nlvs_timeouts tcpfin 720\n}\n\
+                virtual_server 192.0.2.1 53 {\nlb_kind DR\nreal_server 10.0.1.21 53 {\nUDP_CHECK\n}\n}\n\
+                virtual_server 192.0.2.2 80 {\nlb_kind FNAT\n}";
+    let notes = accepted(text).notes;
+    let at = |words: &str| notes.iter().position(|note| note.message.contains(words)).unwrap();
+    let order = ["UDP_CHECK", "full NAT", "there is no protocol", "tcpfin", "harmless"].map(at);
+    assert!(order.is_sorted() && order[..2] == [0, 1], "{notes:#?}");
+}
+
+#[test]
+fn every_lost_service_backend_and_check_is_a_loss() {
+    let losses = |text: &str| -> Vec<usize> {
+        let notes = outcome(text.as_bytes(), &options()).notes;
+        let lost = notes.iter().filter(|note| note.importance == Importance::Loss);
+        lost.map(|note| note.locations[0].line).collect()
+    };
+    let group = "virtual_server_group g {\n192.0.2.1 80\nwww 80\n}\nvirtual_server group g {\n}";
+    for (text, line) in [
+        (server("") + &server(""), 5),
+        (server("").replace("192.0.2.1", "127.0.0.1"), 1),
+        (group.to_owned(), 3),
+        (server("real_server 10.0.1.21 80\nreal_server www 80"), 4),
+        (server("real_server 10.0.1.21 80\nsorry_server 192.0.2.1 80"), 4),
+        (server("") + "real_server 10.0.1.21 80", 5),
+        (server("TCP_CHECK"), 3),
+        (real_server("TCP_CHECK").replace(" 80 ", " 0 "), 5),
+        ("-A -t 192.0.2.1:80\n-a -t 192.0.2.1:80 -r www".to_owned(), 2),
+    ] {
+        assert_eq!(losses(&text), [line], "{text}");
+    }
+    assert_eq!(losses(&real_server("weight x\nnotify_up /bin/page")), [0; 0]);
 }
 
 #[test]

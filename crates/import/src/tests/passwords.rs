@@ -37,6 +37,11 @@ fn checks_with_a_password_are_not_copied() {
         "/bin/check --token hunter2",
         "/usr/bin/redis-cli -a hunter2 ping",
         "/usr/bin/curl -u admin:hunter2 10.0.1.21",
+        "/usr/bin/curl -fsu admin:hunter2 10.0.1.21",
+        "/usr/bin/curl -sSuadmin:hunter2 10.0.1.21",
+        "/usr/bin/curl --proxy-user admin:hunter2 10.0.1.21",
+        "/usr/bin/curl -H 'X-Api-Key: hunter2' 10.0.1.21",
+        "/usr/bin/curl -H Authorization:hunter2 10.0.1.21",
         "/usr/bin/curl http://admin:hunter2@10.0.1.21/",
         "/bin/sh -c 'PGPASSWORD=hunter2 psql'",
         "/bin/check $DB_PASSWORD",
@@ -44,10 +49,26 @@ fn checks_with_a_password_are_not_copied() {
     ] {
         let text = real_server(&format!("MISC_CHECK {{\nmisc_path \"{command}\"\n}}"));
         assert_hidden(&format!("{known}{text}"));
+        accepted(format!("{known}{text}")).notes(11, "seems to have a password");
     }
     let url = |path: &str| real_server(&format!("HTTP_GET {{\nurl {{\npath {path}\n}}\n}}"));
     assert_hidden(&url("/health?user=lb&password=hunter2"));
     accepted(url("/health?token=hunter2")).has("kind = \"tcp\"").notes(7, "seems to have a password");
     // Negative control: other text is copied.
     accepted(url("/health?user=hunter2")).has("path = \"/health?user=hunter2\"");
+}
+
+#[test]
+fn argument_that_may_be_a_login_is_copied_with_a_note() {
+    let with = |command: &str| accepted(real_server(&format!("MISC_CHECK {{\nmisc_path \"{command}\"\n}}")));
+    with("/bin/check admin:hunter2")
+        .has("kind = \"script\"")
+        .notes(6, "the admin API shows commands")
+        .is_silent_on("hunter");
+    for command in [
+        "/usr/bin/curl -fs -o/dev/null -H Host:example.org http://10.0.1.21:8080/a:b",
+        "/bin/check auth:8080 10.0.1.21:80/health 2001:db8::21 [2001:db8::21]:80 -w 1:5",
+    ] {
+        with(command).has("kind = \"script\"").is_silent_on("password");
+    }
 }

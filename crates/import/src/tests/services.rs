@@ -1,7 +1,7 @@
 //! Virtual servers, real servers and their settings.
 
 use super::*;
-use crate::Previous;
+use crate::{Importance, Previous};
 
 const TWO: &str = "real_server 10.0.1.21 80 {\nweight 5\n}\nreal_server 10.0.1.22 80 {\nweight 2\n}";
 
@@ -17,7 +17,7 @@ fn direct_routing_pair_becomes_a_dry_start() {
         .has("address = \"10.0.1.21\"\nweight = 3")
         .has("address = \"10.0.1.22\"\nweight = 1")
         .lacks("[service.backend.health]")
-        .notes(20, "left out: this address")
+        .notes(20, "left out: address 10.0.1.101")
         .notes(25, "wrr becomes weighted hashing")
         .notes(27, "50 s has no counterpart")
         .notes(37, "left out: notify_down");
@@ -41,6 +41,41 @@ fn second_vrrp_address_is_the_gateway_unless_it_is_beside_the_vip() {
     with("10.0.3.1/16\n").has("gateway = \"10.0.3.1\"").is_silent_on("is taken for");
     with("172.16.0.1\n2001:db8::1\n10.0.3.1\n").has("gateway = \"10.0.3.1\"");
     with("192.0.2.81\n").lacks("gateway").notes(13, "no floating gateway");
+}
+
+#[test]
+fn ambiguous_gateway_names_all_candidates() {
+    let with = |addresses: &str| accepted(NAT.replace("        10.0.2.1\n", addresses));
+    let imported = with("10.0.2.250/24\n10.0.2.1/24\n10.0.2.2\n172.16.0.1\n");
+    imported
+        .has("gateway = \"10.0.2.250\"")
+        .notes(10, "10.0.2.250 is taken for the gateway of the NAT backends, but it could also be 10.0.2.1 or 10.0.2.2:")
+        .notes(11, "left out: address 10.0.2.1:")
+        .notes(13, "left out: address 172.16.0.1:")
+        .is_silent_on("keep their route");
+    let note = imported.notes.iter().find(|note| note.message.contains("is taken for")).unwrap();
+    assert_eq!(note.importance, Importance::Traffic);
+    with("172.16.0.1\n10.0.3.1\n").notes(11, "could also be 172.16.0.1:").is_silent_on("keep their route");
+    with("10.0.2.1\n10.0.2.1\n172.16.0.1\n").notes(10, "keep their route").is_silent_on("is taken for");
+}
+
+#[test]
+fn ftp_data_connections_are_noted() {
+    let with =
+        |service: &str, method: &str| accepted(format!("-A {service}\n-a {service} -r 10.0.2.21 {method}"));
+    with("-t 192.0.2.1:21", "-m").notes(1, "FTP's data connections are not translated");
+    with("-t 192.0.2.1:21", "-g").notes(1, "FTP's passive ports").is_silent_on("translated");
+    with("-t 192.0.2.1:22", "-m").is_silent_on("FTP");
+    with("-u 192.0.2.1:21", "-m").is_silent_on("FTP");
+}
+
+#[test]
+fn failover_order_among_spares_is_noted_as_lost() {
+    const LOST: &str = "the order among the spares is lost";
+    let with = |lines: &str| accepted(server(&format!("lb_algo fo\n{TWO}\n{lines}")));
+    with("real_server 10.0.1.23 80 {\nweight 1\n}").notes(3, LOST);
+    with("sorry_server 10.0.1.99 80").notes(3, LOST);
+    with("real_server 10.0.1.23 80 {\nweight 2\n}").notes(3, "become spares").is_silent_on(LOST);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::ipvs::FloatingAddress;
+use crate::member::is_routable;
 use crate::notes::Notes;
 use crate::service::Service;
 
@@ -17,7 +18,11 @@ const MAX_LISTED: usize = 32;
 pub(crate) fn assign(service: &mut Service, floating: &[FloatingAddress], notes: &mut Notes) {
     let Some(first) = service.backends.iter().min_by_key(|backend| backend.is_spare) else { return };
     let first = first.address;
-    let usable = || floating.iter().filter(|one| !one.is_vip && one.address.is_ipv4() == first.is_ipv4());
+    let usable = || {
+        floating
+            .iter()
+            .filter(|one| !one.is_vip && is_routable(one.address) && one.address.is_ipv4() == first.is_ipv4())
+    };
     let is_neighbour =
         |one: &&FloatingAddress| service.backends.iter().any(|backend| is_in_subnet(backend.address, one));
     let mut candidates: Vec<&FloatingAddress> = usable().filter(is_neighbour).collect();

@@ -165,7 +165,7 @@ fn own_address(
     })
 }
 
-const fn is_routable(address: IpAddr) -> bool {
+pub(crate) const fn is_routable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
         IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),

@@ -40,6 +40,7 @@ fn second_vrrp_address_is_the_gateway_unless_it_is_beside_the_vip() {
     with("10.0.3.1\n").has("gateway = \"10.0.3.1\"").notes(10, "is taken for the gateway");
     with("10.0.3.1/16\n").has("gateway = \"10.0.3.1\"").is_silent_on("is taken for");
     with("172.16.0.1\n2001:db8::1\n10.0.3.1\n").has("gateway = \"10.0.3.1\"");
+    with("169.254.0.1\n").lacks("gateway").is_silent_on("is taken for");
     with("192.0.2.81\n").lacks("gateway").notes(13, "no floating gateway");
 }
 

@@ -37,7 +37,12 @@ tests:
       - { series: 'phalanx_reloads_total{instance="a", result="refused"}', values: "0+1x40" }
       - { series: 'phalanx_kubernetes_api_up{instance="a"}', values: "0x40" }
       - { series: 'phalanx_kubernetes_problems{instance="a"}', values: "2x40" }
+      - { series: 'phalanx_service_refusing{instance="a", service="db"}', values: "1x40" }
+      - { series: 'phalanx_catalog_lagging_members{instance="a"}', values: "1x40" }
+      - { series: 'phalanx_catalog_conflicts{instance="a"}', values: "1x40" }
+      - { series: 'phalanx_state_directory_failing{instance="a"}', values: "1x40" }
+      - { series: 'phalanx_state_directory_volatile{instance="a"}', values: "1x40" }
     promql_expr_test:
       - expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
         eval_time: 9m
-        exp_samples: [{ labels: "{}", value: 11 }]
+        exp_samples: [{ labels: "{}", value: 16 }]

@@ -61,7 +61,7 @@ groups:
           description: "Run `phalanx status`, which names the member and the cause."
       - alert: PhalanxCatalogConflict
         expr: max by (job) (phalanx_catalog_conflicts) > 0
-        for: 15m
+        for: 5m
         labels: { severity: warning }
         annotations:
           summary: "A service is not in force as it was applied"

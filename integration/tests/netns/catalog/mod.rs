@@ -1,5 +1,6 @@
 //! The service catalog with real members: changes under traffic, replication, storage, and older releases.
 
+mod automation;
 mod changes;
 mod old_release;
 mod replication;

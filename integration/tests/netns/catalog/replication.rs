@@ -28,7 +28,7 @@ fn paused_member_is_named_and_a_returning_one_catches_up_before_it_is_ready() {
 }
 
 #[test]
-fn partition_with_changes_on_both_sides_converges_and_logs_the_overwritten_write() {
+fn partition_with_changes_on_both_sides_ends_with_the_later_side_and_reports_the_other() {
     let mut site = with_catalog(Site::builder(3));
     let split = LinkFault::Split(v4_addresses(site.world.members[..2].iter().map(|host| host.v4)));
     let (mut router, port) = (site.world.router.netlink().expect("netlink"), site.host(3).port);
@@ -39,7 +39,6 @@ fn partition_with_changes_on_both_sides_converges_and_logs_the_overwritten_write
         })
     });
 
-    // Each side wins one of the two records.
     let (first, second) = (site.backend_address(1), site.backend_address(2));
     for (member, backend, weight) in
         [(1, &first, "10"), (3, &first, "30"), (3, &second, "31"), (2, &second, "20")]
@@ -50,13 +49,16 @@ fn partition_with_changes_on_both_sides_converges_and_logs_the_overwritten_write
 
     split.end(&mut router, port).expect("the end of the partition");
     site.converge();
-    let expected = json!([{ "address": first, "weight": 30 }, { "address": second, "weight": 20 }]);
-    until("all members have the later writes", || {
+    let expected = json!([{ "address": first, "weight": 10 }, { "address": second, "weight": 20 }]);
+    until("all members have the later side's service", || {
         site.ids().all(|id| exported(&site, id)[0]["backend"] == expected)
     });
-    let logs: String = site.ids().map(|id| site.log(id)).collect();
-    for backend in [first, second] {
-        let is_logged = |line: &str| line.contains("catalog change overwritten") && line.contains(&backend);
-        assert!(logs.lines().any(is_logged), "the overwritten write to {backend} is not logged");
-    }
+    assert!(site.ids().any(|id| site.log(id).contains("catalog change overwritten")));
+    let conflicts = |id| site.ask(id, "/v1/services")["catalog"]["conflicts"].to_string();
+    until("all members report the loser", || {
+        site.ids().all(|id| conflicts(id).contains("on member 3 (revision"))
+    });
+    assert!(site.run_ok(1, &["history"]).contains("on member 3, overwritten"));
+    site.run_ok(3, &["acknowledge"]);
+    assert!(site.ids().all(|id| conflicts(id) == "[]"));
 }

@@ -157,6 +157,10 @@ fn full_disk_is_reported_and_keeps_what_was_stored() {
 
     assert_reports(&site.phalanx(1, &["apply", &document(&site, &[2])]), LAGGING, "member 1");
     assert_eq!(site.backends_in_use(), [2].into(), "the change is in force");
+    let (_, metrics) = site.get(1, "/metrics").expect("metrics");
+    for name in ["state_directory_failing", "state_directory_volatile", "catalog_lagging_members"] {
+        assert!(metrics.contains(&format!("phalanx_{name} 1")), "{name}");
+    }
     site.restart_all();
     assert_eq!(site.backends_in_use(), [1].into(), "the member starts with what it had stored");
 

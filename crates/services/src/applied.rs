@@ -62,6 +62,11 @@ impl Applied {
         exact.or_else(|| self.services.iter().find(|service| distinct_name(service) == name))
     }
 
+    /// Returns the valid service with this identity, under the name with which it was applied.
+    pub(crate) fn service(&self, identity: &str) -> Option<&ServiceSpec> {
+        self.parsed.get(identity)?.spec.as_ref()
+    }
+
     /// The entity tag of the whole catalog.
     pub(crate) fn etag(&self) -> String {
         format!("{:016x}", self.catalog.content_digest())

@@ -8,7 +8,7 @@ use phalanx_config::{
     BackendSpec, Claims, ConfigError, ConfigErrorKind, ConfigWarning, DocumentFormat, ForwarderKind,
     ServiceSpec, Validated, Validator, check_limits, first, nearest, parse_socket, shown,
 };
-use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 
 use crate::applied::{Applied, definition, describe, identity, parse};
 use crate::history;
@@ -83,9 +83,10 @@ impl Editor<'_> {
         let version = catalog.state(self.wall_ms, statement);
         let applied = Applied::new(catalog, Some(self.applied));
 
-        let in_file: HashSet<String> = self.file.iter().map(identity).collect();
+        let in_file: HashSet<ServiceKey> = self.file.iter().map(ServiceSpec::key).collect();
         self.check_together(&applied, &desired, &in_file, &mut warnings)?;
-        let in_force = self.applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
+        let touched = desired.keys().filter_map(|identity| self.applied.service(identity));
+        let in_force = touched.filter(|service| !in_file.contains(&service.key()));
         let at_risk = at_risk(in_force, &desired);
         let stated =
             desired.into_iter().filter_map(|(identity, service)| service.map(|_| identity)).collect();
@@ -232,14 +233,13 @@ impl Editor<'_> {
         &self,
         applied: &Applied,
         desired: &Desired,
-        in_file: &HashSet<String>,
+        in_file: &HashSet<ServiceKey>,
         warnings: &mut Vec<EditWarning>,
     ) -> Result<(), EditRefusal> {
         let file_names: HashMap<&str, &ServiceSpec> =
             self.file.iter().map(|one| (one.name.as_str(), one)).collect();
-        for (identity, service) in desired {
-            let Some(service @ ServiceSpec { name, .. }) = service else { continue };
-            if in_file.contains(identity) {
+        for service @ ServiceSpec { name, .. } in desired.values().flatten() {
+            if in_file.contains(&service.key()) {
                 warnings.push(format!(
                     "the configuration file also defines {}, and stays in force: delete it there and reload, so \
                      that applied service {name} takes over",
@@ -254,27 +254,26 @@ impl Editor<'_> {
             self.check_against_kubernetes(service, warnings)?;
         }
         let in_force = |applied: &Applied| -> Vec<ServiceSpec> {
-            let applied = applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
+            let applied = applied.services.iter().filter(|service| !in_file.contains(&service.key()));
             self.file.iter().chain(applied).cloned().collect()
         };
-        let check = |applied| self.validator.together(&in_force(applied));
+        let (after, before) = (in_force(applied), || self.validator.together(&in_force(self.applied)));
         let only_removes = desired.values().all(Option::is_none);
         if !only_removes {
-            check_limits(self.forwarder, &in_force(applied))
-                .map_err(|error| invalid("service", error.to_string()))?;
+            check_limits(self.forwarder, &after).map_err(|error| invalid("service", error.to_string()))?;
         }
         // Only what this edit causes is reported. Concurrent writes can leave an error, which must not block others.
-        match check(applied) {
+        match self.validator.together(&after) {
             Ok(found) if found.is_empty() => {}
             Ok(found) => {
-                let known = check(self.applied).unwrap_or_default();
+                let known = before().unwrap_or_default();
                 let new = found.iter().filter(|warning| !known.contains(warning)).map(edit_warning);
                 let new: Vec<_> =
                     new.filter(|new| !warnings.iter().any(|one| one.message == new.message)).collect();
                 warnings.extend(new);
             }
             Err(mut errors) => {
-                let known = check(self.applied).err().unwrap_or_default();
+                let known = before().err().unwrap_or_default();
                 errors.retain(|error| !known.contains(error));
                 if !errors.is_empty() && !only_removes {
                     return Err(refusal(errors));

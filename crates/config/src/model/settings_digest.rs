@@ -6,7 +6,7 @@ use phalanx_flow::Method;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
-use crate::{AllDown, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
+use crate::{AllDown, BackendSpec, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
 
 /// The digests of a configuration, which members exchange by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,23 +99,24 @@ pub(crate) fn shared(must_match: &[FieldDigest]) -> SharedSettings {
 
 /// Returns [`ClusterDigests::backends`] for these services.
 pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
-    let backends = services.iter().flat_map(|of| {
-        let service = service(of);
-        of.backends.iter().map(move |backend| {
-            format!(
-                "{service} {} {} {} {}{}",
-                backend.address,
-                method_name(of.method),
-                of.backend_id(backend).port.map(|byte| format!("{byte:02x}")).concat(),
-                backend.effective_weight(),
-                // Without spares, the digest is that of earlier releases.
-                if backend.spare { " spare" } else { "" },
-            )
-        })
-    });
-    let without_backends = services.iter().filter(|of| of.backends.is_empty()).map(service);
-    let backends = lines(backends.chain(without_backends));
-    digest("backends", &backends)
+    // This hashes the sorted lines of all backends. Each begins with its service's text, so services are sorted first.
+    let mut services: Vec<(String, &ServiceSpec)> = services.iter().map(|of| (service(of), of)).collect();
+    services.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+    let mut text = String::new();
+    for (service, of) in services {
+        let ending = |backend: &BackendSpec| {
+            let (port, weight) =
+                (u16::from_be_bytes(of.backend_id(backend).port), backend.effective_weight());
+            // Without spares, the digest is that of earlier releases.
+            let spare = if backend.spare { " spare" } else { "" };
+            format!(" {} {} {port:04x} {weight}{spare}", backend.address, method_name(of.method))
+        };
+        let mut endings: Vec<String> = of.backends.iter().map(ending).collect();
+        endings.sort_unstable();
+        endings.extend(of.backends.is_empty().then(String::new));
+        endings.iter().for_each(|ending| text.extend([&*service, ending, "\n"]));
+    }
+    digest("backends", text.trim_end_matches('\n'))
 }
 
 /// Describes a service without its backends. The text is that of earlier releases unless the service has a

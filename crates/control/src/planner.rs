@@ -161,10 +161,13 @@ impl Planner {
     /// Applies the services of a configuration. Existing services keep their usable backends until [`Self::set_usable`]
     /// is called.
     pub fn set_services(&mut self, configs: &[Service]) {
-        for backend in configs.iter().flat_map(Service::destinations) {
-            self.backends.register(backend);
+        // A change of weights leaves them as they are.
+        if !self.services().eq(configs) {
+            for backend in configs.iter().flat_map(Service::destinations) {
+                self.backends.register(backend);
+            }
+            self.services.set(configs, self.fixed.seed, &self.backends);
         }
-        self.services.set(configs, self.fixed.seed, &self.backends);
         self.nat.configure(configs);
         self.rankings.prune();
     }
@@ -223,10 +226,10 @@ impl Planner {
 
     /// Sets a service's backends for new flows. Hash slots that change count as remapped for [`REMAPPED`] from `now`.
     pub fn set_usable(&mut self, service: usize, usable: &[RankedBackend], now: Instant) {
-        for backend in usable {
-            self.backends.register(backend.id);
-        }
-        if let Some(plan) = self.services.get_mut(service) {
+        if let Some(plan) = self.services.get_mut(service).filter(|plan| !plan.is_built_from(usable)) {
+            for backend in usable {
+                self.backends.register(backend.id);
+            }
             plan.set_usable(usable, &self.backends, &mut self.rankings, now);
         }
     }

@@ -137,7 +137,7 @@ impl ServicePlan {
         });
     }
 
-    fn is_built_from(&self, usable: &[RankedBackend]) -> bool {
+    pub(super) fn is_built_from(&self, usable: &[RankedBackend]) -> bool {
         self.outdated == Outdated::Nothing && self.usable == usable
     }
 
@@ -161,9 +161,6 @@ impl ServicePlan {
         rankings: &mut Rankings,
         now: Instant,
     ) {
-        if self.is_built_from(usable) {
-            return;
-        }
         self.usable = usable.to_vec();
         let outdated = std::mem::replace(&mut self.outdated, Outdated::Nothing);
         let slots = Candidates::new(self.seed, &self.config, usable).rank(rankings).slots(backends);
@@ -259,7 +256,7 @@ pub(super) struct Services {
     plans: Vec<ServicePlan>,
     indexes: ServiceLookup,
     /// The backends of all services, including those that take no new flows, and the previous load balancers.
-    backends: HashSet<BackendId>,
+    backends: Arc<HashSet<BackendId>>,
     /// The time when the latest suspected or lost member was last reachable, and the time when that expires.
     last_contact: Option<(Instant, Instant)>,
 }
@@ -280,7 +277,7 @@ impl Services {
             });
         }
         self.indexes = configs.iter().map(|config| (config.key(), config.last_port)).collect();
-        self.backends = configs.iter().flat_map(Service::destinations).collect();
+        self.backends = Arc::new(configs.iter().flat_map(Service::destinations).collect());
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ServicePlan> {

@@ -233,8 +233,10 @@ impl Coordinator {
 
     /// Suspected and joining peers are asked too, because they may regard themselves as active.
     async fn pull_from_all(&mut self, host: &mut impl Host) -> Round {
-        let peers: Vec<u32> = host.peers().iter().map(|peer| peer.id).collect();
-        self.pull_from(host, &peers).await
+        let peers = host.peers();
+        let mut round = self.pull_from(host, &peers.iter().map(|peer| peer.id).collect::<Vec<_>>()).await;
+        round.failed.retain(|(id, _)| peers.iter().any(|peer| peer.id == *id && peer.is_active));
+        round
     }
 
     async fn pull_from(&mut self, host: &mut impl Host, peers: &[u32]) -> Round {
@@ -292,10 +294,8 @@ impl Coordinator {
     }
 }
 
-fn turn(host: &impl Host, Round { mut failed, clocks, .. }: Round) -> Result<Turn, Denied> {
+fn turn(host: &impl Host, Round { failed, clocks, .. }: Round) -> Result<Turn, Denied> {
     clocks::check(host.wall_ms(), &clocks, host.catalog().latest_ms()).map_err(Denied::Clock)?;
-    let peers = host.peers();
-    failed.retain(|(id, _)| peers.iter().any(|peer| peer.id == *id && peer.is_active));
     Ok(Turn { silent: failed })
 }
 

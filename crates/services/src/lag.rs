@@ -64,6 +64,12 @@ pub(crate) fn report(
     answers: Vec<Confirmation>,
 ) {
     let (mut unstored, members) = (Vec::new(), answers.len());
+    // The wait for a silent member often ends only when the cluster removes it.
+    for (member, why) in silent.iter().filter(|(member, _)| !answers.iter().any(|one| one.id.0 == *member)) {
+        let reason =
+            format!("member {member} did not confirm the change ({why}); it gets it when it is reachable");
+        result.lagging.push(LaggingMember { member: *member, reason });
+    }
     for Confirmation { id, name, answer } in answers {
         let reason = match answer {
             Err(error) => {

@@ -58,7 +58,11 @@ fn service_moves_from_the_files_to_the_catalog_without_a_broken_connection() {
     let source = |id| site.ask(id, "/v1/services")["services"][0]["source"].clone();
 
     // The applied service lacks a backend, so that half of the connections depend on their records after the move.
-    site.run_ok(1, &["apply", &document(&site, &[2])]);
+    assert_reports(
+        &site.phalanx(1, &["apply", &document(&site, &[2])]),
+        super::LAGGING,
+        "the configuration file defines",
+    );
     assert_eq!(site.backends_in_use(), [1, 2].into(), "the files win");
     assert!(site.ask(2, "/v1/services")["catalog"]["conflicts"][0].is_string());
     for id in site.ids() {

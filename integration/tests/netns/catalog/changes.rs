@@ -7,7 +7,7 @@ use phalanx::lab::{Action, LabOptions};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Connection, Site, at, backends, lossless_with_a_third_deviating, site, until};
 
-use super::{document, with_catalog};
+use super::{assert_reports, document, with_catalog};
 
 fn random_changes_break_nothing(forwarder: ForwarderKind) {
     lossless_with_a_third_deviating(LabOptions {

@@ -100,7 +100,10 @@ struct Flows {
 
 impl Flows {
     fn open(site: &Site, clients: &[IpAddr], port: u16) -> Self {
-        Self { tcp: site.connect_from(clients, port), udp: site.udp_flows_from(clients, port, SILENCE) }
+        let udp = site.udp_flows_from(clients, port, SILENCE);
+        // A UDP flow is half-open until its second datagram, and would expire on a slow machine.
+        (0..2).for_each(|_| drop(udp_answers(&udp)));
+        Self { tcp: site.connect_from(clients, port), udp }
     }
 
     /// Returns the backend of each client, and asserts that its two flows agree.

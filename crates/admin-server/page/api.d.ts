@@ -576,14 +576,40 @@ export type ServiceSource = "file" | "api" | "kubernetes";
 export interface EditResult {
   /** True if nothing was changed, because the request was a dry run. */
   dry_run: boolean;
+  /** True if the request has changed a service, or in a dry run would. Absent before version 0.4. */
+  changed: boolean;
+  /** The ID of the revision that the change has created, if any. */
+  revision?: string;
   /** The services that the request changes. Empty if the catalog already had the requested state. */
   changes: ServiceChange[];
-  /** The active members that do not yet have the change in force and on disk. They get it as soon as they can. */
+  /** The active members that do not yet have the change in force and on disk. Each has the reason. */
   lagging: LaggingMember[];
   /** Warnings of one sentence each. */
   warnings: string[];
   /** The same warnings, each with its line as a field. */
   warning_details?: EditWarning[];
+}
+
+/** The latest revisions of the catalog. */
+export interface History {
+  /** The revisions, newest first. */
+  revisions: Revision[];
+}
+
+/** One change to the catalog. */
+export interface Revision {
+  /** The ID, which is the same on all members. */
+  id: string;
+  /** The Unix time of the change. */
+  at_ms: number;
+  /** The name of the operator or token. */
+  author: string;
+  /** The member that accepted the change. */
+  member: number;
+  /** True if a concurrent change has overwritten this one, and nobody has acknowledged that. */
+  overwritten: boolean;
+  /** The difference that the change made. Empty for the state before the first recorded change. */
+  changes: ServiceChange[];
 }
 
 /** A warning about a change to the catalog. */
@@ -643,7 +669,7 @@ export interface CatalogStatus {
   etag: string;
   /** The active members that do not have the latest catalog in force and on disk. */
   lagging: LaggingMember[];
-  /** The applied services that are not in force as written, with one sentence each. For example, the configuration file defines the same VIP, protocol and port. */
+  /** The applied services that are not in force as written, with one sentence each. For example, the configuration file defines the same VIP, protocol and port, or a concurrent change has overwritten another. */
   conflicts: string[];
 }
 

@@ -46,3 +46,14 @@ tests:
       - expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
         eval_time: 9m
         exp_samples: [{ labels: "{}", value: 16 }]
+  - name: the certificate alert fires 14 days before the expiry, and ends with a reload
+    interval: 1m
+    input_series:
+      # 14 days and 5 minutes, and then 90 days.
+      - { series: 'phalanx_admin_certificate_expiry_timestamp_seconds{instance="a"}', values: "1209900x9 7776000x5" }
+    promql_expr_test:
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 4m, exp_samples: [] }
+      - expr: 'count(ALERTS{alertname="PhalanxAdminCertificateExpiring", alertstate="firing"})'
+        eval_time: 6m
+        exp_samples: [{ labels: "{}", value: 1 }]
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 12m, exp_samples: [] }

@@ -99,6 +99,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refused a reload and still uses its previous configuration"
           description: "See its log or run `phalanx check` for the error."
+      - alert: PhalanxAdminCertificateExpiring
+        expr: phalanx_admin_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The admin API's certificate on {{ $labels.instance }} expires within 14 days, or has expired"
+          description: "Clients refuse an expired certificate. Replace the files of `admin.tls_cert` and `admin.tls_key`, and run `phalanx reload`."
       - alert: PhalanxKubernetesApiUnreachable
         expr: phalanx_kubernetes_api_up == 0
         for: 2m

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 
-use crate::{TokenError, Tokens};
+use crate::{TokenError, Tokens, certificate_expiry};
 
 /// The maximum size of each file. A certificate chain has a few kilobytes, and a token about 100 bytes.
 const MAX_FILE: u64 = 1 << 20;
@@ -24,8 +24,13 @@ const TOO_OPEN: u32 = 0o027;
 /// The validated contents of the files in an [`AdminTls`]. Clones share them.
 #[derive(Clone)]
 pub struct Credentials {
-    tls: Arc<ArcSwap<ServerConfig>>,
+    tls: Arc<ArcSwap<Tls>>,
     tokens: Option<Tokens>,
+}
+
+struct Tls {
+    config: Arc<ServerConfig>,
+    expiry: Option<u64>,
 }
 
 impl Credentials {
@@ -36,7 +41,7 @@ impl Credentials {
     }
 
     pub(crate) fn load(files: &AdminTls) -> Result<Self, Vec<ConfigError>> {
-        match (server_config(files), files.token_file.as_deref().map(tokens).transpose()) {
+        match (tls(files), files.token_file.as_deref().map(tokens).transpose()) {
             (Ok(tls), Ok(tokens)) => Ok(Self { tls: Arc::new(ArcSwap::from_pointee(tls)), tokens }),
             (tls, tokens) => Err([tls.err(), tokens.err()].into_iter().flatten().flatten().collect()),
         }
@@ -50,8 +55,13 @@ impl Credentials {
         }
     }
 
+    /// Returns the time at which the certificate in force expires, in seconds since the Unix epoch.
+    pub fn certificate_expiry(&self) -> Option<u64> {
+        self.tls.load().expiry
+    }
+
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        self.tls.load_full().into()
+        Arc::clone(&self.tls.load().config).into()
     }
 
     pub(crate) fn tokens(&self) -> Option<Tokens> {
@@ -99,17 +109,18 @@ impl NamedFile<'_> {
     }
 }
 
-fn server_config(files: &AdminTls) -> Result<ServerConfig, Vec<ConfigError>> {
+fn tls(files: &AdminTls) -> Result<Tls, Vec<ConfigError>> {
     let cert = NamedFile { field: "admin.tls_cert", path: &files.cert, is_secret: false };
     let key = NamedFile { field: "admin.tls_key", path: &files.key, is_secret: true };
     let (chain, private_key) = match (certificate_chain(cert), private_key(key)) {
         (Ok(chain), Ok(private_key)) => (chain, private_key),
         (chain, private_key) => return Err([chain.err(), private_key.err()].into_iter().flatten().collect()),
     };
+    let expiry = chain.first().and_then(|own| certificate_expiry::not_after(own));
     let config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private_key));
-    config.map_err(|error| {
+    config.map(|config| Tls { config: config.into(), expiry }).map_err(|error| {
         vec![match error {
             rustls::Error::InconsistentKeys(_) => key.error(
                 "the key does not belong to the first certificate in admin.tls_cert: use the matching files, with \
@@ -161,7 +172,14 @@ pub(crate) mod tests {
 
     /// Writes a new certificate for `localhost`, its key and a token file to `directory`.
     pub(crate) fn valid_files(directory: &Path) -> (AdminTls, CertificateDer<'static>) {
-        let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        files_expiring_in(directory, 2100)
+    }
+
+    fn files_expiring_in(directory: &Path, year: i32) -> (AdminTls, CertificateDer<'static>) {
+        let mut parameters = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+        parameters.not_after = rcgen::date_time_ymd(year, 1, 1);
+        let signing_key = rcgen::KeyPair::generate().unwrap();
+        let issued = rcgen::CertifiedKey { cert: parameters.self_signed(&signing_key).unwrap(), signing_key };
         let pem = |label: &str, der: &[u8]| {
             format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", data_encoding::BASE64.encode(der))
         };
@@ -170,6 +188,16 @@ pub(crate) mod tests {
         write(&key, &pem("PRIVATE KEY", &issued.signing_key.serialize_der()), 0o640);
         write(&tokens, "ci read-write 0123456789abcdef\n", 0o600);
         (AdminTls { cert, key, token_file: Some(tokens) }, issued.cert.der().clone())
+    }
+
+    #[test]
+    fn certificate_expiry_follows_a_reload() {
+        let directory = tempfile::tempdir().unwrap();
+        let load = |year| Credentials::load(&files_expiring_in(directory.path(), year).0).unwrap();
+        let in_force = load(2030);
+        assert_eq!(in_force.certificate_expiry(), Some(1_893_456_000));
+        in_force.clone().replace(&load(2050));
+        assert_eq!(in_force.certificate_expiry(), Some(2_524_608_000));
     }
 
     #[test]

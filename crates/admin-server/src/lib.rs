@@ -16,8 +16,10 @@
 mod access_level;
 mod actions;
 mod bodies;
+mod body_admission;
 mod caller;
 mod catalog_routes;
+mod certificate_expiry;
 mod connection_route;
 mod connections;
 mod credentials;

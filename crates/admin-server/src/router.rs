@@ -9,6 +9,7 @@ use axum::{Json, Router, middleware};
 use phalanx_admin::{AdminSource, CatalogSource};
 
 use crate::access_level::{AccessLevel, Authenticator, authenticate};
+use crate::body_admission::{FREE_BYTES, admit};
 use crate::error_response::{ApiError, accepts, negotiate_problem_type};
 use crate::routes::{changes, explain, health, liveness, members, metrics_text, status};
 use crate::{actions, catalog_routes, connection_route, history_routes, page};
@@ -23,6 +24,7 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
     let public = page::FILES
         .iter()
         .fold(public, |router, file| router.route(file.path, get(move || std::future::ready(file.answer()))));
+    let edits = catalog_routes::routes().merge(history_routes::routes());
     Router::new()
         .route("/v1/status", get(status::<S>))
         .route("/v1/members", get(members::<S>))
@@ -32,8 +34,7 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
         .route("/metrics", get(metrics_text::<S>))
         .route("/openapi.json", get(description))
         .merge(actions::routes())
-        .merge(catalog_routes::routes())
-        .merge(history_routes::routes())
+        .merge(edits.route_layer(middleware::from_fn_with_state(&FREE_BYTES, admit)))
         .route_layer(middleware::from_fn_with_state(Authenticator::new(access), authenticate))
         .merge(public)
         .fallback(no_route)

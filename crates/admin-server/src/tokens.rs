@@ -41,6 +41,12 @@ pub struct TokenError {
 impl Tokens {
     /// Parses a token file. Each line is `NAME read-only|read-write SECRET`, and `#` starts a comment.
     pub fn parse(text: &str) -> Result<Self, Vec<TokenError>> {
+        if text.contains('\0') {
+            let message = "the file has NUL bytes, as UTF-16 does: save it as UTF-8".to_owned();
+            return Err(vec![TokenError { line: 1, message }]);
+        }
+        // A CR alone also ends a line. Otherwise a comment would hide the tokens after it.
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let (mut tokens, mut errors) = (Vec::new(), Vec::new());
         for (line, text) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
             let words: Vec<&str> =
@@ -134,6 +140,16 @@ mod tests {
             assert_eq!(rights(wrong), None, "{wrong}");
         }
         assert!(!format!("{tokens:?}").contains(SECRET));
+    }
+
+    #[test]
+    fn every_line_ending_is_read_and_utf16_is_named() {
+        for end in ["\n", "\r\n", "\r"] {
+            let text = format!("\u{feff}# tokens{end}a read-only {SECRET}{end}b read-write {SECRET}2{end}");
+            assert_eq!(Tokens::parse(&text).unwrap().current().len(), 2, "{end:?}");
+            assert_eq!(Tokens::parse(&(text + "wrong")).unwrap_err()[0].line, 4, "{end:?}");
+        }
+        assert!(Tokens::parse("#\0 \0a\0").unwrap_err()[0].message.contains("UTF-16"));
     }
 
     #[test]

@@ -129,6 +129,8 @@ metrics! {
     RELOADS = Counter "phalanx_reloads" ["result"] "Reloads of the configuration, by result (done, refused)";
     /// The queue holds 128,000 lines.
     LOG_LINES_DROPPED = Counter "phalanx_log_lines_dropped" [] "Log lines dropped because stderr was not read fast enough";
+    /// Only members with `admin.tls_cert` have it. It is that of the file's first certificate, as of the last reload.
+    ADMIN_CERTIFICATE_EXPIRY = Gauge "phalanx_admin_certificate_expiry_timestamp_seconds" [] "Time at which the admin API's certificate expires, in seconds since the Unix epoch";
     BUILD_INFO = Gauge "phalanx_build_info" ["version", "forwarder"] "Always 1, labelled with the version and forwarder";
     START_TIME = Gauge "phalanx_start_time_seconds" [] "Start time of the daemon, in seconds since the Unix epoch";
 }

@@ -1,4 +1,7 @@
-//! Writes to stdout and stderr without panicking on a broken pipe.
+//! Writes to stdout and stderr, without control characters and without panicking on a broken pipe.
+//!
+//! All output of the commands passes through here, so no text from a file, a peer or a backend can drive the terminal or
+//! reorder a line. JSON and TOML must be escaped in their own way first, or their values could change.
 //!
 //! `println!` panics if the reader has exited, as in `phalanx check FILE | head -1`. Here a closed pipe counts as
 //! success, while other errors, such as a full disk, are failures.
@@ -7,7 +10,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use phalanx_config::{ConfigError, ConfigErrorKind, counted, printable};
+use phalanx_config::{ConfigError, ConfigErrorKind, counted, printable, printable_json, printable_lines};
 
 /// The exit status when the configuration or the host must be fixed first.
 pub const EXIT_USAGE: u8 = 2;
@@ -39,11 +42,12 @@ pub fn fail(message: &str) -> ExitCode {
 
 /// Writes a value to stdout as indented JSON.
 pub(crate) fn print_json(value: &impl serde::Serialize) -> anyhow::Result<ExitCode> {
-    Ok(print(&format!("{}\n", serde_json::to_string_pretty(value)?)))
+    Ok(print(&format!("{}\n", printable_json(&serde_json::to_string_pretty(value)?))))
 }
 
 /// Writes to stdout. A broken pipe counts as success.
 pub fn print(text: &str) -> ExitCode {
+    let text = printable_lines(text);
     match ignore_broken_pipe(io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -55,7 +59,7 @@ pub fn print(text: &str) -> ExitCode {
 
 /// Writes a line to stderr in one piece. Errors are ignored, because there is nowhere left to report them.
 pub fn print_error(line: &str) {
-    let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
+    let _ = io::stderr().write_all((printable_lines(line) + "\n").as_bytes());
 }
 
 fn ignore_broken_pipe(written: io::Result<()>) -> io::Result<()> {

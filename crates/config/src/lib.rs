@@ -14,9 +14,10 @@ use phalanx_flow::MemberId;
 use crate::model::settings_digest;
 use crate::read::from_toml;
 use crate::read::purpose::Purpose;
-use crate::syntax::file;
+use crate::syntax::{file, toml_reader};
 
 mod error;
+mod escaping;
 mod host;
 mod model;
 mod read;
@@ -37,6 +38,7 @@ mod lookalike_characters;
 mod tests;
 
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
+pub use escaping::{printable_json, printable_lines, printable_toml};
 pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
@@ -64,7 +66,7 @@ pub use model::settings::{
 };
 pub use model::settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 pub use phalanx_forwarder::ForwarderKind;
-pub use read::from_toml::field_names;
+pub use read::from_toml::{field_names, has_only_services};
 pub use read::validator::{Validated, Validator};
 pub use syntax::file::{read as read_text, read_from as read_text_from};
 pub use syntax::format::DocumentFormat;
@@ -91,6 +93,9 @@ pub const MAX_WEIGHT: u32 = 65_535;
 
 /// Maximum number of seeds. A few are enough to join a cluster.
 pub const MAX_SEEDS: usize = 256;
+
+/// Maximum number of services in a document: sixteen times XDP's limit. Their slot tables alone would take gigabytes.
+pub const MAX_SERVICES: usize = 32_768;
 
 /// A complete, validated configuration.
 #[derive(Clone, Debug, PartialEq)]
@@ -195,9 +200,9 @@ const MAX_WARNINGS: usize = 20;
 pub fn first<T: From<String>>(lines: impl Iterator<Item = T>) -> Vec<T> {
     let mut lines: Vec<T> = lines.collect();
     if lines.len() > MAX_WARNINGS {
-        let more = lines.len() - MAX_WARNINGS;
+        let (at_least, more) = (toml_reader::at_least(lines.len()), lines.len() - MAX_WARNINGS);
         lines.truncate(MAX_WARNINGS);
-        lines.push(format!("{more} more warnings not shown").into());
+        lines.push(format!("{at_least}{more} more warnings not shown").into());
     }
     lines
 }

@@ -100,6 +100,7 @@ const MODULES: &[&str] = &[
     "limits",
     "log_levels",
     "logging",
+    "malloc_arenas",
     "messages",
     "output",
     "path_mtu",

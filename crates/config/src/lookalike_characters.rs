@@ -32,6 +32,9 @@ fn code(character: char) -> String {
 }
 
 fn describe_character(character: char) -> Option<String> {
+    if character.is_ascii() && character != '`' {
+        return None;
+    }
     let code = code(character);
     Some(match character {
         '“' | '”' | '„' | '‟' | '″' | '‶' | '«' | '»' | '＂' => {
@@ -65,6 +68,11 @@ fn describe_character(character: char) -> Option<String> {
     })
 }
 
+/// Returns true for a control, direction or invisible character.
+pub(super) const fn is_unprintable(character: char) -> bool {
+    matches!(character, '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}') || is_invisible(character)
+}
+
 /// Returns true if a terminal shows nothing for the character, or lets it change the adjacent text.
 const fn is_invisible(character: char) -> bool {
     matches!(
@@ -90,7 +98,7 @@ const fn is_invisible(character: char) -> bool {
 pub fn printable(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_control() || is_invisible(character) {
+        if is_unprintable(character) {
             out.extend(character.escape_default());
         } else {
             out.push(character);
@@ -101,12 +109,16 @@ pub fn printable(text: &str) -> String {
 
 /// Escapes and truncates a value for use in a message.
 pub fn shown(text: &str) -> String {
-    truncate(&printable(text), MAX_VALUE_CHARS)
+    excerpt(text, MAX_VALUE_CHARS)
 }
 
 /// Escapes and truncates a whole message.
 pub(super) fn message(text: &str) -> String {
-    truncate(&printable(text), MAX_MESSAGE_CHARS)
+    excerpt(text, MAX_MESSAGE_CHARS)
+}
+
+fn excerpt(text: &str, most: usize) -> String {
+    truncate(&printable(&truncate(text, most)), most)
 }
 
 fn truncate(text: &str, most: usize) -> String {

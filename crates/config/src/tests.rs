@@ -9,9 +9,11 @@ use phalanx_membership::{Digest, SharedSettings};
 use crate::fixtures::{FakeHost, SMALL, good, parse};
 use crate::*;
 
+mod counting_allocator;
 mod definitions;
 mod health_checks;
 mod kubernetes;
+mod large_input;
 mod mistakes;
 mod service_options;
 mod shared_file;

@@ -6,29 +6,27 @@ use std::net::IpAddr;
 use phalanx_config::{MAX_WEIGHT, Protocol, shown};
 
 use crate::ipvs::{Check, Director, Frontend, Method, Ports, Probe, RealServer, VirtualServer};
+use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_SERVICES};
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::service::{Backend, Service};
 use crate::{Options, gateway};
-
-/// The most services and backends together. More would not fit in a configuration file.
-const MAX_ENTRIES: usize = 200_000;
 
 pub(crate) fn services(
     director: &Director,
     options: &Options,
     notes: &mut Notes,
 ) -> Result<Vec<Service>, Refusal> {
-    let (mut services, mut entries) = (Vec::new(), 0);
+    let (mut services, mut entries, mut check_bytes) = (Vec::new(), 0, 0);
     let mut sockets = HashMap::new();
     let mut nat_backends = HashMap::new();
     for server in &director.virtual_servers {
         for At { value: (address, ports), location } in frontends(server, options, notes) {
             entries += 1 + server.real_servers.len();
-            if entries > MAX_ENTRIES {
-                return Err(
-                    location.refuse(format!("there are more than {MAX_ENTRIES} services and backends"))
-                );
-            }
+            let checks = server.real_servers.iter().filter_map(|real| real.check.as_ref());
+            check_bytes += checks.map(|check| check.value.probe.size()).sum::<usize>();
+            limits::check(services.len() + 1, MAX_SERVICES, "services", &location)?;
+            limits::check(entries, MAX_ENTRIES, "services and backends", &location)?;
+            limits::check(check_bytes, MAX_CHECK_BYTES, "bytes of health checks", &location)?;
             let mut service = service(server, location, address, ports, notes);
             let (name, key) = (service.name(), (address, ports, server.protocol));
             if let Some(first) = sockets.get(&key) {

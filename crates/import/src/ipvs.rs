@@ -129,6 +129,21 @@ pub(crate) enum Probe {
     Script(Vec<String>),
 }
 
+impl Probe {
+    /// Returns the approximate bytes that a copy allocates.
+    pub(crate) fn size(&self) -> usize {
+        let optional = |text: &Option<String>| text.as_ref().map_or(0, String::len);
+        match self {
+            Self::Tcp => 0,
+            Self::Http(HttpProbe { path, host, statuses, body, .. }) => {
+                path.len() + optional(host) + size_of_val(&statuses[..]) + optional(body)
+            }
+            Self::Dns { name, record_type } => optional(name) + optional(record_type),
+            Self::Script(command) => command.iter().map(|word| 2 * size_of::<String>() + word.len()).sum(),
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct HttpProbe {
     pub(crate) tls: bool,

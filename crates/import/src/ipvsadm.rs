@@ -8,6 +8,7 @@ use phalanx_config::{Protocol, shown};
 
 use crate::files::Files;
 use crate::ipvs::{self, Director, Frontend, Method, RealServer, VirtualServer};
+use crate::limits::{self, MAX_ENTRIES, MAX_LINE_BYTES, MAX_LINES, MAX_WORDS};
 use crate::notes::{Location, Notes, Refusal};
 
 /// The long name of each option that has a short one.
@@ -53,12 +54,18 @@ pub(crate) fn read(
     let services = format!("{COMMON_PORTS}\n{}", String::from_utf8_lossy(&services));
     let mut reader =
         Reader { port_names: port_names(&services), servers: Vec::new(), indexes: HashMap::new() };
-    let mut unusable = 0;
+    let (mut unusable, mut word_count) = (0, 0);
     for (index, line) in text.lines().enumerate() {
-        let (location, mut rule) = (file.at_line(index + 1), Rule::parse(line));
         if words(line).next().is_none() {
             continue;
         }
+        let location = file.at_line(index + 1);
+        word_count += words(line).count();
+        limits::check(line.len(), MAX_LINE_BYTES, "bytes in a line", &location)?;
+        limits::check(location.line, MAX_LINES, "lines", &location)?;
+        limits::check(word_count, MAX_WORDS, "words", &location)?;
+        limits::check(reader.servers.len(), MAX_ENTRIES, "services and backends", &location)?;
+        let mut rule = Rule::parse(line);
         let is_service = rule.flag("--add-service");
         if !is_service && !rule.flag("--add-server") {
             notes.left_out(&location, "this line", "it adds neither a service (-A) nor a real server (-a)");

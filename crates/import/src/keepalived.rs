@@ -33,7 +33,7 @@ mod virtual_server;
 mod vrrp;
 
 use passwords::Passwords;
-use statement::{Scope, Statement};
+use statement::{Scope, Statement, Usage};
 
 pub(crate) fn read(
     text: &str,
@@ -97,7 +97,9 @@ impl Reader<'_> {
         parse: impl Fn(&Statement) -> Option<T>,
     ) -> Option<At<T>> {
         scope.0.iter().find_map(|block| {
-            let mut statements: Vec<&Statement> = block.all(keywords).collect();
+            // An invalid setting is noted once, and not for each real server that would inherit it.
+            let is_kept = |statement: &&Statement| !matches!(statement.usage(), Usage::Dismissed);
+            let mut statements: Vec<&Statement> = block.all(keywords).filter(is_kept).collect();
             while let Some(statement) = statements.pop() {
                 if let Some(value) = parse(statement) {
                     statements.into_iter().for_each(Statement::set_overridden);
@@ -111,7 +113,10 @@ impl Reader<'_> {
 
     /// Returns a statement's first argument, which is a name.
     fn name(&mut self, statement: Option<&Statement>) -> Option<At<String>> {
-        self.value(statement, "a name", |word| (!ipvs::has_variable(word)).then(|| word.to_owned()))
+        /// The longest domain name (RFC 1035 §2.3.4) with a port. Each real server has a copy of an inherited name.
+        const MAX_NAME: usize = 261;
+        let is_name = |word: &str| word.len() <= MAX_NAME && !ipvs::has_variable(word);
+        self.value(statement, "a name", |word| is_name(word).then(|| word.to_owned()))
     }
 
     /// Leaves out a statement with its block, because it cannot be used.

@@ -24,6 +24,7 @@ mod gateway;
 mod ipvs;
 mod ipvsadm;
 mod keepalived;
+mod limits;
 mod member;
 mod notes;
 mod render;
@@ -108,7 +109,10 @@ pub struct Imported {
 pub fn import(input: Input<'_>, options: &Options, files: &dyn Files, host: &dyn Environment) -> Outcome {
     let mut notes = Notes::default();
     let result = run(input, options, files, host, &mut notes);
-    Outcome { notes: notes.into_sorted(), result }
+    match limits::check(notes.count(), limits::MAX_NOTES, "notes", &Location::file(input.path)) {
+        Ok(()) => Outcome { notes: notes.into_sorted(), result },
+        Err(refusal) => Outcome { notes: Vec::new(), result: Err(refusal) },
+    }
 }
 
 fn run(

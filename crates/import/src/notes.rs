@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use phalanx_config::printable;
 
+use crate::limits::MAX_NOTES;
+
 /// A place in the input.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
@@ -135,6 +137,8 @@ pub(crate) struct Notes {
     changes: BTreeMap<(Arc<str>, Message), BTreeSet<Location>>,
     /// The subjects and places of each reason.
     harmless: BTreeMap<&'static str, (BTreeSet<String>, BTreeSet<Location>)>,
+    /// The number of subjects in `harmless`.
+    subjects: usize,
 }
 
 impl Notes {
@@ -175,12 +179,23 @@ impl Notes {
 
     /// Notes a difference that does not affect the clients.
     pub(crate) fn harmless(&mut self, location: &Location, what: impl fmt::Display, why: &'static str) {
+        if self.count() > MAX_NOTES {
+            return;
+        }
         let (subjects, locations) = self.harmless.entry(why).or_default();
-        subjects.insert(what.to_string());
+        self.subjects += usize::from(subjects.insert(what.to_string()));
         locations.insert(location.clone());
     }
 
+    /// Returns the number of distinct notes. Above [`MAX_NOTES`] no more are kept, so the import must be refused.
+    pub(crate) fn count(&self) -> usize {
+        self.changes.len() + self.subjects
+    }
+
     fn add(&mut self, location: &Location, message: Message) {
+        if self.count() > MAX_NOTES {
+            return;
+        }
         self.changes.entry((Arc::clone(&location.file), message)).or_default().insert(location.clone());
     }
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use phalanx_config::{GUE_PORT, Protocol, printable};
+use phalanx_config::{GUE_PORT, Protocol, printable, printable_toml};
 use toml::Value;
 
 use crate::Options;
@@ -130,7 +130,7 @@ impl Toml {
     }
 
     fn field(&mut self, key: &str, value: impl Into<Value>) {
-        self.line(&format!("{key} = {}", value.into()));
+        self.line(&printable_toml(&format!("{key} = {}", value.into())));
     }
 
     fn optional(&mut self, key: &str, value: Option<impl Into<Value>>) {

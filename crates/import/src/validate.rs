@@ -1,11 +1,13 @@
 //! Has the configuration reader judge the output, and removes the parts that it rejects.
 
+use std::cell::Cell;
 use std::path::Path;
 
 use phalanx_config::init::check_draft;
 use phalanx_config::{ConfigError, Environment};
 
 use crate::files::MAX_BYTES;
+use crate::limits::MAX_VALIDATED_BYTES;
 use crate::notes::{Location, Notes, Refusal};
 use crate::render;
 use crate::service::{Backend, Service};
@@ -14,20 +16,24 @@ pub(crate) struct Validator<'a> {
     /// The sections in front of the services.
     header: String,
     host: &'a dyn Environment,
+    /// The bytes of configuration that have been validated.
+    spent: Cell<usize>,
 }
 
 impl<'a> Validator<'a> {
     pub(crate) const fn new(header: String, host: &'a dyn Environment) -> Self {
-        Self { header, host }
+        Self { header, host, spent: Cell::new(0) }
     }
 
     /// Returns the whole configuration with these services, or its first error.
     pub(crate) fn document(&self, services: &str) -> Result<String, String> {
         let text = format!("{}{services}", self.header);
+        self.spent.set(self.spent.get() + text.len());
         if text.len() > MAX_BYTES {
             return Err(format!("the configuration would be larger than {} MB", MAX_BYTES / 1_000_000));
         }
         match self.errors(&text).first() {
+            Some(error) if error.field.is_empty() => Err(error.message.clone()),
             Some(error) => Err(format!("{}: {}", error.field, error.message)),
             None => Ok(text),
         }
@@ -47,13 +53,16 @@ impl<'a> Validator<'a> {
     ) -> Result<Vec<Service>, Refusal> {
         let mut accepted = Vec::new();
         for mut service in services {
+            self.check_budget(&service.location)?;
             if self.check(&service).is_ok() {
                 accepted.push(service);
                 continue;
             }
             let (location, what) = (service.location.clone(), format!("service {}", service.name()));
             let previous = service.previous.take();
-            match self.repair(service, notes) {
+            let repaired = self.repair(service, notes);
+            self.check_budget(&location)?;
+            match repaired {
                 Ok(repaired) => {
                     // Without its takeover, a service would break connections that the operator expects to survive.
                     let repaired = Service { previous, ..repaired };
@@ -85,25 +94,49 @@ impl<'a> Validator<'a> {
         service.gateway = service.gateway.filter(|at| {
             fits(Service { gateway: Some(at.clone()), ..bare.clone() }, &at.location, "the gateway")
         });
-        let with = |backend: Backend| Service { backends: vec![backend], ..bare.clone() };
-        let mut fits = |trial: Service, location: &Location, what: &str| {
-            self.check(&trial).inspect_err(|why| notes.lost(location, what, why)).is_ok()
-        };
-        for mut backend in backends {
-            let (check, what) = (backend.check.take(), format!("backend {}", backend.address));
-            if fits(with(backend.clone()), &backend.location, &what) {
-                let check = check.filter(|at| {
-                    let trial = with(Backend { check: Some(at.clone()), ..backend.clone() });
-                    fits(trial, &at.location, "the health check")
-                });
-                service.backends.push(Backend { check, ..backend });
-            }
-        }
+        service.backends = self.valid_backends(&bare, backends, notes);
         if service.backends.is_empty() {
             return Err("none of its backends is left".to_owned());
         }
         self.check(&service)?;
         Ok(service)
+    }
+
+    /// Returns the backends and their checks that are valid in `bare`. It finds the others by bisection.
+    fn valid_backends(&self, bare: &Service, backends: Vec<Backend>, notes: &mut Notes) -> Vec<Backend> {
+        let mut trial = Service { backends, ..bare.clone() };
+        if self.is_exhausted() {
+            return Vec::new();
+        }
+        let Err(why) = self.check(&trial) else { return trial.backends };
+        if trial.backends.len() > 1 {
+            let second = trial.backends.split_off(trial.backends.len() / 2);
+            let halves = [trial.backends, second];
+            return halves.into_iter().flat_map(|half| self.valid_backends(bare, half, notes)).collect();
+        }
+        let check = trial.backends.first_mut().and_then(|backend| backend.check.take());
+        let without_check = if check.is_some() { self.check(&trial) } else { Err(why.clone()) };
+        if let Err(why) = without_check {
+            for backend in trial.backends.drain(..) {
+                notes.lost(&backend.location, format!("backend {}", backend.address), &why);
+            }
+        } else if let Some(check) = check {
+            notes.lost(&check.location, "the health check", why);
+        }
+        trial.backends
+    }
+
+    fn is_exhausted(&self) -> bool {
+        self.spent.get() > MAX_VALIDATED_BYTES
+    }
+
+    fn check_budget(&self, location: &Location) -> Result<(), Refusal> {
+        if self.is_exhausted() {
+            let message =
+                "too many services or backends are invalid: correct those in the notes, or import in parts";
+            return Err(location.refuse(message));
+        }
+        Ok(())
     }
 
     fn check(&self, service: &Service) -> Result<(), String> {

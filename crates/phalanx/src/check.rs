@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use phalanx_admin_server::Credentials;
 use phalanx_config::{
     AllDown, BackendSpec, Config, ConfigError, ForwarderKind, OwnerSite, ScoringKind, check_limits, first,
-    printable,
+    printable, printable_json, printable_toml,
 };
 use phalanx_host::path_mtu;
 use phalanx_netlink::Netlink;
@@ -73,9 +73,9 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
             print_error(line);
         }
         let text = if show == Show::Toml {
-            config.to_toml().map_err(|error| error.to_string())
+            config.to_toml().map(|text| printable_toml(&text)).map_err(|error| error.to_string())
         } else {
-            config.to_json().map(|text| text + "\n").map_err(|error| error.to_string())
+            config.to_json().map(|text| printable_json(&text) + "\n").map_err(|error| error.to_string())
         };
         return match text {
             Ok(text) => print(&text),
@@ -374,7 +374,8 @@ mod tests {
         let lines = |count: usize| first((0..count).map(|line| line.to_string()));
         assert_eq!(lines(20).len(), 20);
         assert_eq!(lines(10_000).len(), 21);
-        assert_eq!(lines(10_000)[20], "9980 more warnings not shown");
+        assert_eq!(lines(100)[20], "80 more warnings not shown");
+        assert_eq!(lines(1000)[20], "at least 980 more warnings not shown");
     }
 
     #[test]

@@ -107,7 +107,15 @@ pub enum Command {
 
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        // clap quotes a wrong argument as it is.
+        Err(error) if error.use_stderr() && has_unprintable_argument() => {
+            print_error(error.to_string().trim_end());
+            return ExitCode::from(EXIT_USAGE);
+        }
+        Err(error) => error.exit(),
+    };
     match cli.command {
         Command::Run { config, bpf_object } => run(&config, bpf_object),
         Command::Detach { config, pin_dir } => detach::command(&config, pin_dir),
@@ -135,6 +143,13 @@ pub fn main() -> ExitCode {
     }
 }
 
+fn has_unprintable_argument() -> bool {
+    std::env::args_os().any(|argument| {
+        let argument = argument.to_string_lossy();
+        printable(&argument) != argument
+    })
+}
+
 /// Returns the completion script for `shell`. The packages install the same scripts.
 pub fn completions(shell: Shell) -> String {
     let mut script = Vec::new();
@@ -145,6 +160,7 @@ pub fn completions(shell: Shell) -> String {
 /// Runs the daemon. Exits at once with status 2 if the configuration is invalid or the forwarder lacks its privileges.
 fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
     daemon::hold_reloads();
+    crate::malloc_arenas::share_if_limited();
     let mut config = match Config::load(file).and_then(check::credentials) {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),

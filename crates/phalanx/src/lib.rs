@@ -10,6 +10,7 @@ mod import;
 mod init;
 mod limits;
 pub mod logging;
+mod malloc_arenas;
 
 use phalanx_commands::{messages, output};
 #[cfg(feature = "lab")]

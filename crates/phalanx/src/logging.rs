@@ -4,7 +4,7 @@
 //! Callers therefore only queue their lines for that thread. When the queue is full (128,000 lines), new lines are
 //! dropped and counted.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write};
 use std::sync::OnceLock;
 
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
@@ -15,6 +15,7 @@ use phalanx_config::{LogConfig, LogFormat, method_name, shown};
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::BackendKey;
 
+mod escaping;
 mod journal;
 
 /// The guard that [`start`] returns. Logging continues while it lives, and dropping it flushes queued lines for up to a
@@ -34,7 +35,11 @@ static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 pub fn start(config: &LogConfig) -> Logging {
     let wanted = std::env::var_os("PHALANX_LOG").map(|text| text.to_string_lossy().into_owned());
     let (filter, env_warnings) = choose(wanted.as_deref(), &config.level);
-    let (writer, guard) = NonBlockingBuilder::default().thread_name("log").finish(std::io::stderr());
+    let stderr: Box<dyn Write + Send> = match config.format {
+        LogFormat::Text => Box::new(std::io::stderr()),
+        LogFormat::Json => Box::new(escaping::JsonLines(std::io::stderr())),
+    };
+    let (writer, guard) = NonBlockingBuilder::default().thread_name("log").finish(stderr);
     let dropped = writer.error_counter();
     FORMAT.get_or_init(|| config.format);
     let builder = tracing_subscriber::fmt()
@@ -46,10 +51,11 @@ pub fn start(config: &LogConfig) -> Logging {
         .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal());
     let started = match config.format {
-        LogFormat::Text if journal::is_journal(std::io::stderr()) => {
-            builder.event_format(journal::JournalFormat::default()).try_init()
-        }
-        LogFormat::Text => builder.try_init(),
+        LogFormat::Text if journal::is_journal(std::io::stderr()) => builder
+            .fmt_fields(escaping::TextFields)
+            .event_format(journal::JournalFormat::default())
+            .try_init(),
+        LogFormat::Text => builder.fmt_fields(escaping::TextFields).try_init(),
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
     };
     match started {

@@ -1,4 +1,4 @@
-//! Determines which health checks services can share, and warns if the distinct ones need too much CPU time.
+//! Determines which health checks services can share, and warns if the distinct ones need too much CPU time or memory.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -11,6 +11,10 @@ use crate::{BackendSpec, CheckTarget, HealthKind, ServiceSpec};
 /// The share of a CPU core above which checks get a warning. They run on one thread, which needs headroom for slower
 /// CPUs and for the first checks after a reload.
 const MAX_CORE_SHARE: f64 = 0.25;
+
+/// The most bytes in the requests and expected responses of all checks. Each backend has a copy of its check, so a short
+/// document could otherwise fill the memory. This is 1.5 kB for each of XDP's 32,767 backends.
+const MAX_CHECK_BYTES: usize = 50_000_000;
 
 /// Everything that determines a check's packets, timing and result. Services whose checks have equal keys share one.
 ///
@@ -62,6 +66,38 @@ impl ServiceSpec {
             retry_interval: health.retry_interval,
             timeout: health.timeout,
         })
+    }
+}
+
+/// If the checks of `services` need too much memory, returns the index of the service that needs the most, and an error.
+pub(crate) fn excess_size(services: &[ServiceSpec]) -> Option<(usize, String)> {
+    let size_of_service = |service: &ServiceSpec| -> usize {
+        let shared = service.health.as_ref().map_or(0, |health| size(&health.kind));
+        let own = |backend: &BackendSpec| backend.health.as_ref().map_or(shared, |health| size(&health.kind));
+        service.backends.iter().map(own).sum()
+    };
+    let total: usize = services.iter().map(size_of_service).sum();
+    if total <= MAX_CHECK_BYTES {
+        return None;
+    }
+    let (index, largest) = services.iter().enumerate().max_by_key(|(_, service)| size_of_service(service))?;
+    let message = format!(
+        "the health checks of all backends together have more than {} MB of text: shorten those of service {}",
+        MAX_CHECK_BYTES / 1_000_000,
+        largest.name
+    );
+    Some((index, message))
+}
+
+/// Returns the bytes in the parts of a check whose length is not limited to a few hundred.
+fn size(kind: &HealthKind) -> usize {
+    match kind {
+        HealthKind::Tcp | HealthKind::Dns(_) => 0,
+        HealthKind::Http { path, host, expect, .. } => {
+            let texts = [Some(path), host.as_ref(), expect.text.as_ref()].into_iter().flatten();
+            texts.map(String::len).sum::<usize>() + size_of_val(expect.statuses.ranges())
+        }
+        HealthKind::Script { command } => command.iter().map(|word| size_of::<String>() + word.len()).sum(),
     }
 }
 

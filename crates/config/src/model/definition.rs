@@ -9,7 +9,7 @@ use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{AllDown, CheckTarget, OnFailure, OnRecovery, Protocol, RecordType};
+use crate::{AllDown, CheckTarget, OnFailure, OnRecovery, Protocol, RecordType, printable_toml};
 
 /// A document with service definitions, as `phalanx apply` accepts it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -371,8 +371,8 @@ pub enum CheckProtocol {
 }
 
 impl ServiceDefinitions {
-    /// Returns the document as TOML.
+    /// Returns the document as TOML, with unprintable characters escaped.
     pub fn to_toml(&self) -> String {
-        toml::to_string(self).expect("TOML can represent every field of a definition")
+        printable_toml(&toml::to_string(self).expect("TOML can represent every field of a definition"))
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn admin(section: &mut Section<'_, '_>, file: &Path) -> AdminConfig {
     if let Some(At { value: Some(path), line }) = &socket {
         section.warn_of_spaces(*line, "socket", path);
     }
-    let allowed_hosts = section.list("allowed_hosts", host_name).unwrap_or_default();
+    let allowed_hosts = section.short_list("allowed_hosts", host_name).unwrap_or_default();
     let allowed_hosts = allowed_hosts.into_iter().map(|at| at.value).collect();
     let socket = socket.map_or_else(|| Some(ADMIN_SOCKET.into()), |at| at.value);
     AdminConfig { listen: listen.value, allow_remote, allowed_hosts, socket, tls }

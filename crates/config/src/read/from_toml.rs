@@ -39,6 +39,14 @@ pub fn field_names() -> impl Iterator<Item = &'static str> {
     SCHEMA.iter().map(String::as_str)
 }
 
+/// Returns true for TOML that is not empty and has none of a member's own sections. A syntax error or a misspelled header
+/// makes no difference, so that it does not turn into errors about the missing `[member]`.
+pub fn has_only_services(text: &str) -> bool {
+    let sections: Vec<&str> =
+        field_names().filter(|name| !name.contains('.') && *name != "service").collect();
+    document::has_only(text, |key| !sections.contains(&key))
+}
+
 pub(crate) fn build(
     file: &Path,
     text: &str,
@@ -232,7 +240,7 @@ const MAX_SITES: usize = 15;
 fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec<String>) {
     let owner_site = section.choice("owner_site", &[("any", OwnerSite::Any), ("entry", OwnerSite::Entry)]);
     let mut names: Vec<String> = Vec::new();
-    let listed = section.list("sites", |name| {
+    let listed = section.short_list("sites", |name| {
         let wrong = || format!("expected names of {}, not \"{}\"", values::NAME, shown(name));
         if values::is_name(name) { Ok(name.to_owned()) } else { Err(wrong()) }
     });
@@ -282,7 +290,7 @@ fn forwarder(
         )),
     });
     let mut interfaces: Vec<String> = Vec::new();
-    match section.list("interfaces", |text| Ok(text.to_owned())) {
+    match section.short_list("interfaces", |text| Ok(text.to_owned())) {
         None if section.skip("interfaces").is_some() => {}
         None => interfaces = default_interfaces(section, host, purpose),
         Some(list) if list.is_empty() => section.fail(

@@ -10,7 +10,7 @@ use toml::de::DeValue;
 use crate::Environment;
 use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
-use crate::syntax::toml_reader::{At, Section};
+use crate::syntax::toml_reader::{At, MAX_SHORT_LIST, Section};
 use crate::syntax::values::{self, Read};
 use crate::{AddressPool, AddressRange, KubernetesConfig};
 
@@ -102,6 +102,13 @@ fn pools(kubernetes: &mut Section<'_, '_>) -> Vec<AddressPool> {
             _ => Ok(()),
         });
         let ranges = section.list("addresses", range).unwrap_or_default();
+        if earlier.len() + ranges.len() > MAX_SHORT_LIST {
+            let message = format!(
+                "all pools together may have at most {MAX_SHORT_LIST} entries: use prefixes or ranges"
+            );
+            section.fail(section.line(), "addresses", Kind::Range, message);
+            return pools;
+        }
         for at in &ranges {
             if let Some(other) = earlier.iter().find(|other| overlap(other.value, at.value)) {
                 let message = format!(

@@ -39,7 +39,7 @@ pub(crate) fn member<'a>(
         "cache",
         &[("learned", CacheMode::Learned), ("off", CacheMode::Off), ("all", CacheMode::All)],
     );
-    let seeds = section.list("seeds", |text| seed(text, gossip_port)).unwrap_or_else(|| {
+    let seeds = section.short_list("seeds", |text| seed(text, gossip_port)).unwrap_or_else(|| {
         let seed = |address: &IpAddr| Seed { id: None, address: SocketAddr::new(*address, gossip_port) };
         defaults
             .iter()
@@ -117,7 +117,7 @@ pub(crate) fn member<'a>(
             section.fail(address.line, "address", Kind::Conflict, message);
         }
     }
-    let others = seeds.iter().map(|seed| seed.value.address.ip()).collect();
+    let others = seeds.iter().take(MAX_SEEDS).map(|seed| seed.value.address.ip()).collect();
     let host = HostChecks::new(section, address.as_ref(), origin, others, environment);
     for At { value: seed, line } in &seeds {
         host.warn_if_reserved(section, "seeds", seed.address.ip(), *line);

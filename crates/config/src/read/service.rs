@@ -18,12 +18,21 @@ use crate::host::checks::HostChecks;
 use crate::read::service_fields::{DSR_METHODS, INVALID_PORTS, Parent};
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
-use crate::{AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, MAX_WEIGHT, Protocol, ServiceSpec, method_name};
+use crate::{
+    AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, MAX_SERVICES, MAX_WEIGHT, Protocol, ServiceSpec,
+    method_name,
+};
 
 /// Reads the `[[service]]` sections of a document, and checks them against each other.
 pub(crate) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
     let (mut identities, mut lines, mut out) = (Identities::default(), Lines::default(), Vec::new());
     for mut section in root.sections("service") {
+        if out.len() == MAX_SERVICES {
+            let message =
+                format!("there are more than {MAX_SERVICES} services, which no member can hold: remove some");
+            root.fail(section.line(), "service", Kind::Range, message);
+            break;
+        }
         let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
         let service = service(&mut section, name, host, &mut lines);
         identities.insert(&section, &service, section.line());
@@ -171,8 +180,8 @@ fn backends(
     lines: &mut Lines,
 ) -> Vec<BackendSpec> {
     let name = service.name;
-    let sections = section.sections("backend");
-    if sections.is_empty() {
+    let mut sections = section.sections("backend").peekable();
+    if sections.peek().is_none() {
         let message = format!("service {name} has no backends, so its packets are dropped: add one");
         section.warn(section.line(), "backend", message);
     }

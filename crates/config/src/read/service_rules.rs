@@ -141,7 +141,9 @@ pub(crate) fn check_across(
             root.warn(*line, "service.backend.spare", message);
         }
     }
-    if let Some((service, message)) = check_load::excess(services) {
+    if let Some((service, message)) = check_load::excess_size(services) {
+        root.fail(lines.services[service], "service.health", Kind::Range, message);
+    } else if let Some((service, message)) = check_load::excess(services) {
         root.warn(lines.services[service], "service.health.interval", message);
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::error::{ConfigError, ConfigErrorKind, ConfigWarning};
 use crate::syntax::suggestions::head;
 use crate::syntax::syntax_errors::{header_name, without_comment};
-use crate::syntax::toml_reader::Source;
+use crate::syntax::toml_reader::{MAX_FINDINGS, Source};
 
 /// Configuration lines that were left behind when their section's header was commented out.
 pub(crate) struct Orphan {
@@ -55,6 +55,9 @@ pub(crate) fn find(source: &Source<'_>) -> Vec<Orphan> {
                 if header_name(code).is_some() { "service" } else { "section" },
             );
             orphans.push(Orphan { line, end: usize::MAX, field, message });
+            if orphans.len() == MAX_FINDINGS {
+                break;
+            }
         }
     }
     orphans

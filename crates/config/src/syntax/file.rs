@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{ConfigError, ConfigErrorKind};
 
-/// The maximum file size. 100,000 services with two backends each need less, so a larger file is probably the wrong
-/// one.
+/// The maximum file size. The largest cluster needs less, so a larger file is probably the wrong one.
 pub(crate) const MAX_BYTES: u64 = 16_000_000;
 
 /// Reads a configuration file as text.

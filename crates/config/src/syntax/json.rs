@@ -11,21 +11,19 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
-use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
 use crate::syntax::format::TopLevel;
-use crate::syntax::toml_reader::Source;
 
-/// Returns the document's top-level table, or reports a syntax error to `source`.
-pub(crate) fn parse<'i>(source: &Source<'_>, text: &'i str, top_level: TopLevel) -> Option<DeTable<'i>> {
+/// Returns the document's top-level table, or the line number and the message of a syntax error.
+pub(crate) fn parse(text: &str, top_level: TopLevel) -> Result<DeTable<'_>, (usize, String)> {
     let offset = Cell::new(0);
     let cursor = Cursor { text, offset: &offset };
     let mut parser = serde_json::Deserializer::from_reader(cursor);
     let parsed = cursor.deserialize(&mut parser).and_then(|value| parser.end().map(|()| value));
-    let (line, message) = match (parsed.map(|value| value.map(Spanned::into_inner)), top_level) {
-        (Ok(Some(DeValue::Table(table))), _) => return Some(table),
+    let error = match (parsed.map(|value| value.map(Spanned::into_inner)), top_level) {
+        (Ok(Some(DeValue::Table(table))), _) => return Ok(table),
         (Ok(Some(array @ DeValue::Array(_))), TopLevel::ArrayOf(key)) => {
-            return Some([(Spanned::new(0..0, key.into()), Spanned::new(0..0, array))].into_iter().collect());
+            return Ok([(Spanned::new(0..0, key.into()), Spanned::new(0..0, array))].into_iter().collect());
         }
         (Ok(_), _) => (1, "expected a JSON object".to_owned()),
         (Err(_), _) if text.trim().is_empty() => {
@@ -33,8 +31,7 @@ pub(crate) fn parse<'i>(source: &Source<'_>, text: &'i str, top_level: TopLevel)
         }
         (Err(error), _) => (error.line().max(1), format!("invalid JSON: {error}")),
     };
-    source.fail(line, "", Kind::Syntax, message);
-    None
+    Err(error)
 }
 
 /// The JSON text, and the number of its bytes that the parser has read.

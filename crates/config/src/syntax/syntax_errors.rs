@@ -34,7 +34,7 @@ pub(crate) fn cause(source: &Source<'_>, line: usize, parser: &str) -> String {
     let code = without_comment(text);
     let diagnosis = if parser.contains("escape") {
         Some("in double quotes, \\ starts an escape sequence: write \\\\, or use single quotes".to_owned())
-    } else if parser.starts_with("duplicate key") {
+    } else if parser.starts_with("duplicate key") && !code.is_empty() {
         Some(duplicate(source, line, code))
     } else if code.trim_start().starts_with("```") {
         Some("this is a Markdown code fence: remove the line".to_owned())

@@ -1,4 +1,4 @@
-//! Reads fields from a TOML document and collects every error with its line number.
+//! Reads fields from a TOML document and collects the errors with their line numbers.
 //!
 //! `serde` stops at the first error, but an operator wants to see all of them. This reader therefore takes each field
 //! by name, and reports the fields that remain as unknown.
@@ -12,13 +12,25 @@ use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
 use crate::error::{ConfigError, ConfigErrorKind, ConfigWarning};
-use crate::lookalike_characters::{lookalike, shown};
+use crate::lookalike_characters::{self, lookalike, shown};
 use crate::syntax::format::DocumentFormat;
 use crate::syntax::suggestions::{self, Schema};
 use crate::syntax::values::{self, Read, wrong};
 
-/// Beyond this many errors, unknown fields get no suggestion. Nobody would read them, and they are slow to compute.
-const MAX_ERRORS_WITH_ADVICE: usize = 1000;
+/// The most errors, and the most warnings, that are kept. The reader stops at this many errors.
+pub(crate) const MAX_FINDINGS: usize = 1000;
+
+/// The most items in a list of a member's settings, such as its interfaces: one for each VLAN. Such items are compared
+/// with each other.
+pub(crate) const MAX_SHORT_LIST: usize = 4096;
+
+/// The longest line, in bytes, that is searched for the cause of a mistake. No person has typed a longer one.
+const MAX_DIAGNOSED_LINE: usize = 10_000;
+
+/// Returns the words to put before a count of findings, of which some may not have been kept.
+pub(crate) const fn at_least(findings: usize) -> &'static str {
+    if findings >= MAX_FINDINGS { "at least " } else { "" }
+}
 
 /// The text of the file, and the errors and warnings found so far.
 pub(crate) struct Source<'a> {
@@ -67,25 +79,40 @@ impl<'a> Source<'a> {
         self.starts.len()
     }
 
-    /// Returns the text of a line without its line ending.
+    /// Returns the text of a line without its line ending, or nothing if it is too long to diagnose.
     pub(crate) fn line_text(&self, line: usize) -> &'a str {
         let start = self.starts.get(line.saturating_sub(1)).copied().unwrap_or(self.text.len());
         let end = self.starts.get(line).copied().unwrap_or(self.text.len());
-        self.text[start..end].trim_end_matches(['\n', '\r'])
+        if end - start > MAX_DIAGNOSED_LINE {
+            ""
+        } else {
+            self.text[start..end].trim_end_matches(['\n', '\r'])
+        }
+    }
+
+    /// Returns true if further errors are not kept, so that reading on is useless.
+    fn is_full(&self) -> bool {
+        self.errors.borrow().len() >= MAX_FINDINGS
     }
 
     pub(crate) fn fail(&self, line: usize, field: &str, kind: ConfigErrorKind, message: impl Into<String>) {
+        if self.is_full() {
+            return;
+        }
         self.errors.borrow_mut().push(ConfigError {
             file: self.file.to_owned(),
             line,
             field: field.to_owned(),
             kind,
-            message: message.into(),
+            message: lookalike_characters::message(&message.into()),
         });
     }
 
     /// Records a warning, which does not reject the file.
     pub(crate) fn warn(&self, line: usize, field: &str, message: impl Into<String>) {
+        if self.warnings.borrow().len() >= MAX_FINDINGS {
+            return;
+        }
         self.warnings.borrow_mut().push(ConfigWarning {
             file: self.file.to_owned(),
             line,
@@ -313,7 +340,7 @@ impl<'a, 'i> Section<'a, 'i> {
             return None;
         };
         let mut out = Vec::new();
-        for item in array.iter() {
+        for item in array.iter().take_while(|_| !self.source.is_full()) {
             let line = self.source.line(item.span().start);
             match item.get_ref().as_str() {
                 Some(text) => match read(text) {
@@ -334,6 +361,22 @@ impl<'a, 'i> Section<'a, 'i> {
             }
         }
         Some(out)
+    }
+
+    /// Like [`Self::list`], for at most [`MAX_SHORT_LIST`] items.
+    pub(crate) fn short_list<T>(
+        &mut self,
+        key: &'static str,
+        read: impl FnMut(&str) -> Result<T, String>,
+    ) -> Option<Vec<At<T>>> {
+        let (value, line) = self.ask(key)?;
+        if let Some(count) = value.as_array().map(|items| items.len()).filter(|count| *count > MAX_SHORT_LIST)
+        {
+            let message = format!("too many items ({count}): list at most {MAX_SHORT_LIST}");
+            self.fail(line, key, ConfigErrorKind::Range, message);
+            return None;
+        }
+        self.list(key, read)
     }
 
     fn child(&self, key: &str, line: usize, table: Option<&'a DeTable<'i>>) -> Self {
@@ -366,27 +409,29 @@ impl<'a, 'i> Section<'a, 'i> {
     }
 
     /// Returns the elements of an array of tables, or none if the key is absent.
-    pub(crate) fn sections(&mut self, key: &'static str) -> Vec<Self> {
+    pub(crate) fn sections(&mut self, key: &'static str) -> impl Iterator<Item = Self> + use<'a, 'i> {
         const LIST: &str = "a list of objects";
-        let Some((value, line)) = self.ask(key) else { return Vec::new() };
-        let head = self.field(key);
-        let Some(array) = value.as_array() else {
-            let message = format!("this section is repeatable and needs double brackets: write [[{head}]]");
-            self.fail_shape(line, key, LIST, message);
-            return Vec::new();
-        };
-        let mut out = Vec::new();
-        for (index, item) in array.iter().enumerate() {
-            let line = self.source.line(item.span().start);
-            match item.get_ref().as_table() {
-                Some(table) => {
-                    let owner = self.owner_of(key, index, table);
-                    out.push(Self { repeats: true, owner, ..self.child(key, line, Some(table)) });
-                }
-                None => self.fail_shape(line, key, LIST, format!("this is a section: write [[{head}]]")),
+        let (source, head) = (self.source, self.field(key));
+        let array = self.ask(key).and_then(|(value, line)| {
+            if !value.is_array() {
+                let message =
+                    format!("this section is repeatable and needs double brackets: write [[{head}]]");
+                self.fail_shape(line, key, LIST, message);
             }
-        }
-        out
+            value.as_array()
+        });
+        // The caller goes on using this section while it reads the elements.
+        let parent = Self { name: self.name.clone(), ..self.child(key, self.line, None) };
+        let items = array.into_iter().flat_map(|array| array.iter()).enumerate();
+        items.take_while(move |_| !source.is_full()).filter_map(move |(index, item)| {
+            let line = source.line(item.span().start);
+            let Some(table) = item.get_ref().as_table() else {
+                parent.fail_shape(line, key, LIST, format!("this is a section: write [[{head}]]"));
+                return None;
+            };
+            let owner = parent.owner_of(key, index, table);
+            Some(Self { repeats: true, owner, ..parent.child(key, line, Some(table)) })
+        })
     }
 
     /// Identifies an element of the array `key` by its name, else by its address, else by its position.
@@ -414,9 +459,10 @@ impl<'a, 'i> Section<'a, 'i> {
             if self.asked.contains(name) {
                 continue;
             }
-            let message = if self.source.errors.borrow().len() > MAX_ERRORS_WITH_ADVICE {
-                "remove it".to_owned()
-            } else if let Some(lookalike) = lookalike(name) {
+            if self.source.is_full() {
+                return;
+            }
+            let message = if let Some(lookalike) = lookalike(name) {
                 format!("it contains {lookalike}")
             } else {
                 suggestions::advice(self.source.schema, &self.name, name, &self.asked)

@@ -168,7 +168,7 @@ fn malformed_json_gives_one_error() {
         ("[null]", "line 1: invalid JSON: a list contains null"),
         ("[{\"port\": 1,\n\"port\": 1}]", "line 2: invalid JSON: an object repeats the field \"port\""),
         ("[{\"port\": null, \"p\\u006frt\": 1}]", "line 1: invalid JSON: an object repeats"),
-        (&"[".repeat(1_000_000), "line 1: invalid JSON: recursion limit"),
+        (&"[".repeat(100_000), "line 1: invalid JSON: recursion limit"),
         ("{\"service\": {}}", "line 1: service: expected a list of objects"),
     ] {
         assert_refused(from_json(text), start);

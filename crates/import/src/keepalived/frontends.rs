@@ -33,21 +33,22 @@ pub(super) fn socket(statement: &Statement, index: usize) -> Option<(IpAddr, u16
 pub(super) fn group(group: &Statement, reader: &mut Reader<'_>) -> Vec<At<Frontend>> {
     let mut frontends = Vec::new();
     for entry in group.children() {
-        let several = || {
-            let (addresses, port) = (range(entry.word(0)?)?, parse_port(entry.word(1))?);
-            Some(
-                addresses
-                    .take(MAX_RANGE + 1)
-                    .map(|address| Frontend::Socket(address, port))
-                    .collect::<Vec<_>>(),
-            )
+        let room = MAX_RANGE.min(MAX_GROUP - frontends.len());
+        let several = || Some((range(entry.word(0)?)?, parse_port(entry.word(1))?));
+        // The inner value is `None` if the entry does not fit. Such a range is not enumerated.
+        let found: Option<Option<Vec<Frontend>>> = match single(entry, 0) {
+            Some(one) => Some((room > 0).then(|| vec![one])),
+            None => several().map(|(addresses, port)| {
+                let fits = { addresses }.nth(room).is_none();
+                fits.then(|| addresses.map(|address| Frontend::Socket(address, port)).collect())
+            }),
         };
-        match single(entry, 0).map(|one| vec![one]).or_else(several) {
-            Some(found) if found.len() > MAX_RANGE || frontends.len() + found.len() > MAX_GROUP => {
+        match found {
+            Some(None) => {
                 let why = format!("a range may have {MAX_RANGE} addresses, and a group {MAX_GROUP}");
                 reader.leave_out_entry(entry, &why);
             }
-            Some(found) if !found.is_empty() => {
+            Some(Some(found)) if !found.is_empty() => {
                 frontends.extend(found.into_iter().map(|one| entry.location.with(one)))
             }
             _ => reader.leave_out_entry(

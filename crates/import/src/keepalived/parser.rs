@@ -55,7 +55,7 @@ pub(super) fn parse(
         parser.statement(words, has_slip, location);
     }
     parser.close_to(0);
-    Ok(parser.current)
+    Ok(parser.current.finish())
 }
 
 struct Parser<'a> {
@@ -110,7 +110,7 @@ impl Parser<'_> {
     fn close(&mut self) -> bool {
         let Some(outer) = self.outer.pop() else { return false };
         let inner = mem::replace(&mut self.current, outer);
-        self.current.block.get_or_insert_default().push(inner);
+        self.current.block.get_or_insert_default().push(inner.finish());
         true
     }
 

@@ -9,18 +9,16 @@ use phalanx_config::shown;
 use super::includes::Include;
 use super::loops::Loop;
 use super::passwords::{self, Passwords};
-use super::tokenizer::strip_comment;
+use super::tokenizer::{is_space, strip_comment};
 use crate::files::{self, Files, MAX_BYTES, MAX_FILES};
+use crate::limits::{self, MAX_LINE_BYTES, MAX_LINES, MAX_WORDS};
 use crate::notes::{At, Location, Notes, Refusal};
 
 /// The deepest nesting of includes, definitions and loops. Only a definition that contains itself gets there.
 const MAX_DEPTH: usize = 64;
 
-/// The most bytes that are processed. An included line counts twice: when it is read, and when it is kept.
-const MAX_EXPANDED_BYTES: usize = 2 * MAX_BYTES;
-
-/// The most lines that are processed, which bounds the memory of the statements.
-const MAX_LINES: usize = 1_000_000;
+/// The most bytes that are processed. A line counts when it is included, substituted and kept.
+const MAX_EXPANDED_BYTES: usize = 3 * MAX_BYTES;
 
 /// Returns the lines that keepalived would parse.
 pub(super) fn expand(
@@ -66,6 +64,7 @@ struct Preprocessor<'a> {
 struct Spent {
     bytes: usize,
     lines: usize,
+    words: usize,
     files: usize,
 }
 
@@ -99,6 +98,10 @@ impl Preprocessor<'_> {
                  itself"
             )));
         }
+        // A definition may span many lines.
+        if !line.starts_with('@') && definition(line).is_none() {
+            limits::check(line.len(), MAX_LINE_BYTES, "bytes in a line", location)?;
+        }
         if let Some(rest) = line.strip_prefix('@') {
             let (condition, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
             let name = condition.trim_start_matches('^');
@@ -120,6 +123,9 @@ impl Preprocessor<'_> {
         } else if let Some(include) = Include::parse(line) {
             self.include(&include, location, depth)?;
         } else if !line.is_empty() {
+            let words =
+                line.split(|next| is_space(next) || "{}".contains(next)).filter(|word| !word.is_empty());
+            self.spent.words += words.count() + line.matches(['{', '}']).count();
             self.spend(line.len(), location)?;
             self.lines.push(location.with(line.to_owned()));
         }
@@ -163,6 +169,7 @@ impl Preprocessor<'_> {
                 None => out.extend(["$", part]),
             }
         }
+        self.spend(if is_changed { line.len() } else { 0 }, location)?;
         Ok(is_changed.then_some(out))
     }
 
@@ -174,7 +181,8 @@ impl Preprocessor<'_> {
             include.patterns(&self.directory).ok_or_else(|| location.refuse("too many alternatives"))?;
         self.spent.files += patterns.len() - 1;
         self.spend(0, location)?;
-        let paths: Vec<PathBuf> = patterns.iter().flat_map(|pattern| self.files.find(pattern)).collect();
+        let paths: Vec<PathBuf> =
+            patterns.iter().flat_map(|pattern| self.files.find(pattern)).take(MAX_FILES + 1).collect();
         if paths.is_empty() {
             let why = format!("no file matches {}", shown(include.pattern));
             if include.must_match() {
@@ -200,16 +208,10 @@ impl Preprocessor<'_> {
 
     fn spend(&mut self, bytes: usize, location: &Location) -> Result<(), Refusal> {
         self.spent.bytes += bytes;
-        let limit = if self.spent.bytes > MAX_EXPANDED_BYTES {
-            format!("{} MB", MAX_EXPANDED_BYTES / 1_000_000)
-        } else if self.spent.lines > MAX_LINES {
-            format!("{MAX_LINES} lines")
-        } else if self.spent.files > MAX_FILES {
-            format!("{MAX_FILES} files")
-        } else {
-            return Ok(());
-        };
-        Err(location.refuse(format!("the input expands to more than {limit}")))
+        limits::check(self.spent.bytes, MAX_EXPANDED_BYTES, "bytes", location)?;
+        limits::check(self.spent.lines, MAX_LINES, "lines", location)?;
+        limits::check(self.spent.words, MAX_WORDS, "words", location)?;
+        limits::check(self.spent.files, MAX_FILES, "files", location)
     }
 }
 

@@ -48,11 +48,26 @@ pub(super) enum Usage {
 }
 
 impl Statement {
-    pub(super) fn new(location: Location, words: Vec<String>, has_slip: bool) -> Self {
+    pub(super) fn new(location: Location, mut words: Vec<String>, has_slip: bool) -> Self {
+        words.shrink_to_fit();
         let keyword =
             words.first().map(|word| word.to_ascii_lowercase().replace('-', "_")).unwrap_or_default();
         let (read, is_overridden, is_dismissed) = Default::default();
         Self { location, keyword, words, block: None, has_slip, read, is_overridden, is_dismissed }
+    }
+
+    /// Completes the block. Its real servers move to the end, so that each finds the settings that it inherits without
+    /// passing all others.
+    pub(super) fn finish(mut self) -> Self {
+        if let Some(block) = &mut self.block {
+            block.sort_by_key(Self::is_real_server);
+            block.shrink_to_fit();
+        }
+        self
+    }
+
+    pub(super) fn is_real_server(&self) -> bool {
+        self.keyword == "real_server"
     }
 
     /// Returns the statements in the block, without marking them.
@@ -62,8 +77,10 @@ impl Statement {
 
     /// Reads the keyword of each statement in the block that has one of `keywords`.
     pub(super) fn all<'a>(&'a self, keywords: &[&str]) -> impl Iterator<Item = &'a Self> {
+        let wants_real_servers = keywords.contains(&"real_server");
         self.children()
             .iter()
+            .take_while(move |child| wants_real_servers || !child.is_real_server())
             .filter(|child| keywords.contains(&&*child.keyword))
             .inspect(|child| child.mark(1))
     }

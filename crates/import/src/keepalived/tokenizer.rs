@@ -123,6 +123,6 @@ fn starts_template(text: &str) -> bool {
 }
 
 /// Also true for a byte order mark, and for a wide space in another encoding than UTF-8.
-fn is_space(character: char) -> bool {
+pub(super) fn is_space(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\u{feff}' | char::REPLACEMENT_CHARACTER)
 }

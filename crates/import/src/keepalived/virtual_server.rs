@@ -9,15 +9,13 @@ use phalanx_config::Protocol;
 use super::statement::{Scope, Statement};
 use super::{Reader, checks, defaults, frontends, leading_number, scheduling, unused};
 use crate::ipvs::{Director, Frontend, Method, RealServer, VirtualServer};
+use crate::limits::{self, MAX_SERVICES};
 use crate::notes::{At, Refusal};
 
 const METHOD: &[&str] = &["lb_kind", "lvs_method"];
 
-/// The most VIPs and marks of all virtual servers together. Each use of a group copies its entries.
-const MAX_FRONTENDS: usize = 200_000;
-
-/// The most statements in one virtual server. Each real server searches them for the settings that it inherits.
-const MAX_STATEMENTS: usize = 5000;
+/// The most statements in one virtual server, besides its real servers. Each of those searches them for what it inherits.
+const MAX_SETTINGS: usize = 200;
 
 /// The groups by name, each with its entries once a virtual server has used it.
 type Groups<'a> = HashMap<&'a str, (&'a Statement, OnceCell<Vec<At<Frontend>>>)>;
@@ -33,14 +31,11 @@ pub(super) fn read_all(
     let timeouts = [Protocol::Tcp, Protocol::Udp].map(|protocol| idle_timeout(root, protocol, reader));
     let mut total = 0;
     for block in root.all(&["virtual_server"]) {
-        if block.children().len() > MAX_STATEMENTS {
-            return Err(block
-                .location
-                .refuse(format!("this block has more than {MAX_STATEMENTS} statements")));
+        if block.children().iter().filter(|child| !child.is_real_server()).count() > MAX_SETTINGS {
+            return Err(block.location.refuse(format!("this block has more than {MAX_SETTINGS} settings")));
         }
-        match virtual_server(block, &groups, reader) {
+        match virtual_server(block, &groups, &mut total, reader) {
             Ok(mut server) => {
-                total += server.frontends.len();
                 server.idle_timeout.clone_from(&timeouts[usize::from(server.protocol == Protocol::Udp)]);
                 director.virtual_servers.push(server);
             }
@@ -49,9 +44,7 @@ pub(super) fn read_all(
                 director.unusable += 1;
             }
         }
-        if total > MAX_FRONTENDS {
-            return Err(block.location.refuse(format!("there are more than {MAX_FRONTENDS} services")));
-        }
+        limits::check(total, MAX_SERVICES, "services", &block.location)?;
     }
     Ok(())
 }
@@ -69,13 +62,16 @@ fn idle_timeout(root: &Statement, protocol: Protocol, reader: &mut Reader<'_>) -
     Some(statement.location.with(Duration::from_secs(seconds.into())))
 }
 
+/// Adds the number of its VIPs and marks to `total` even if it is unusable, because each use of a group copies them.
 fn virtual_server(
     block: &Statement,
     groups: &Groups<'_>,
+    total: &mut usize,
     reader: &mut Reader<'_>,
 ) -> Result<VirtualServer, &'static str> {
     let default = block.last(METHOD).map_or(Ok(defaults::METHOD), |statement| method(statement, reader))?;
     let frontends = addresses(block, groups, reader)?;
+    *total += frontends.len();
     let protocol = protocol(block, &frontends, reader)?;
     let mut server = VirtualServer::new(block.location.clone(), frontends, protocol);
     scheduling::read(block, &mut server, reader);

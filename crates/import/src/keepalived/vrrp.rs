@@ -8,8 +8,8 @@ use super::{Reader, unused};
 use crate::ipvs::{self, Director, FirewallMark, FloatingAddress, Frontend};
 use crate::notes::At;
 
-/// The most floating addresses. Each NAT service searches them for its gateway.
-const MAX_ADDRESSES: usize = 10_000;
+/// The most floating addresses: a VIP and a gateway for each of a member's 2,048 VIPs. Each NAT service searches them for its gateway.
+const MAX_ADDRESSES: usize = 4096;
 
 /// Reads all instances. The virtual servers must have been read.
 pub(super) fn read_all(

@@ -6,9 +6,8 @@ use std::process::ExitCode;
 use phalanx_commands::format_of;
 use phalanx_config::{
     ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceDefinitions, ServiceSpec, Validated,
-    Validator, check_limits, counted, field_names, first, printable,
+    Validator, check_limits, counted, first, has_only_services, printable, printable_json,
 };
-use toml::de::DeTable;
 
 use super::Show;
 use crate::output::{print, print_error, report_invalid_file};
@@ -16,14 +15,7 @@ use crate::output::{print, print_error, report_invalid_file};
 /// Returns true for JSON, which is never a configuration file, and for TOML that is not empty and has none of a member's
 /// own sections.
 pub(super) fn is_only_services(text: &str) -> bool {
-    if format_of(text) == DocumentFormat::Json {
-        return true;
-    }
-    // A syntax error or a misspelled header must not turn into errors about the missing `[member]`.
-    let (document, _) = DeTable::parse_recoverable(text);
-    let keys: Vec<&str> = document.get_ref().keys().map(|key| &**key.get_ref()).collect();
-    let mut member_sections = field_names().filter(|name| !name.contains('.') && *name != "service");
-    !keys.is_empty() && !member_sections.any(|name| keys.contains(&name))
+    format_of(text) == DocumentFormat::Json || has_only_services(text)
 }
 
 /// Checks what does not depend on the cluster: neither a member's host nor the services in force are known here.
@@ -55,7 +47,7 @@ pub(super) fn check(file: &Path, text: &str, show: Show) -> ExitCode {
         return print(&document.to_toml());
     }
     match serde_json::to_string_pretty(&document) {
-        Ok(json) => print(&(json + "\n")),
+        Ok(json) => print(&(printable_json(&json) + "\n")),
         Err(error) => crate::output::fail(&format!("cannot print the services: {error}")),
     }
 }

@@ -34,6 +34,15 @@ fn assert_rejected(output: &Output, words: &str) {
 }
 
 #[test]
+fn shown_services_keep_an_escaped_direction_character() {
+    let content = format!("{WEB}health = {{ kind = 'http', expect_body = '\"\u{202e}\u{e0041}' }}\n");
+    let [toml, json] =
+        [&["--show"][..], &["--show", "--json"]].map(|options| text(&check(options, &content).stdout));
+    assert!(toml.is_ascii() && json.is_ascii() && json.contains("\\u202e\\udb40\\udc41"), "{toml}{json}");
+    assert_eq!(text(&check(&["--show", "--json"], &toml).stdout), json);
+}
+
+#[test]
 fn services_are_accepted_as_toml_and_json() {
     let shown = [&["--show"][..], &["--show", "--json"]].map(|options| text(&check(options, WEB).stdout));
     assert!(shown[1].starts_with('{'), "{shown:?}");
@@ -80,4 +89,15 @@ fn incomplete_configuration_is_still_rejected() {
     assert_rejected(&check(&[], ""), "error");
     // The error names a line, so the text has reached the configuration's reader.
     assert_rejected(&check(&[], &format!("{WEB}[member]\nwieght = 1\n")), "/dev/stdin:8: member.wieght");
+}
+
+#[test]
+fn wrong_files_are_refused_within_a_limit_on_memory() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("wrong");
+    for (objects, words) in [(50_000, "at least 980 more errors"), (1_900_000, "too many sections")] {
+        std::fs::write(&file, format!("[{}{{}}]", "{\"a\":1},".repeat(objects))).expect("write");
+        let limited = ["-c", "ulimit -d 200000 && exec \"$0\" check \"$1\"", env!("CARGO_BIN_EXE_phalanx")];
+        assert_rejected(&Command::new("sh").args(limited).arg(&file).output().expect("run"), words);
+    }
 }

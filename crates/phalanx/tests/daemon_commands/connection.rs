@@ -117,3 +117,33 @@ fn old_daemon_is_reported_even_if_it_does_not_read_the_body() {
         Server::unix(here, 404, json!({ "error": "there is no service web", "parameter": "service" }));
     run(here, "service remove web", &[], "").assert_failed(1, "phalanx: there is no service web");
 }
+
+#[test]
+fn token_file_with_other_line_endings_is_read_or_refused_with_the_cause() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let here = directory.path();
+    let server = Server::plain(200, DONE);
+    let drain = |text: String| {
+        std::fs::write(here.join("token"), text).expect("write");
+        run(here, &format!("drain 10.0.2.21 --admin 127.0.0.1:{} --token-file token", server.port), &[], "")
+    };
+    assert_eq!(drain(format!("\u{feff}{SECRET}\r\n")).status, 0);
+    assert!(server.request().is_some_and(|request| request.contains(&format!("Bearer {SECRET}\r\n"))));
+    drain(format!("{SECRET}\r")).assert_failed(1, "the lines end in CR alone");
+}
+
+#[test]
+fn control_and_direction_characters_never_reach_the_terminal() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let here = directory.path();
+    let text = "a\u{1b}[2J\r\u{9b}\u{202e}\u{e0041}b";
+    let _server = Server::unix(here, 200, json!({ "done": text, "warnings": [text] }));
+    let is_plain = |output: &str| output.bytes().all(|byte| matches!(byte, b'\n' | b' '..=b'~'));
+    for (arguments, status) in [("10.0.2.21", 0), ("10.0.2.21 --json", 0), ("--\u{9b}\u{202e}", 2)] {
+        let ran = run(here, &format!("drain {arguments}"), &[], "");
+        assert!(ran.status == status && is_plain(&ran.stdout) && is_plain(&ran.stderr), "{ran:?}");
+        if arguments.ends_with("--json") {
+            assert_eq!(serde_json::from_str::<serde_json::Value>(&ran.stdout).expect("JSON")["done"], text);
+        }
+    }
+}

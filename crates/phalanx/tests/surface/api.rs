@@ -61,7 +61,7 @@ fn released_json_fields_are_in_the_openapi_document() {
 }
 
 /// See [`check_metric`] for the format. Only a running daemon has label values, so the cluster test checks those.
-/// It skips `conditional-metrics.txt`, whose metrics exist only with a takeover or with Kubernetes.
+/// It skips `conditional-metrics.txt`, whose metrics exist only with a takeover, with Kubernetes or with TLS.
 #[test]
 fn released_metrics_keep_their_types_and_labels() {
     let samples = metrics::ALL.iter().map(|metric| Sample::new(metric, &vec!["any"; metric.labels.len()], 1));

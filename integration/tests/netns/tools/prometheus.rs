@@ -90,7 +90,8 @@ fn dashboard_has_data_and_faults_raise_their_alerts() {
     // Prometheus needs two scrapes to compute a rate.
     until("the dashboard has data", || queries.iter().all(|expression| query(&site, expression).is_ok()));
     // Only members with `[kubernetes]` export those metrics.
-    for name in metrics(ALERTS).filter(|name| !name.starts_with("phalanx_kubernetes_")) {
+    let conditional = ["phalanx_kubernetes_", "phalanx_admin_certificate_"];
+    for name in metrics(ALERTS).filter(|name| !conditional.iter().any(|prefix| name.starts_with(prefix))) {
         query(&site, name).expect("a metric that an alert is about");
     }
     // Negative controls: an unknown metric and an invalid query must both fail.

@@ -90,6 +90,9 @@ impl Source {
         push(&metrics::RELOADS, &["done"], status.counters.reloads);
         push(&metrics::RELOADS, &["refused"], status.counters.reloads_refused);
         push(&metrics::LOG_LINES_DROPPED, &[], logging::dropped_lines());
+        if let Some(expiry) = self.reloader.credentials().and_then(|in_force| in_force.certificate_expiry()) {
+            push(&metrics::ADMIN_CERTIFICATE_EXPIRY, &[], expiry);
+        }
         push(&metrics::BUILD_INFO, &[env!("CARGO_PKG_VERSION"), self.forwarder_kind], 1);
         let started = self.started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         push(&metrics::START_TIME, &[], started.as_secs());

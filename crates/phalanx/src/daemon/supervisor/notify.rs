@@ -27,7 +27,9 @@ impl Display for State {
             Self::Ready => f.write_str("READY=1"),
             Self::Stopping => f.write_str("STOPPING=1"),
             // A newline in the text would start another assignment.
-            Self::Status(text) => write!(f, "STATUS={}", text.replace(char::is_control, " ")),
+            Self::Status(text) => {
+                write!(f, "STATUS={}", phalanx_config::printable(&text.replace(char::is_control, " ")))
+            }
             Self::Watchdog => f.write_str("WATCHDOG=1"),
         }
     }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use hyper::header;
-use phalanx_config::printable;
+use phalanx_config::{printable, printable_toml};
 
 use crate::Daemon;
 use crate::client::Request;
@@ -39,6 +39,6 @@ pub(crate) async fn export(Export { source, etag_file, daemon }: &Export) -> any
     if daemon.json {
         print_json(&client.parse::<serde_json::Value>(&response)?)
     } else {
-        Ok(print(str::from_utf8(response.body()).context("the response is not UTF-8")?))
+        Ok(print(&printable_toml(str::from_utf8(response.body()).context("the response is not UTF-8")?)))
     }
 }

@@ -200,7 +200,15 @@ impl<D: Daemon> Host for Replica<D> {
             *answer =
                 delta.map(|delta| Answer { delta, ticket: None, wall_ms: None, origin: Origin::Unknown });
         }
-        answers.into_iter().map(|answer| answer.map_err(|why| why.to_string())).collect()
+        let failed = |peer: u32, error: String| {
+            tracing::debug!(peer, error, "cannot pull the catalog");
+            error
+        };
+        peers
+            .iter()
+            .zip(answers)
+            .map(|(peer, answer)| answer.map_err(|why| failed(*peer, why.to_string())))
+            .collect()
     }
 
     async fn commit(&mut self, catalog: Catalog, pulled: Pulled) {

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { revisionList } from "../history.js";
 import { memberTable } from "../members.js";
 import * as model from "../model.js";
 import * as actions from "../actions.js";
@@ -44,7 +45,7 @@ const usage = (active, closing = 0, rates = IDLE) => ({ active, closing, finishi
  * @returns {model.BackendStatus}
  */
 function backend(address, other = {}) {
-  return { address, weight: 100, drain: false, removed: false, spare: false, health: "healthy", reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
+  return { address, weight: 100, drain: false, removed: false, spare: false, health: "healthy", awaits_check: false, reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
 }
 
 /**
@@ -54,7 +55,7 @@ function backend(address, other = {}) {
  * @returns {model.ServiceStatus}
  */
 function service(name, backends, other = {}) {
-  return { name, source: "file", address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, uses_spares: false, backends, traffic: null, ...other };
+  return { name, source: "file", address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, refuses: false, uses_spares: false, backends, traffic: null, ...other };
 }
 
 /**
@@ -287,7 +288,7 @@ async function edit(verb, status, body) {
  * @returns {import('../api').EditResult}
  */
 const edited = (kind) => ({
-  dry_run: false, lagging: [], warnings: [], changes: [{ service: "a/b", kind: "updated", fields: [], backends: [{ backend: "2001:db8::9", kind, fields: [] }] }],
+  dry_run: false, changed: true, lagging: [], warnings: [], changes: [{ service: "a/b", kind: "updated", fields: [], backends: [{ backend: "2001:db8::9", kind, fields: [] }] }],
 });
 
 test("adding a backend never replaces an existing one", async () => {
@@ -421,4 +422,25 @@ test("a previous load balancer is safe to retire only when all its services are"
   assert.match(tile({ state: "active", connections: 3 }), /keep it running 3 connections still go to it\.$/);
   assert.match(tile({ state: "quiet", summary: "none seen for 1s" }), /keep it running mail: none seen for 1s$/);
   assert.match(text(serviceList(snapshot({ services: [service("web", [], { takeover: safe })] }), ALL)), /takeover from 10\.0\.1\.5: safe/);
+});
+
+test("an older revision can be restored, after a preview that changes nothing", async () => {
+  const revision = { at_ms: 0, author: "alice", member: 1, overwritten: false, changes: edited("removed").changes };
+  const revisions = [{ ...revision, id: "new" }, { ...revision, id: "old", overwritten: true }];
+  const [newest = "", older = ""] = revisionList(revisions, true).map(textOf);
+  assert.match(older, /alice on member 1 overwritten Restore Service a\/b: backend 2001:db8::9 removed\./);
+  assert.doesNotMatch(newest + revisionList(revisions, false).map(textOf).join(), /Restore/);
+
+  const call = actions.request({ verb: "rollback", revision: "old" }, { address: "", weight: "", deadline: "", lasts: "", author: "bob" }, false);
+  /** @type {string[]} */
+  const sent = [];
+  /** @type {actions.Send} */
+  const send = async ({ method, path }) => {
+    sent.push(`${method} ${path}`);
+    return { status: 200, etag: "", text: JSON.stringify(edited("added")) };
+  };
+  assert.deepEqual(await actions.preview(call, send), ["Service a/b: backend 2001:db8::9 added."]);
+  assert.equal((await actions.perform(call, send)).stage, "done");
+  const path = "POST v1/history/old/rollback?force=false&author=bob";
+  assert.deepEqual(sent, [`${path}&dry_run=true`, path]);
 });

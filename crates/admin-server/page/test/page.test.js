@@ -429,7 +429,7 @@ test("an older revision can be restored, after a preview that changes nothing", 
   const revisions = [{ ...revision, id: "new" }, { ...revision, id: "old", overwritten: true }];
   const [newest = "", older = ""] = revisionList(revisions, true).map(textOf);
   assert.match(older, /alice on member 1 overwritten Restore Service a\/b: backend 2001:db8::9 removed\./);
-  assert.doesNotMatch(newest + revisionList(revisions, false).map(textOf).join(), /Restore/);
+  assert.equal((newest + revisionList(revisions, false).map(textOf).join()).includes("Restore"), false);
 
   const call = actions.request({ verb: "rollback", revision: "old" }, { address: "", weight: "", deadline: "", lasts: "", author: "bob" }, false);
   /** @type {string[]} */

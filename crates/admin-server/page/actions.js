@@ -18,7 +18,10 @@ import { counted } from "./units.js";
  * @typedef {{ verb: Verb, member: number } | { verb: Verb, service: string, backend: string } | Rollback} Target
  */
 
-/** @typedef {{ verb: "rollback", revision: string }} Rollback */
+/**
+ * `previewed` is the `ETag` of the catalog whose difference the operator has seen.
+ * @typedef {{ verb: "rollback", revision: string, previewed?: string }} Rollback
+ */
 
 /**
  * The content of the dialog.
@@ -157,7 +160,7 @@ function undrainEffect(override) {
 export function request(target, choice, force) {
   if ("revision" in target) {
     const query = new URLSearchParams({ force: String(force), author: choice.author.trim() });
-    return { method: "POST", path: `v1/history/${encodeURIComponent(target.revision)}/rollback?${query}` };
+    return { method: "POST", path: `v1/history/${encodeURIComponent(target.revision)}/rollback?${query}`, ifMatch: target.previewed ?? "" };
   }
   if ("service" in target && (target.verb === "add" || target.verb === "remove")) {
     const backend = target.verb === "add" ? choice.address.trim() : target.backend;
@@ -197,12 +200,13 @@ export async function perform(call, send) {
 }
 
 /**
- * Describes what a rollback would change, by a dry run.
+ * Describes what a rollback would change, by a dry run, and returns the `ETag` of the catalog for which that holds.
  * @param {Call} call a result of `request`
  * @param {Send} send
  */
 export async function preview(call, send) {
-  return outcome(await send({ ...call, path: `${call.path}&dry_run=true` }), true).sentences;
+  const trial = await send({ ...call, ifMatch: "", path: `${call.path}&dry_run=true` });
+  return { sentences: outcome(trial, true).sentences, etag: trial.etag };
 }
 
 /**

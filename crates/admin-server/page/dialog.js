@@ -65,17 +65,19 @@ export function open(snapshot, about) {
   dialog().showModal();
   // Focus Cancel, so that an accidental Enter does not stop a member or remove a backend.
   if (about.verb === "leave" || about.verb === "remove" || about.verb === "rollback") byId("close").focus();
-  if (about.verb === "rollback") void showPreview(about, confirmation.effects);
+  if ("revision" in about) void showPreview(about, confirmation.effects);
 }
 
 /**
  * Adds the difference that a rollback would make to its effects.
- * @param {Target} about
+ * @param {actions.Rollback} about
  * @param {string[]} effects
  */
 async function showPreview(about, effects) {
   const call = actions.request(about, { address: "", weight: "", deadline: "", lasts: "", author: "" }, true);
-  const sentences = await actions.preview(call, (each) => request(each, TIMEOUT_MS)).catch(() => ["The member did not say what would change."]);
+  const silent = { sentences: ["The member did not say what would change."], etag: "" };
+  const { sentences, etag } = await actions.preview(call, (each) => request(each, TIMEOUT_MS)).catch(() => silent);
+  about.previewed = etag;
   if (target === about) render(byId("effects"), [...effects, ...sentences].map((sentence) => element("p", {}, sentence)));
 }
 

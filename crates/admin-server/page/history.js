@@ -36,8 +36,9 @@ export function revisionList(revisions, mayAct) {
   return revisions.map(({ id, at_ms, author, member, overwritten, changes }, index) => {
     const sentences = changes.length > 0 ? differences(changes) : ["The services before the first recorded change."];
     const button = element("button", { type: "button", "data-verb": "rollback", "data-revision": id, "aria-label": `Restore revision ${id}` }, "Restore");
-    const heading = element("p", {}, element("code", {}, id), ` ${timeOfDay(new Date(at_ms), new Date())}, ${author} on member ${member} `,
-      overwritten && badge({ tone: "warn", text: "overwritten" }), mayAct && index > 0 && button);
+    const origin = element("p", {}, element("code", {}, id), ` ${timeOfDay(new Date(at_ms), new Date())}, ${author} on member ${member} `,
+      overwritten && badge({ tone: "warn", text: "overwritten" }));
+    const heading = element("div", { class: "controls" }, origin, mayAct && index > 0 && button);
     return element("div", { key: id, class: "revision" }, heading, ...sentences.map((sentence) => element("p", { class: "hint" }, sentence)));
   });
 }

@@ -51,6 +51,9 @@ pub struct Conflict {
     pub loser: (Version, Author),
     /// The version and author of the change that is in force.
     pub winner: (Version, Author),
+    /// The service as the loser left it. Only the member that found the conflict has it.
+    #[serde(skip)]
+    pub(crate) lost: Option<Definition>,
 }
 
 impl Version {
@@ -99,7 +102,22 @@ impl Catalog {
                 }
             }
         }
+        // A write without a revision has changed the others.
+        changed.extend(then.into_iter().filter(|(service, state)| {
+            self.service(service).and_then(|service| service.definition()) != *state
+        }));
         changed
+    }
+
+    /// Iterates over the services that a member of version 0.3 has changed after a revision. It records no history.
+    pub fn unrecorded_since(&self, revision: Version) -> impl Iterator<Item = &str> {
+        let revisions: Vec<Version> = self.revisions().map(|one| one.version()).collect();
+        let services = self.services.iter().filter(move |(identity, service)| {
+            let is_restated = service.is_whole() && service.settings().is_some();
+            let is_unrecorded = |one: &Record| one.version > revision && !revisions.contains(&one.version);
+            !identity.starts_with(NOTE) && !is_restated && service.latest().is_some_and(is_unrecorded)
+        });
+        services.map(|(identity, _)| identity.as_str())
     }
 
     /// Iterates over the conflicts that nobody has acknowledged.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
-use crate::notes::{self, Conflict, NOTE};
+use crate::notes::{self, Conflict, NOTE, Transition};
 use crate::record::{Key, Record, Version};
 use crate::service::Service;
 use crate::version_vector::VersionVector;
@@ -117,8 +117,23 @@ impl Catalog {
     /// Makes conflicts known to all members, until an operator acknowledges them.
     pub(crate) fn record_conflicts(&mut self, conflicts: &[Conflict]) {
         let Some(Conflict { winner: (_, author), .. }) = conflicts.first() else { return };
+        let mut updates: Vec<_> = conflicts.iter().map(notes::conflict).collect();
+        // An edit that found nothing to change on its side has no revision, but it changes the other side now.
+        let unrecorded = conflicts.iter().filter(|conflict| {
+            self.service(&conflict.service).is_some_and(|service| service.is_whole())
+                && !self.revisions().any(|revision| revision.version() == conflict.winner.0)
+        });
+        let transition = |Conflict { service, lost, .. }: &Conflict| Transition {
+            service: service.clone(),
+            before: lost.clone(),
+            after: self.service(service).and_then(|service| service.definition()),
+        };
+        let transitions: Vec<_> = unrecorded.map(transition).filter(|one| one.before != one.after).collect();
+        updates
+            .extend((!transitions.is_empty()).then(|| notes::revision(self.next_version(0), &transitions)));
         // This member's clock was not compared with its peers', so it stamps nothing.
-        self.write(0, author, conflicts.iter().map(notes::conflict).collect());
+        self.write(0, author, updates);
+        self.trim_history();
     }
 
     /// Returns true if the sender of `delta` has the same catalog.
@@ -156,6 +171,7 @@ impl Catalog {
             service,
             loser: (lost.version, lost.author.clone()),
             winner: (won.version, won.author.clone()),
+            lost: if loser.is_whole() { loser } else { ours }.definition(),
         })
     }
 

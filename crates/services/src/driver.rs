@@ -98,6 +98,7 @@ impl CatalogDriver {
             summary,
             origin: Origin::Unknown,
             ticket: None,
+            has_met_none: false,
         });
         let ((sender, commands), (view_sender, view)) =
             (mpsc::unbounded_channel(), watch::channel(Arc::default()));
@@ -161,7 +162,11 @@ impl CatalogDriver {
                 Ok(()) = replica.state.view.changed() => {
                     let view = replica.view();
                     let local = replica.state.local;
+                    let had_met_none = replica.state.has_met_none();
                     replica.state.met.extend(view.members.iter().map(|member| member.id).filter(|id| *id != local));
+                    if had_met_none != replica.state.has_met_none() {
+                        replica.state.publish();
+                    }
                     // A joining member does not wait, because its join does.
                     let delay = if coordinator.has_caught_up() { COMPARE_AFTER } else { Duration::ZERO };
                     compare_at = Some(compare_at.unwrap_or(retry_at).min(Instant::now() + delay));
@@ -178,11 +183,17 @@ impl CatalogDriver {
         }
     }
 
+    /// Returns true if the member has seeds, and has not met another member since it started.
+    fn has_met_none(&self) -> bool {
+        self.met.is_empty() && self.seeds.iter().any(|seed| *seed != self.address)
+    }
+
     fn publish(&self) {
         self.published.send_modify(|published| {
             published.applied = Arc::clone(&self.applied);
             published.summary = summary(&self.applied.catalog, &self.progress, self.has_caught_up);
             published.origin = self.origin();
+            published.has_met_none = self.has_met_none();
         });
     }
 }
@@ -222,14 +233,13 @@ impl<D: Daemon> Replica<D> {
             self.state.publish();
         }
         let Some(peer) = coordinator.foreign_peers().first() else { return self.state.notices.clear(TOPIC) };
-        let is_ours_wrong = self.state.origin() == Origin::Foreign || !self.state.has_caught_up;
-        let (severity, member) = match is_ours_wrong {
-            true => (Severity::NotReady, self.state.local.0),
-            false => (Severity::Warning, *peer),
-        };
+        let origin = self.state.origin();
+        let stays_out = origin == Origin::Foreign || !self.state.has_caught_up;
+        let severity = if stays_out { Severity::NotReady } else { Severity::Warning };
+        let member = if stays_out && origin != Origin::Own { self.state.local.0 } else { *peer };
         let detail = format!(
             "this member and member {peer} have the catalogs of different clusters, which are not merged; if member {member} \
-             has the wrong one, stop it, empty its member.state_dir and start it"
+             has the wrong one, stop it, move the files out of its member.state_dir and start it"
         );
         notice!(self.state.notices, TOPIC, severity, "catalog of another cluster", &detail, %peer);
     }

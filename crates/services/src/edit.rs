@@ -135,7 +135,7 @@ impl Editor<'_> {
     ) -> Result<(Desired, Option<String>), EditRefusal> {
         let service = match &request.edit {
             Edit::Acknowledge => return Ok((Desired::new(), None)),
-            Edit::Rollback { revision } => return Ok((self.services_at(revision)?, None)),
+            Edit::Rollback { revision } => return Ok((self.services_at(revision, warnings)?, None)),
             Edit::Apply { document: Document { text, format }, prune } => {
                 let services = accept(self.validator.services(text, *format), warnings)?;
                 // A generator that fails often yields a document without services.
@@ -190,7 +190,7 @@ impl Editor<'_> {
     }
 
     /// Returns what the services were at a revision, for those that have changed since.
-    fn services_at(&self, revision: &str) -> Result<Desired, EditRefusal> {
+    fn services_at(&self, revision: &str, warnings: &mut Vec<EditWarning>) -> Result<Desired, EditRefusal> {
         let version = history::find(&self.applied.catalog, revision).map_err(EditRefusal::Other)?;
         let restore = |(identity, then): (String, Option<_>)| match then.map(|then| parse(&identity, &then)) {
             Some((_, ref problems)) if let Some(problem) = problems.first() => Err(EditRefusal::Other(
@@ -198,7 +198,16 @@ impl Editor<'_> {
             )),
             parsed => Ok((identity, parsed.and_then(|(service, _)| service))),
         };
-        self.applied.catalog.services_at(version).into_iter().map(restore).collect()
+        let then = self.applied.catalog.services_at(version);
+        let unknown =
+            self.applied.catalog.unrecorded_since(version).filter(|identity| !then.contains_key(*identity));
+        warnings.extend(unknown.map(|identity| {
+            let name = self.applied.service(identity).map_or(identity, |service| &service.name);
+            EditWarning::from(format!(
+                "service {name} is not restored, because a member of version 0.3 changed it and recorded no history"
+            ))
+        }));
+        then.into_iter().map(restore).collect()
     }
 
     /// Returns `services`, and the removal of each applied service whose name one of them takes.

@@ -36,6 +36,7 @@ pub(crate) struct Published {
     pub(crate) summary: CatalogSummary,
     pub(crate) origin: Origin,
     pub(crate) ticket: Option<Ticket>,
+    pub(crate) has_met_none: bool,
 }
 
 /// Reads the catalog without waiting, and passes changes to the [`CatalogDriver`](crate::CatalogDriver).
@@ -140,6 +141,13 @@ impl CatalogHandle {
         let mut keys = HashSet::new();
         let mut services: Vec<ServiceSpec> =
             all.filter(|service| keys.insert(service.key())).cloned().collect();
+        // A member with a new disk may have started before those that have the catalog.
+        let may_lack_catalog = applied.catalog.latest_ms() == 0 && self.published.borrow().has_met_none;
+        if services.is_empty() && may_lack_catalog && sources.contains(&ServiceSource::Api) {
+            let refusal = "this member has no catalog and has met none of its seeds, which may have one: start another \
+                           member, and repeat the command";
+            return Err(Refusal::Conflict(refusal.to_owned()));
+        }
         make_names_unique(&mut services);
         services.sort_by(|a, b| a.name.cmp(&b.name));
         let service = services.iter().map(ServiceSpec::definition).collect();

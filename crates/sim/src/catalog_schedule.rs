@@ -161,7 +161,7 @@ fn fault(rng: &mut StdRng, nodes: usize) -> Vec<(u64, Change)> {
     let length = Duration::from_millis(ms);
     let now = |change| vec![(0, Change::Catalog(change))];
     let apply = |service| Change::Catalog(CatalogChange::Edit { node, service, edit: Edit::Apply(vec![0]) });
-    match rng.random_range(0..20) {
+    match rng.random_range(0..22) {
         0..=2 => vec![(0, Change::Crash(node)), (ms, Change::Start(node))],
         3 => vec![(0, Change::CrashDaemon(node)), (ms, Change::Adopt(node))],
         4 => vec![(0, Change::Leave(node))],
@@ -197,6 +197,19 @@ fn fault(rng: &mut StdRng, nodes: usize) -> Vec<(u64, Change)> {
             node,
             *pick(rng, &[-HOUR_MS, -2_000, 0, 2_000, HOUR_MS, LONG_AGO_MS]),
         )),
-        _ => now(CatalogChange::TimePasses(LONG_AGO_MS)),
+        19 => now(CatalogChange::TimePasses(LONG_AGO_MS)),
+        // A member misses a removal, and returns after the tombstone has expired.
+        _ => {
+            let elsewhere =
+                |service, edit| Change::Catalog(CatalogChange::Edit { node: other, service, edit });
+            vec![
+                (0, apply(0)),
+                (300, Change::Crash(node)),
+                (1_500, elsewhere(0, Edit::Remove)),
+                (2_500, Change::Catalog(CatalogChange::TimePasses(LONG_AGO_MS))),
+                (2_600, elsewhere(1, Edit::Apply(vec![0]))),
+                (3_500, Change::Start(node)),
+            ]
+        }
     }
 }

@@ -431,16 +431,16 @@ test("an older revision can be restored, after a preview that changes nothing", 
   assert.match(older, /alice on member 1 overwritten Restore Service a\/b: backend 2001:db8::9 removed\./);
   assert.equal((newest + revisionList(revisions, false).map(textOf).join()).includes("Restore"), false);
 
-  const call = actions.request({ verb: "rollback", revision: "old" }, { address: "", weight: "", deadline: "", lasts: "", author: "bob" }, false);
+  const call = actions.request({ verb: "rollback", revision: "old", previewed: '"c1"' }, { address: "", weight: "", deadline: "", lasts: "", author: "bob" }, false);
   /** @type {string[]} */
   const sent = [];
   /** @type {actions.Send} */
-  const send = async ({ method, path }) => {
-    sent.push(`${method} ${path}`);
-    return { status: 200, etag: "", text: JSON.stringify(edited("added")) };
+  const send = async ({ method, path, ifMatch }) => {
+    sent.push(`${method} ${path} ${ifMatch}`.trim());
+    return { status: 200, etag: '"c1"', text: JSON.stringify(edited("added")) };
   };
-  assert.deepEqual(await actions.preview(call, send), ["Service a/b: backend 2001:db8::9 added."]);
+  assert.deepEqual(await actions.preview(call, send), { sentences: ["Service a/b: backend 2001:db8::9 added."], etag: '"c1"' });
   assert.equal((await actions.perform(call, send)).stage, "done");
   const path = "POST v1/history/old/rollback?force=false&author=bob";
-  assert.deepEqual(sent, [`${path}&dry_run=true`, path]);
+  assert.deepEqual(sent, [`${path}&dry_run=true`, `${path} "c1"`]);
 });

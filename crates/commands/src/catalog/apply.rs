@@ -79,7 +79,7 @@ pub fn format_of(text: &str) -> DocumentFormat {
 /// Parses an entity tag with or without its quotes (RFC 9110 §8.8.3), and returns it with them.
 fn entity_tag(text: &str) -> Result<String, String> {
     let bare = text.trim().trim_matches('"');
-    if bare.is_empty() || !bare.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"') {
+    if bare.is_empty() || bare == "*" || !bare.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"') {
         return Err("expected the entity tag that `phalanx export --etag-file` wrote".to_owned());
     }
     Ok(format!("\"{bare}\""))

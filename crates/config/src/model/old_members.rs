@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn settings_of_0_4_are_held_back_from_0_3() {
-        let changes: [(&str, fn(&mut ServiceSpec)); _] = [
+        type Change = fn(&mut ServiceSpec);
+        let changes: [(&str, Change); _] = [
             ("all_down", |service| service.all_down = AllDown::Refuse),
             ("direct_clients", |service| service.direct_clients = vec![IpAddr::from([10, 0, 0, 9]).into()]),
             ("on_recovery", |service| {

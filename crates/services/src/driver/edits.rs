@@ -109,7 +109,6 @@ impl<D: Daemon> Replica<D> {
         let members = view.members.iter().map(|member| member.address.ip());
         let others: Vec<_> =
             members.chain(state.seeds.iter().copied()).filter(|other| *other != state.address).collect();
-        let has_met_none = state.met.is_empty() && !others.is_empty();
         let editor = Editor {
             applied: &state.applied,
             file: configured.file_services(),
@@ -119,7 +118,7 @@ impl<D: Daemon> Replica<D> {
             member: state.local.0,
             wall_ms: wall_ms(),
             stamp: state.stamp,
-            has_absent_member: has_met_none
+            has_absent_member: state.has_met_none()
                 || !turn.silent.is_empty()
                 || state.met.iter().any(|id| view.get(*id).is_none()),
         };

@@ -37,6 +37,8 @@ pub(crate) struct Driver {
     pub(super) seen: Seen,
     /// The edits in the answers that the task has received since it last committed.
     fetched: Seen,
+    /// The edits that this daemon has accepted.
+    announced: Seen,
     pub(super) is_store_failing: bool,
     /// The answers of the running fetch, by member ID.
     answers: BTreeMap<u32, Option<Answer>>,
@@ -119,6 +121,7 @@ impl World {
             mailbox,
             seen,
             fetched: Seen::new(),
+            announced: Seen::new(),
             is_store_failing: false,
             answers: BTreeMap::new(),
             effect: 0,
@@ -174,7 +177,11 @@ impl World {
             Input::Sync { from, edit } => {
                 driver.mailbox.borrow_mut().jobs.push_back(Job::Sync { peer: from as u32 + 1, edit })
             }
-            Input::Confirmed { from, disk, edit } => self.catalog.acknowledge(edit, from, disk),
+            Input::Confirmed { from, disk, edit } if driver.announced.contains(&edit) => {
+                self.catalog.acknowledge(edit, from, disk)
+            }
+            // The command has ended with the daemon that accepted it.
+            Input::Confirmed { .. } => {}
         }
         self.run_catalog_task(at);
     }
@@ -269,6 +276,7 @@ impl World {
     fn announce(&mut self, at: usize, edit: EditId) {
         let disk = self.catalog.hosts[at].disk;
         let Some(driver) = self.driver(at) else { return };
+        driver.announced.insert(edit);
         let (peers, is_stored) = (driver.mailbox.borrow().peers.clone(), !driver.is_store_failing);
         let active = peers.iter().filter(|peer| peer.is_active).map(|peer| peer.id as usize - 1);
         self.catalog.history.edits[edit].awaited.extend(active);

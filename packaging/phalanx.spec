@@ -1,4 +1,4 @@
-# `cargo xtask package` defines phalanx_version, phalanx_summary, phalanx_licence, phalanx_files, and phalanx_tree (the staged files).
+# `cargo xtask release` defines phalanx_version, phalanx_summary, phalanx_licence, phalanx_files, and phalanx_tree (the staged files).
 Name: phalanx
 Version: %{phalanx_version}
 Release: 1

@@ -4,17 +4,22 @@
 
 shopt -s inherit_errexit
 layers=${PHALANX_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/phalanx}/guest
+private_apt=$(dirname "$(realpath "${BASH_SOURCE[0]}")")/../../packaging/private-apt
+# The architecture of the packages that these functions unpack. The host's is amd64.
+architecture=amd64
 
 # layer NAME COMMAND...: prints the layer's directory. If it is not cached, COMMAND first fills it as its working directory.
 layer() {
-    local directory=$layers/$1 draft=$layers/$1.draft
+    local name=$1
+    [[ $architecture == amd64 ]] || name=$architecture-$1
+    local directory=$layers/$name draft=$layers/$name.draft
     if [[ ! -d $directory ]]; then
         mkdir -p "$layers"
         (
             # Another guest may be building the same layer.
             flock 9
             [[ ! -d $directory ]] || exit 0
-            echo "guest: unpacking $1 into $layers" >&2
+            echo "guest: unpacking $name into $layers" >&2
             rm -rf "$draft"
             mkdir -p "$draft"/usr/{bin,lib,sbin}
             cd "$draft" || exit
@@ -34,25 +39,30 @@ packages_layer() {
     layer "packages-${digest:0:12}" unpack_with_dependencies "$@"
 }
 
+# run_apt apt-get|apt-cache ARGUMENT...: for another architecture, the package lists are private, and last for one run.
+run_apt() {
+    if [[ $architecture == amd64 ]]; then "$@"; else "$private_apt" "$architecture" "${job:?}/apt" "$@"; fi
+}
+
 require_package_lists() {
-    [[ -n $(apt-cache pkgnames qemu-system-x86) ]] || die "apt has no package lists; run apt-get update"
+    [[ -n $(run_apt apt-cache pkgnames qemu-system-x86) ]] || die "apt has no package lists; run apt-get update"
 }
 
 unpack() {
     local archive
     # apt's sandbox user cannot write to the cache.
-    apt-get download -qq -o APT::Sandbox::User="$(id -un)" "$@"
+    run_apt apt-get download -qq -o APT::Sandbox::User="$(id -un)" "$@"
     for archive in ./*.deb; do
         dpkg-deb --fsys-tarfile "$archive" | tar --extract --keep-directory-symlink
     done
     rm ./*.deb
 }
 
-# Dependencies that the host has installed are left out, because the guest sees the host's files.
+# For amd64, dependencies that the host has installed are left out, because the guest sees the host's files.
 unpack_with_dependencies() {
     local plan names
     require_package_lists
-    plan=$(apt-get install --simulate --reinstall --no-install-recommends "$@")
+    plan=$(run_apt apt-get install --simulate --reinstall --no-install-recommends "$@")
     mapfile -t names < <({ printf '%s\n' "$@" && sed -n 's/^Inst \([^ ]*\).*/\1/p' <<<"$plan"; } | sort -u)
     unpack "${names[@]}"
 }
@@ -62,7 +72,7 @@ unpack_kernel() {
     local tools=$2 package release module
     require_package_lists
     # The digit excludes the cloud and realtime flavours.
-    package=$(apt-cache pkgnames "linux-image-$1." | sed -n '/[0-9]-amd64$/p' | sort --version-sort | tail -n 1)
+    package=$(run_apt apt-cache pkgnames "linux-image-$1." | sed -n "/[0-9]-$architecture\$/p" | sort --version-sort | tail -n 1)
     [[ -n $package ]] || die "apt offers no Linux $1; Debian 12 has 6.1 and 6.12"
     unpack "$package"
     release=${package#linux-image-}
@@ -83,11 +93,11 @@ unpack_kernel() {
         done
 }
 
-# build_initramfs EMULATOR KERNEL INIT OUTPUT. It is not cached, so that a change to `init` takes effect at once.
+# build_initramfs EMULATOR KERNEL INIT OUTPUT BUSYBOX_LAYER. It is not cached, so that a change to `init` takes effect at once.
 build_initramfs() {
     local tree=$4.tree
     mkdir -p "$tree/bin"
-    cp "$1/bin/busybox" "$tree/bin/"
+    cp "$5/bin/busybox" "$tree/bin/"
     cp -r "$2/boot/modules" "$tree/"
     install -m 755 "$3" "$tree/init"
     (cd "$tree" && find . | "$1/bin/busybox" cpio -o -H newc >"$4" 2>/dev/null)

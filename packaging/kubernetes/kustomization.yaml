@@ -17,6 +17,6 @@ configMapGenerator:
       - phalanx.toml
 images:
   - name: phalanx
-    # Replace these with the image that you have built and pushed.
+    # Replace these with the image's name and tag in your registry.
     newName: localhost/phalanx
     newTag: latest

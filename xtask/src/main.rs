@@ -9,9 +9,9 @@ use clap::{Parser, Subcommand, ValueEnum};
 mod book;
 mod ebpf;
 mod membership;
-mod package;
 mod readme_chart;
 mod reference;
+mod release;
 mod sim;
 mod tidy;
 mod upgrade;
@@ -64,8 +64,10 @@ enum Task {
     },
     /// Upgrade a cluster member by member from each earlier release, under traffic and with each forwarder. Needs root.
     Upgrade(upgrade::Options),
-    /// Build a .deb, an .rpm and a container context in target/package from one release build, and verify their
-    /// contents.
+    /// Write a release into one folder: tarballs, packages, an image, man pages, completions, bills of materials and
+    /// checksums, for x86-64 and arm64. Needs Debian; see docs/contributing/releasing.md.
+    Release(release::Options),
+    /// Build only this host's .deb and .rpm, and a container context, in target/package.
     Package {
         /// Package this binary instead of building one.
         #[arg(long, value_name = "FILE")]
@@ -148,7 +150,8 @@ fn run(task: &Task) -> Result<()> {
         Task::Reference { check } => reference::run(&root, *check),
         Task::Book => book::run(&root),
         Task::Ebpf { task } => ebpf::run(*task, &root),
-        Task::Package { program } => package::run(&root, program.as_deref()),
+        Task::Package { program } => release::package(&root, program.as_deref()),
+        Task::Release(options) => release::run(&root, options),
         Task::Membership { long } => membership::run(&root, *long),
         Task::Sim { arguments } => sim::run(&root, arguments),
         Task::Upgrade(options) => upgrade::run(&root, options),
@@ -227,7 +230,7 @@ fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     };
     let starts_daemons = !matches!(which, Bench::Rawsock | Bench::Xdp);
     if starts_daemons && !arguments.iter().any(|argument| argument.starts_with("--program")) {
-        let features = if matches!(which, Bench::Kubernetes) { &package::FEATURES[..] } else { &[] };
+        let features = if matches!(which, Bench::Kubernetes) { &release::FEATURES[..] } else { &[] };
         execute(cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features))?;
     }
     let program = target(root).join("release/phalanx");

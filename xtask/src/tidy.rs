@@ -197,7 +197,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     };
 
     let claims = text_of("docs/claims.md")?;
-    let metadata = crate::package::metadata(root, &[])?;
+    let metadata = crate::release::metadata(root, &[])?;
     let checks = [
         ("crate dependencies follow the layering, and core crates do no I/O", dependencies(&manifests)),
         (

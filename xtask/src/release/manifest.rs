@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 
 use super::super::cargo;
-use super::text;
+use super::tools::text;
 
 /// The Cargo fields that distribution packages also have.
 #[derive(Debug)]

@@ -17,6 +17,10 @@ const BACKENDS: usize = 3;
 /// The number of steps in a schedule.
 const STEPS: usize = 60;
 
+/// The kinds of [`fault`] whose damage any later edit would hide.
+const EMPTY_AND_ALONE: u32 = 8;
+const MISSED_REMOVAL: u32 = 20;
+
 /// Long enough for all tombstones to expire.
 const LONG_AGO_MS: i64 = TOMBSTONE_LIFETIME.as_millis() as i64 * 4 / 3;
 const HOUR_MS: i64 = 3_600_000;
@@ -119,7 +123,7 @@ fn concurrent_edits(settings: &Settings) -> Schedule {
     schedule
 }
 
-/// Generates a random schedule. At its end all members start, so that those that were away return.
+/// Generates a random schedule. Then all members start, so that those that were away return, and one more fault follows.
 pub fn generate(settings: &Settings) -> Schedule {
     if is_unpartitioned(settings) {
         return concurrent_edits(settings);
@@ -133,13 +137,15 @@ pub fn generate(settings: &Settings) -> Schedule {
         let changes = if rng.random_bool(0.65) {
             vec![(0, random_edit(&mut rng, nodes))]
         } else {
-            fault(&mut rng, nodes)
+            fault(rng.random_range(0..=MISSED_REMOVAL), &mut rng, nodes)
         };
         schedule.extend(changes.into_iter().map(|(ms, change)| (at + Duration::from_millis(ms), change)));
     }
     schedule.sort_by_key(|(at, _)| *at);
     let end = schedule.last().map_or(at, |(at, _)| *at);
     schedule.extend((0..nodes).map(|node| (end, Change::Start(node))));
+    let last = fault(*pick(&mut rng, &[EMPTY_AND_ALONE, MISSED_REMOVAL]), &mut rng, nodes);
+    schedule.extend(last.into_iter().map(|(ms, change)| (end + Duration::from_millis(15_000 + ms), change)));
     schedule
 }
 
@@ -155,13 +161,13 @@ fn random_edit(rng: &mut StdRng, nodes: usize) -> Change {
 }
 
 /// Returns a fault and its repair, with their offsets in milliseconds.
-fn fault(rng: &mut StdRng, nodes: usize) -> Vec<(u64, Change)> {
+fn fault(kind: u32, rng: &mut StdRng, nodes: usize) -> Vec<(u64, Change)> {
     let (node, other) = (rng.random_range(0..nodes), rng.random_range(0..nodes));
     let ms = *pick(rng, &[50, 500, 3_000, 10_000]);
     let length = Duration::from_millis(ms);
     let now = |change| vec![(0, Change::Catalog(change))];
     let apply = |service| Change::Catalog(CatalogChange::Edit { node, service, edit: Edit::Apply(vec![0]) });
-    match rng.random_range(0..22) {
+    match kind {
         0..=2 => vec![(0, Change::Crash(node)), (ms, Change::Start(node))],
         3 => vec![(0, Change::CrashDaemon(node)), (ms, Change::Adopt(node))],
         4 => vec![(0, Change::Leave(node))],
@@ -172,14 +178,14 @@ fn fault(rng: &mut StdRng, nodes: usize) -> Vec<(u64, Change)> {
             (ms, Change::Start(node)),
         ],
         // A member returns with an empty disk and cannot reach the others, so it forms its own cluster.
-        8 => vec![
+        EMPTY_AND_ALONE => vec![
             (0, apply(0)),
             (100, Change::Crash(node)),
             (100, Change::Catalog(CatalogChange::LoseDisk(node))),
             (100, Change::Partition(vec![node])),
             (100, Change::Start(node)),
-            (3_000, apply(1)),
-            (3_000 + ms, Change::Heal),
+            (12_000, apply(1)),
+            (12_000 + ms, Change::Heal),
         ],
         // A power cut, after which the members return one by one.
         9 => (0..nodes)

@@ -24,7 +24,7 @@ fn every_planted_fault_is_caught() {
         // The checker that must notice, and a seed to try first.
         let (checker, promising) = match fault {
             Fault::DigestsIgnored => ("converges", 0),
-            Fault::SnapshotNotPulled => ("converges", 14),
+            Fault::SnapshotNotPulled => ("converges", 10),
             Fault::ReplicaIdReused => ("durable", 4),
             Fault::FullDiskIgnored => ("durable", 10),
             Fault::TicketsHidden => ("serial", 1),

@@ -27,6 +27,10 @@ pub(crate) const MAX_SHORT_LIST: usize = 4096;
 /// The longest line, in bytes, that is searched for the cause of a mistake. No person has typed a longer one.
 const MAX_DIAGNOSED_LINE: usize = 10_000;
 
+/// The longest text, in bytes, for which the fields that the reader looks up are collected. Only a [`Schema`] needs them,
+/// and they would take a quarter of the time for a large document.
+const MAX_SCHEMA_TEXT: usize = 100_000;
+
 /// Returns the words to put before a count of findings, of which some may not have been kept.
 pub(crate) const fn at_least(findings: usize) -> &'static str {
     if findings >= MAX_FINDINGS { "at least " } else { "" }
@@ -51,7 +55,7 @@ pub(crate) struct Findings {
     pub(crate) errors: Vec<ConfigError>,
     /// The configuration warnings, sorted by line.
     pub(crate) warnings: Vec<ConfigWarning>,
-    /// Every field that the reader looked up.
+    /// Every field that the reader looked up, unless the text is longer than [`MAX_SCHEMA_TEXT`].
     pub(crate) known: BTreeSet<String>,
 }
 
@@ -217,7 +221,9 @@ impl<'a, 'i> Section<'a, 'i> {
 
     fn ask(&mut self, key: &'static str) -> Option<(&'a DeValue<'i>, usize)> {
         self.asked.insert(key);
-        self.source.known.borrow_mut().insert(self.field(key));
+        if self.source.text.len() <= MAX_SCHEMA_TEXT {
+            self.source.known.borrow_mut().insert(self.field(key));
+        }
         let (at, value) = self.table?.get_key_value(key)?;
         Some((value.get_ref(), self.source.line(at.span().start)))
     }

@@ -85,9 +85,11 @@ fn running_cluster_keeps_the_released_interface() {
         log().iter().any(|line| line["member"] == "2" && line["reason"] == "Confirmed")
     });
     until("the API lists the lost member", || get("/v1/members")["lost"][0].is_object());
-    for route in ["/v1/status", "/v1/members", "/v1/services", "/v1/changes", "/v1/actions", "/healthz"] {
-        documents.push((route.to_owned(), get(route)));
+    for route in ["status", "members", "services", "changes", "actions", "history"] {
+        let route = format!("/v1/{route}");
+        documents.push((route.clone(), get(&route)));
     }
+    documents.push(("/healthz".to_owned(), get("/healthz")));
 
     let reloads = || log().iter().filter(|line| line["message"] == "configuration reloaded").count();
     let earlier = reloads();

@@ -14,6 +14,7 @@ mod doc_comments;
 mod log_events;
 mod markdown;
 mod metrics;
+mod problems;
 mod rest;
 #[path = "../../crates/phalanx/tests/surface/source_scan.rs"]
 mod source_scan;
@@ -31,6 +32,7 @@ pub(crate) fn run(root: &Path, check: bool) -> Result<()> {
         ("configuration", configuration::parts(&crates)),
         ("rest", rest::parts(&crates)),
         ("metrics", metrics::parts(&crates)),
+        ("problems", Ok(problems::parts())),
         ("log-events", log_events::parts(&crates)),
     ];
     let mut failures = 0;

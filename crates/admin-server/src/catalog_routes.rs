@@ -66,7 +66,7 @@ pub(crate) async fn apply<S: CatalogSource>(
                      use --force to remove them all";
         return Err(ApiError::bad_parameter("prune", error));
     }
-    request.submit(&*source, Edit::Apply { document, prune }).await
+    request.submit(source, Edit::Apply { document, prune }).await
 }
 
 /// Returns the definitions of services, in the form that `POST /v1/services` accepts.
@@ -167,7 +167,7 @@ pub(crate) async fn put_service<S: CatalogSource>(
     mut request: PendingEdit,
 ) -> Result<Response, ApiError> {
     let (Path(service), document) = (path?, request.document().await?);
-    request.submit(&*source, Edit::PutService { service, document }).await
+    request.submit(source, Edit::PutService { service, document }).await
 }
 
 /// Removes a service. This is refused while it has connections, unless forced.
@@ -185,7 +185,7 @@ pub(crate) async fn remove_service<S: CatalogSource>(
 ) -> Result<Response, ApiError> {
     let Path(service) = path?;
     request.no_document().await?;
-    request.submit(&*source, Edit::RemoveService { service }).await
+    request.submit(source, Edit::RemoveService { service }).await
 }
 
 /// Adds a backend to an applied service, or replaces its settings.
@@ -210,7 +210,7 @@ pub(crate) async fn put_backend<S: CatalogSource>(
     mut request: PendingEdit,
 ) -> Result<Response, ApiError> {
     let (Path((service, backend)), document) = (path?, request.document().await?);
-    request.submit(&*source, Edit::PutBackend { service, backend, document }).await
+    request.submit(source, Edit::PutBackend { service, backend, document }).await
 }
 
 /// Removes a backend from an applied service. Its connections continue.
@@ -235,7 +235,7 @@ pub(crate) async fn remove_backend<S: CatalogSource>(
 ) -> Result<Response, ApiError> {
     let Path((service, backend)) = path?;
     request.no_document().await?;
-    request.submit(&*source, Edit::RemoveBackend { service, backend }).await
+    request.submit(source, Edit::RemoveBackend { service, backend }).await
 }
 
 pub(crate) async fn no_method() -> ApiError {

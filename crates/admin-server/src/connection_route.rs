@@ -47,22 +47,12 @@ fn query(uri: &Uri) -> Result<ConnectionQuery, ApiError> {
     let id = |text: &str| text.parse().map_err(|_| "expected a member's id".to_owned());
     Ok(ConnectionQuery {
         service: given.get("service").map(str::to_owned),
-        backend: parsed(&given, "backend", ConnectionQuery::parse_backend)?,
-        client: parsed(&given, "client", ConnectionQuery::parse_prefix)?,
-        states: parsed(&given, "state", states)?.unwrap_or_default(),
-        member: parsed(&given, "member", id)?,
-        limit: parsed(&given, "limit", ConnectionQuery::parse_limit)?
-            .unwrap_or(ConnectionQuery::DEFAULT_LIMIT),
+        backend: given.parsed("backend", ConnectionQuery::parse_backend)?,
+        client: given.parsed("client", ConnectionQuery::parse_prefix)?,
+        states: given.parsed("state", states)?.unwrap_or_default(),
+        member: given.parsed("member", id)?,
+        limit: given.parsed("limit", ConnectionQuery::parse_limit)?.unwrap_or(ConnectionQuery::DEFAULT_LIMIT),
     })
-}
-
-fn parsed<T>(
-    given: &Parameters,
-    name: &str,
-    parse: impl FnOnce(&str) -> Result<T, String>,
-) -> Result<Option<T>, ApiError> {
-    let value = given.get(name).map(parse).transpose();
-    value.map_err(|expected| ApiError::bad_parameter(name, format!("invalid {name}: {expected}")))
 }
 
 #[cfg(test)]

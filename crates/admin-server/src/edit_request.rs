@@ -42,6 +42,16 @@ impl Parameters {
         self.0.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_str())
     }
 
+    /// Parses a parameter, if it is given. The error of `parse` says what was expected.
+    pub(crate) fn parsed<T>(
+        &self,
+        name: &str,
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, ApiError> {
+        let value = self.get(name).map(parse).transpose();
+        value.map_err(|expected| ApiError::bad_parameter(name, format!("invalid {name}: {expected}")))
+    }
+
     pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             Some("true") => Ok(true),
@@ -107,7 +117,11 @@ impl<const PRUNES: bool> PendingEdit<PRUNES> {
     }
 
     /// Has `source` make the change, and returns the response.
-    pub(crate) async fn submit(self, source: &impl CatalogSource, edit: Edit) -> Result<Response, ApiError> {
+    pub(crate) async fn submit(
+        self,
+        source: std::sync::Arc<impl CatalogSource>,
+        edit: Edit,
+    ) -> Result<Response, ApiError> {
         let Self { caller, author, dry_run, force, preconditions, .. } = self;
         let Preconditions { if_match, if_none_match } = preconditions;
         let action = describe(&edit);

@@ -65,7 +65,7 @@ pub(crate) async fn rollback<S: CatalogSource>(
 ) -> Result<Response, ApiError> {
     let Path(revision) = path?;
     request.no_document().await?;
-    request.submit(&*source, Edit::Rollback { revision }).await
+    request.submit(source, Edit::Rollback { revision }).await
 }
 
 /// Acknowledges the changes that were overwritten after a partition, so that they are no longer reported.
@@ -83,5 +83,5 @@ pub(crate) async fn acknowledge<S: CatalogSource>(
     mut request: PendingEdit,
 ) -> Result<Response, ApiError> {
     request.no_document().await?;
-    request.submit(&*source, Edit::Acknowledge).await
+    request.submit(source, Edit::Acknowledge).await
 }

@@ -31,6 +31,7 @@ mod error_response;
 pub mod exposition;
 mod history_routes;
 mod listeners;
+mod on_call_routes;
 mod openapi;
 mod page;
 mod preconditions;

@@ -9,7 +9,7 @@ use utoipa::openapi::{self, Content, Ref, RefOr, ResponseBuilder};
 use utoipa::{Modify, OpenApi};
 
 use crate::error_response::{PROBLEM, is_always_problem};
-use crate::{actions, catalog_routes, connection_route, history_routes, routes};
+use crate::{actions, catalog_routes, connection_route, history_routes, on_call_routes, routes};
 
 #[derive(OpenApi)]
 #[openapi(
@@ -25,6 +25,9 @@ use crate::{actions, catalog_routes, connection_route, history_routes, routes};
         routes::members,
         routes::services,
         connection_route::connections,
+        on_call_routes::top,
+        on_call_routes::problems,
+        on_call_routes::events,
         routes::changes,
         routes::explain,
         routes::health,

@@ -12,7 +12,7 @@ use crate::access_level::{AccessLevel, Authenticator, authenticate};
 use crate::body_admission::{FREE_BYTES, admit};
 use crate::error_response::{ApiError, accepts, negotiate_problem_type};
 use crate::routes::{changes, explain, health, liveness, members, metrics_text, status};
-use crate::{actions, catalog_routes, connection_route, history_routes, page};
+use crate::{actions, catalog_routes, connection_route, history_routes, on_call_routes, page};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
 pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLevel) -> Router {
@@ -29,6 +29,9 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
         .route("/v1/status", get(status::<S>))
         .route("/v1/members", get(members::<S>))
         .route("/v1/connections", get(connection_route::connections::<S>))
+        .route("/v1/top", get(on_call_routes::top::<S>))
+        .route("/v1/problems", get(on_call_routes::problems::<S>))
+        .route("/v1/events", get(on_call_routes::events::<S>))
         .route("/v1/changes", get(changes::<S>))
         .route("/v1/explain", get(explain::<S>))
         .route("/metrics", get(metrics_text::<S>))
@@ -69,7 +72,7 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name}, /v1/services/{name}/backends/{address}, /v1/history, /v1/history/{revision}/rollback or /v1/conflicts";
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/top, /v1/problems, /v1/events, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name}, /v1/services/{name}/backends/{address}, /v1/history, /v1/history/{revision}/rollback or /v1/conflicts";
     ApiError::new(StatusCode::NOT_FOUND, error)
 }
 

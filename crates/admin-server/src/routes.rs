@@ -64,7 +64,7 @@ fn freshness(RawQuery(query): &RawQuery) -> Freshness {
 
 /// Lists the latest changes that this member noticed, oldest first.
 ///
-/// The member keeps the last 200 since it started.
+/// It lists the last 200 since the member started. `/v1/events` has the stored history of all members.
 #[utoipa::path(get, tag = "member", path = "/v1/changes", responses((status = 200, description = "The changes", body = Changes)))]
 pub(crate) async fn changes<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Changes> {
     Json(source.changes())

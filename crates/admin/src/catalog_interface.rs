@@ -114,7 +114,7 @@ pub trait CatalogSource: Send + Sync + 'static {
     /// Changes the catalog, and returns when every active member has the change or is known to lag. The tag is that of
     /// the resource to which the preconditions refer. The change completes even if the caller is cancelled.
     fn edit(
-        &self,
+        self: std::sync::Arc<Self>,
         request: EditRequest,
     ) -> impl Future<Output = Result<Tagged<EditResult>, EditRefusal>> + Send;
     /// Returns the definitions of the services from these sources, sorted by name, with the catalog's tag. If two

@@ -5,9 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::connection_types::{ConnectionQuery, Connections};
+use crate::event_types::{EventQuery, Events};
 use crate::metrics::Sample;
 use crate::orders::{Done, LeaveOrder, Order};
 use crate::overview::{Overview, Reload};
+use crate::problem_types::ClusterProblems;
+use crate::top_types::{TopClients, TopQuery};
 use crate::types::{Changes, Explain, Health, Members, Services};
 
 /// An action that an operator requests.
@@ -92,6 +95,12 @@ pub trait AdminSource: Send + Sync + 'static {
         self: Arc<Self>,
         query: ConnectionQuery,
     ) -> impl Future<Output = Result<Connections, Refusal>> + Send;
+    /// Lists the clients with the most connections. It waits until every member has replied or timed out.
+    fn top(self: Arc<Self>, query: TopQuery) -> impl Future<Output = Result<TopClients, Refusal>> + Send;
+    /// Lists the problems of all members.
+    fn problems(self: Arc<Self>, freshness: Freshness) -> impl Future<Output = ClusterProblems> + Send;
+    /// Lists the events of all members. It waits until every member has replied or timed out.
+    fn events(self: Arc<Self>, query: EventQuery) -> impl Future<Output = Events> + Send;
     /// Reloads the configuration file, and returns the result, also if the file was refused.
     fn reload(self: Arc<Self>) -> impl Future<Output = Result<Reload, Refusal>> + Send;
     /// Returns the latest changes, oldest first, without blocking.

@@ -1,8 +1,10 @@
-//! The names by which operators know services' endpoints and backends.
+//! The names by which operators know services' endpoints, members and backends.
 
 use phalanx_forwarder::BackendKey;
 
-use crate::{BackendHealth, BackendStatus, ConnectionBackend, ServiceStatus, UnhealthyBackend};
+use crate::{
+    BackendHealth, BackendStatus, ConnectionBackend, MemberNames, Members, ServiceStatus, UnhealthyBackend,
+};
 
 impl ServiceStatus {
     /// Formats the protocol, VIP and ports, such as `tcp 192.0.2.1:80` or `udp 192.0.2.1:all`.
@@ -21,12 +23,21 @@ impl ServiceStatus {
     }
 }
 
+impl Members {
+    /// The names of the current and the lost members.
+    pub fn names(&self) -> MemberNames {
+        let lost = self.lost.iter().map(|lost| (lost.id, lost.name.as_str()));
+        lost.chain(self.members.iter().map(|member| (member.id, member.name.as_str()))).collect()
+    }
+}
+
 impl BackendStatus {
     /// Describes a backend that no longer belongs to its service, without its figures.
     pub const fn removed(BackendKey { address, port }: BackendKey) -> Self {
         Self {
             address,
             port,
+            name: None,
             weight: 0,
             drain: true,
             removed: true,
@@ -42,21 +53,21 @@ impl BackendStatus {
         }
     }
 
-    /// Returns the backend's name.
+    /// Returns the backend's address, with its port if it is a NAT backend.
     pub const fn key(&self) -> BackendKey {
         BackendKey { address: self.address, port: self.port }
     }
 }
 
 impl UnhealthyBackend {
-    /// Returns the backend's name.
+    /// Returns the backend's address, with its port if it is a NAT backend.
     pub const fn key(&self) -> BackendKey {
         BackendKey { address: self.address, port: self.port }
     }
 }
 
 impl ConnectionBackend {
-    /// Returns the backend's name.
+    /// Returns the backend's address, with its port if it is a NAT backend.
     pub const fn key(&self) -> BackendKey {
         BackendKey { address: self.address, port: self.port }
     }

@@ -9,6 +9,9 @@
 //! | `GET /v1/members` | [`Members`] |
 //! | `GET /v1/services` | [`Services`] |
 //! | `GET /v1/connections` | [`Connections`] |
+//! | `GET /v1/top` | [`TopClients`] |
+//! | `GET /v1/problems` | [`ClusterProblems`] |
+//! | `GET /v1/events` | [`Events`] |
 //! | `GET /v1/changes` | [`Changes`] |
 //! | `GET /v1/explain?src=IP:PORT&dst=IP:PORT&protocol=tcp` | [`Explain`] |
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
@@ -30,11 +33,16 @@ mod daemon_interface;
 mod duration;
 mod edit_warnings;
 mod endpoint_names;
+mod event_types;
+mod member_names;
 pub mod metrics;
 mod orders;
 mod overview;
 mod problem;
+mod problem_codes;
+mod problem_types;
 mod takeover_types;
+mod top_types;
 pub mod types;
 
 pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
@@ -48,14 +56,19 @@ pub use connection_types::{
 };
 pub use daemon_interface::{Action, AdminSource, FlowQuery, Freshness, Refusal};
 pub use duration::rough_duration;
+pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};
+pub use member_names::MemberNames;
 pub use metrics::{Metric, MetricKind, Sample};
-pub use orders::{Actions, Done, LeaveOrder, Order};
+pub use orders::{Actions, Done, Forecast, LeaveOrder, Order};
 pub use overview::{
     DropCount, MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger, UnhealthyBackend,
 };
 pub use phalanx_forwarder::BackendKey;
 pub use problem::Problem;
+pub use problem_codes::{Code, CodeDefinition};
+pub use problem_types::{ClusterProblem, ClusterProblems, ProblemSeverity, Subject};
 pub use takeover_types::{Takeover, TakeoverState};
+pub use top_types::{TopClient, TopClients, TopQuery};
 pub use types::{Announcement, VipStatus};
 pub use types::{
     BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, Health, Holder,

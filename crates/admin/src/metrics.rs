@@ -45,6 +45,9 @@ macro_rules! metrics {
 }
 
 metrics! {
+    /// Every member reports the same list, so take the maximum over the members. [Problems](problems.md) has the codes.
+    PROBLEMS = Gauge "phalanx_problems" ["code", "severity"] "Current problems of the whole cluster, by code and severity (critical or warning)";
+    MEMBER_INFO = Gauge "phalanx_member_info" ["member", "name"] "Always 1, labelled with this member's id and name";
     PACKETS = Counter "phalanx_packets" ["verdict"] "Packets processed, by verdict";
     DROPS = Counter "phalanx_drops" ["reason"] "Packets dropped, by reason";
     /// It counts the flows that this member holds as owner or backup. The state is `half-open`, or `established` for

@@ -20,13 +20,17 @@ pub struct Actions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Order {
-    /// The backend's address, or `ADDRESS:PORT` for one NAT backend. An address stands for all of the service's backends
+    /// The backend's name or address, or `ADDRESS:PORT` for one NAT backend. An address stands for all of the service's backends
     /// on it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
     /// The name of the backend's service. Required if several services have a backend with this address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
+    /// A backend's name or address, instead of `backend`. It stands for the backends of all services on that host. Since
+    /// version 0.4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// A member's id, instead of a backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<u32>,
@@ -41,6 +45,9 @@ pub struct Order {
     pub for_ms: Option<u64>,
     /// Proceed even if no backend or member would be left to take new connections.
     pub force: bool,
+    /// For `/v1/drain`: change nothing, and report what would happen to the current connections. Since version 0.4.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
     /// The name of the operator, which is shown with the override, after the name of the token if there is one.
     pub author: String,
 }
@@ -53,6 +60,9 @@ pub struct LeaveOrder {
     pub wait: bool,
     /// Leave even if no other member can take over the connections.
     pub force: bool,
+    /// Change nothing, and report what would happen to the current connections. Since version 0.4.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// The result of a successful action.
@@ -65,4 +75,21 @@ pub struct Done {
     /// After a leave with `wait`: the number of connections whose records were not replicated when the member exited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub broken: Option<u64>,
+    /// After a dry run: what the action would do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<Forecast>,
+}
+
+/// What a drain or a leave would do to the connections that are active now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Forecast {
+    /// The connections that would stay where they are.
+    pub stay: u64,
+    /// The connections that would move to other members, without breaking.
+    pub moved: u64,
+    /// The most connections that would break. With a deadline, it includes those that stay until then.
+    pub broken: u64,
+    /// The VIPs that the member would stop advertising.
+    #[schema(value_type = Vec<String>)]
+    pub vips: Vec<std::net::IpAddr>,
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::catalog_types::CatalogStatus;
+use crate::problem_types::ClusterProblems;
 use crate::takeover_types::Takeover;
 use crate::types::{Coverage, Health, LostMember, Override, Rates, Usage, VipStatus};
 
@@ -27,6 +28,9 @@ pub struct Overview {
     pub health: Health,
     /// The responding member's current warnings, one sentence each.
     pub warnings: Vec<String>,
+    /// The problems of all members, as in `/v1/problems`. Absent before version 0.4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problems: Option<ClusterProblems>,
     /// The members, sorted by id.
     pub members: Vec<MemberOverview>,
     /// Members that disappeared without leaving in the last 24 hours and have not returned, sorted by id.
@@ -78,6 +82,9 @@ pub struct DropCount {
 pub struct MemberOverview {
     /// The member's id.
     pub id: u32,
+    /// The member's name, or empty if it is unknown or runs a version before 0.4.
+    #[serde(default)]
+    pub name: String,
     /// The member's data address.
     #[schema(value_type = String)]
     pub address: IpAddr,

@@ -52,6 +52,9 @@ pub struct SiteStatus {
 pub struct LostMember {
     /// The member's id.
     pub id: u32,
+    /// The member's name, or empty if it is unknown or runs a version before 0.4.
+    #[serde(default)]
+    pub name: String,
     /// The member's last known address.
     #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
@@ -64,6 +67,9 @@ pub struct LostMember {
 pub struct MemberStatus {
     /// The member's id.
     pub id: u32,
+    /// The member's name, or empty if it is unknown or runs a version before 0.4.
+    #[serde(default)]
+    pub name: String,
     /// The member's data address.
     #[schema(value_type = String)]
     pub address: IpAddr,
@@ -261,6 +267,9 @@ pub struct BackendStatus {
     /// The backend's port. Present only with NAT, where it is part of the backend's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// The backend's name, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The effective weight, from the configuration or an override.
     pub weight: u32,
     /// True if the backend gets no new flows, because it is drained by the configuration or an override, or was

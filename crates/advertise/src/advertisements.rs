@@ -105,6 +105,21 @@ impl Advertisements {
         ))
     }
 
+    /// Describes the VIPs that this member is configured to advertise, and that no member advertises.
+    pub fn unadvertised(&self) -> Vec<(IpAddr, String)> {
+        // Versions before 0.3 do not publish their VIPs.
+        if self.disabled || self.members.iter().any(|member| member.offer.is_none()) {
+            return Vec::new();
+        }
+        let orphans = self.vips.iter().filter(|(_, vip)| vip.elected.is_none() && vip.routed_by.is_empty());
+        let describe = |(address, vip): (&IpAddr, &Advertisement)| {
+            // A member that is not ready knows too little of the others, and has its own problem.
+            let reason = vip.obstacle().filter(|why| !matches!(why, Reason::NotReady | Reason::Leaving))?;
+            Some((*address, format!("no member advertises {}: {reason}", self.name(*address))))
+        };
+        orphans.filter_map(describe).collect()
+    }
+
     /// Returns a VIP on which `member` has other services than this member, or none. It is `None` for versions before
     /// 0.3, which do not publish their VIPs.
     pub fn vip_with_other_services(&self, member: MemberId) -> Option<IpAddr> {

@@ -20,7 +20,7 @@ use crate::advertisements::Advertisements;
 use crate::advertiser::{Advertiser, POLL_INTERVAL, UNUSED_VIP};
 use crate::vip_state::Reason;
 use phalanx_config::Config;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, EventKind, Notices, Severity, Subject, notice};
 
 /// The route protocol number by which routing daemons recognize the routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
@@ -142,6 +142,7 @@ impl Table {
                 notice!(
                     self.notices,
                     TOPIC,
+                    Code::AdvertisingFails,
                     Severity::Warning,
                     "cannot update VIP routes",
                     &detail,
@@ -227,16 +228,22 @@ impl Table {
     fn log_advertised(&self, vip: IpAddr) {
         let Self { member, table, .. } = *self;
         tracing::info!(%vip, %member, via = "route", table, "VIP advertised");
-        self.notices
-            .history()
-            .add(ChangeLevel::Info, &format!("VIP {vip} is advertised via a route in table {table}"));
+        self.notices.history().add(
+            EventKind::Vip,
+            ChangeLevel::Info,
+            Subject::default(),
+            &format!("VIP {vip} is advertised via a route in table {table}"),
+        );
     }
 
     fn log_withdrawn(&self, vip: IpAddr, reason: &str) {
         let Self { member, table, .. } = *self;
         tracing::info!(%vip, %member, via = "route", table, reason, "VIP withdrawn");
-        self.notices
-            .history()
-            .add(ChangeLevel::Info, &format!("VIP {vip} is withdrawn from table {table}: {reason}"));
+        self.notices.history().add(
+            EventKind::Vip,
+            ChangeLevel::Info,
+            Subject::default(),
+            &format!("VIP {vip} is withdrawn from table {table}: {reason}"),
+        );
     }
 }

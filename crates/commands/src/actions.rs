@@ -1,6 +1,5 @@
 //! `phalanx drain`, `undrain`, `weight`, `leave` and `reload`.
 
-use std::net::Ipv4Addr;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,29 +21,30 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The timeout of `reload`. Building the XDP tables of a thousand services takes many seconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The backend or member that a command applies to.
+/// The backend, host or member that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
 struct Subject {
-    /// The backend's address, or ADDRESS:PORT for one NAT backend. If it belongs to several services, give the service name first.
-    #[arg(value_name = "BACKEND", num_args = 1..=2, required_unless_present = "member", conflicts_with = "member")]
+    /// The backend's name or address, or ADDRESS:PORT for one NAT backend. If it belongs to several services, give the service name first.
+    #[arg(value_name = "BACKEND", num_args = 1..=2, required_unless_present_any = ["member", "host"], conflicts_with_all = ["member", "host"])]
     backend: Vec<String>,
-    /// Apply the command to a member instead, given by its ID or IPv4 address.
-    #[arg(long, value_name = "ID", value_parser = member)]
-    member: Option<u32>,
-}
-
-/// Parses a member ID as the configuration does: a number, or an IPv4 address that stands for one.
-fn member(text: &str) -> Result<u32, String> {
-    let number = text.parse().ok().or_else(|| text.parse().ok().map(Ipv4Addr::to_bits));
-    number.ok_or_else(|| "expected a member ID, as shown by `phalanx members`".to_owned())
+    /// Apply the command to one server in all services instead, given by its address or by a backend's name.
+    #[arg(long, conflicts_with = "member")]
+    host: Option<String>,
+    /// Apply the command to a member instead, given by its name, ID or IPv4 address.
+    #[arg(long)]
+    member: Option<String>,
 }
 
 impl Subject {
-    fn order(self) -> Order {
+    async fn order(self, client: &Client) -> anyhow::Result<Order> {
         let mut names = self.backend.into_iter();
         let (first, second) = (names.next(), names.next());
         let (service, backend) = if second.is_some() { (first, second) } else { (None, first) };
-        Order { service, backend, member: self.member, author: author(), ..Order::default() }
+        let member = match &self.member {
+            Some(member) => Some(crate::names::member(client, member).await?),
+            None => None,
+        };
+        Ok(Order { service, backend, host: self.host, member, author: author(), ..Order::default() })
     }
 }
 
@@ -65,6 +65,9 @@ pub struct Drain {
     /// Show the progress, and return when no connection is active in the whole cluster or the deadline has passed.
     #[arg(long)]
     wait: bool,
+    /// Change nothing, and say which connections and VIPs would move or break.
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
     #[command(flatten)]
     bounds: Bounds,
 }
@@ -104,13 +107,16 @@ struct Bounds {
 }
 
 /// Drains a backend or a member on the whole cluster.
-pub(crate) async fn drain(Drain { subject, deadline, wait, bounds }: Drain) -> anyhow::Result<ExitCode> {
-    let order = Order { deadline_ms: deadline.map(millis), ..bounds.order(subject) };
-    if !wait {
-        return set("/v1/drain", &order, &bounds.daemon).await;
-    }
+pub(crate) async fn drain(
+    Drain { subject, deadline, wait, dry_run, bounds }: Drain,
+) -> anyhow::Result<ExitCode> {
     let Daemon { connection, json } = &bounds.daemon;
     let client = connection.for_action()?;
+    let order =
+        Order { deadline_ms: deadline.map(millis), dry_run, ..bounds.limit(subject.order(&client).await?) };
+    if !wait {
+        return set(&client, "/v1/drain", &order, *json).await;
+    }
     let begun: Done = client.call(post("/v1/drain").json(&order)?).await?;
     if !json {
         print_result(&begun, false)?;
@@ -148,17 +154,20 @@ pub(crate) async fn reload(Daemon { connection, json }: &Daemon) -> anyhow::Resu
 
 /// Clears an override, so that the configured values apply again.
 pub(crate) async fn undrain(Undrain { subject, daemon }: Undrain) -> anyhow::Result<ExitCode> {
-    set("/v1/undrain", &subject.order(), &daemon).await
+    let client = daemon.connection.for_action()?;
+    set(&client, "/v1/undrain", &subject.order(&client).await?, daemon.json).await
 }
 
 /// Sets a weight on the whole cluster.
 pub(crate) async fn weight(Weight { weight, subject, bounds }: Weight) -> anyhow::Result<ExitCode> {
-    set("/v1/weight", &Order { weight: Some(weight), ..bounds.order(subject) }, &bounds.daemon).await
+    let client = bounds.daemon.connection.for_action()?;
+    let order = Order { weight: Some(weight), ..bounds.limit(subject.order(&client).await?) };
+    set(&client, "/v1/weight", &order, bounds.daemon.json).await
 }
 
 impl Bounds {
-    fn order(&self, subject: Subject) -> Order {
-        Order { for_ms: self.lasts.map(millis), force: self.force, ..subject.order() }
+    fn limit(&self, order: Order) -> Order {
+        Order { for_ms: self.lasts.map(millis), force: self.force, ..order }
     }
 }
 
@@ -166,9 +175,8 @@ fn post(path: &str) -> Request {
     Request::new(Method::POST, path)
 }
 
-async fn set(path: &str, order: &Order, daemon: &Daemon) -> anyhow::Result<ExitCode> {
-    let done = daemon.connection.for_action()?.call(post(path).json(order)?).await?;
-    print_result(&done, daemon.json)
+async fn set(client: &Client, path: &str, order: &Order, json: bool) -> anyhow::Result<ExitCode> {
+    print_result(&client.call(post(path).json(order)?).await?, json)
 }
 
 /// The arguments of `phalanx leave`.
@@ -178,6 +186,9 @@ pub struct Leave {
     /// is 1 if any did. Over TCP, wait only until the member has left.
     #[arg(long)]
     wait: bool,
+    /// Change nothing, and say which connections and VIPs would move or break.
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
     /// Leave even if no other member can take over the connections.
     #[arg(long)]
     force: bool,
@@ -187,9 +198,9 @@ pub struct Leave {
 
 /// Asks the member to leave the cluster.
 pub(crate) async fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
-    let Leave { wait, force, daemon } = leave;
+    let Leave { wait, dry_run, force, daemon } = leave;
     let client = daemon.connection.for_action()?;
-    let request = post("/v1/leave").json(&LeaveOrder { wait: *wait, force: *force })?;
+    let request = post("/v1/leave").json(&LeaveOrder { wait: *wait, force: *force, dry_run: *dry_run })?;
     let process = match client.socket() {
         Some(socket) if *wait => Some(DaemonProcess::of(socket).await),
         _ => None,

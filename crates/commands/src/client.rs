@@ -60,6 +60,15 @@ impl Request {
         self
     }
 
+    /// Adds the parameters that have a value.
+    pub(crate) fn parameters<'a>(
+        self,
+        parameters: impl IntoIterator<Item = (&'a str, Option<String>)>,
+    ) -> Self {
+        let given = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        given.fold(self, |request, (name, value)| request.parameter(name, &value))
+    }
+
     /// Appends the query parameter `name=true` if `is_set`.
     pub(crate) fn flag(self, name: &str, is_set: bool) -> Self {
         if is_set { self.parameter(name, "true") } else { self }

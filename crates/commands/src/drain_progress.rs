@@ -1,8 +1,9 @@
 //! Decides from the API's responses whether a drain has finished, for `phalanx drain --wait`.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use phalanx_admin::{BackendKey, BackendStatus, Members, Services};
+use phalanx_admin::{BackendKey, BackendStatus, Members, ServiceStatus, Services};
 
 /// The state of a drain. Each variant has a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,22 +28,38 @@ pub(crate) struct DrainedBackend {
 impl DrainedBackend {
     /// Finds the backend that a drain request named.
     pub(crate) fn find(services: &Services, service: Option<&str>, backend: &str) -> Option<Self> {
-        let name: BackendKey = backend.parse().ok()?;
-        let found = services.services.iter().find(|one| {
-            service.is_none_or(|service| one.name == service)
-                && one
-                    .backends
-                    .iter()
-                    .any(|backend| name.selects(backend.key()) && backend.overridden.is_some())
-        })?;
-        Some(Self { service: (found.address, found.port, found.protocol.clone()), name })
+        let mut services =
+            services.services.iter().filter(|one| service.is_none_or(|service| one.name == service));
+        services.find_map(|found| {
+            let name = backend.parse().ok().or_else(|| named(found, backend).next())?;
+            let is_drained =
+                found.backends.iter().any(|one| name.selects(one.key()) && one.overridden.is_some());
+            is_drained.then(|| Self::of(found, name))
+        })
+    }
+
+    /// Finds the backends of all services on the host with this address, or with a backend of this name.
+    pub(crate) fn on_host(services: &Services, host: &str) -> Vec<Self> {
+        let by_name = services.services.iter().flat_map(|service| named(service, host));
+        let addresses: BTreeSet<IpAddr> = by_name.chain(host.parse().ok()).map(|key| key.address).collect();
+        let pairs = services
+            .services
+            .iter()
+            .flat_map(|service| addresses.iter().map(move |address| (service, *address)));
+        let pairs =
+            pairs.filter(|(service, address)| service.backends.iter().any(|one| one.address == *address));
+        pairs.map(|(service, address)| Self::of(service, address.into())).collect()
+    }
+
+    fn of(service: &ServiceStatus, name: BackendKey) -> Self {
+        Self { service: (service.address, service.port, service.protocol.clone()), name }
     }
 
     /// Identifies a backend that was removed from `service`, and is therefore listed only while it has connections.
     pub(crate) fn removed(services: &Services, service: &str, backend: &str) -> Option<Self> {
         let name: BackendKey = backend.parse().ok()?;
         let found = services.services.iter().find(|one| one.name == service)?;
-        Some(Self { service: (found.address, found.port, found.protocol.clone()), name })
+        Some(Self::of(found, name))
     }
 
     /// Evaluates a response that was requested `elapsed_ms` after all members had applied the drain.
@@ -88,7 +105,39 @@ impl DrainedBackend {
     }
 }
 
+/// Iterates over the addresses of a service's backends with this name.
+fn named<'a>(service: &'a ServiceStatus, name: &'a str) -> impl Iterator<Item = BackendKey> + 'a {
+    let backends = service.backends.iter().filter(move |backend| backend.name.as_deref() == Some(name));
+    let is_shared = backends.clone().count() > 1;
+    backends.map(move |backend| if is_shared { backend.address.into() } else { backend.key() })
+}
+
 impl DrainProgress {
+    /// Evaluates the drain of a host, which has finished when it has in each service.
+    pub(crate) fn of_host(
+        services: &Services,
+        host: &str,
+        backends: &[DrainedBackend],
+        elapsed_ms: u64,
+    ) -> Self {
+        let (mut waiting, mut uncertain) = (0, None);
+        for backend in backends {
+            match backend.progress(services, elapsed_ms) {
+                failed @ Self::Failed(_) => return failed,
+                progress @ Self::Uncertain(_) => uncertain = Some(progress),
+                Self::Waiting(_) => waiting += 1,
+                Self::Done(_) => {}
+            }
+        }
+        match uncertain {
+            _ if waiting > 0 => {
+                Self::Waiting(format!("{host}: waiting for {waiting} of {} services", backends.len()))
+            }
+            Some(uncertain) => uncertain,
+            None => Self::Done(format!("{host} is drained in all of its services")),
+        }
+    }
+
     /// Evaluates the drain of the member that has this ID or IPv4 address.
     pub(crate) fn of_member(members: &Members, id: u32) -> Self {
         let by_address =

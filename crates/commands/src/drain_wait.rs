@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::client::{Client, Request};
 use crate::drain_progress::{DrainProgress, DrainedBackend};
 use crate::output::print_error;
+use crate::query::SERVICES;
 
 /// How often `--wait` polls the daemon for progress.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,26 +17,29 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the count may stay incomplete before the command gives up. A membership change takes less.
 const UNCERTAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-const SERVICES: &str = "/v1/services?wait=true";
-
 /// What is being drained.
 enum Drained {
     Backend(DrainedBackend),
+    /// A host's name, and its backends in each of its services.
+    Host(String, Vec<DrainedBackend>),
     Member(u32),
 }
 
 /// Waits for the drain that `order` has just begun, and returns a sentence that describes its end.
 pub(crate) async fn after_order(client: &Client, order: &Order) -> anyhow::Result<String> {
     let began = Instant::now();
-    let drained = match &order.backend {
-        Some(backend) => {
+    let drained = match (&order.backend, &order.host) {
+        (_, Some(host)) => {
+            Drained::Host(host.clone(), DrainedBackend::on_host(&get(client, SERVICES).await?, host))
+        }
+        (Some(backend), None) => {
             let found =
                 DrainedBackend::find(&get(client, SERVICES).await?, order.service.as_deref(), backend);
             Drained::Backend(
                 found.with_context(|| format!("the drain of {backend} was cleared or has expired"))?,
             )
         }
-        None => Drained::Member(order.member.unwrap_or_default()),
+        (None, None) => Drained::Member(order.member.unwrap_or_default()),
     };
     wait(client, &drained, began).await
 }
@@ -55,6 +59,9 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
         let elapsed_ms = millis(began.elapsed());
         let progress = match drained {
             Drained::Backend(backend) => backend.progress(&get(client, SERVICES).await?, elapsed_ms),
+            Drained::Host(host, backends) => {
+                DrainProgress::of_host(&get(client, SERVICES).await?, host, backends, elapsed_ms)
+            }
             Drained::Member(id) => DrainProgress::of_member(&get(client, "/v1/members").await?, *id),
         };
         let line = match progress {

@@ -17,6 +17,8 @@ mod drain_progress;
 mod drain_wait;
 mod list_connections;
 pub mod messages;
+mod names;
+mod on_call;
 pub mod output;
 mod query;
 mod text;
@@ -30,14 +32,23 @@ pub use connection::{Connection, Daemon};
 /// The subcommands of `phalanx` that talk to a daemon.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Show readiness, members, VIPs, unhealthy backends, overrides and the last reload on one screen.
+    /// Show readiness, members, VIPs, unhealthy backends, overrides and the cluster's problems on one screen.
     Status(Daemon),
+    /// List what is wrong in the whole cluster, each problem with its cause and remedy.
+    ///
+    /// Exit status: 0 if there is no problem, 3 if there is one or a member could not be asked, 1 if the daemon did not
+    /// respond.
+    Problems(Daemon),
+    /// List what has happened in the whole cluster, with a summary of each failover. The history survives restarts.
+    Events(on_call::Events),
     /// List the cluster's members, as the daemon sees them.
     Members(Daemon),
     /// List the services, their sources and their backends, as the daemon sees them.
     Services(query::Services),
     /// List the connections of the whole cluster, each with its client, service, backend, state, owner and backup.
     Connections(list_connections::Connections),
+    /// List the clients or prefixes with the most connections in the whole cluster.
+    Top(on_call::Top),
     /// Explain how a flow is handled: its row, owner, backup and backend, and the members that store its record.
     Explain(query::Explain),
     /// Create or update the services of a file on the whole cluster.
@@ -65,7 +76,7 @@ pub enum Command {
     ///
     /// Exit status: 0 if the file was applied, 2 if it was refused and nothing changed, 1 if the daemon did not respond.
     Reload(Daemon),
-    /// Drain a backend or a member across the cluster, without breaking its connections.
+    /// Drain a backend, a host in all services, or a member across the cluster, without breaking its connections.
     Drain(actions::Drain),
     /// Clear a runtime drain or weight override, so that the configured values apply again.
     Undrain(actions::Undrain),
@@ -90,6 +101,9 @@ impl Command {
     async fn dispatch(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::Status(daemon) => query::status(&daemon).await,
+            Self::Problems(daemon) => on_call::problems(&daemon).await,
+            Self::Events(args) => on_call::events(&args).await,
+            Self::Top(args) => on_call::top(&args).await,
             Self::Members(daemon) => query::members(&daemon).await,
             Self::Services(args) => query::services(&args).await,
             Self::Connections(args) => list_connections::connections(&args).await,

@@ -3,17 +3,23 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use phalanx_config::parse_socket;
+use phalanx_admin::MemberNames;
+use phalanx_config::{parse_socket, shown};
 use serde::de::DeserializeOwned;
 
 use crate::Daemon;
 use crate::client::Request;
 use crate::output::{print, print_json};
-use crate::text;
+use crate::{names, text};
+
+pub(crate) const SERVICES: &str = "/v1/services?wait=true";
 
 /// The arguments of `phalanx services`.
 #[derive(Debug, clap::Args)]
 pub struct Services {
+    /// Show only the service with this name.
+    #[arg(value_name = "NAME")]
+    name: Option<String>,
     /// Show this member's connections, packets and bytes per second, over the last few seconds.
     #[arg(long)]
     rate: bool,
@@ -55,13 +61,27 @@ pub(crate) async fn members(daemon: &Daemon) -> anyhow::Result<ExitCode> {
     show(daemon, "/v1/members", text::members).await
 }
 
-pub(crate) async fn services(Services { rate, stats, daemon }: &Services) -> anyhow::Result<ExitCode> {
+pub(crate) async fn services(Services { name, rate, stats, daemon }: &Services) -> anyhow::Result<ExitCode> {
     let table = match () {
         () if *rate => text::rates,
         () if *stats => text::stats,
         () => text::services,
     };
-    show(daemon, "/v1/services?wait=true", table).await
+    let Some(name) = name else { return show(daemon, SERVICES, table).await };
+    let client = daemon.connection.for_query()?;
+    let response = client.fetch(Request::get(SERVICES)).await?;
+    let mut answer: phalanx_admin::Services = client.parse(&response)?;
+    answer.services.retain(|service| service.name == *name);
+    let Some(service) = answer.services.first() else {
+        anyhow::bail!("there is no service {}: `phalanx services` lists them", shown(name));
+    };
+    let addresses = [Some(service.address), service.gateway];
+    answer.vips.retain(|vip| addresses.contains(&Some(vip.address)));
+    if daemon.json {
+        print_json(&answer)
+    } else {
+        Ok(print(&names::of_members(&client).await.insert_into(&table(&answer))))
+    }
 }
 
 pub(crate) async fn explain(args: &Explain) -> anyhow::Result<ExitCode> {
@@ -76,23 +96,26 @@ async fn show<T: DeserializeOwned>(
     target: &str,
     table: fn(&T) -> String,
 ) -> anyhow::Result<ExitCode> {
-    show_response(daemon, Request::get(target), table).await
+    Ok(show_response(daemon, Request::get(target), |answer, _| table(answer)).await?.0)
 }
 
-/// Sends a request that only reads, and prints the response as JSON or formatted by `table`.
+/// Sends a request that only reads, and prints the response as JSON or formatted by `table`. Returns the exit status of
+/// printing, and the response.
 pub(crate) async fn show_response<T: DeserializeOwned>(
     daemon: &Daemon,
     request: Request,
-    table: fn(&T) -> String,
-) -> anyhow::Result<ExitCode> {
+    table: impl Fn(&T, &MemberNames) -> String,
+) -> anyhow::Result<(ExitCode, T)> {
     let client = daemon.connection.for_query()?;
     let response = client.fetch(request).await?;
     let answer: T = client.parse(&response)?;
-    if daemon.json {
-        print_json(&client.parse::<serde_json::Value>(&response)?)
+    let printed = if daemon.json {
+        print_json(&client.parse::<serde_json::Value>(&response)?)?
     } else {
-        Ok(print(&table(&answer)))
-    }
+        let names = names::of_members(&client).await;
+        print(&names.insert_into(&table(&answer, &names)))
+    };
+    Ok((printed, answer))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use phalanx_admin::{
 pub(crate) use self::catalog::{Detail, changes, history};
 pub(crate) use self::connections::connections;
 pub(crate) use self::explain::explain;
+pub(crate) use self::on_call::{events, problems, top};
 pub(crate) use self::overview::{reload, status};
 pub(crate) use self::traffic::{rates, stats};
 use crate::compat_v0_3;
@@ -20,6 +21,7 @@ use crate::compat_v0_3;
 mod catalog;
 mod connections;
 mod explain;
+mod on_call;
 mod overview;
 mod traffic;
 
@@ -28,9 +30,21 @@ const NO_SERVICES: &str = "no services: add some with `phalanx apply` or `phalan
 /// Formats the output of `phalanx members`.
 pub(crate) fn members(answer: &Members) -> String {
     let mut rows = vec![
-        ["id", "address", "site", "weight", "state", "liveness", "flows", "unprotected", "owns", "view"]
-            .map(str::to_owned)
-            .to_vec(),
+        [
+            "id",
+            "address",
+            "site",
+            "weight",
+            "state",
+            "liveness",
+            "flows",
+            "unprotected",
+            "owns",
+            "view",
+            "name",
+        ]
+        .map(str::to_owned)
+        .to_vec(),
     ];
     for member in &answer.members {
         let here = if member.id == answer.local { "*" } else { "" };
@@ -53,6 +67,7 @@ pub(crate) fn members(answer: &Members) -> String {
                 digest if digest == answer.view_digest => "same".to_owned(),
                 _ => "other".to_owned(),
             },
+            dash(&member.name),
         ]);
     }
     let mut out = format!("cluster {}, view {}\n{}", answer.cluster, answer.view_digest, columns(&rows));
@@ -115,7 +130,15 @@ pub(crate) fn services(answer: &Services) -> String {
     // An older daemon reports only the records in its own flow table.
     let counts: &[&str] = if answer.coverage.is_some() { &["active", "closing"] } else { &["flows"] };
     let head = ["service", "address", "method", "source", "backend", "weight", "drain", "health"];
-    let mut rows: Vec<Vec<String>> = vec![head.iter().chain(counts).map(|name| (*name).to_owned()).collect()];
+    let has_names =
+        answer.services.iter().flat_map(|service| &service.backends).any(|backend| backend.name.is_some());
+    let mut rows: Vec<Vec<String>> = vec![
+        head.iter()
+            .chain(counts)
+            .chain(has_names.then_some(&"name"))
+            .map(|name| (*name).to_owned())
+            .collect(),
+    ];
     for service in &answer.services {
         let open = match (service.fail_open, service.uses_spares) {
             (true, _) => " (failing open)",
@@ -161,6 +184,7 @@ pub(crate) fn services(answer: &Services) -> String {
                 Some(usage) => row.extend([usage.active, usage.closing].map(|count| count.to_string())),
                 None => row.push(backend.flows.to_string()),
             }
+            row.extend(backend.name.clone());
             rows.push(row);
         }
     }
@@ -272,6 +296,7 @@ mod tests {
     fn members_table_shows_arp_responder_and_view_mismatch() {
         let member = |id: u32, digest: &str| MemberStatus {
             id,
+            name: format!("lb{id}"),
             address: "10.0.1.11".parse().unwrap(),
             site: String::new(),
             weight: if id == 2 { 0 } else { 100 },
@@ -308,8 +333,8 @@ mod tests {
         let text = members(&answer);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "cluster lab, view aa");
-        assert!(lines[2].starts_with("1*") && lines[2].ends_with("same"), "{text}");
-        assert!(lines[3].contains("director") && lines[3].ends_with("other"), "{text}");
+        assert!(lines[2].starts_with("1*") && lines[2].ends_with("same   lb1"), "{text}");
+        assert!(lines[3].contains("director") && lines[3].ends_with("other  lb2"), "{text}");
         assert!(lines[3].contains("active, waiting to leave"), "{text}");
         assert_eq!(lines[4], "membership change pending, to view cc; members not ready: 2");
         assert_eq!(lines[5], "member 1 answers ARP/NDP for 192.0.2.1");

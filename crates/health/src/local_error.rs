@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::lock;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 /// The notice is cleared after this long without a local error. One success is not enough, because some checks may
 /// succeed throughout.
@@ -31,7 +31,15 @@ impl LocalErrorReporter {
         let detail = format!(
             "this member cannot run all of its health checks, so the affected backends keep their last state: {cause}"
         );
-        notice!(self.notices, TOPIC, Severity::Warning, "cannot run health checks", &detail, reason = cause);
+        notice!(
+            self.notices,
+            TOPIC,
+            Code::HealthChecksNotRun,
+            Severity::Warning,
+            "cannot run health checks",
+            &detail,
+            reason = cause
+        );
     }
 
     /// Records that a health check ran, whatever its result.

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
 use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, Subject, notice};
 
 /// The polling interval when no event arrives. Offload settings change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -118,7 +118,7 @@ impl InterfaceNotices {
             let is_redundant = fault.why == FaultCause::NoCarrier && faults.len() < interfaces;
             let severity = if is_redundant { Severity::Warning } else { Severity::NotReady };
             let detail = fault.to_string();
-            notice!(notices, &fault_topic(interface), severity, "interface unavailable", &detail, %interface);
+            notice!(notices, &fault_topic(interface), (Code::InterfaceUnavailable, Subject::interface(interface)), severity, "interface unavailable", &detail, %interface);
             if !is_redundant {
                 unavailable
                     .insert(interface.clone(), self.unavailable.get(interface).copied().unwrap_or(now));
@@ -133,7 +133,7 @@ impl InterfaceNotices {
             let detail =
                 format!("interface {interface} is available again; this member is rejoining the cluster");
             let topic = fault_topic(interface);
-            notice!(notices, &topic, Severity::NotReady, "rejoining after interface outage", &detail, %interface);
+            notice!(notices, &topic, (Code::InterfaceUnavailable, Subject::interface(interface)), Severity::NotReady, "rejoining after interface outage", &detail, %interface);
             faulty.insert(interface.clone());
         }
         for interface in self.faulty.difference(&faulty) {
@@ -145,7 +145,7 @@ impl InterfaceNotices {
 
         for SlowInterface { interface, why } in slow {
             let topic = speed_topic(interface);
-            notice!(notices, &topic, Severity::Warning, "slow forwarding on interface", why, %interface);
+            notice!(notices, &topic, (Code::SlowForwarding, Subject::interface(interface)), Severity::Warning, "slow forwarding on interface", why, %interface);
         }
         let slow: BTreeSet<String> = slow.iter().map(|slow| slow.interface.clone()).collect();
         for interface in self.slow.difference(&slow) {
@@ -170,7 +170,7 @@ fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
         let detail = format!(
             "member.address {address} is currently not assigned to this host, so other members cannot reach this member"
         );
-        notice!(notices, ADDRESS_TOPIC, Severity::NotReady, "member address missing", &detail, %address);
+        notice!(notices, ADDRESS_TOPIC, Code::MemberAddressMissing, Severity::NotReady, "member address missing", &detail, %address);
     }
 }
 

@@ -23,7 +23,7 @@ use crate::path_mtu::cache::{KEPT, PathMtus};
 use crate::path_mtu::icmp_error::TooBig;
 use crate::path_mtu::set_option;
 use phalanx_config::Config;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 /// `ICMP_FILTER` of `SOL_RAW` (raw(7)), and `ICMPV6_FILTER` of `IPPROTO_ICMPV6` (RFC 3542 §3.2). The value has one bit
 /// per ICMP type, and a set bit blocks that type.
@@ -76,7 +76,7 @@ impl PathMtuDriver {
                         "cannot open a raw ICMP socket ({error}), so this member does not learn path MTUs, and uploads \
                          over a path with a smaller MTU hang"
                     );
-                    notice!(notices, "path MTU", Severity::Warning, "path MTU discovery unavailable", &detail, %error);
+                    notice!(notices, "path MTU", Code::HostSetup, Severity::Warning, "path MTU discovery unavailable", &detail, %error);
                 }
             }
         }

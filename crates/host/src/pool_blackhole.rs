@@ -8,7 +8,7 @@
 
 use phalanx_config::{AddressRange, Config};
 use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 use crate::local_delivery::DELIVERY_INTERFACES;
 
@@ -45,7 +45,14 @@ impl PoolBlackhole {
                 "the Kubernetes address pools are not blackholed, so a connection that arrives before kube-proxy has its \
                  Service can fail: {error}"
             );
-            notice!(notices, "address pools", Severity::Warning, "cannot add blackhole rules", &detail);
+            notice!(
+                notices,
+                "address pools",
+                Code::HostSetup,
+                Severity::Warning,
+                "cannot add blackhole rules",
+                &detail
+            );
         }
         Some(Self(()))
     }

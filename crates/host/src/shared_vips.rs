@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 /// The rules follow those of the Kubernetes address pools.
 const TAG: RuleTag = RuleTag { priority: 1081, protocol: 80 };
@@ -51,7 +51,14 @@ impl SharedVips {
                     "packets to the other ports of NAT VIPs are dropped, so neither programs on this host nor source NAT \
                      can use those VIPs: {error}"
                 );
-                notice!(notices, TOPIC, Severity::Warning, "cannot add blackhole rules", &detail);
+                notice!(
+                    notices,
+                    TOPIC,
+                    Code::HostSetup,
+                    Severity::Warning,
+                    "cannot add blackhole rules",
+                    &detail
+                );
             }
             Ok(_) | Err(_) => {
                 self.shared.clone_from(vips);

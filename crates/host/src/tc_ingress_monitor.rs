@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx_forwarder::Forwarder;
 
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 /// The check interval. Other agents reinstall their filters when they start, or every few minutes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,6 +35,7 @@ pub fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
                 notice!(
                     notices,
                     TOPIC,
+                    Code::HostSetup,
                     Severity::Warning,
                     "another tc program runs before the drop filter",
                     &detail,

@@ -76,6 +76,7 @@ pub(crate) fn select(
         (!drain || protocol == Protocol::Tcp || candidate.delivers_datagrams()).then(|| BackendSpec {
             address,
             port: None,
+            name: String::new(),
             weight: candidate.weight.min(MAX_WEIGHT),
             drain,
             spare: false,

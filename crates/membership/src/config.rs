@@ -104,9 +104,11 @@ impl Config {
 
 impl Metadata {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        for (field, name, limit) in
-            [("site", &self.site, MAX_NAME_BYTES), ("version", &self.version, MAX_VERSION_BYTES)]
-        {
+        for (field, name, limit) in [
+            ("site", &self.site, MAX_NAME_BYTES),
+            ("name", &self.name, MAX_NAME_BYTES),
+            ("version", &self.version, MAX_VERSION_BYTES),
+        ] {
             if name.len() > limit {
                 return Err(ConfigError::NameTooLong { field, bytes: name.len(), limit });
             }

@@ -144,7 +144,7 @@ impl fmt::Display for Warning {
             ),
             Self::EchoFails(id) => write!(
                 f,
-                "gossip reaches member {id} but hand-off echoes get no reply; check its forwarder, the path MTU and any firewalls"
+                "gossip reaches member {id} but hand-off echoes get no reply; check its forwarder, and that no firewall drops cluster.handoff_port (UDP port 6081 by default)"
             ),
             Self::NotReady(id) => write!(
                 f,

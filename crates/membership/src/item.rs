@@ -26,7 +26,7 @@ pub const MAX_ITEMS: usize = 8192;
 /// The maximum number of VIPs that a member can exclude from its ARP and NDP replies. The list must fit into an item.
 pub const MAX_EXCEPTIONS: usize = 12;
 
-/// The maximum length of a site name, in bytes. Several metadata items must fit into one gossip datagram.
+/// The maximum length of a member's or a site's name, in bytes. Several metadata items must fit into one gossip datagram.
 pub const MAX_NAME_BYTES: usize = 64;
 
 /// The maximum length of a version, in bytes, with which the longest item is within [`MAX_ITEM_BYTES`].
@@ -75,6 +75,10 @@ pub struct Metadata {
     // Encoded after `catalog`.
     #[serde(skip)]
     pub nat_replies: Option<u32>,
+    /// Its name, at most [`MAX_NAME_BYTES`] bytes. Empty for versions before 0.4, and if the item has no room for it.
+    // Encoded after `nat_replies`.
+    #[serde(skip)]
+    pub name: String,
 }
 
 /// The gossiped state of a member's service catalog, whose records peers fetch over QUIC.
@@ -120,6 +124,7 @@ impl Metadata {
             offer,
             catalog,
             nat_replies,
+            name,
         } = self;
         *weight != other.weight
             || *site != other.site
@@ -133,6 +138,7 @@ impl Metadata {
             || *offer != other.offer
             || *catalog != other.catalog
             || *nat_replies != other.nat_replies
+            || *name != other.name
     }
 }
 
@@ -180,10 +186,12 @@ impl Item {
     /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = encode(self);
-        let Metadata { answers, offer, catalog, nat_replies, .. } = &self.metadata;
-        let fields = [encode(answers), encode(offer), encode(catalog), encode(nat_replies)];
+        let Metadata { answers, offer, catalog, nat_replies, name, .. } = &self.metadata;
+        let fields = [encode(answers), encode(offer), encode(catalog), encode(nat_replies), encode(name)];
+        let has_name =
+            !name.is_empty() && bytes.len() + fields.iter().map(Vec::len).sum::<usize>() <= MAX_ITEM_BYTES;
         // Absent fields at the end are left out.
-        let last = [answers.is_some(), offer.is_some(), catalog.is_some(), nat_replies.is_some()]
+        let last = [answers.is_some(), offer.is_some(), catalog.is_some(), nat_replies.is_some(), has_name]
             .iter()
             .rposition(|is_present| *is_present);
         bytes.extend(fields.into_iter().take(last.map_or(0, |last| last + 1)).flatten());
@@ -198,7 +206,9 @@ impl Item {
         item.metadata.offer = offer;
         let (catalog, more) = postcard::take_from_bytes(more).unwrap_or_default();
         item.metadata.catalog = catalog;
-        item.metadata.nat_replies = postcard::from_bytes(more).unwrap_or_default();
+        let (nat_replies, more) = postcard::take_from_bytes(more).unwrap_or_default();
+        item.metadata.nat_replies = nat_replies;
+        item.metadata.name = postcard::from_bytes(more).unwrap_or_default();
         item.metadata.answers = answers.filter(|exceptions| exceptions.len() <= MAX_EXCEPTIONS);
         Ok(item)
     }
@@ -384,6 +394,7 @@ mod tests {
                 offer: None,
                 catalog: None,
                 nat_replies: None,
+                name: String::new(),
             },
         }
     }
@@ -414,8 +425,16 @@ mod tests {
     }
 
     #[test]
+    fn name_follows_absent_fields() {
+        let mut named = item(None);
+        named.metadata.name = "lb1".to_owned();
+        assert_eq!(Item::decode(&named.encode()).unwrap(), named);
+    }
+
+    #[test]
     fn the_longest_item_fits() {
-        let longest = with_summaries(item(Some(vec![u32::MAX; MAX_EXCEPTIONS])));
+        let mut longest = with_summaries(item(Some(vec![u32::MAX; MAX_EXCEPTIONS])));
+        longest.metadata.name = "n".repeat(MAX_NAME_BYTES);
         assert!(longest.metadata.validate().is_ok());
         assert!(longest.encode().len() <= MAX_ITEM_BYTES, "{}", longest.encode().len());
         assert!(item(Some(vec![0; MAX_EXCEPTIONS + 1])).metadata.validate().is_err());

@@ -16,7 +16,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{CatalogSummary, View};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 use siphasher::sip::SipHasher13;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -241,7 +241,7 @@ impl<D: Daemon> Replica<D> {
             "this member and member {peer} have the catalogs of different clusters, which are not merged; if member {member} \
              has the wrong one, stop it, move the files out of its member.state_dir and start it"
         );
-        notice!(self.state.notices, TOPIC, severity, "catalog of another cluster", &detail, %peer);
+        notice!(self.state.notices, TOPIC, Code::CatalogForeign, severity, "catalog of another cluster", &detail, %peer);
     }
 }
 

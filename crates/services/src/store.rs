@@ -1,4 +1,4 @@
-//! The state directory, which keeps the catalog and the overrides across restarts.
+//! The state directory, which keeps the catalog, the overrides and the events across restarts.
 //!
 //! A file is a header line, `phalanx-state VERSION CLUSTER CHECKSUM`, followed by JSON. Each is written twice, as `NAME`
 //! and `NAME.copy`, so that one damaged file loses nothing even on a member without peers. A file may have a log,
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use phalanx_config::Config;
-use phalanx_status::{ChangeLevel, Notices, Severity, notice};
+use phalanx_status::{ChangeLevel, Code, EventKind, Notices, Severity, Subject, notice};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use siphasher::sip::SipHasher13;
@@ -157,6 +157,7 @@ impl StateDirectory {
                 notice!(
                     self.notices,
                     &topic,
+                    Code::StateNotStored,
                     Severity::Warning,
                     "cannot write to the state directory",
                     &detail
@@ -200,9 +201,12 @@ impl StateDirectory {
         let aside = path.with_added_extension(suffix);
         let moved_to = fs::rename(path, &aside).ok().map(|()| aside.display().to_string());
         tracing::warn!(path = %path.display(), reason, moved_to, "state file is unusable; using its copy or the peers' state");
-        self.notices
-            .history()
-            .add(ChangeLevel::Warning, &format!("{} was set aside: {reason}", path.display()));
+        self.notices.history().add(
+            EventKind::Other,
+            ChangeLevel::Warning,
+            Subject::default(),
+            &format!("{} was set aside: {reason}", path.display()),
+        );
     }
 }
 

@@ -23,12 +23,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, Semaphore};
 
 pub use self::scanner::{RowTable, Scanner};
+pub use self::top_clients::{Grouping, Tally, top_clients};
 use crate::member_reports::{Reports, Wording};
 use crate::service_directory::{ServiceDirectory, destination_of};
 
 mod scanner;
 #[cfg(test)]
 mod tests;
+mod top_clients;
 
 /// The most selections for which one member asks the cluster at a time. Further requests wait.
 const MAX_LISTINGS: usize = 4;

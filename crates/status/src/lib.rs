@@ -1,18 +1,20 @@
 //! The state that a member's drivers share about the member itself: its [`Readiness`], its current problems
-//! ([`Notices`]), the [`History`] of changes, and its share of the cluster's connections ([`Census`], [`Lister`]).
+//! ([`Notices`]), the [`History`] of events, and its share of the cluster's connections ([`Census`], [`Lister`]).
 //!
 //! Drivers write these values, and the admin API, the service manager and VIP advertisement read them. The crate knows
 //! neither side, so none of them has to import another.
 
-mod change_history;
 mod cluster_totals;
 mod connection_list;
+pub mod failover;
+pub mod history;
 mod hold_down;
 mod lease;
 mod member_reports;
 mod notices;
 mod overload;
 pub mod overview;
+pub mod problems;
 mod readiness;
 mod service_directory;
 mod syn_flood;
@@ -21,14 +23,16 @@ mod takeover;
 mod takeover_observation;
 mod traffic_history;
 
-pub use change_history::History;
 pub use cluster_totals::{Census, Counts, FlowCounts, Report, ServiceBackend, WireRates};
-pub use connection_list::{Lister, RowTable, Scanner, Selection, Share, connection_state};
+pub use connection_list::{
+    Grouping, Lister, RowTable, Scanner, Selection, Share, Tally, connection_state, top_clients,
+};
+pub use history::History;
 pub use lease::Lease;
 pub use member_reports::{Absence, Holders, Reports};
-pub use notices::{Notices, Severity};
+pub use notices::{About, Notices, Severity};
 pub use overload::OverloadMonitor;
-pub use phalanx_admin::ChangeLevel;
+pub use phalanx_admin::{ChangeLevel, Code, EventKind, Subject};
 pub use readiness::{Condition, FORWARDER_DEAD, Readiness, state_name};
 pub use service_directory::ServiceDirectory;
 pub use syn_flood::SynFloodMonitor;

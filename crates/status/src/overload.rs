@@ -3,10 +3,13 @@
 use std::time::{Duration, Instant};
 
 use crate::hold_down::HoldDown;
-use crate::{Notices, Severity, notice};
+use crate::{Code, Notices, Severity, notice};
 
 /// The warning stays for this long after the last backlog, so that a member at its limit does not flap.
 const BEHIND_FOR: Duration = Duration::from_secs(1);
+
+/// A shorter backlog is not reported. Each failover and each join causes one.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 const TOPIC: &str = "replication backlog";
 
@@ -14,18 +17,33 @@ const TOPIC: &str = "replication backlog";
 #[derive(Debug, Default)]
 pub struct OverloadMonitor {
     behind: HoldDown,
+    /// Since when replication has been behind although all peers respond.
+    overloaded_since: Option<Instant>,
 }
 
 impl OverloadMonitor {
-    /// Sets or clears the notice, and returns whether it is set.
-    pub fn update(&mut self, now: Instant, is_behind: bool, notices: &Notices) -> bool {
+    /// Sets or clears the notice, and returns whether replication is or just was behind. A silent peer is another cause
+    /// than overload, and has its own notice.
+    pub fn update(&mut self, now: Instant, is_behind: bool, is_peer_silent: bool, notices: &Notices) -> bool {
         if is_behind {
             self.behind.restart(now, BEHIND_FOR);
-            let detail = "replication is behind, so the newest connections have no backup: a peer is slow to respond, or \
-                          connections open faster than the members can replicate them; if this lasts, add members or CPUs";
-            notice!(notices, TOPIC, Severity::Warning, "replication is behind", detail);
-        } else if self.behind.expire(now) {
+        } else {
+            self.behind.expire(now);
+        }
+        if !self.behind.is_running() || is_peer_silent {
+            self.overloaded_since = None;
             notices.clear(TOPIC);
+        } else if now - *self.overloaded_since.get_or_insert(now) >= REPORT_AFTER {
+            let detail = "replication is behind, so the newest connections have no backup: connections open faster than the \
+                          members can replicate them; if this lasts, add members or CPUs";
+            notice!(
+                notices,
+                TOPIC,
+                Code::ReplicationBehind,
+                Severity::Warning,
+                "replication is behind",
+                detail
+            );
         }
         self.behind.is_running()
     }
@@ -35,16 +53,22 @@ impl OverloadMonitor {
 mod tests {
     use super::*;
 
+    /// Returns, for samples half a second apart, whether replication counts as behind and whether that is reported.
+    fn run(samples: &str, is_peer_silent: bool) -> (String, String) {
+        let (notices, now, mut overload) = (Notices::default(), Instant::now(), OverloadMonitor::default());
+        let mark = |is_set| if is_set { 'x' } else { '.' };
+        let step = |(index, sample)| {
+            let is_behind =
+                overload.update(now + BEHIND_FOR * index / 2, sample == 'x', is_peer_silent, &notices);
+            (mark(is_behind), mark(!notices.of(Severity::Warning).is_empty()))
+        };
+        (0..).zip(samples.chars()).map(step).unzip()
+    }
+
     #[test]
-    fn warning_outlasts_short_gaps_in_the_backlog() {
-        let (notices, now) = (Notices::default(), Instant::now());
-        let mut overload = OverloadMonitor::default();
-        let samples = [(0, false), (1, true), (2, false), (3, true), (6, false), (7, false)];
-        let shown = samples.map(|(quarters, is_behind)| {
-            let is_set = overload.update(now + BEHIND_FOR * quarters / 4, is_behind, &notices);
-            assert_eq!(notices.of(Severity::Warning).len(), usize::from(is_set));
-            is_set
-        });
-        assert_eq!(shown, [false, true, true, true, true, false]);
+    fn only_a_lasting_backlog_with_responsive_peers_is_overload() {
+        assert_eq!(run(".xxx.xxxx...", false), (".xxxxxxxxx..".to_owned(), ".......xxx..".to_owned()));
+        assert_eq!(run(".xxx.xxxx...", true), (".xxxxxxxxx..".to_owned(), "............".to_owned()));
+        assert_eq!(run(".xxx........", false).1, "............");
     }
 }

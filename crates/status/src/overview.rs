@@ -43,6 +43,7 @@ pub fn member_overviews(members: &Members, census: Option<&Census>) -> Vec<Membe
         let (uptime_ms, usage) = census.and_then(|census| census.member(MemberId(member.id))).unzip();
         MemberOverview {
             id: member.id,
+            name: member.name.clone(),
             address: member.address,
             state: member.state.clone(),
             liveness: member.liveness.clone(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use phalanx_admin::Code;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{MemberState, View};
@@ -91,6 +92,32 @@ impl Readiness {
         }
     }
 
+    /// Lists the reasons not to be ready that no driver can report, because it has stopped or hears nothing.
+    pub fn faults(&self) -> Vec<(Code, String)> {
+        let status = self.report.load();
+        // Until `confirm_after` has passed, the member cannot tell whether it is partitioned or the last one alive.
+        let has_no_lease =
+            self.state(&status) == Some(MemberState::Active) && self.lease.missing_for() > self.confirm_after;
+        let faults = [
+            (self.forwarder.idle_for() > FORWARDER_DEAD, Code::MemberStalled, "the forwarder has stalled"),
+            (
+                has_no_lease,
+                Code::MemberIsolated,
+                "this member has no lease because no peer is responding; check its network links to the other members",
+            ),
+            (
+                status.at.elapsed() > CONTROL_DEAD,
+                Code::MemberStalled,
+                "the control task has stalled; restart this member",
+            ),
+        ];
+        faults
+            .into_iter()
+            .filter(|(applies, ..)| *applies)
+            .map(|(_, code, reason)| (code, reason.to_owned()))
+            .collect()
+    }
+
     fn state(&self, status: &Report) -> Option<MemberState> {
         status.view.get(self.local).map(|member| member.state)
     }
@@ -109,19 +136,7 @@ impl Readiness {
             let state = state.map_or("unknown", state_name);
             reasons.push(format!("this member is {state}, not active{awaited}"));
         }
-        if self.forwarder.idle_for() > FORWARDER_DEAD {
-            reasons.push("the forwarder has stalled".to_owned());
-        }
-        // Until `confirm_after` has passed, the member cannot tell whether it is partitioned or the last one alive.
-        if active && self.lease.missing_for() > self.confirm_after {
-            reasons.push(
-                "this member has no lease because no peer is responding; check its network links to the other members"
-                    .to_owned(),
-            );
-        }
-        if status.at.elapsed() > CONTROL_DEAD {
-            reasons.push("the control task has stalled; restart this member".to_owned());
-        }
+        reasons.extend(self.faults().into_iter().map(|(_, reason)| reason));
         reasons.extend(self.notices.of(Severity::NotReady));
         reasons
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::hold_down::HoldDown;
-use crate::{Notices, Severity, notice};
+use crate::{Code, Notices, Severity, notice};
 
 /// A flood counts as over this long after the last unrecorded SYN, so that one with short pauses is reported once.
 const OVER_AFTER: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ impl SynFloodMonitor {
             let detail = "SYNs arrive faster than forwarder.syn_flood_rate: new connections are recorded only after \
                           their handshake, and established ones are unaffected; filter the flood upstream, or raise \
                           the rate if this traffic is legitimate";
-            notice!(notices, TOPIC, Severity::Warning, "SYN flood", detail);
+            notice!(notices, TOPIC, Code::SynFlood, Severity::Warning, "SYN flood", detail);
         } else if self.flood.expire(now) {
             let syns = unrecorded.saturating_sub(std::mem::replace(&mut self.unrecorded_before, unrecorded));
             if notices

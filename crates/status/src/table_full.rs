@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::hold_down::HoldDown;
-use crate::{Notices, Severity, notice};
+use crate::{Code, Notices, Severity, notice};
 
 /// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
 const FULL_FOR: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ impl TableFullMonitor {
             self.full.restart(now, FULL_FOR);
             let detail = "this member's flow table is full of open connections: new connections are forwarded without a record, and can break when \
                           backends or members change; raise forwarder.max_flows and restart";
-            notice!(notices, TOPIC, Severity::Warning, "flow table full", detail);
+            notice!(notices, TOPIC, Code::FlowTableFull, Severity::Warning, "flow table full", detail);
         } else if self.full.expire(now) {
             notices.clear(TOPIC);
         }

@@ -64,6 +64,53 @@ impl AdminSource for Fake {
         Ok(connections())
     }
 
+    async fn top(self: Arc<Self>, _: TopQuery) -> Result<TopClients, Refusal> {
+        let client = TopClient {
+            prefix: "198.51.100.7/32".parse().unwrap(),
+            established: 5,
+            half_open: 1,
+            closed: 37,
+        };
+        Ok(TopClients {
+            clients: vec![client],
+            connections: 86,
+            approximate: false,
+            coverage: Coverage::default(),
+        })
+    }
+
+    async fn problems(self: Arc<Self>, _: Freshness) -> ClusterProblems {
+        let CodeDefinition { name, severity, remedy, .. } = Code::MemberDown.definition();
+        let problem = ClusterProblem {
+            code: name.into(),
+            severity,
+            seen_by: vec![1, 3],
+            subject: Subject::member(2),
+            since_ms: 1000,
+            detail: "member 2 is down".into(),
+            remedy: remedy.into(),
+        };
+        ClusterProblems { problems: vec![problem], missing: Vec::new() }
+    }
+
+    async fn events(self: Arc<Self>, _: EventQuery) -> Events {
+        let event = Event {
+            at_ms: 1_766_192_728_000,
+            kind: EventKind::Failover,
+            level: ChangeLevel::Warning,
+            seen_by: vec![1],
+            subject: Subject::member(2),
+            code: None,
+            text: "member 2 failed".into(),
+            summary: Some(EventSummary {
+                duration_ms: Some(400),
+                continued: Some(5),
+                ..EventSummary::default()
+            }),
+        };
+        Events { events: vec![event], missing: Vec::new() }
+    }
+
     async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
         let (version, uptime_ms) = ("0.3.0".to_owned(), 93_784_000);
         Overview {
@@ -74,8 +121,10 @@ impl AdminSource for Fake {
             uptime_ms,
             health: self.health(),
             warnings: Vec::new(),
+            problems: Some(ClusterProblems::default()),
             members: vec![MemberOverview {
                 id: 1,
+                name: "lb1".into(),
                 address: "10.0.1.11".parse().unwrap(),
                 state: "active".into(),
                 liveness: "alive".into(),
@@ -84,7 +133,7 @@ impl AdminSource for Fake {
                 uptime_ms: Some(uptime_ms),
                 usage: Some(usage()),
             }],
-            lost: vec![LostMember { id: 2, address: None, lost_ms: 5000 }],
+            lost: vec![LostMember { id: 2, name: String::new(), address: None, lost_ms: 5000 }],
             vips: vec![VipStatus {
                 address: "192.0.2.1".parse().unwrap(),
                 gateway: false,
@@ -127,6 +176,7 @@ impl AdminSource for Fake {
             warnings: Vec::new(),
             members: vec![MemberStatus {
                 id: 1,
+                name: "lb1".into(),
                 address: "10.0.1.11".parse().unwrap(),
                 site: "a".into(),
                 weight: 100,
@@ -148,7 +198,7 @@ impl AdminSource for Fake {
                 answers_for: vec!["192.0.2.1".parse().unwrap()],
                 overridden: None,
             }],
-            lost: vec![LostMember { id: 2, address: None, lost_ms: 5000 }],
+            lost: vec![LostMember { id: 2, name: String::new(), address: None, lost_ms: 5000 }],
             sites: vec![],
         }
     }
@@ -188,6 +238,7 @@ impl AdminSource for Fake {
                 backends: vec![BackendStatus {
                     address: "10.0.2.21".parse().unwrap(),
                     port: None,
+                    name: None,
                     weight: 100,
                     drain: false,
                     removed: false,
@@ -285,6 +336,7 @@ impl AdminSource for Fake {
                 done: "this member is leaving".into(),
                 warnings: vec!["done".into()],
                 broken: order.wait.then_some(7),
+                forecast: None,
             }),
         }
     }
@@ -321,7 +373,7 @@ pub fn definitions(text: &str, format: DocumentFormat) -> Vec<ServiceDefinition>
 
 /// Refuses edits of the services `invalid`, `stale` and `busy`, and accepts all others.
 impl CatalogSource for Fake {
-    async fn edit(&self, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
+    async fn edit(self: Arc<Self>, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
         EDITS.with_borrow_mut(|edits| edits.push(request.clone()));
         let service = match &request.edit {
             Edit::Apply { .. } | Edit::Acknowledge => "web",

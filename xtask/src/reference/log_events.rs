@@ -147,7 +147,7 @@ mod tests {
         let source = r#"
 fn log() {
     let (topic, summary) = describe(x);
-    notice!(notices, topic, severity, summary, &detail, %vip);
+    notice!(notices, topic, code, severity, summary, &detail, %vip);
     let noun = if x { "gateway" } else { "VIP" };
     tracing::info!(target: "phalanx", via = "arp", "{noun} advertised");
 }
@@ -156,12 +156,12 @@ fn describe(x: bool) -> (&str, &str) {
 }
 "#;
         let expected = [
-            "error one [vip detail ready]",
-            "error two [vip detail ready]",
+            "error one [vip code detail ready]",
+            "error two [vip code detail ready]",
             "info gateway advertised [via]",
             "info VIP advertised [via]",
-            "warn one [vip detail]",
-            "warn two [vip detail]",
+            "warn one [vip code detail]",
+            "warn two [vip code detail]",
         ];
         assert_eq!(listed(source), expected);
     }

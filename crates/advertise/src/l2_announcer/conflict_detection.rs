@@ -144,6 +144,13 @@ impl ConflictDetector {
 }
 
 impl Conflict {
+    pub(super) const fn code(&self) -> phalanx_status::Code {
+        match (self.claimant, self.kind) {
+            (Claimant::Member(_), ClaimKind::Announcement) => phalanx_status::Code::SplitBrain,
+            _ => phalanx_status::Code::VipConflict,
+        }
+    }
+
     /// Returns a fixed summary, and a sentence with the cause and the remedy.
     pub(super) fn describe(&self, is_gateway: bool) -> (&'static str, String) {
         let Self { vip, mac, claimant, kind } = *self;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
 use phalanx_netlink::{Mac, Neighbour, Netlink};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, Subject, notice};
 
 use super::conflict_detection::{Claimant, ConflictDetector};
 
@@ -46,7 +46,7 @@ impl Warnings {
                 "ARP broadcasts do not pass between this member and {members} on {interface}, although gossip does, so \
                  each side advertises the VIPs of that LAN; check the VLAN and the state of the members' switch ports"
             );
-            notice!(notices, &topic, Severity::Warning, "member not heard on the LAN", &detail, %interface, members);
+            notice!(notices, &topic, (Code::MemberNotOnLan, Subject::interface(interface)), Severity::Warning, "member not heard on the LAN", &detail, %interface, members);
         }
         self.unheard = unheard;
     }
@@ -71,7 +71,7 @@ impl Warnings {
         for conflict in &conflicts {
             let (summary, detail) = conflict.describe(vips.get(&conflict.vip) == Some(&true));
             let (vip, mac) = (conflict.vip, conflict.mac);
-            notice!(notices, &conflict_topic(mac), Severity::Warning, summary, &detail, %vip, %mac);
+            notice!(notices, &conflict_topic(mac), (conflict.code(), Subject::vip(vip)), Severity::Warning, summary, &detail, %vip, %mac);
         }
         let claimants: BTreeMap<_, _> =
             conflicts.iter().map(|conflict| (conflict.mac, conflict.claimant)).collect();

@@ -13,7 +13,7 @@ use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
-use phalanx_status::{ChangeLevel, Notices, Severity, notice};
+use phalanx_status::{ChangeLevel, Code, EventKind, Notices, Severity, Subject, notice};
 
 use super::hairpin::Hairpin;
 use super::host_settings_check::off_link_warning;
@@ -198,12 +198,19 @@ impl Worker {
                 let detail = format!(
                     "cannot join the multicast groups of all IPv6 VIPs and gateways, so neighbour solicitations may be missed: {error}"
                 );
-                notice!(self.notices, GROUPS_TOPIC, Severity::Warning, "cannot join multicast groups", &detail, %error);
+                notice!(self.notices, GROUPS_TOPIC, Code::AdvertisingFails, Severity::Warning, "cannot join multicast groups", &detail, %error);
             }
         }
         match off_link_warning(&self.vips, &found, false) {
             Some(detail) => {
-                notice!(self.notices, TOPIC, Severity::Warning, "VIP is not on a local subnet", &detail);
+                notice!(
+                    self.notices,
+                    TOPIC,
+                    Code::VipOffLink,
+                    Severity::Warning,
+                    "VIP is not on a local subnet",
+                    &detail
+                );
             }
             None => self.notices.clear(TOPIC),
         }
@@ -212,6 +219,7 @@ impl Worker {
                 notice!(
                     self.notices,
                     GATEWAY_TOPIC,
+                    Code::VipOffLink,
                     Severity::Warning,
                     "gateway is not on a local subnet",
                     &detail
@@ -239,7 +247,14 @@ impl Worker {
         } else if !lacked_route {
             let detail = "this host has lost its default route, so it can deliver NAT replies only to nearby clients, and has the \
                           gateway only if no other member can; restore the route";
-            notice!(self.notices, ROUTE_TOPIC, Severity::Warning, "default route lost", detail);
+            notice!(
+                self.notices,
+                ROUTE_TOPIC,
+                Code::NatHostSetup,
+                Severity::Warning,
+                "default route lost",
+                detail
+            );
         }
     }
 
@@ -309,7 +324,7 @@ impl Worker {
             tracing::info!(%vip, member = %self.local, via, reason, "{noun} withdrawn");
             format!("{noun} {vip} is no longer advertised via {protocol}: {reason}")
         };
-        self.notices.history().add(ChangeLevel::Info, &change);
+        self.notices.history().add(EventKind::Vip, ChangeLevel::Info, Subject::default(), &change);
     }
 
     fn receive_packets(&mut self, now: Instant) {

@@ -50,7 +50,7 @@ struct Backend {
     /// The service's name.
     #[arg(value_name = "SERVICE", value_parser = NonEmptyStringValueParser::new())]
     service: String,
-    /// The backend's address, or ADDRESS:PORT for a NAT backend.
+    /// The backend's address, or ADDRESS:PORT for a NAT backend. `remove` also accepts its name.
     #[arg(value_name = "ADDR", value_parser = NonEmptyStringValueParser::new())]
     address: String,
 }
@@ -58,6 +58,10 @@ struct Backend {
 // The flags are also the fields of the request's body.
 #[derive(Debug, clap::Args, Serialize)]
 struct Settings {
+    /// The name under which the backend appears in output, and by which commands accept it.
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     /// The backend's share of new connections, relative to the service's other backends. The default is 100.
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -94,6 +98,10 @@ pub(crate) async fn backend(command: &BackendCommand) -> anyhow::Result<ExitCode
 
 async fn remove(RemoveBackend { backend, wait, options }: &RemoveBackend) -> anyhow::Result<ExitCode> {
     let client = options.daemon.connection.for_action()?;
+    // The daemon explains what is wrong with an unknown name.
+    let address = crate::names::backend(&client, Some(&backend.service), &backend.address).await;
+    let address = address.map_or_else(|_| backend.address.clone(), |key| key.to_string());
+    let backend = Backend { service: backend.service.clone(), address };
     let response = options.send(&client, backend.request(Method::DELETE)).await?;
     let status = options.report(&client, &response, None)?;
     // A member that lags may still send new connections to the backend, so a count of 0 would prove nothing.

@@ -98,6 +98,11 @@ impl EditOptions {
             for warning in compat_v0_3::warning_details(&result) {
                 print_error(&warning_line(&warning, file));
             }
+            for line in phalanx_config::first::<String>(
+                result.problems.iter().map(|one| format!("{}: {}", one.code, one.detail)),
+            ) {
+                print_error(&format!("problem: {}", printable(&line)));
+            }
             printed
         };
         if result.lagging.is_empty() || result.dry_run {

@@ -3,16 +3,27 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use phalanx_admin::{ConnectionStatus, Connections};
+use phalanx_admin::{ConnectionStatus, Connections, MemberNames};
 use phalanx_config::counted;
 
 use super::{columns, dash, rough_duration};
 
 /// Formats the connections as a table, followed by their number and by what the list lacks.
-pub(crate) fn connections(answer: &Connections) -> String {
-    let head = ["protocol", "client", "service", "address", "backend", "state", "idle", "owner", "backup"];
+pub(crate) fn connections(answer: &Connections, names: &MemberNames) -> String {
+    let head = [
+        "protocol",
+        "client",
+        "service",
+        "address",
+        "backend",
+        "state",
+        "idle",
+        "owner",
+        "backup",
+        "owner-name",
+    ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
-    rows.extend(answer.connections.iter().map(row));
+    rows.extend(answer.connections.iter().map(|connection| row(connection, names)));
     let listed = answer.connections.len();
     let mut out = if listed == 0 { String::new() } else { columns(&rows) };
     let matched = counted(answer.matched as usize, "connection", "connections");
@@ -27,7 +38,7 @@ pub(crate) fn connections(answer: &Connections) -> String {
     out
 }
 
-fn row(connection: &ConnectionStatus) -> Vec<String> {
+fn row(connection: &ConnectionStatus, names: &MemberNames) -> Vec<String> {
     let ConnectionStatus { client, service, backup, second_backup, .. } = connection;
     let backups: Vec<String> = backup.iter().chain(second_backup).map(u32::to_string).collect();
     vec![
@@ -41,6 +52,7 @@ fn row(connection: &ConnectionStatus) -> Vec<String> {
         rough_duration(connection.idle_ms).replace(' ', ""),
         connection.owner.to_string(),
         dash(&backups.join(",")),
+        dash(names.get(connection.owner).unwrap_or_default()),
     ]
 }
 
@@ -50,15 +62,17 @@ mod tests {
 
     #[test]
     fn table_is_followed_by_the_total_and_warnings() {
+        let names = [(1, "lb1")].into_iter().collect();
+        let connections = |answer: &Connections| connections(answer, &names);
         let mut answer = phalanx_testkit::admin::connections();
         assert_eq!(
             connections(&answer),
-            "protocol  client             service  address       backend    state        idle  owner  backup\n\
-             tcp       198.51.100.7:1234  web      192.0.2.1:80  10.0.2.21  established  1m5s  1      2,3\n\
+            "protocol  client             service  address       backend    state        idle  owner  backup  owner-name\n\
+             tcp       198.51.100.7:1234  web      192.0.2.1:80  10.0.2.21  established  1m5s  1      2,3     lb1\n\
              1 of 86 connections; use filters or --limit to see others\n"
         );
         answer.matched = 1;
-        assert!(connections(&answer).ends_with("2,3\n1 connection\n"));
+        assert!(connections(&answer).ends_with("lb1\n1 connection\n"));
         (answer.connections, answer.matched) = (Vec::new(), 0);
         answer.coverage.warnings.push("member 2 is absent".into());
         assert_eq!(connections(&answer), "0 connections\nwarning: member 2 is absent\n");

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use phalanx_admin::{Overview, Reload, ReloadTrigger, Takeover, TakeoverState, VipStatus};
+use phalanx_admin::{
+    ClusterProblem, Code, MemberNames, Overview, Reload, ReloadTrigger, Takeover, TakeoverState, VipStatus,
+};
 
+use super::on_call::{problem_count, problem_heading};
 use super::{columns, dash, down, now_ms, overridden, rough_duration};
 
 /// The most lines of one list, so that the status of a large site still fits on a screen or two.
@@ -42,6 +45,14 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
     for reason in &health.reasons {
         let _ = writeln!(out, "  {reason}");
     }
+    let members = overview.members.iter().map(|member| (member.id, member.name.as_str()));
+    let names: MemberNames =
+        overview.lost.iter().map(|lost| (lost.id, lost.name.as_str())).chain(members).collect();
+    if let Some(problems) = &overview.problems {
+        let advice =
+            if problems.problems.is_empty() { "" } else { "; `phalanx problems` shows the remedies" };
+        let _ = writeln!(out, "cluster: {}{advice}", problem_count(problems, &names));
+    }
     let _ =
         writeln!(out, "version {version}, {forwarder} forwarder, up {}", rough_duration(overview.uptime_ms));
     let _ = writeln!(out, "services: {}, backends: {}", overview.services, overview.backends);
@@ -60,7 +71,8 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
             overview.drops.iter().map(|drop| format!("{} {}", drop.packets, drop.reason)).collect();
         let _ = writeln!(out, "packets dropped by this member: {}", drops.join(", "));
     }
-    let _ = write!(out, "\n{}\n{}\n{}", members(overview), vips(overview), takeovers(&overview.takeovers));
+    let _ =
+        write!(out, "\n{}\n{}\n{}", self::members(overview), vips(overview), takeovers(&overview.takeovers));
 
     let unhealthy = overview.unhealthy.iter().map(|backend| {
         let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms);
@@ -96,17 +108,28 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         }
     }
     let uncounted = overview.coverage.iter().flat_map(|coverage| &coverage.warnings);
-    let warnings = overview.warnings.iter().chain(&health.notes).chain(uncounted);
-    let warnings: Vec<String> =
-        warnings.filter(|warning| !health.reasons.contains(warning)).cloned().collect();
+    // An older daemon reports only its own warnings.
+    let own = overview.warnings.iter().filter(|_| overview.problems.is_none());
+    let notes = own.chain(&health.notes).chain(uncounted).filter(|note| !health.reasons.contains(note));
+    let problems = overview.problems.iter().flat_map(|list| &list.problems);
+    let problems = problems.filter(|problem| !has_own_section(problem, *local));
+    let problems =
+        problems.map(|problem| format!("{}: {}", problem_heading(problem, &names, now_ms), problem.detail));
+    let warnings: Vec<String> = problems.chain(notes.cloned()).collect();
     if !warnings.is_empty() {
         out += &list("warnings", warnings);
     }
     out
 }
 
+/// Returns true if another section of the status of member `local` shows the problem.
+fn has_own_section(problem: &ClusterProblem, local: u32) -> bool {
+    let codes = [Code::BackendUnhealthy, Code::CatalogConflict, Code::ReloadRefused];
+    problem.seen_by.contains(&local) && codes.iter().any(|code| code.name() == problem.code)
+}
+
 fn members(overview: &Overview) -> String {
-    let head = ["member", "address", "state", "weight", "version", "uptime", "active"];
+    let head = ["member", "address", "state", "weight", "version", "uptime", "active", "name"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     for member in &overview.members {
         rows.push(vec![
@@ -117,12 +140,16 @@ fn members(overview: &Overview) -> String {
             dash(&member.version),
             member.uptime_ms.map_or_else(|| "?".to_owned(), rough_duration),
             member.usage.map_or_else(|| "?".to_owned(), |usage| usage.active.to_string()),
+            dash(&member.name),
         ]);
     }
     for lost in overview.lost.iter().filter(|lost| overview.members.iter().all(|member| member.id != lost.id))
     {
         let address = lost.address.map_or_else(|| "?".to_owned(), |address| address.to_string());
-        rows.push(vec![lost.id.to_string(), address, format!("LOST {} ago", rough_duration(lost.lost_ms))]);
+        let mut row =
+            vec![lost.id.to_string(), address, format!("LOST {} ago", rough_duration(lost.lost_ms))];
+        row.resize(head.len() - 1, String::new());
+        rows.push([row, vec![lost.name.clone()]].concat());
     }
     columns(&rows)
 }
@@ -204,12 +231,13 @@ mod tests {
         let expected = "\
 member 1 of cluster lab: NOT READY
   the forwarder is not responding
+cluster: no problems
 version 0.3.0, xdp forwarder, up 1d 2h
 services: 1, backends: 1
 cluster connections: 5 active, 81 closing, 0 new per second
 
-member  address    state        weight  version  uptime  active
-1*      10.0.1.11  active       100     0.3.0    1d 2h   5
+member  address    state        weight  version  uptime  active  name
+1*      10.0.1.11  active       100     0.3.0    1d 2h   5       lb1
 2       ?          LOST 5s ago
 
 VIP        advertised by
@@ -222,6 +250,11 @@ last reload: REFUSED 1m ago (SIGHUP)
   phalanx.toml:7: member.wieght: unknown field
 ";
         assert_eq!(status_at(&overview, 300_000), expected);
+
+        overview.problems = Some(Arc::new(Fake { ready: true }).problems(Freshness::Current).await);
+        let text = status_at(&overview, 300_000);
+        let problem = "warnings: 1\n  warning member_down, for 4m 59s, on members lb1, 3: member 2 is down\n";
+        assert!(text.contains("\ncluster: 1 problem; ") && text.ends_with(problem), "{text}");
 
         overview.catalog = Some(crate::text::tests::troubled_catalog());
         let text = status_at(&overview, 300_000);

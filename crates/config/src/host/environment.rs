@@ -42,6 +42,10 @@ pub trait Environment {
     fn node_name(&self) -> Option<String> {
         None
     }
+    /// Returns the host's name.
+    fn host_name(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The host's current routes. They can change at any moment, so they only cause a file to be rejected if it would cut
@@ -115,6 +119,10 @@ impl Environment for System {
 
     fn node_name(&self) -> Option<String> {
         std::env::var("NODE_NAME").ok()
+    }
+
+    fn host_name(&self) -> Option<String> {
+        Some(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
     }
 }
 

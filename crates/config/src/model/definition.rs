@@ -257,6 +257,12 @@ pub struct BackendDefinition {
     /// Default: the service's port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// The name under which the backend appears in output, and by which commands accept it. Within a service, only backends
+    /// on one address may share a name.
+    ///
+    /// Value: a name that is not a number or an address. Default: `""`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The backend's relative share of the service's flows. With 0 it gets no new flows.
     ///
     /// Default: `100`.

@@ -28,6 +28,7 @@ struct Shown<'a> {
 #[derive(Serialize)]
 struct Member<'a> {
     id: u32,
+    name: &'a str,
     address: IpAddr,
     weight: u32,
     site: &'a str,
@@ -166,6 +167,7 @@ impl Config {
         Shown {
             member: Member {
                 id: member.id.0,
+                name: &member.name,
                 address: member.address,
                 weight: member.weight,
                 site: &member.site,

@@ -8,7 +8,8 @@ use crate::Config;
 type CopySetting = fn(&mut Config, &Config);
 
 /// The settings outside the services that a reload applies.
-const RELOADABLE: [(&str, CopySetting); 4] = [
+const RELOADABLE: [(&str, CopySetting); 5] = [
+    ("member.name", |to, from| to.member.name.clone_from(&from.member.name)),
     ("member.weight", |to, from| to.member.weight = from.member.weight),
     ("member.advertise", |to, from| to.member.advertise = from.member.advertise),
     ("cluster.key_file", |to, from| {

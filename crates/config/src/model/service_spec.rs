@@ -178,6 +178,8 @@ pub struct BackendSpec {
     pub address: IpAddr,
     /// The port to which packets are translated, default the service's. It is `Some` exactly with method nat.
     pub port: Option<u16>,
+    /// The name under which it appears in output, default empty. Only backends on one address may share a name.
+    pub name: String,
     /// Share of the flows, relative to the service's other backends: 0 to 65535, default 100. 0 takes no new flows.
     pub weight: u32,
     /// If true, the backend keeps its flows but takes no new ones; default false. This acts like weight 0, but
@@ -196,6 +198,17 @@ impl BackendSpec {
     /// Returns the backend's identity within its service.
     pub const fn key(&self) -> BackendKey {
         BackendKey { address: self.address, port: self.port }
+    }
+
+    /// Describes the backend for people, as `10.0.2.21` or `web1 (10.0.2.21)`.
+    pub fn label(&self) -> String {
+        if self.name.is_empty() { self.key().to_string() } else { format!("{} ({})", self.name, self.key()) }
+    }
+
+    /// Returns true if an operator's `text` is this backend's name, its address, or its address and port.
+    pub fn is_called(&self, text: &str) -> bool {
+        text.parse()
+            .map_or_else(|_| !text.is_empty() && self.name == text, |key: BackendKey| key.selects(self.key()))
     }
 
     /// The backend's weight for new flows.

@@ -19,6 +19,11 @@ pub struct MemberConfig {
     /// Value: 1 to 4294967294, or that number written as an IPv4 address in quotes. Default: the id in front of this
     /// member's seed; otherwise its IPv4 address read as a number, or a hash of its IPv6 address.
     pub id: MemberId,
+    /// The name under which the member appears in output, and by which commands accept it. Members that share a name
+    /// appear with their ids.
+    ///
+    /// Value: a name that is not a number or an address. Default: the Kubernetes node's name, or else the host's.
+    pub name: String,
     /// The address for gossip, hand-offs and QUIC, and the source of tunnels to backends of the same family. All
     /// members must use the same family.
     ///

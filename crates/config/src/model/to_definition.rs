@@ -162,6 +162,7 @@ impl Defaults {
         BackendDefinition {
             address: Some(backend.address),
             port: backend.port.and_then(|port| self.field(port, service.port)),
+            name: self.field(backend.name.as_str(), "").map(str::to_owned),
             weight: self.field(backend.weight, DEFAULT_WEIGHT),
             drain: self.field(backend.drain, false),
             spare: self.field(backend.spare, false),

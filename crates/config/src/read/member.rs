@@ -125,6 +125,7 @@ pub(crate) fn member<'a>(
     let context = MemberContext { host, site_line: site.as_ref().map_or(section.line(), |site| site.line) };
     let member = MemberConfig {
         id: own_id.unwrap_or(MemberId(0)),
+        name: name(section, environment),
         address: address.map_or(INVALID_ADDRESS, |at| at.value),
         weight,
         site: site.map(|at| at.value).unwrap_or_default(),
@@ -136,6 +137,13 @@ pub(crate) fn member<'a>(
         state_dir,
     };
     (member, context)
+}
+
+/// Reads `member.name`. A host name that is no valid name leaves the member without one.
+fn name(section: &mut Section<'_, '_>, environment: &dyn Environment) -> String {
+    let default =
+        || environment.node_name().or_else(|| environment.host_name()).filter(|name| values::is_label(name));
+    section.take("name", values::label).map(|at| at.value).or_else(default).unwrap_or_default()
 }
 
 /// Finds the address of a member whose file has none.

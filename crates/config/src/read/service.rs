@@ -186,7 +186,7 @@ fn backends(
         section.warn(section.line(), "backend", message);
     }
     let mut seen: HashMap<BackendKey, usize> = HashMap::new();
-    let mut out = Vec::new();
+    let (mut out, mut names) = (Vec::new(), HashMap::new());
     for mut section in sections {
         let address =
             section.require("address", "\"10.0.2.21\"", |value| backend_address(value, service.method));
@@ -194,6 +194,12 @@ fn backends(
         // Without a valid method or port, the backend's identity is unknown.
         let has_key = section.skip("port").is_none() || port.is_some() && service.method.is_some();
         let backend = backend(&mut section, address.as_ref(), port, service, host);
+        if !backend.name.is_empty()
+            && *names.entry(backend.name.clone()).or_insert(backend.address) != backend.address
+        {
+            let message = format!("service {name} has two backends named {}: rename one", backend.name);
+            section.fail(section.line(), "name", Kind::Duplicate, message);
+        }
         if let Some(address) = address {
             if has_key && let Some(first) = seen.insert(backend.key(), address.line) {
                 let message = format!(
@@ -235,6 +241,7 @@ pub(crate) fn backend(
     BackendSpec {
         address: address.map_or(INVALID_ADDRESS, |at| at.value),
         port: is_nat.then(|| port.map_or(*service.ports.start(), |at| at.value)),
+        name: section.take("name", values::label).map(|at| at.value).unwrap_or_default(),
         weight: section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT),
         drain: section.boolean("drain", false),
         spare: section.boolean("spare", false),

@@ -343,6 +343,18 @@ pub(crate) fn is_name(text: &str) -> bool {
     plain && (1..=64).contains(&text.len())
 }
 
+/// Reads the name of a member or a backend, which may be empty. Commands must be able to tell it from an ID or an address.
+pub(crate) fn label(value: &DeValue<'_>) -> Read<String> {
+    let text = site(value)?;
+    let expected = || wrong("a name that is not a number or an address".to_owned(), value);
+    if text.is_empty() || is_label(&text) { Ok(text) } else { Err(expected()) }
+}
+
+/// Returns true if `text` is valid for [`label`], and not empty.
+pub(crate) fn is_label(text: &str) -> bool {
+    is_name(text) && !text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
+}
+
 /// Reads a site name, which may be empty.
 pub(crate) fn site(value: &DeValue<'_>) -> Read<String> {
     if value.as_str() == Some("") { Ok(String::new()) } else { name(value) }

@@ -9,7 +9,7 @@ use phalanx_control::{Destination, Destinations};
 use phalanx_flow::Method;
 use phalanx_forwarder::{Forwarder, NextHops};
 use phalanx_netlink::{Mac, Netlink, Waker};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 use crate::local_delivery::second_mac::SecondMacs;
 use crate::own_backend::accept_own_checks_from_tunnels;
@@ -126,7 +126,14 @@ impl LocalBackend {
     fn report(&self, topic: &str, problem: Option<String>) {
         match problem {
             Some(detail) => {
-                notice!(self.notices, topic, Severity::Warning, "local delivery is incomplete", &detail);
+                notice!(
+                    self.notices,
+                    topic,
+                    Code::HostSetup,
+                    Severity::Warning,
+                    "local delivery is incomplete",
+                    &detail
+                );
             }
             None => self.notices.clear(topic),
         }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use phalanx_config::Config;
 use phalanx_flow::Method;
 use phalanx_netlink::{Hop, Lookup, Netlink, RouteKind};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 use super::Obstacle;
 
@@ -67,7 +67,14 @@ impl NatHostCheck {
             notices.clear(ended);
         }
         for (topic, detail) in &problems {
-            notice!(notices, topic, Severity::Warning, "host is not set up for NAT", detail);
+            notice!(
+                notices,
+                topic,
+                Code::NatHostSetup,
+                Severity::Warning,
+                "host is not set up for NAT",
+                detail
+            );
         }
         self.topics = problems.into_keys().collect();
     }

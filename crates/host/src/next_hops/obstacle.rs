@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use phalanx_config::source_address::NoSource;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 /// The most addresses listed in one message. The rest are only counted.
 const MAX_LISTED: usize = 5;
@@ -136,7 +136,7 @@ pub(super) fn report_unreachable(
             ""
         };
         let detail = format!("{} cannot be reached: {why}{advice}", names(*role, addresses));
-        notice!(notices, &topic, Severity::Warning, summary, &detail, count = addresses.len(), reason = %why);
+        notice!(notices, &topic, Code::NoNextHop, Severity::Warning, summary, &detail, count = addresses.len(), reason = %why);
         current.insert(topic);
     }
     let ours = unreachable.iter().find(|one| one.role == Role::Backend && one.why.is_ours());
@@ -144,7 +144,7 @@ pub(super) fn report_unreachable(
         && reachable == 0
     {
         let detail = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
-        notice!(notices, NO_BACKEND, Severity::NotReady, "all backends unreachable", &detail, reason = %first.why);
+        notice!(notices, NO_BACKEND, Code::BackendsUnreachable, Severity::NotReady, "all backends unreachable", &detail, reason = %first.why);
         current.insert(NO_BACKEND.to_owned());
     }
     for ended in topics.difference(&current) {

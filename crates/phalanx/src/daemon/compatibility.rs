@@ -8,7 +8,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{Incompatibility, JoinWait, MemberState, Membership, Warning, start_time};
 
 use super::clock_steps::{Step, WallClock};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, Subject, notice};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
@@ -49,6 +49,7 @@ impl CompatibilityMonitor {
                 notice!(
                     notices,
                     JOIN_TOPIC,
+                    Code::MemberCannotJoin,
                     Severity::NotReady,
                     "cannot reach the running cluster",
                     &wait.to_string()
@@ -58,6 +59,7 @@ impl CompatibilityMonitor {
                 notice!(
                     notices,
                     JOIN_TOPIC,
+                    Code::MemberCannotJoin,
                     Severity::NotReady,
                     "member is still joining",
                     &wait.to_string()
@@ -76,14 +78,14 @@ impl CompatibilityMonitor {
             let cannot_join = joins && matches!(peer.why, Incompatibility::Differs(_));
             let severity = if cannot_join { Severity::NotReady } else { Severity::Warning };
             let (topic, detail) = (format!("gossip with {}", peer.address), peer.to_string());
-            notice!(notices, &topic, severity, "cannot form a cluster with peer", &detail, address = %peer.address);
+            notice!(notices, &topic, Code::PeerIncompatible, severity, "cannot form a cluster with peer", &detail, address = %peer.address);
             topics.insert(topic);
         }
         for warning in membership.differing() {
             let Warning::SharedDiffers { id, field } = &warning else { continue };
             let (topic, detail) = (format!("{} of member {id}", field.name()), warning.to_string());
             let summary = "cluster-wide setting differs between members";
-            notice!(notices, &topic, Severity::Warning, summary, &detail, member = %id, field = field.name());
+            notice!(notices, &topic, (Code::SettingsDiffer, Subject::member(id.0)), Severity::Warning, summary, &detail, member = %id, field = field.name());
             topics.insert(topic);
         }
         for member in membership.view().members.iter().filter(|member| member.id != self.local) {
@@ -92,13 +94,20 @@ impl CompatibilityMonitor {
             {
                 let (topic, summary) =
                     (format!("clock of member {}", member.id), "clocks differ between members");
-                notice!(notices, &topic, Severity::Warning, summary, &detail, member = %member.id);
+                notice!(notices, &topic, (Code::ClockWrong, Subject::member(member.id.0)), Severity::Warning, summary, &detail, member = %member.id);
                 topics.insert(topic);
             }
         }
         if let Some(detail) = self.clock.warning() {
             let topic = "local clock";
-            notice!(notices, topic, Severity::Warning, "system clock was wrong at startup", &detail);
+            notice!(
+                notices,
+                topic,
+                Code::ClockWrong,
+                Severity::Warning,
+                "system clock was wrong at startup",
+                &detail
+            );
             topics.insert(topic.to_owned());
         }
         for ended in self.active_topics.difference(&topics) {

@@ -19,7 +19,7 @@ use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
 use phalanx_config::Config;
 use phalanx_control::leave_sequence::LeaveStep;
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
-use phalanx_control::overrides::OverrideRequest;
+use phalanx_control::overrides::{OverrideRequest, Subject};
 use phalanx_control::peer_replies::{Replies, live_peers};
 use phalanx_control::{Control, Event as ControlEvent};
 use phalanx_flow::{FlowKey, MemberId};
@@ -37,7 +37,7 @@ use super::peer_rpc::{self, HeldFlow, Incoming, Opaque, OverridesReply};
 use super::peers::PeerEvent;
 use super::restart_checkpoint;
 use super::state_snapshot::{DaemonState, Status};
-use super::status::Source;
+use super::status::{Rehearsal, Source};
 
 mod actions;
 pub(super) mod advertising;
@@ -176,7 +176,8 @@ impl ControlDriver {
             if metadata_at <= now {
                 metadata_at = now + METADATA_EVERY;
                 self.publish_metadata();
-                report::check_paths(now, &self.file, &self.links, &mut self.log);
+                self.monitors.check_paths(now, &self.file, self.core.view(), &self.links);
+                self.log.expire_warnings(now);
                 self.monitors.check_view(
                     now,
                     self.core.view(),
@@ -223,7 +224,14 @@ impl ControlDriver {
 
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
-            MembershipEvent::View(view) => self.handle_view(view),
+            MembershipEvent::View(view, heard) => {
+                self.source.watch_members(
+                    (self.core.view(), &view),
+                    &self.core.planner().rows.current(),
+                    &heard,
+                );
+                self.handle_view(view);
+            }
             MembershipEvent::PushPull(with, state) => {
                 self.ask(vec![with], peer_rpc::PushPull(state), Finished::PushPull)
             }
@@ -313,6 +321,14 @@ impl ControlDriver {
             Incoming::Connections(request, reply) => {
                 self.source.answer_connections(request.0, request.1, reply)
             }
+            Incoming::TopClients(request, reply) => {
+                self.source.answer_top_clients(request.0, (request.1, request.2), reply)
+            }
+            Incoming::Problems(_, reply) => self.source.answer_problems(reply),
+            Incoming::Events(request, reply) => self.source.answer_events(request.0.0, reply),
+            Incoming::Failover(request, reply) => {
+                reply.send(&self.source.failover_share(MemberId(request.0)))
+            }
             Incoming::NatReplies(_, reply) => {
                 reply.send(&self.nat_replies.own_list().map(|(digest, list)| (digest, list.to_vec())));
             }
@@ -401,11 +417,26 @@ impl ControlDriver {
         let prepared = match action {
             Action::Leave(order) => {
                 return match self.order_leave(&order) {
+                    Ok(done) if order.dry_run => {
+                        let subjects = vec![Subject::Member(self.file.member.id.0)];
+                        self.rehearse(
+                            Rehearsal { subjects, has_deadline: false, exits: true, warnings: done.warnings },
+                            reply,
+                        );
+                    }
                     Ok(_) if order.wait => self.leave.add_waiter(reply),
                     result => drop(reply.send(result)),
                 };
             }
-            Action::Drain(order) => actions.prepare_drain(&order),
+            Action::Drain(order) => match actions.prepare_drain(&order) {
+                Ok((requests, Done { warnings, .. })) if order.dry_run => {
+                    let subjects = requests.into_iter().map(|request| request.subject).collect();
+                    let has_deadline = order.deadline_ms.is_some();
+                    return self
+                        .rehearse(Rehearsal { subjects, has_deadline, exits: false, warnings }, reply);
+                }
+                prepared => prepared,
+            },
             Action::Undrain(order) => actions.prepare_undrain(&order),
             Action::Weight(order) => actions.prepare_weight(&order),
         };
@@ -413,6 +444,11 @@ impl ControlDriver {
             Ok((requests, done)) => self.set_overrides(requests, done, reply),
             Err(refusal) => drop(reply.send(Err(refusal))),
         }
+    }
+
+    fn rehearse(&self, rehearsal: Rehearsal, reply: Reply) {
+        let forecast = Arc::clone(&self.source).forecast(rehearsal);
+        tokio::spawn(async move { drop(reply.send(Ok(forecast.await))) });
     }
 
     // Outputs.
@@ -512,6 +548,7 @@ impl ControlDriver {
         let counters = self.forwarder.counters();
         self.monitors.check_counters(Instant::now(), &counters);
         self.metadata.weight = self.reachability.demotion.state().weight(self.effective.weight);
+        self.metadata.name.clone_from(&self.file.member.name);
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
         self.metadata.backends = Digest(self.effective.configured.backends_digest);
@@ -521,9 +558,8 @@ impl ControlDriver {
 
     fn publish_status(&mut self, now: Instant) {
         self.log.counters.evicted_flows = self.core.evicted_flows();
-        self.log.counters.is_behind = self.monitors.check_load(now, self.core.is_behind(now));
+        self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
         let status = Status {
-            warnings: self.log.recent_warnings(now),
             counters: self.log.counters.clone(),
             lost: self.log.lost().collect(),
             overrides: Arc::clone(self.overrides.current()),
@@ -721,7 +757,7 @@ impl ControlDriver {
             has_successor,
             &self.shared.advertiser.current(),
         )?;
-        if !self.leave.sequence.is_requested() {
+        if !self.leave.sequence.is_requested() && !order.dry_run {
             self.request_leave();
         }
         Ok(done)

@@ -91,6 +91,7 @@ pub(super) fn metadata(config: &Config, effective: &Effective, identity: &Identi
         offer: Some(phalanx_advertise::Offer::default().summary()),
         catalog: None,
         nat_replies: None,
+        name: config.member.name.clone(),
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use phalanx_config::{Config, first};
 use phalanx_kubernetes::{Controller, Desired, Reserved};
 use phalanx_services::{KubernetesServices, StateDirectory};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::operator_request::Request;
@@ -161,6 +161,7 @@ impl Driver {
                 notice!(
                     self.shared.notices,
                     INSTALL_TOPIC,
+                    Code::KubernetesServiceNotServed,
                     Severity::Warning,
                     "cannot install the Kubernetes services",
                     &detail
@@ -183,6 +184,7 @@ impl Driver {
             notice!(
                 notices,
                 TOPIC,
+                Code::KubernetesServiceNotServed,
                 Severity::Warning,
                 "Kubernetes Services are not served as written",
                 &detail
@@ -230,7 +232,14 @@ fn report_api_error(notices: &Notices, desired: &Desired) {
     match &desired.api_error {
         Some(error) => {
             let detail = format!("changes of Kubernetes Services do not take effect on this member: {error}");
-            notice!(notices, TOPIC, Severity::Warning, "Kubernetes API server unavailable", &detail);
+            notice!(
+                notices,
+                TOPIC,
+                Code::KubernetesApiUnreachable,
+                Severity::Warning,
+                "Kubernetes API server unavailable",
+                &detail
+            );
         }
         None => notices.clear(TOPIC),
     }

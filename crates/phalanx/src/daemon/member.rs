@@ -70,7 +70,15 @@ impl Member {
         clock: &Handle,
     ) -> anyhow::Result<Ended> {
         let Self { file, effective, keys, forwarder, .. } = &self;
-        let StoredState { notices, catalog, catalog_driver, overrides, override_store, .. } = stored;
+        let StoredState {
+            notices,
+            catalog,
+            catalog_driver,
+            overrides,
+            override_store,
+            event_store: _event_store,
+            ..
+        } = stored;
         let _blackhole = PoolBlackhole::install(file, &notices);
         let routes = Routes::open(file, notices.clone()).context("member.route_table")?;
         tc_ingress_monitor::watch(forwarder, notices.clone());
@@ -115,6 +123,7 @@ impl Member {
             catalog.clone(),
         ));
         Source::spawn_meter(&source);
+        Source::spawn_watcher(&source);
         tokio::spawn(catalog_driver.run(Arc::clone(&source)));
         let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;
         if let Some(kubernetes) = requesters.kubernetes {

@@ -85,8 +85,8 @@ pub enum Command {
 /// An event from the membership thread to the control task.
 #[derive(Debug)]
 pub enum MembershipEvent {
-    /// This member's view of the cluster's membership has changed.
-    View(Arc<View>),
+    /// This member's view of the cluster's membership has changed. The map has the time of each peer's last echo reply.
+    View(Arc<View>, HashMap<MemberId, Instant>),
     /// An event that the membership protocol reported.
     Event(Event),
     /// Send this request to the member, and return its reply with [`Command::PushPullReply`].
@@ -143,6 +143,7 @@ impl MembershipDriver {
             slots: HashMap::new(),
             echoes: Echoes::new(local, echo_period, Instant::now()),
             echoes_lost: HashMap::new(),
+            heard: HashMap::new(),
             compatibility: CompatibilityMonitor::new(local, notices),
             alive: true,
         };
@@ -181,6 +182,8 @@ struct Worker {
     slots: HashMap<MemberId, MemberSlot>,
     echoes: Echoes,
     echoes_lost: HashMap<MemberId, u64>,
+    /// The time of each peer's last echo reply.
+    heard: HashMap<MemberId, Instant>,
     compatibility: CompatibilityMonitor,
     alive: bool,
 }
@@ -327,6 +330,7 @@ impl Worker {
         self.forwarder.poll_echoes(&mut tokens);
         for token in tokens {
             if let Some(peer) = self.echoes.handle_answer(now, token) {
+                self.heard.insert(peer, now);
                 self.membership.handle_echo_result(now, peer, true);
             }
         }
@@ -372,7 +376,8 @@ impl Worker {
         self.view_revision = self.membership.view_revision();
         if *self.membership.view() != *self.last_view {
             self.last_view = Arc::new(self.membership.view().clone());
-            self.emit(MembershipEvent::View(Arc::clone(&self.last_view)));
+            self.emit(MembershipEvent::View(Arc::clone(&self.last_view), self.heard.clone()));
+            self.heard.retain(|peer, _| self.last_view.get(*peer).is_some());
         }
     }
 

@@ -87,9 +87,10 @@ async fn run_in_runtime(file: Config, clock: &Handle) -> anyhow::Result<Ended> {
 /// Collects what the first forwarding plan needs. With Kubernetes, this may wait for the API server.
 async fn load(file: Config) -> anyhow::Result<(Config, StoredState, Option<Kubernetes>)> {
     let notices = Notices::default();
+    crate::logging::use_names_of(notices.history());
     let directory = StateDirectory::open(&file, &notices);
     let file = kubernetes::complete(file, directory.as_deref()).await?;
-    let mut stored = StoredState::load(&file, directory.clone(), notices);
+    let mut stored = StoredState::load(&file, directory.clone(), notices).context("cannot store events")?;
     let kubernetes = Kubernetes::start(&file, &mut stored, directory).await?;
     Ok((file, stored, kubernetes))
 }

@@ -82,6 +82,14 @@ requests! {
     NatReplies() -> Option<(u32, Vec<NatReply>)>;
     /// Asks whether each backend that the receiver has a check result for is usable. Since version 0.4.
     CheckResults() -> Vec<(ServiceBackend, bool)>;
+    /// Asks for the receiver's own problems. Since version 0.4.
+    Problems() -> Json<Vec<phalanx_admin::ClusterProblem>>;
+    /// Asks for the receiver's own events. Since version 0.4.
+    Events(Json<phalanx_admin::EventQuery>) -> Json<Vec<phalanx_admin::Event>>;
+    /// Asks what the receiver has counted since the member with this ID failed or left. Since version 0.4.
+    Failover(u32) -> Option<phalanx_status::failover::FailoverShare>;
+    /// Like [`Connections`], and also asks for the numbers of connections by the client's prefix. Since version 0.4.
+    TopClients(Vec<u32>, phalanx_status::Selection, phalanx_status::Grouping) -> Option<(phalanx_status::Share, phalanx_status::Tally)>;
 }
 
 /// A request to another member.
@@ -118,6 +126,22 @@ pub(super) struct Appended<T>(T);
 impl<'de, T: Default + Deserialize<'de>> Deserialize<'de> for Appended<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(Self(T::deserialize(deserializer).unwrap_or_default()))
+    }
+}
+
+/// A value of the admin API, encoded as JSON text, so that versions with different fields understand each other.
+#[derive(Debug)]
+pub(super) struct Json<T>(pub(super) T);
+
+impl<T: Serialize> Serialize for Json<T> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&serde_json::to_string(&self.0).map_err(serde::ser::Error::custom)?)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        serde_json::from_str(&String::deserialize(deserializer)?).map(Self).map_err(serde::de::Error::custom)
     }
 }
 
@@ -287,6 +311,8 @@ mod tests {
             (Usage(vec![9]).encode(), &[6, 1, 9]),
             (NatReplies().encode(), &[9]),
             (CheckResults().encode(), &[10]),
+            (Problems().encode(), &[11]),
+            (Failover(2).encode(), &[13, 2]),
         ] {
             assert_eq!(encoded.as_deref(), Ok(released));
         }

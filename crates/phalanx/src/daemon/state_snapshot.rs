@@ -48,8 +48,6 @@ pub struct Status {
     pub at: Instant,
     /// The membership view.
     pub view: Arc<View>,
-    /// The member's recent warnings for the operator.
-    pub warnings: Vec<String>,
     /// The services, with overrides applied.
     pub services: Arc<Vec<ServiceSpec>>,
     /// The values of the configuration file and the catalog, without overrides.
@@ -89,7 +87,6 @@ impl Status {
         Self {
             at: now,
             view: Arc::clone(core.view()),
-            warnings: Vec::new(),
             services: Arc::clone(&effective.services),
             configured: Arc::clone(&effective.configured),
             overrides: Arc::default(),

@@ -1,12 +1,13 @@
 //! The data behind the admin API: queries that read the control task's snapshots.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
-    Action, AdminSource, Changes, ConnectionQuery, Connections, Done, Explain, FlowQuery, Freshness, Health,
-    Members, Overview, Refusal, Reload, ReloadTrigger, Services,
+    Action, AdminSource, Changes, ClusterProblems, ConnectionQuery, Connections, Done, EventQuery, Events,
+    Explain, FlowQuery, Freshness, Health, MemberNames, Members, Overview, Refusal, Reload, ReloadTrigger,
+    Services, TopClients, TopQuery,
 };
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
@@ -17,6 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::operator_request::{Request, liveness_name};
+use super::peer_rpc::{Json, Responder};
 use super::peers::Peers;
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status, notes};
@@ -26,15 +28,24 @@ mod cluster_totals;
 mod connections;
 mod explain;
 mod explain_decision;
+mod forecast;
+mod incidents;
 mod member_reports;
 mod members;
 mod metrics;
 mod overrides;
 mod overview;
+mod problems;
 mod services;
+mod shared_query;
 mod sites;
 mod takeover;
 mod traffic;
+
+pub(super) use forecast::Rehearsal;
+
+/// The interval at which the status is checked for problems and for backends that have failed.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 /// The daemon's implementation of [`AdminSource`].
 pub struct Source {
@@ -52,6 +63,8 @@ pub struct Source {
     /// Whether backups have copies of the owners' records.
     replication: bool,
     counter: cluster_totals::Counter,
+    problems: problems::ProblemList,
+    incidents: incidents::Incidents,
     scanner: Scanner,
     lister: Lister,
     traffic: traffic::Meter,
@@ -87,6 +100,8 @@ impl Source {
             runtime: Handle::current(),
             replication: config.cluster.replication,
             counter: cluster_totals::Counter::default(),
+            problems: problems::ProblemList::default(),
+            incidents: incidents::Incidents::default(),
             traffic: traffic::Meter::default(),
             takeovers: Mutex::default(),
             started: SystemTime::now(),
@@ -96,6 +111,37 @@ impl Source {
 }
 
 impl Source {
+    /// Spawns the task that watches the status. It ends with the runtime.
+    pub(super) fn spawn_watcher(source: &Arc<Self>) {
+        let source = Arc::clone(source);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(WATCH_EVERY).await;
+                Arc::clone(&source).run_blocking(Self::find_problems).await;
+                source.watch_backends().await;
+            }
+        });
+    }
+
+    /// Answers a peer's request for problems in the background.
+    pub(super) fn answer_problems(
+        self: &Arc<Self>,
+        reply: Responder<Json<Vec<phalanx_admin::ClusterProblem>>>,
+    ) {
+        let source = Arc::clone(self);
+        self.runtime.spawn_blocking(move || reply.send(&Json(source.own_problems())));
+    }
+
+    /// Answers a peer's request for events in the background.
+    pub(super) fn answer_events(&self, query: EventQuery, reply: Responder<Json<Vec<phalanx_admin::Event>>>) {
+        let history = self.shared.notices.history().clone();
+        self.runtime.spawn_blocking(move || reply.send(&Json(history.select(&query))));
+    }
+
+    fn names(&self) -> Arc<MemberNames> {
+        self.shared.notices.history().names()
+    }
+
     /// Runs a slow query on the blocking pool.
     async fn run_blocking<T: Send + 'static>(
         self: Arc<Self>,
@@ -131,8 +177,20 @@ impl AdminSource for Source {
     }
 
     async fn overview(self: Arc<Self>, freshness: Freshness) -> Overview {
-        let census = self.census(freshness).await;
-        self.run_blocking(move |source| source.show_overview(census.as_deref())).await
+        let (census, problems) = tokio::join!(self.census(freshness), self.cluster_problems(freshness));
+        self.run_blocking(move |source| source.show_overview(census.as_deref(), problems)).await
+    }
+
+    async fn top(self: Arc<Self>, query: TopQuery) -> Result<TopClients, Refusal> {
+        self.list_top_clients(query).await
+    }
+
+    async fn problems(self: Arc<Self>, freshness: Freshness) -> ClusterProblems {
+        self.cluster_problems(freshness).await
+    }
+
+    async fn events(self: Arc<Self>, query: EventQuery) -> Events {
+        self.cluster_events(query).await
     }
 
     async fn connections(self: Arc<Self>, query: ConnectionQuery) -> Result<Connections, Refusal> {
@@ -173,7 +231,10 @@ impl AdminSource for Source {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.requests.send(Request::Act(action, reply));
-        answer.await.unwrap_or_else(|_| Err(shutting_down()))
+        let mut done = answer.await.unwrap_or_else(|_| Err(shutting_down()))?;
+        let names = self.names();
+        done.warnings.iter_mut().chain([&mut done.done]).for_each(|text| *text = names.insert_into(text));
+        Ok(done)
     }
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {
@@ -181,7 +242,8 @@ impl AdminSource for Source {
         let has_takeover =
             self.shared.status.load().services.iter().any(|service| service.previous.is_some());
         let census = if has_takeover { self.census(Freshness::Recent).await } else { None };
-        self.run_blocking(move |source| source.samples(census.as_deref())).await
+        let problems = self.cluster_problems(Freshness::Recent).await.problems;
+        self.run_blocking(move |source| source.samples(census.as_deref(), &problems)).await
     }
 }
 

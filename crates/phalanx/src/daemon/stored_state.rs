@@ -6,26 +6,43 @@ use std::time::Instant;
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_services::{
-    CatalogDriver, CatalogHandle, Configured, Effective, KubernetesServices, OverrideStore, StateDirectory,
+    CatalogDriver, CatalogHandle, Configured, Effective, EventStore, KubernetesServices, OverrideStore,
+    StateDirectory,
 };
 use phalanx_status::Notices;
 
-/// The stored catalog and overrides, with the parts that keep them stored.
+/// The stored catalog, overrides and events, with the parts that keep them stored.
 pub(super) struct StoredState {
     pub(super) notices: Notices,
     pub(super) catalog: CatalogHandle,
     pub(super) catalog_driver: CatalogDriver,
     pub(super) overrides: Overrides,
     pub(super) override_store: OverrideStore,
+    pub(super) event_store: Option<EventStore>,
     /// The Kubernetes services that the member starts with.
     pub(super) kubernetes: Arc<KubernetesServices>,
 }
 
 impl StoredState {
-    pub(super) fn load(file: &Config, directory: Option<Arc<StateDirectory>>, notices: Notices) -> Self {
+    pub(super) fn load(
+        file: &Config,
+        directory: Option<Arc<StateDirectory>>,
+        notices: Notices,
+    ) -> std::io::Result<Self> {
+        let events =
+            directory.clone().map(|directory| EventStore::start(directory, notices.history().clone()));
+        let event_store = events.transpose()?;
         let (catalog_driver, catalog) = CatalogDriver::load(file, directory.clone(), notices.clone());
         let (override_store, overrides) = OverrideStore::start(directory, catalog_driver.origin());
-        Self { notices, catalog, catalog_driver, overrides, override_store, kubernetes: Arc::default() }
+        Ok(Self {
+            notices,
+            catalog,
+            catalog_driver,
+            overrides,
+            override_store,
+            event_store,
+            kubernetes: Arc::default(),
+        })
     }
 
     /// Combines the file with the other sources and the overrides.

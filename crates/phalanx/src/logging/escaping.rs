@@ -14,6 +14,9 @@ impl<'writer> FormatFields<'writer> for TextFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        if let Some(history) = super::NAMES.get() {
+            text = history.names().insert_into(&text);
+        }
         writer.write_str(&printable(&text))
     }
 }

@@ -29,7 +29,7 @@ fn fields_are_found_in_every_form_of_call() {
 
 #[test]
 fn fields_of_notices_are_found() {
-    let calls = calls(r#"notice!(notices, TOPIC, Severity::Warning, "one", &text, %a);"#);
+    let calls = calls(r#"notice!(notices, TOPIC, Code::One, Severity::Warning, "one", &text, %a);"#);
     let check = |entry| check(&calls, &LogEvent::parse(entry));
     assert_eq!(check("warn a:string,detail:string source one"), Ok(()));
     assert!(check("error a:string source one").is_err());

@@ -68,11 +68,11 @@ pub(crate) fn calls(code: &str) -> Vec<Call<'_>> {
         }
     }
     for (offset, name) in code.match_indices("notice!(") {
-        if let [_, _, severity, summary, _, own @ ..] = &arguments(&code[offset + name.len()..])[..] {
+        if let [_, _, _, severity, summary, _, own @ ..] = &arguments(&code[offset + name.len()..])[..] {
             let (level, added): (_, &[&str]) = if severity.ends_with("NotReady") {
-                ("error", &["detail", "ready"])
+                ("error", &["code", "detail", "ready"])
             } else {
-                ("warn", &["detail"])
+                ("warn", &["code", "detail"])
             };
             let message = if summary.starts_with('"') { unquote(summary) } else { format!("{{{summary}}}") };
             let fields = fields(&[own, added].concat());

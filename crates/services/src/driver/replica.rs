@@ -11,7 +11,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{MemberState, MemberView, View};
-use phalanx_status::{ChangeLevel, Severity, notice};
+use phalanx_status::{ChangeLevel, Code, EventKind, Severity, Subject, notice};
 use serde::de::DeserializeOwned;
 use tokio::task::block_in_place;
 
@@ -65,7 +65,7 @@ impl<D: Daemon> Replica<D> {
                     (Severity::Warning, "the previous ones stay")
                 };
                 let detail = format!("the applied services cannot be put in force, so {instead}: {error}");
-                notice!(notices, TOPIC, severity, "cannot install the catalog", &detail);
+                notice!(notices, TOPIC, Code::CatalogLags, severity, "cannot install the catalog", &detail);
             }
             None => notices.clear(TOPIC),
         }
@@ -116,7 +116,12 @@ impl<D: Daemon> Replica<D> {
                 LISTED_CHANGES => format!("further services changed: {}; see the log", changes.len() - index),
                 _ => continue,
             };
-            self.state.notices.history().add(ChangeLevel::Info, &entry);
+            self.state.notices.history().add(
+                EventKind::Catalog,
+                ChangeLevel::Info,
+                Subject::service(&change.service),
+                &entry,
+            );
         }
     }
 
@@ -136,7 +141,12 @@ impl<D: Daemon> Replica<D> {
                 "catalog change overwritten"
             );
             if index < LISTED_CHANGES {
-                self.state.notices.history().add(ChangeLevel::Warning, &detail);
+                self.state.notices.history().add(
+                    EventKind::Catalog,
+                    ChangeLevel::Warning,
+                    Subject::default(),
+                    &detail,
+                );
             }
         }
     }

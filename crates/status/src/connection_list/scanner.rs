@@ -10,7 +10,7 @@ use phalanx_flow::{MemberId, Record};
 use phalanx_forwarder::{BackendKey, ScanCursor};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Details, FirstConnections, Identity, Selection, Share, connection_state};
+use super::{Details, FirstConnections, Grouping, Identity, Selection, Share, Tally, connection_state};
 use crate::member_reports::{Holders, Predecessors};
 use crate::service_directory::ServiceDirectory;
 
@@ -41,14 +41,17 @@ pub struct Scanner(mpsc::Sender<Request>);
 struct Request {
     selection: Selection,
     absent: Vec<MemberId>,
-    reply: oneshot::Sender<Share>,
+    grouping: Option<Grouping>,
+    reply: oneshot::Sender<(Share, Tally)>,
 }
 
 /// The matches of one selection so far, and the requests that wait for them.
 struct Search {
     selection: Selection,
     absent: Vec<MemberId>,
-    replies: Vec<oneshot::Sender<Share>>,
+    grouping: Option<Grouping>,
+    replies: Vec<oneshot::Sender<(Share, Tally)>>,
+    tally: Tally,
     matched: u64,
     first: FirstConnections,
 }
@@ -83,8 +86,18 @@ impl Scanner {
     /// Returns the selected connections that this member has to list if the members in `absent` do not, or `None` if too
     /// many requests are waiting.
     pub async fn share(&self, selection: Selection, absent: Vec<MemberId>) -> Option<Share> {
+        Some(self.search(selection, absent, None).await?.0)
+    }
+
+    /// Like [`Self::share`], and also counts the connections by the client's prefix if there is a grouping.
+    pub async fn search(
+        &self,
+        selection: Selection,
+        absent: Vec<MemberId>,
+        grouping: Option<Grouping>,
+    ) -> Option<(Share, Tally)> {
         let (reply, share) = oneshot::channel();
-        self.0.try_send(Request { selection, absent, reply }).ok()?;
+        self.0.try_send(Request { selection, absent, grouping, reply }).ok()?;
         share.await.ok()
     }
 }
@@ -92,12 +105,24 @@ impl Scanner {
 /// Combines equal requests.
 fn searches(batch: Vec<Request>) -> Vec<Search> {
     let mut searches: Vec<Search> = Vec::new();
-    for Request { selection, absent, reply } in batch {
-        match searches.iter_mut().find(|search| search.selection == selection && search.absent == absent) {
+    for Request { selection, absent, grouping, reply } in batch {
+        let wanted = (&selection, &absent, grouping);
+        match searches
+            .iter_mut()
+            .find(|search| (&search.selection, &search.absent, search.grouping) == wanted)
+        {
             Some(search) => search.replies.push(reply),
             None => {
                 let first = FirstConnections::new(selection.limit);
-                searches.push(Search { selection, absent, replies: vec![reply], matched: 0, first });
+                searches.push(Search {
+                    selection,
+                    absent,
+                    grouping,
+                    replies: vec![reply],
+                    tally: Tally::default(),
+                    matched: 0,
+                    first,
+                });
             }
         }
     }
@@ -128,9 +153,9 @@ fn scan(
         }
     }
     let age_ms = began.elapsed().as_millis() as u64;
-    for Search { replies, matched, first, .. } in searches {
+    for Search { replies, tally, matched, first, .. } in searches {
         let first = first.entries.into_iter().collect();
-        let share = Share { age_ms, settled_view: rows.settled_view, matched, first };
+        let share = (Share { age_ms, settled_view: rows.settled_view, matched, first }, tally.finish());
         replies.into_iter().for_each(|reply| drop(reply.send(share.clone())));
     }
 }
@@ -143,6 +168,9 @@ impl Search {
         if is_ours && self.selection.owner.is_none_or(|owner| holders[0] == Some(owner)) {
             let (backend, state) = (BackendKey::of(&record.backend), connection_state(record.state));
             self.matched += 1;
+            if let Some(grouping) = self.grouping {
+                self.tally.add(identity.client.ip(), grouping, record.state);
+            }
             self.first.add(identity, Details { backend, state, idle_ms: record.idle_ms, holders });
         }
     }

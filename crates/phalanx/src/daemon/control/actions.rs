@@ -56,6 +56,7 @@ impl Actions<'_> {
 
     pub(super) fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
+        refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
             Refusal::Invalid(
                 "weight",
@@ -77,9 +78,48 @@ impl Actions<'_> {
             "deadline_ms",
             "the drain would expire before its deadline; use a longer duration or an earlier deadline",
         )?;
-        let target = self.target(order)?;
+        let (targets, mut requests, mut done) = (self.targets(order)?, Vec::new(), Done::default());
+        for target in &targets {
+            let (sentence, warning) = self.validate(order, target, value, (lasts, deadline))?;
+            done.done = sentence;
+            done.warnings.extend(warning);
+            let request =
+                |subject| OverrideRequest { subject, value, author: author(order), lasts, deadline };
+            requests.extend(target.subjects().into_iter().map(request));
+        }
+        if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
+            let services = targets.len();
+            done.done = match value {
+                OverrideValue::Weight(weight) if weight > 0 => {
+                    format!("host {host} now has weight {weight} in {services} services")
+                }
+                _ => {
+                    let until = deadline
+                        .map(|time| format!(" for {}", humantime::format_duration(time)))
+                        .unwrap_or_default();
+                    format!(
+                        "host {host} is draining in {services} services: no member sends it new connections; existing ones continue{until}"
+                    )
+                }
+            };
+        }
+        if let Some(time) = lasts {
+            done.done += &format!("; the override expires in {}", humantime::format_duration(time));
+        }
+        done.warnings = phalanx_config::first(done.warnings.into_iter());
+        Ok((requests, done))
+    }
+
+    /// Refuses an override of one target, or returns the sentence that describes it and a warning.
+    fn validate(
+        &self,
+        order: &Order,
+        target: &Target<'_>,
+        value: OverrideValue,
+        (lasts, deadline): (Option<Duration>, Option<Duration>),
+    ) -> Result<(String, Option<String>), Refusal> {
         let takes_none = matches!(value, OverrideValue::Drain | OverrideValue::Weight(0));
-        let mut done = match &target {
+        let done = match target {
             Target::Member(id) => {
                 refuse_if(
                     deadline.is_some(),
@@ -146,17 +186,12 @@ impl Actions<'_> {
                 }
             }
         };
-        if let Some(time) = lasts {
-            done += &format!("; the override expires in {}", humantime::format_duration(time));
-        }
-        let warning = match &target {
+        let warning = match target {
             _ if !takes_none => None,
             Target::Member(id) => self.warn_of_single_owner(*id),
             Target::Backends(service, backends) => self.warn_of_spares(service, backends),
         };
-        let request = |subject| OverrideRequest { subject, value, author: author(order), lasts, deadline };
-        let requests = target.subjects().into_iter().map(request).collect();
-        Ok((requests, Done { done, warnings: warning.into_iter().collect(), ..Done::default() }))
+        Ok((done, warning))
     }
 
     pub(super) fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
@@ -164,6 +199,7 @@ impl Actions<'_> {
             (order.weight.is_some(), "weight"),
             (order.deadline_ms.is_some(), "deadline_ms"),
             (order.for_ms.is_some(), "for_ms"),
+            (order.dry_run, "dry_run"),
         ] {
             refuse_if(
                 is_present,
@@ -174,7 +210,15 @@ impl Actions<'_> {
         let now = std::time::Instant::now();
         let overrides = self.exchange.overrides();
         let overridden = name_lookup::overridden_subjects(overrides, now, order);
-        let subjects = match self.target(order).map(|target| target.subjects()) {
+        let named =
+            self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
+        let subjects = match named {
+            Ok(mut named) if let Some(host) = &order.host => {
+                named.extend(
+                    overridden.into_iter().filter(|subject| !named.contains(subject)).collect::<Vec<_>>(),
+                );
+                return Ok(self.undrain_host(order, host, named));
+            }
             // Of several backends on one address, those without an override need no change.
             Ok(named) if named.len() == 1 || overridden.is_empty() => named,
             Err(refusal) if overridden.is_empty() => return Err(refusal),
@@ -194,17 +238,51 @@ impl Actions<'_> {
             let result = if is_set { "override cleared" } else { "no override was set" };
             results.push(format!("{name}: {result}; the configuration file applies{file}"));
         }
-        let request = |subject| OverrideRequest {
-            subject,
-            value: OverrideValue::File,
-            author: author(order),
-            lasts: None,
-            deadline: None,
-        };
-        Ok((
-            subjects.into_iter().map(request).collect(),
-            Done { done: results.join("; "), ..Done::default() },
-        ))
+        Ok((clearing(order, subjects), Done { done: results.join("; "), ..Done::default() }))
+    }
+
+    /// Clears the overrides of a host's backends, except those that `on_recovery = "manual"` has set.
+    fn undrain_host(
+        &self,
+        order: &Order,
+        host: &str,
+        mut subjects: Vec<Subject>,
+    ) -> (Vec<OverrideRequest>, Done) {
+        let (now, overrides, mut warnings) =
+            (std::time::Instant::now(), self.exchange.overrides(), Vec::new());
+        subjects.retain(|subject| {
+            let Some(set) = overrides.get(now, subject).filter(|set| set.value != OverrideValue::File) else {
+                return false;
+            };
+            let has_failed = set.author == super::resets::FAILURE_AUTHOR;
+            warnings.extend(has_failed.then(|| {
+                let (name, arguments) =
+                    (overrides.describe(subject), name_lookup::arguments(overrides, subject));
+                format!("{name} has failed, and stays drained until `phalanx undrain {arguments}`")
+            }));
+            !has_failed
+        });
+        let done = format!(
+            "host {host}: {} cleared",
+            phalanx_config::counted(subjects.len(), "override", "overrides")
+        );
+        (
+            clearing(order, subjects),
+            Done { done, warnings: phalanx_config::first(warnings.into_iter()), ..Done::default() },
+        )
+    }
+
+    /// Resolves what a request names. Only a host has several targets, one for each of its services.
+    fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
+        let Some(host) = &order.host else { return Ok(vec![self.target(order)?]) };
+        let has_other = order.backend.is_some() || order.service.is_some() || order.member.is_some();
+        refuse_if(
+            has_other,
+            "host",
+            "a host stands for its backends in all services; omit the backend, service and member",
+        )?;
+        let found = name_lookup::host(&self.effective.services, host)?;
+        Ok(found.into_iter().map(|(service, backends)| Target::Backends(service, backends)).collect())
     }
 
     /// Resolves the backends or the member that a request names.
@@ -303,6 +381,18 @@ impl Actions<'_> {
             FORCE_HINT,
         ))
     }
+}
+
+/// Returns the requests that clear the overrides of `subjects`.
+fn clearing(order: &Order, subjects: Vec<Subject>) -> Vec<OverrideRequest> {
+    let request = |subject| OverrideRequest {
+        subject,
+        value: OverrideValue::File,
+        author: author(order),
+        lasts: None,
+        deadline: None,
+    };
+    subjects.into_iter().map(request).collect()
 }
 
 fn names(backends: &[BackendKey]) -> String {

@@ -9,7 +9,7 @@ use phalanx_control::overrides::Overrides;
 use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, KeyRing, Metadata, View};
 use phalanx_services::Effective;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 use crate::daemon::peer_rpc::{self, Limits};
 use crate::daemon::peers::Peers;
@@ -101,7 +101,14 @@ impl Advertising {
             }
             Err(error) => {
                 let detail = format!("this member cannot advertise the gateways of NAT backends: {error:#}");
-                notice!(notices, GATEWAY_TOPIC, Severity::Warning, "cannot answer ARP and NDP", &detail);
+                notice!(
+                    notices,
+                    GATEWAY_TOPIC,
+                    Code::AdvertisingFails,
+                    Severity::Warning,
+                    "cannot answer ARP and NDP",
+                    &detail
+                );
             }
         }
     }

@@ -12,13 +12,13 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, View, Warning};
 use phalanx_replication::Event as ReplicationEvent;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{About, Code, EventKind, Notices, Severity, Subject, notice};
 use tracing::field::DisplayValue;
 
 use super::name_lookup;
 use crate::daemon::state_snapshot::DriverCounters;
 
-/// How long a one-off warning stays in the member's status in the admin API.
+/// How long a one-off warning stays a problem.
 const WARNING_KEPT: Duration = Duration::from_secs(60);
 
 /// How long a dead member stays listed if it does not return.
@@ -48,12 +48,26 @@ pub(super) const fn summarize(warning: &Warning) -> (&'static str, Option<Member
     }
 }
 
+/// Returns the code and the subject of a membership warning.
+pub(super) fn about(warning: &Warning) -> About {
+    let code = match warning {
+        Warning::BackendsDiffer(_) => Code::BackendsDiffer,
+        Warning::ServicesDiffer { .. } => Code::ServicesDiffer,
+        Warning::SharedDiffers { .. } => Code::SettingsDiffer,
+        Warning::SlowPath { .. } => Code::PeerSlow,
+        Warning::EchoFails(_) => Code::HandOffsBlocked,
+        Warning::NotReady(_) => Code::TransferIncomplete,
+        Warning::LocalFaultAssumed => Code::MemberIsolated,
+    };
+    (code, Subject { member: summarize(warning).1.map(|id| id.0), ..Subject::default() }).into()
+}
+
 /// Writes events to the log, the history and the counters.
 #[derive(Default)]
 pub(crate) struct EventLog {
     pub(super) counters: DriverCounters,
     notices: Notices,
-    /// Recent warnings, and when each last occurred.
+    /// The topics of the one-off warnings, and when each last occurred.
     warnings: BTreeMap<String, Instant>,
     /// The members that failed without leaving gracefully, each with the time at which gossip confirmed it dead.
     lost: BTreeMap<MemberId, Instant>,
@@ -69,6 +83,7 @@ impl EventLog {
     }
 
     pub(super) fn set_view(&mut self, view: &View) {
+        self.notices.history().set_view(view);
         self.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
     }
 
@@ -77,20 +92,21 @@ impl EventLog {
         self.lost.iter().map(|(id, at)| (*id, self.addresses.get(id).copied(), *at))
     }
 
-    /// Keeps a warning in the status for [`WARNING_KEPT`]. Returns true if it is new.
-    pub(super) fn add_warning(&mut self, now: Instant, detail: String) -> bool {
-        self.warnings.insert(detail, now).is_none()
+    /// Has the notice for `topic` cleared after [`WARNING_KEPT`], unless it recurs. Returns the topic.
+    fn one_off(&mut self, topic: String) -> String {
+        self.warnings.insert(topic.clone(), Instant::now());
+        topic
     }
 
-    pub(super) fn recent_warnings(&mut self, now: Instant) -> Vec<String> {
-        self.warnings.retain(|_, at| now.duration_since(*at) < WARNING_KEPT);
-        self.warnings.keys().cloned().collect()
+    pub(super) fn expire_warnings(&mut self, now: Instant) {
+        let expired = self.warnings.extract_if(.., |_, at| now.duration_since(*at) >= WARNING_KEPT);
+        expired.for_each(|(topic, _)| self.notices.clear(&topic));
     }
 
     /// Counts a refused reload of the file, which the caller has logged.
     pub(super) fn count_refused_reload(&mut self, error: &str) {
         self.counters.reloads_refused += 1;
-        self.add_to_history(ChangeLevel::Error, &format!("reload refused: {error}"));
+        self.add_to_history(EventKind::Other, ChangeLevel::Error, &format!("reload refused: {error}"));
     }
 
     /// Returns true if the [lost](Self::lost) members have changed.
@@ -101,10 +117,13 @@ impl EventLog {
             MemberEvent::Warning(
                 Warning::BackendsDiffer(_) | Warning::EchoFails(_) | Warning::LocalFaultAssumed,
             ) => {}
+            // `CompatibilityMonitor` keeps a notice for as long as this lasts.
+            MemberEvent::Warning(Warning::SharedDiffers { .. }) => {}
             MemberEvent::Warning(warning) => {
                 let ((summary, member), detail) = (summarize(&warning), warning.to_string());
-                tracing::warn!(member = member.map(tracing::field::display), detail, "{summary}");
-                self.warnings.insert(detail, Instant::now());
+                let topic = self.one_off(format!("{summary} {}", member.map(|id| id.0).unwrap_or_default()));
+                let member = member.map(tracing::field::display);
+                notice!(self.notices, &topic, about(&warning), Severity::Warning, summary, &detail, member);
             }
             MemberEvent::MemberUp(id) => self.handle_member_up(id),
             MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason),
@@ -113,6 +132,7 @@ impl EventLog {
             MemberEvent::ProbesUnanswered => {
                 tracing::warn!("no peer is responding; this member may be partitioned");
                 self.add_to_history(
+                    EventKind::Member,
                     Warn,
                     "no peer is responding: this member may be partitioned, so it asks its peers before it serves their connections",
                 );
@@ -122,9 +142,19 @@ impl EventLog {
         self.lost.len() != lost
     }
 
-    /// Adds a sentence to the history that `/v1/changes` serves. The caller logs the matching event.
-    pub(super) fn add_to_history(&self, level: ChangeLevel, text: &str) {
-        self.notices.history().add(level, text);
+    /// Adds an event about this member to the history. The caller logs it.
+    pub(super) fn add_to_history(&self, kind: EventKind, level: ChangeLevel, text: &str) {
+        self.notices.history().add(kind, level, Subject::default(), text);
+    }
+
+    /// Adds an event about another member to the history.
+    fn add_about(&self, id: MemberId, level: ChangeLevel, text: &str) {
+        self.notices.history().add(EventKind::Member, level, Subject::member(id.0), text);
+    }
+
+    /// Returns a member's name as a log field, which is omitted while the name is unknown.
+    fn name_field(&self, id: MemberId) -> Option<String> {
+        self.notices.history().names().get(id.0).map(str::to_owned)
     }
 
     /// Formats a member's ID and address for messages.
@@ -145,21 +175,22 @@ impl EventLog {
         self.lost.remove(&id);
         let rejoined = self.notices.resolve(&topic_of(id), &format!("{name} is up again"));
         if !rejoined {
-            self.add_to_history(Info, &format!("{name} is up"));
+            self.add_about(id, Info, &format!("{name} is up"));
         }
-        tracing::info!(member = %id, address = self.address_of(id), rejoined, "member up");
+        tracing::info!(member = %id, name = self.name_field(id), address = self.address_of(id), rejoined, "member up");
     }
 
     fn handle_member_down(&mut self, id: MemberId, reason: DownReason) {
         let (name, address) = (self.name_of(id), self.address_of(id));
         match reason {
             DownReason::Left => {
-                tracing::info!(member = %id, address, ?reason, "member left");
-                self.add_to_history(Info, &format!("{name} left the cluster gracefully"));
+                tracing::info!(member = %id, name = self.name_field(id), address, ?reason, "member left");
+                self.add_about(id, Info, &format!("{name} left the cluster gracefully"));
             }
             DownReason::Restarted => {
-                tracing::warn!(member = %id, address, ?reason, "member restarted");
-                self.add_to_history(
+                tracing::warn!(member = %id, name = self.name_field(id), address, ?reason, "member restarted");
+                self.add_about(
+                    id,
                     Warn,
                     &format!("{name} restarted; its connections failed over to its backups"),
                 );
@@ -169,9 +200,8 @@ impl EventLog {
                 let detail = format!(
                     "{name} is down, and its connections failed over to its backups; check its host and its daemon"
                 );
-                if self.notices.set(&topic_of(id), Severity::Warning, "member down", &detail) {
-                    tracing::warn!(member = %id, address, ?reason, detail, "member down");
-                }
+                let (topic, about) = (topic_of(id), (Code::MemberDown, Subject::member(id.0)));
+                notice!(self.notices, &topic, about, Severity::Warning, "member down", &detail, member = %id, name = self.name_field(id), address, ?reason);
             }
         }
     }
@@ -180,18 +210,21 @@ impl EventLog {
         let (name, address) = (self.name_of(id), self.address_of(id));
         match liveness {
             Liveness::Suspect => {
-                tracing::warn!(member = %id, address, ?liveness, "member not responding; failing over to its backups");
-                self.add_to_history(
+                tracing::warn!(member = %id, name = self.name_field(id), address, ?liveness, "member not responding; failing over to its backups");
+                self.add_about(
+                    id,
                     Warn,
                     &format!("{name} is not responding; its backups are serving its connections"),
                 );
             }
             Liveness::Alive => {
-                tracing::info!(member = %id, address, ?liveness, "member responding again");
-                self.add_to_history(Info, &format!("{name} is responding again"));
+                tracing::info!(member = %id, name = self.name_field(id), address, ?liveness, "member responding again");
+                self.add_about(id, Info, &format!("{name} is responding again"));
             }
             // `handle_member_down` adds the history entry.
-            Liveness::Down => tracing::info!(member = %id, address, ?liveness, "member marked down"),
+            Liveness::Down => {
+                tracing::info!(member = %id, name = self.name_field(id), address, ?liveness, "member marked down")
+            }
         }
     }
 
@@ -210,7 +243,7 @@ impl EventLog {
                 "this member is leaving and no longer owns connections"
             }
         };
-        self.add_to_history(Info, text);
+        self.add_to_history(EventKind::Member, Info, text);
     }
 
     /// Forgets members that have been dead for [`LOST_KEPT`]. One that was replaced under a new ID never returns.
@@ -248,6 +281,7 @@ impl EventLog {
                 notice!(
                     self.notices,
                     REFUSED_PLAN,
+                    Code::TablesRejected,
                     Severity::Warning,
                     "cannot update forwarding tables",
                     &detail
@@ -270,7 +304,7 @@ impl EventLog {
                     digest,
                     "cluster view changed"
                 );
-                self.add_to_history(Info, &message);
+                self.add_to_history(EventKind::Member, Info, &message);
             }
             ControlEvent::Slots(_)
             | ControlEvent::Preallocated
@@ -279,7 +313,11 @@ impl EventLog {
             ControlEvent::Planned(records) => {
                 tracing::info!(records, "copying flow records to their new owners and backups");
                 let records = counted(*records, "flow record", "flow records");
-                self.add_to_history(Info, &format!("transferring {records} to new owners and backups"));
+                self.add_to_history(
+                    EventKind::Member,
+                    Info,
+                    &format!("transferring {records} to new owners and backups"),
+                );
             }
             ControlEvent::ReadyFor(name) => {
                 tracing::info!(
@@ -293,8 +331,16 @@ impl EventLog {
                     "a membership change proceeded although these members did not acknowledge their flow transfers: {peers}; \
                      check that their cluster.transfer_port is reachable"
                 );
-                tracing::warn!(peers, detail, "flow transfer timed out");
-                self.warnings.insert(detail, Instant::now());
+                let topic = self.one_off("flow transfers".to_owned());
+                notice!(
+                    self.notices,
+                    &topic,
+                    Code::TransferIncomplete,
+                    Severity::Warning,
+                    "flow transfer timed out",
+                    &detail,
+                    peers
+                );
             }
             ControlEvent::Replication(event) => self.handle_replication(event),
             ControlEvent::Resynchronised(peer, records) => {

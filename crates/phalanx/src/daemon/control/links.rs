@@ -1,7 +1,7 @@
 //! The open connections to peers, which carry the frames of the control core.
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use phalanx_control::Control;
 use phalanx_flow::MemberId;
@@ -12,15 +12,21 @@ use crate::daemon::peers::{Link, Peer, Peers};
 /// Frames for a peer are sent without waiting for the rest of the flush once they have this size.
 const JOINED_BYTES: usize = 16 << 10;
 
+/// A peer that has sent no frame for this long, although it has records to acknowledge, is silent. An overloaded one sends
+/// frames all the time.
+const SILENT_AFTER: Duration = Duration::from_secs(2);
+
 /// The current link to each connected peer. Late events of earlier links are ignored.
 pub(crate) struct Links {
     peers: Peers,
     open: HashMap<MemberId, Link>,
+    /// The peers of the view, each with the time of its last frame, or at which its link last opened or closed.
+    active_at: HashMap<MemberId, Instant>,
 }
 
 impl Links {
     pub(crate) fn new(peers: Peers) -> Self {
-        Self { peers, open: HashMap::new() }
+        Self { peers, open: HashMap::new(), active_at: HashMap::new() }
     }
 
     pub(super) const fn peers(&self) -> &Peers {
@@ -36,8 +42,22 @@ impl Links {
         self.open.keys().filter_map(|peer| Some((*peer, self.peers.path_mtu(*peer)?)))
     }
 
+    /// Iterates over the peers without a link, each with the time since which it has none.
+    pub(super) fn unconnected(&self) -> impl Iterator<Item = (MemberId, Instant)> {
+        self.active_at.iter().filter(|(peer, _)| !self.open.contains_key(peer)).map(|(peer, at)| (*peer, *at))
+    }
+
+    /// Returns true if a peer has no link, or does not acknowledge anything on it.
+    pub(super) fn is_any_silent(&self, now: Instant, core: &Control) -> bool {
+        self.active_at.iter().any(|(peer, at)| {
+            let (_, in_flight) = core.replicator().backlog(*peer);
+            !self.open.contains_key(peer)
+                || in_flight > 0 && now.saturating_duration_since(*at) >= SILENT_AFTER
+        })
+    }
+
     /// Connects to the members of the view, and disconnects from all others.
-    pub(super) fn set_view(&self, view: &View, local: MemberId) {
+    pub(super) fn set_view(&mut self, view: &View, local: MemberId) {
         let others = view.members.iter().filter(|member| member.id != local && member.known);
         let peers = others.filter_map(|member| {
             Some(Peer {
@@ -46,27 +66,46 @@ impl Links {
                 fingerprint: member.metadata.fingerprint,
             })
         });
-        self.peers.set_peers(&peers.collect::<Vec<_>>());
+        let (peers, now): (Vec<Peer>, _) = (peers.collect(), Instant::now());
+        self.active_at = peers
+            .iter()
+            .map(|peer| (peer.id, self.active_at.get(&peer.id).copied().unwrap_or(now)))
+            .collect();
+        self.peers.set_peers(&peers);
     }
 
     pub(super) fn handle_connected(&mut self, peer: MemberId, link: Link) {
         tracing::debug!(%peer, "peer connected");
         self.open.insert(peer, link);
+        self.touch(peer, Instant::now());
     }
 
     /// Returns true if `link` was the peer's current one.
     pub(super) fn handle_disconnected(&mut self, peer: MemberId, link: Link) -> bool {
+        self.touch(peer, Instant::now());
         self.open.get(&peer) == Some(&link) && self.open.remove(&peer).is_some()
     }
 
     /// Passes bytes of a peer's frame stream to the core.
-    pub(super) fn receive(&self, now: Instant, from: MemberId, link: Link, bytes: &[u8], core: &mut Control) {
+    pub(super) fn receive(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        link: Link,
+        bytes: &[u8],
+        core: &mut Control,
+    ) {
+        self.touch(from, now);
         if self.open.get(&from) == Some(&link)
             && let Err(error) = core.handle_data(now, from, bytes)
         {
             tracing::warn!(%from, %error, "invalid replication data from peer; reconnecting");
             self.peers.reset(from);
         }
+    }
+
+    fn touch(&mut self, peer: MemberId, now: Instant) {
+        self.active_at.entry(peer).and_modify(|at| *at = now);
     }
 
     /// Sends the core's pending frames.

@@ -1,5 +1,6 @@
 //! Resolves the backend and member names that operators give, and lists the valid ones when a name is unknown.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
@@ -24,8 +25,8 @@ pub(super) fn list(names: &[String]) -> String {
     }
 }
 
-/// Finds the backends of one service that a name selects: a NAT backend by its address and port, or all backends on an
-/// address. `service` is required only if several services have such a backend.
+/// Finds the backends of one service that a name selects: by their name, a NAT backend by its address and port, or all
+/// backends on an address. `service` is required only if several services have such a backend.
 pub(super) fn backends<'a>(
     services: &'a [ServiceSpec],
     service: Option<&str>,
@@ -38,22 +39,16 @@ pub(super) fn backends<'a>(
         let message = format!("unknown service {}; configured services: {}", shown(service), list(&all));
         return Err(Refusal::Unknown("service", message));
     }
-    let name = backend.parse::<BackendKey>().ok();
-    let mut found = Vec::new();
-    for service in &of {
-        let keys = service.backends.iter().map(BackendSpec::key);
-        let keys: Vec<BackendKey> = keys.filter(|key| name.is_some_and(|name| name.selects(*key))).collect();
-        found.extend((!keys.is_empty()).then_some((*service, keys)));
-    }
+    let found = matching(of.iter().copied(), |one| one.is_called(backend));
     match &found[..] {
         [one] => Ok(one.clone()),
         [] => {
             // If the operator gave a service's name instead of an address, list only that service's backends.
-            let matching: Vec<&ServiceSpec> = of.iter().copied().filter(|one| one.name == backend).collect();
-            let matching = if matching.is_empty() { of } else { matching };
+            let named: Vec<&ServiceSpec> = of.iter().copied().filter(|one| one.name == backend).collect();
+            let named = if named.is_empty() { of } else { named };
             let pairs =
-                matching.iter().flat_map(|service| service.backends.iter().map(|one| (&service.name, one)));
-            let all: Vec<String> = pairs.map(|(service, one)| format!("{service} {}", one.key())).collect();
+                named.iter().flat_map(|service| service.backends.iter().map(|one| (&service.name, one)));
+            let all: Vec<String> = pairs.map(|(service, one)| format!("{service} {}", one.label())).collect();
             let message =
                 format!("{} is not a backend address; configured backends: {}", shown(backend), list(&all));
             Err(Refusal::Unknown("backend", message))
@@ -61,13 +56,47 @@ pub(super) fn backends<'a>(
         _ => {
             let all: Vec<String> = found.iter().map(|(service, _)| service.name.clone()).collect();
             let message = format!(
-                "{backend} is a backend of {}; specify the service too, for example: {} {backend}",
+                "{backend} is a backend of {}; specify the service too, for example: {} {backend}, or use --host for all of them",
                 list(&all),
                 all[0]
             );
             Err(Refusal::Invalid("service", message))
         }
     }
+}
+
+/// Finds the backends of all services on the host that has this address, or a backend with this name.
+pub(super) fn host<'a>(
+    services: &'a [ServiceSpec],
+    host: &str,
+) -> Result<Vec<(&'a ServiceSpec, Vec<BackendKey>)>, Refusal> {
+    let all = services.iter().flat_map(|service| &service.backends);
+    let addresses: HashSet<IpAddr> = all.filter(|one| one.is_called(host)).map(|one| one.address).collect();
+    if addresses.is_empty() {
+        let message =
+            format!("no backend has the name or address {}; `phalanx services` lists them", shown(host));
+        return Err(Refusal::Unknown("host", message));
+    }
+    // A dual-stack host has one address of each family.
+    if addresses.iter().map(IpAddr::is_ipv4).collect::<HashSet<_>>().len() < addresses.len() {
+        let message = format!("backends on several addresses are named {}; give the address", shown(host));
+        return Err(Refusal::Invalid("host", message));
+    }
+    Ok(matching(services.iter(), |one| addresses.contains(&one.address)))
+}
+
+/// Returns the services that have such backends, each with those backends.
+fn matching<'a>(
+    services: impl Iterator<Item = &'a ServiceSpec>,
+    is_wanted: impl Fn(&BackendSpec) -> bool,
+) -> Vec<(&'a ServiceSpec, Vec<BackendKey>)> {
+    let keys = |service: &ServiceSpec| {
+        service.backends.iter().filter(|one| is_wanted(one)).map(BackendSpec::key).collect()
+    };
+    services
+        .map(|service| (service, keys(service)))
+        .filter(|(_, keys): &(_, Vec<_>)| !keys.is_empty())
+        .collect()
 }
 
 /// Finds a member by its ID, or by its IPv4 address, which arrives as a 32-bit number.
@@ -80,10 +109,11 @@ pub(super) fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
     })
 }
 
-/// Finds the active overrides that match the request, unless they belong to several services. Their subjects may have
+/// Finds the active overrides that match the request, unless they belong to several services and it names no host. Their subjects may have
 /// left the configuration or the view.
 pub(super) fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -> Vec<Subject> {
-    let name = order.backend.as_ref().and_then(|name| name.parse::<BackendKey>().ok());
+    let name =
+        order.backend.as_ref().or(order.host.as_ref()).and_then(|name| name.parse::<BackendKey>().ok());
     let is_match = |subject: &&Subject| match subject {
         Subject::Member(id) => order.member == Some(*id),
         Subject::Backend(service, backend) => {
@@ -96,7 +126,7 @@ pub(super) fn overridden_subjects(overrides: &Overrides, now: Instant, order: &O
     let is_one_service = matching
         .windows(2)
         .all(|pair| matches!(pair, [Subject::Backend(one, _), Subject::Backend(other, _)] if one == other));
-    if is_one_service { matching } else { Vec::new() }
+    if is_one_service || order.host.is_some() { matching } else { Vec::new() }
 }
 
 /// Formats a subject as command-line arguments.
@@ -158,6 +188,20 @@ mod tests {
         assert!(found(None, "10.0.2.21").is_err_and(|error| error.contains("a backend of web and api")));
         let choices = "web 10.0.2.21:8080, web 10.0.2.21:8081 and api 10.0.2.21:9000";
         assert!(found(None, "10.0.2.21:80").is_err_and(|error| error.contains(choices)));
+    }
+
+    #[test]
+    fn name_selects_a_backend_and_its_host_in_all_services() {
+        let mut services = services();
+        services[0].backends[1].name = "app2".to_owned();
+        let key = BackendKey::from(IpAddr::from([10, 0, 2, 22]));
+        assert_eq!(backends(&services, None, "app2"), Ok((&services[0], vec![key])));
+        for text in ["app2", "10.0.2.22"] {
+            assert_eq!(host(&services, text), Ok(vec![(&services[0], vec![key]), (&services[1], vec![key])]));
+        }
+        assert!(matches!(host(&services, ""), Err(Refusal::Unknown("host", _))));
+        services[0].backends[0].name = "app2".to_owned();
+        assert!(matches!(host(&services, "app2"), Err(Refusal::Invalid("host", _))));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
 use phalanx_membership::View;
 use phalanx_services::{Configured, OverrideStore, format_value};
-use phalanx_status::History;
+use phalanx_status::{EventKind, History, Subject as EventSubject};
 use tracing::field::{DisplayValue, display};
 
 use super::events::EventLog;
@@ -74,8 +74,9 @@ impl OverrideDriver {
                         "drain deadline reached; evicting remaining connections"
                     );
                     let name = self.current().describe(&subject);
-                    self.history.add(
+                    self.record(
                         Info,
+                        &subject,
                         &format!("{name} reached its drain deadline; evicting its remaining connections"),
                     );
                 }
@@ -85,7 +86,12 @@ impl OverrideDriver {
                          has no service of that name; if the service was renamed, repeat the command on this member"
                     );
                     tracing::warn!(service, %backend, detail, "override for unknown service ignored");
-                    self.history.add(Warn, &detail);
+                    self.history.add(
+                        EventKind::Override,
+                        Warn,
+                        EventSubject::backend(&service, backend.into()),
+                        &detail,
+                    );
                 }
             }
         }
@@ -95,6 +101,16 @@ impl OverrideDriver {
         has_changed
     }
 
+    fn record(&self, level: phalanx_admin::ChangeLevel, subject: &Subject, text: &str) {
+        let subject = match subject {
+            Subject::Backend(service, backend) => {
+                EventSubject::backend(self.current().service_name(*service), *backend)
+            }
+            Subject::Member(id) => EventSubject::member(*id),
+        };
+        self.history.add(EventKind::Override, level, subject, text);
+    }
+
     /// Logs the runtime override that now applies to a backend or member, and who set it.
     fn report_override(&self, now: Instant, subject: &Subject) {
         let name = self.current().describe(subject);
@@ -102,12 +118,12 @@ impl OverrideDriver {
         let active = self.current().get(now, subject);
         let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
             tracing::info!(service, backend, member, "override cleared");
-            self.history.add(Info, &format!("{name} has no override; the configuration file applies"));
+            self.record(Info, subject, &format!("{name} has no override; the configuration file applies"));
             return;
         };
         let (value, author, origin) = (format_value(set.value), &set.author, set.version.member);
         tracing::info!(service, backend, member, value, author, %origin, "override set");
-        self.history.add(Info, &format!("{name}: {value}, set by {author} on member {origin}"));
+        self.record(Info, subject, &format!("{name}: {value}, set by {author} on member {origin}"));
     }
 
     /// Warns about each override that a reload leaves behind: its service keeps its name but gets another VIP, protocol
@@ -129,7 +145,7 @@ impl OverrideDriver {
                      {backend} no longer applies; repeat the command if it is still needed"
                 );
                 tracing::warn!(service, %backend, detail, "override no longer applies");
-                self.history.add(Warn, &detail);
+                self.record(Warn, subject, &detail);
             }
         }
     }
@@ -155,7 +171,7 @@ impl OverrideDriver {
                     detail,
                     "override differs from the configuration file"
                 );
-                self.history.add(Warn, &detail);
+                self.record(Warn, subject, &detail);
             }
         }
     }

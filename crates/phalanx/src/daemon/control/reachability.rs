@@ -10,7 +10,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::{BackendCheck, HealthTable};
 use phalanx_host::{NextHopDriver, Obstacle, Role};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 use super::backends::Backends;
 
@@ -129,7 +129,7 @@ impl Reachability {
                     "backends unreachable from this member",
                     self.demotion_message(better, services, health),
                 );
-                notice!(self.notices, TOPIC, Severity::NotReady, summary, &detail, peer = %better);
+                notice!(self.notices, TOPIC, Code::BackendsUnreachable, Severity::NotReady, summary, &detail, peer = %better);
             }
             // The member stays demoted for a while, and the cause has already been reported.
             DemotionState::Demoted { .. } => {}

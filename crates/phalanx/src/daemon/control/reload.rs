@@ -84,7 +84,7 @@ impl Reload {
         if self.is_of_file {
             log.counters.reloads += 1;
             tracing::info!(services = self.configured.services.len(), "configuration reloaded");
-            log.add_to_history(ChangeLevel::Info, "configuration reloaded");
+            log.add_to_history(phalanx_admin::EventKind::Other, ChangeLevel::Info, "configuration reloaded");
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Connects the service catalog to the admin API, the control task and the peers.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{
-    CatalogSource, EditRefusal, EditRequest, EditResult, Freshness, History, Refusal, ServiceSource, Tagged,
+    CatalogSource, ClusterProblems, EditRefusal, EditRequest, EditResult, Freshness, History,
+    ProblemSeverity, Refusal, ServiceSource, Tagged,
 };
 use phalanx_config::{ServiceDefinition, ServiceDefinitions, ServiceSpec};
 use phalanx_control::peer_replies::NoReply;
@@ -28,7 +30,7 @@ const RECOUNT_EVERY: Duration = Duration::from_millis(100);
 const COUNT_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl CatalogSource for Source {
-    async fn edit(&self, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
+    async fn edit(self: Arc<Self>, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
         let mut result =
             self.catalog.edit(request).await.ok_or_else(|| EditRefusal::Other(shutting_down()))??;
         if !result.value.dry_run && !result.value.changes.is_empty() {
@@ -39,6 +41,15 @@ impl CatalogSource for Source {
                 .map(|(id, ..)| format!("member {id} is down, and gets the change when it returns"));
             phalanx_config::first::<String>(lost).into_iter().for_each(|warning| result.value.warn(warning));
         }
+        let ClusterProblems { mut problems, .. } = self.cluster_problems(Freshness::Recent).await;
+        let changed: HashSet<&str> =
+            result.value.changes.iter().map(|change| change.service.as_str()).collect();
+        problems.retain(|problem| {
+            let is_about_change =
+                problem.subject.service.as_deref().is_some_and(|name| changed.contains(name));
+            is_about_change || problem.severity == ProblemSeverity::Critical
+        });
+        result.value.problems = problems;
         Ok(result)
     }
 

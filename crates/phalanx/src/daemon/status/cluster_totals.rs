@@ -9,25 +9,16 @@ use phalanx_admin::{Freshness, Rates};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::RowSet;
 use phalanx_status::{Census, ClusterTrend, FlowCounts, Report};
-use tokio::sync::watch;
 
 use super::Source;
 use super::lock;
 use super::services::{BackendFlows, service_directory};
+use super::shared_query::SharedQuery;
 use crate::daemon::peer_rpc::{self, Responder};
 use crate::daemon::peers::REQUEST_TIMEOUT;
 
 /// A scan is reused for 20 times its duration, within these bounds.
 const SCAN_REUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(2));
-
-/// A census is reused for this long, so that many clients cause no more work than one.
-const CENSUS_REUSE: Duration = Duration::from_millis(500);
-
-/// How long a request for [`Freshness::Recent`] figures waits for the peers.
-const SHORT_WAIT: Duration = Duration::from_millis(150);
-
-/// Cluster-wide connection counts that are older than this are not shown.
-const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The result of one scan of the flow table.
 pub(super) struct Scan {
@@ -44,14 +35,8 @@ pub(super) struct Scan {
 #[derive(Default)]
 pub(super) struct Counter {
     scan: Mutex<Option<Arc<Scan>>>,
-    census: watch::Sender<Latest>,
+    census: SharedQuery<Census>,
     trend: Mutex<ClusterTrend>,
-}
-
-#[derive(Default)]
-struct Latest {
-    census: Option<Arc<Census>>,
-    is_counting: bool,
 }
 
 impl Source {
@@ -81,7 +66,7 @@ impl Source {
     }
 
     /// Builds this member's report, given the members that send none. Blocks.
-    fn report(&self, absent: &[MemberId]) -> Report {
+    fn usage_report(&self, absent: &[MemberId]) -> Report {
         let scan = self.scan();
         let mut backends = scan.counts.share(absent);
         for (backend, rates) in self.traffic.rates() {
@@ -102,33 +87,14 @@ impl Source {
         let source = Arc::clone(self);
         self.runtime.spawn_blocking(move || {
             let absent: Vec<MemberId> = absent.into_iter().map(MemberId).collect();
-            reply.send(&source.report(&absent));
+            reply.send(&source.usage_report(&absent));
         });
     }
 
     /// Returns the latest census, after taking a new one if it is due. All waiting requests share that one.
     pub(super) async fn census(self: &Arc<Self>, freshness: Freshness) -> Option<Arc<Census>> {
-        let younger =
-            |latest: &Latest, age| latest.census.clone().filter(|census| census.began().elapsed() < age);
-        let is_due = self.counter.census.send_if_modified(|latest| {
-            let is_due = !latest.is_counting && younger(latest, CENSUS_REUSE).is_none();
-            latest.is_counting |= is_due;
-            is_due
-        });
-        if is_due {
-            let source = Arc::clone(self);
-            self.runtime.spawn(async move {
-                let census = Some(Arc::new(source.take_census().await));
-                source.counter.census.send_replace(Latest { census, is_counting: false });
-            });
-        }
-        let wait = match freshness {
-            Freshness::Recent => SHORT_WAIT,
-            Freshness::Current => MAX_AGE,
-        };
-        let mut latest = self.counter.census.subscribe();
-        let _ = tokio::time::timeout(wait, latest.wait_for(|latest| !latest.is_counting)).await;
-        younger(&self.counter.census.borrow(), MAX_AGE)
+        let source = Arc::clone(self);
+        self.counter.census.get(&self.runtime, freshness, async move { source.take_census().await }).await
     }
 
     /// The cluster's rates over the last minutes, up to the latest census.
@@ -142,7 +108,7 @@ impl Source {
             let source = Arc::clone(self);
             async move {
                 if id == source.local {
-                    return Ok(source.run_blocking(move |source| source.report(&absent)).await);
+                    return Ok(source.run_blocking(move |source| source.usage_report(&absent)).await);
                 }
                 let request = peer_rpc::Usage(absent.iter().map(|id| id.0).collect());
                 source.ask_peer(id, request, REQUEST_TIMEOUT).await

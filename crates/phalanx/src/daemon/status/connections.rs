@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use phalanx_admin::{ConnectionQuery, Connections, Refusal};
+use phalanx_admin::{ConnectionQuery, Connections, Refusal, TopClients, TopQuery};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
-use phalanx_status::{Absence, RowTable, Scanner, Selection};
+use phalanx_status::{Absence, Grouping, RowTable, Scanner, Selection, Share, Tally};
 
 use super::services::service_directory;
 use super::{DaemonState, Source};
@@ -47,12 +47,48 @@ impl Source {
         Ok(self.lister.list(&selection, services, self.collect_reports(ask)).await)
     }
 
+    pub(super) async fn list_top_clients(self: Arc<Self>, query: TopQuery) -> Result<TopClients, Refusal> {
+        let TopQuery { service, ipv4_prefix, ipv6_prefix, limit } = query;
+        let (services, grouping) =
+            (service_directory(&self.shared.status.load()), (ipv4_prefix, ipv6_prefix));
+        let selection =
+            Selection::new(ConnectionQuery { service, ..ConnectionQuery::default() }, &services, |_| true)?;
+        let ask = |id: MemberId, absent: Vec<MemberId>| {
+            let (source, selection) = (Arc::clone(&self), selection.clone());
+            async move {
+                let share = if id == source.local {
+                    source.scanner.search(selection, absent, Some(grouping)).await
+                } else {
+                    let request =
+                        peer_rpc::TopClients(absent.iter().map(|id| id.0).collect(), selection, grouping);
+                    source.ask_peer(id, request, Scanner::TIMEOUT).await?
+                };
+                share.ok_or(Absence::NoReply)
+            }
+        };
+        let reports = self.collect_reports(ask).await;
+        Ok(super::run_blocking(move || phalanx_status::top_clients(reports, limit)).await)
+    }
+
+    /// Answers a peer's [`peer_rpc::TopClients`] in the background.
+    pub(in crate::daemon) fn answer_top_clients(
+        self: &Arc<Self>,
+        absent: Vec<u32>,
+        (selection, grouping): (Selection, Grouping),
+        reply: Responder<Option<(Share, Tally)>>,
+    ) {
+        let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
+        self.runtime.spawn(async move {
+            reply.send(&source.scanner.search(selection, absent, Some(grouping)).await)
+        });
+    }
+
     /// Answers a peer's [`peer_rpc::Connections`] in the background.
     pub(in crate::daemon) fn answer_connections(
         self: &Arc<Self>,
         absent: Vec<u32>,
         selection: Selection,
-        reply: Responder<Option<phalanx_status::Share>>,
+        reply: Responder<Option<Share>>,
     ) {
         let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
         self.runtime.spawn(async move { reply.send(&source.scanner.share(selection, absent).await) });

@@ -1,8 +1,8 @@
-//! Asks the members for reports on their connections, over QUIC.
+//! Asks the members for reports, over QUIC.
 
 use std::time::Duration;
 
-use phalanx_control::peer_replies::NoReply;
+use phalanx_control::peer_replies::{NoReply, live_peers};
 use phalanx_flow::MemberId;
 use phalanx_replication::Ranking as _;
 use phalanx_status::{Absence, Reports};
@@ -26,6 +26,17 @@ impl Source {
             rows.any(|holders| holders.iter().take(copies).flatten().all(|id| absent.contains(id)))
         };
         Reports::collect(self.local, &status.view, ask, hides_rows).await
+    }
+
+    /// Sends a request to all peers. Returns the replies, and the IDs of the peers that sent none.
+    pub(super) async fn ask_peers<R: Request>(&self, request: R) -> (Vec<(MemberId, R::Reply)>, Vec<u32>) {
+        let status = self.shared.status.load_full();
+        let replies = self.peers.ask_all(live_peers(&status.view, self.local), request).await;
+        let replies: Vec<_> = replies.into_iter().filter_map(|(id, reply)| Some((id, reply.ok()?))).collect();
+        let members = status.view.members.iter().map(|member| member.id);
+        let missing = members.filter(|id| *id != self.local && replies.iter().all(|(other, _)| other != id));
+        let missing = missing.map(|id| id.0).collect();
+        (replies, missing)
     }
 
     /// Sends a request for a report to a peer.

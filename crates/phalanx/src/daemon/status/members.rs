@@ -51,6 +51,7 @@ impl Source {
                     if is_local { status.unprotected } else { member.metadata.unprotected };
                 MemberStatus {
                     id: member.id.0,
+                    name: member.metadata.name.clone(),
                     address: member.address.ip(),
                     site: member.metadata.site.clone(),
                     weight: member.metadata.weight,
@@ -86,7 +87,6 @@ impl Source {
             warnings: [Severity::NotReady, Severity::Warning]
                 .into_iter()
                 .flat_map(|severity| self.shared.notices.of(severity))
-                .chain(status.warnings.iter().cloned())
                 .collect(),
             members,
             sites: status.sites(self.local, &rows),
@@ -95,6 +95,7 @@ impl Source {
                 .iter()
                 .map(|(id, address, at)| LostMember {
                     id: id.0,
+                    name: self.names().get(id.0).unwrap_or_default().to_owned(),
                     address: *address,
                     lost_ms: at.elapsed().as_millis() as u64,
                 })

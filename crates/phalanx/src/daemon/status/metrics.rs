@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use phalanx_admin::TakeoverState;
 use phalanx_admin::metrics::{self, Sample};
+use phalanx_admin::{ClusterProblem, Code, TakeoverState};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::counters::OUTCOME_NAMES;
 use phalanx_forwarder::{BackendKey, Counters, Drop, Totals, Traffic};
@@ -17,11 +17,24 @@ use super::{Source, Status, liveness_name};
 use crate::logging;
 
 impl Source {
-    pub(super) fn samples(&self, census: Option<&Census>) -> Vec<Sample> {
+    pub(super) fn samples(&self, census: Option<&Census>, problems: &[ClusterProblem]) -> Vec<Sample> {
         let status = self.shared.status.load();
         let (forwarder, traffic) = (self.forwarder.counters(), self.forwarder.traffic());
         let mut samples = forwarder_samples(&forwarder);
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
+        let codes = Code::ALL.iter().map(|code| code.definition());
+        let mut counts: BTreeMap<_, u64> = codes.map(|code| ((code.name, code.severity), 0)).collect();
+        for problem in problems {
+            *counts.entry((&problem.code, problem.severity)).or_default() += 1;
+        }
+        for ((code, severity), count) in counts {
+            push(&metrics::PROBLEMS, &[code, severity.as_str()], count);
+        }
+        push(
+            &metrics::MEMBER_INFO,
+            &[&self.local.to_string(), self.names().get(self.local.0).unwrap_or_default()],
+            1,
+        );
         push(&metrics::UNPROTECTED_FLOWS, &[], status.unprotected);
         let others = status.view.members.iter().filter(|member| member.id != self.local);
         let unprotected = status.unprotected + others.map(|member| member.metadata.unprotected).sum::<u64>();

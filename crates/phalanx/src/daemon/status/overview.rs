@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use phalanx_admin::{AdminSource as _, Overview};
+use phalanx_admin::{AdminSource as _, ClusterProblems, Overview};
 use phalanx_flow::Method;
 use phalanx_flow::decide::Outcome;
 use phalanx_status::{Census, overview};
@@ -10,7 +10,7 @@ use phalanx_status::{Census, overview};
 use super::Source;
 
 impl Source {
-    pub(super) fn show_overview(&self, census: Option<&Census>) -> Overview {
+    pub(super) fn show_overview(&self, census: Option<&Census>, problems: ClusterProblems) -> Overview {
         let (members, services) = (self.show_members(), self.show_services(census));
         let (status, counters) = (self.shared.status.load(), self.forwarder.counters());
         let has_nat = status.services.iter().any(|service| service.method == Method::Nat);
@@ -36,6 +36,7 @@ impl Source {
             vips: services.vips,
             cluster: members.cluster,
             warnings: members.warnings,
+            problems: Some(problems),
             lost: members.lost,
         }
     }

@@ -47,6 +47,7 @@ impl Source {
                 BackendStatus {
                     address: backend.address,
                     port: backend.port,
+                    name: Some(backend.name.clone()).filter(|name| !name.is_empty()),
                     weight: backend.weight,
                     drain: backend.drain,
                     removed: false,

@@ -8,7 +8,7 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{Overrides, Subject};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{Health, HealthChange, HealthTable};
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, EventKind, Notices, Severity, notice};
 
 use super::super::resets::FAILURE_AUTHOR;
 
@@ -58,7 +58,12 @@ impl Report {
                 (ChangeLevel::Warning, format!("is unhealthy and gets no new connections: {reason}"))
             }
         };
-        self.notices.history().add(level, &format!("{name} {state}"));
+        self.notices.history().add(
+            EventKind::Backend,
+            level,
+            phalanx_status::Subject::backend(service, address),
+            &format!("{name} {state}"),
+        );
     }
 
     /// Raises and clears the warnings of all services.
@@ -79,7 +84,7 @@ impl Report {
             let detail = format!(
                 "service {service} has no usable backend, so it refuses new connections; check that its backends are running and not drained"
             );
-            notice!(self.notices, &topic, Severity::Warning, "no usable backend; refusing connections", &detail, %service);
+            notice!(self.notices, &topic, (Code::ServiceHasNoBackend, phalanx_status::Subject::service(service)), Severity::Warning, "no usable backend; refusing connections", &detail, %service);
             topics.insert(topic);
         }
         for (subject, _) in overrides.active(now).filter(|(_, set)| set.author == FAILURE_AUTHOR) {
@@ -94,7 +99,7 @@ impl Report {
                 "{topic} has failed, and stays drained because on_recovery is \"manual\"; run `phalanx undrain {service} {backend}` \
                  when it may take connections again"
             );
-            notice!(self.notices, &topic, Severity::Warning, "failed backend stays drained", &detail, %service, %backend);
+            notice!(self.notices, &topic, (Code::BackendStaysDrained, phalanx_status::Subject::backend(service, *backend)), Severity::Warning, "failed backend stays drained", &detail, %service, %backend);
             topics.insert(topic);
         }
         self.topics.difference(&topics).for_each(|topic| self.notices.clear(topic));
@@ -125,7 +130,7 @@ impl Report {
             let detail = format!(
                 "service {service} has no usable regular backend, so new connections go to its spares; check that the regular backends are running and not drained"
             );
-            notice!(notices, &topic(service), Severity::Warning, "spare backends in use", &detail, %service);
+            notice!(notices, &topic(service), (Code::ServiceOnSpares, phalanx_status::Subject::service(service)), Severity::Warning, "spare backends in use", &detail, %service);
         }
         self.on_spares = on_spares;
     }
@@ -153,7 +158,7 @@ impl Report {
             let detail = format!(
                 "service {service} has no healthy backend, so it fails open and uses all of them; check that the backends are running"
             );
-            notice!(notices, &topic(service), Severity::Warning, "no healthy backend; failing open", &detail, %service);
+            notice!(notices, &topic(service), (Code::ServiceFailsOpen, phalanx_status::Subject::service(service)), Severity::Warning, "no healthy backend; failing open", &detail, %service);
         }
         self.failing_open = open;
     }

@@ -1,0 +1,244 @@
+//! The kinds of problem that members report.
+//!
+//! A code never changes its meaning, and is never removed. `cargo xtask reference` writes `docs/reference/problems.md`
+//! from this table.
+
+use crate::problem_types::ProblemSeverity;
+
+/// Each entry has the code, the lowest severity, the meaning and the remedy. Its doc comment is what the manual adds, with
+/// links relative to `docs/reference`.
+macro_rules! codes {
+    ($($(#[doc = $details:literal])* $id:ident = $code:literal $severity:ident $meaning:literal $remedy:literal;)*) => {
+        /// The kind of a problem.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Code {
+            $(#[doc = $meaning] $id),*
+        }
+
+        impl Code {
+            /// All codes.
+            pub const ALL: &[Self] = &[$(Self::$id),*];
+
+            /// The code's entry in the table.
+            pub const fn definition(self) -> CodeDefinition {
+                match self {
+                    $(Self::$id => CodeDefinition {
+                        name: $code,
+                        severity: ProblemSeverity::$severity,
+                        meaning: $meaning,
+                        remedy: $remedy,
+                        details: concat!($($details),*),
+                    }),*
+                }
+            }
+        }
+    };
+}
+
+/// What a [`Code`] means.
+#[derive(Clone, Copy, Debug)]
+pub struct CodeDefinition {
+    /// The code as the API and the metrics have it.
+    pub name: &'static str,
+    /// The lowest severity. A problem that makes its member not ready is always critical.
+    pub severity: ProblemSeverity,
+    /// What is wrong, as a sentence without a full stop.
+    pub meaning: &'static str,
+    /// What the operator should do, as a sentence without a full stop.
+    pub remedy: &'static str,
+    /// What the manual adds, which may be empty.
+    pub details: &'static str,
+}
+
+impl Code {
+    /// The code as the API and the metrics have it.
+    pub const fn name(self) -> &'static str {
+        self.definition().name
+    }
+}
+
+codes! {
+    // Services and backends.
+
+    /// See [the usual causes](../on-call/symptoms.md#a-backend-is-unhealthy-although-its-server-runs).
+    BackendUnhealthy = "backend_unhealthy" Warning
+        "A backend fails its health checks, and gets no new connections"
+        "Repair the server, or its setup for the VIP";
+    /// It has [`on_recovery = "manual"`](../operate/failed-backends.md#databases).
+    BackendStaysDrained = "backend_stays_drained" Warning
+        "A backend has failed, and stays drained although it may have recovered"
+        "Run `phalanx undrain` when it may take connections again";
+    /// See [failed backends](../operate/failed-backends.md).
+    ServiceFailsOpen = "service_fails_open" Critical
+        "No backend of a service is healthy, so all of them are used"
+        "Repair the backends; `phalanx services` shows why their checks fail";
+    /// See [failed backends](../operate/failed-backends.md).
+    ServiceHasNoBackend = "service_has_no_backend" Critical
+        "A service has no usable backend, so it serves no new connections"
+        "Repair, undrain or add a backend";
+    /// See [failed backends](../operate/failed-backends.md).
+    ServiceOnSpares = "service_on_spares" Warning
+        "No regular backend of a service is usable, so new connections go to its spares"
+        "Repair or undrain the regular backends";
+    BackendsUnreachable = "backends_unreachable" Critical
+        "A member cannot reach the backends, so it takes no traffic"
+        "Check that member's links and routes to the backends";
+    NoNextHop = "no_next_hop" Warning
+        "A member has no route or neighbour for a backend, another member or a previous load balancer"
+        "Start the destination's host, or correct the route to it";
+    HealthChecksNotRun = "health_checks_not_run" Warning
+        "A member cannot run some health checks, so those backends keep their last state"
+        "Correct the fault on the member, such as a missing script or too few open files";
+
+    // VIPs.
+
+    /// See [address conflicts](../set-up/lan.md#address-conflicts).
+    VipConflict = "vip_conflict" Critical
+        "A host that is no member claims a VIP or a NAT gateway, so clients may bypass the cluster"
+        "Run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it";
+    /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
+    SplitBrain = "split_brain" Critical
+        "Two members that do not see each other advertise the same VIP"
+        "Let gossip pass between them in both directions, and give them the same key";
+    VipNotAdvertised = "vip_not_advertised" Critical
+        "No member advertises a VIP, although some are configured to"
+        "Remove the cause that the problem names; `phalanx status` shows it for each member";
+    /// For a gateway, see [NAT](../set-up/nat.md#warnings).
+    VipOffLink = "vip_off_link" Warning
+        "A VIP or a NAT gateway is on none of a member's subnets, so it cannot answer ARP or NDP for it"
+        "Correct the address or `forwarder.interfaces`";
+    AdvertisingFails = "advertising_fails" Warning
+        "The kernel refuses a route, a socket or a multicast group that a member needs to advertise VIPs"
+        "Remove the cause that the problem names, such as a missing capability";
+    MemberNotOnLan = "member_not_on_lan" Warning
+        "Broadcasts do not pass between two members of one LAN, so both advertise its VIPs"
+        "Check both members' switch ports: VLAN, port isolation and ARP suppression";
+
+    // Members.
+
+    /// It ends when the member returns, or after 24 hours.
+    MemberDown = "member_down" Warning
+        "A member has failed, and its connections have failed over"
+        "Restart it, and change no other member until the rest are safe to lose";
+    /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
+    MemberCannotJoin = "member_cannot_join" Critical
+        "A member has not joined its cluster, and takes no traffic"
+        "Remove what it waits for, such as a firewall or a wrong key";
+    MemberStalled = "member_stalled" Critical
+        "A member's forwarder or control task has stopped running"
+        "Give the daemon CPU time, or restart it";
+    /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
+    MemberIsolated = "member_isolated" Critical
+        "Half or more of a member's peers do not respond to it"
+        "Check that member's links, and that its firewall passes gossip and hand-offs (UDP ports 7946 and 6081 by default)";
+    /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
+    PeerIncompatible = "peer_incompatible" Warning
+        "A seed or a peer does not answer, or has another key, cluster name or cluster-wide setting"
+        "Give all members the same `[cluster]` section and key, and let gossip pass (UDP port 7946 by default)";
+    /// See [the firewall](../set-up/hosts.md#firewall).
+    TransferPortBlocked = "transfer_port_blocked" Critical
+        "Gossip reaches a member but QUIC does not, so the connections that the two share have no backup"
+        "Let `cluster.transfer_port` (UDP port 7947 by default) pass between the members in both directions";
+    /// See [the firewall](../set-up/hosts.md#firewall).
+    HandOffsBlocked = "handoffs_blocked" Critical
+        "Gossip reaches a member but hand-offs do not"
+        "Let `cluster.handoff_port` (UDP port 6081 by default) pass between the members in both directions";
+    /// See [MTU](../set-up/mtu.md).
+    PathMtuTooSmall = "path_mtu_too_small" Warning
+        "The path between two members is too small for hand-offs of full-size packets"
+        "Raise the MTU, or remove `cluster.handoff_fragment`";
+    PeerSlow = "peer_slow" Warning
+        "A member answers probes so late that it may be taken for dead"
+        "Give both daemons more CPU time, or set `profile = \"wan\"` if the latency is normal";
+    /// See [a join or leave does not finish](../on-call/symptoms.md#a-join-or-leave-does-not-finish).
+    TransferIncomplete = "transfer_incomplete" Warning
+        "A join, leave or new weight took effect before every member had its flow records"
+        "Read the log of the member that the problem names";
+    SettingsDiffer = "settings_differ" Warning
+        "A cluster-wide setting differs between members"
+        "Give all members the same value, and reload or restart them";
+    /// See [services in the configuration file](../operate/services.md#services-in-the-configuration-file).
+    ServicesDiffer = "services_differ" Critical
+        "Members have different services on one VIP, so each drops its share of the services that it lacks"
+        "Give all members the same services, or use `phalanx apply`";
+    BackendsDiffer = "backends_differ" Warning
+        "Members have different backends or weights for a service"
+        "Reload all members with the same services";
+    ClockWrong = "clock_wrong" Warning
+        "A member's clock differs from the others', or was wrong when it started"
+        "Synchronize the clocks, and restart a member that started with a wrong one";
+
+    // Load.
+
+    /// See [overload](../operate/sizing.md#overload).
+    ReplicationBehind = "replication_behind" Warning
+        "Connections open faster than the members replicate them, so the newest have no backup"
+        "Add members or CPUs";
+    /// See [the flow table](../operate/sizing.md#the-flow-table).
+    FlowTableFull = "flow_table_full" Warning
+        "A member's flow table is full, so new connections have no record"
+        "Raise `forwarder.max_flows`, and restart the member";
+    /// [Leave the backends unchanged](../operate/security.md#syn-floods) meanwhile.
+    SynFlood = "syn_flood" Warning
+        "SYNs arrive faster than `forwarder.syn_flood_rate`"
+        "Filter the flood upstream, or raise the rate if the traffic is legitimate";
+
+    // A member's host.
+
+    InterfaceUnavailable = "interface_unavailable" Warning
+        "An interface of a member is missing, down or has just returned"
+        "Restore it; the member rejoins by itself";
+    MemberAddressMissing = "member_address_missing" Critical
+        "A member's host no longer has `member.address`"
+        "Restore the address; the member rejoins by itself";
+    /// See [XDP's modes](../set-up/xdp.md#native-and-generic-mode).
+    SlowForwarding = "slow_forwarding" Warning
+        "An interface has a setting or a driver that slows forwarding"
+        "Change what the problem names";
+    /// See [NAT](../set-up/nat.md#warnings).
+    NatHostSetup = "nat_host_setup" Warning
+        "A member's host lacks a sysctl or a route that NAT replies need"
+        "Set the sysctl or restore the route that the problem names";
+    /// See [capabilities](../set-up/hosts.md#capabilities).
+    HostSetup = "host_setup" Warning
+        "A member cannot install a routing rule, a filter or a socket that it needs"
+        "Remove the cause that the problem names, such as a missing capability";
+    TablesRejected = "tables_rejected" Critical
+        "A member's forwarder rejects new tables, so changes of members and backends do not take effect there"
+        "Raise the limit that the problem names, and restart the member";
+
+    // Configuration and state.
+
+    /// It ends with the next reload that succeeds.
+    ReloadRefused = "reload_refused" Warning
+        "A member has refused its configuration file, and could not restart with it"
+        "Run `phalanx check`, correct the file, and reload";
+    /// See [lagging members](../operate/services.md#lagging-members).
+    CatalogLags = "catalog_lags" Warning
+        "A member does not have the latest applied services in force and on disk"
+        "Remove the cause that the problem names; the member catches up by itself";
+    /// See [partitions](../operate/services.md#partitions).
+    CatalogConflict = "catalog_conflict" Warning
+        "An applied service is not in force as written, or a partition has overwritten a change"
+        "Apply the file again, or run `phalanx acknowledge` if the result is right";
+    /// See [storage](../operate/services.md#storage).
+    CatalogForeign = "catalog_foreign" Warning
+        "A member has the catalog of another cluster"
+        "Stop the member that has the wrong one, empty its state directory, and start it";
+    /// See [lagging members](../operate/services.md#lagging-members).
+    StateNotStored = "state_not_stored" Warning
+        "A member cannot write to its state directory"
+        "Free disk space, or correct `member.state_dir`";
+    CertificateExpiring = "certificate_expiring" Warning
+        "The certificate of a member's admin API expires within 14 days; forwarding is not affected"
+        "Replace the certificate and its key, and run `phalanx reload`";
+
+    // Kubernetes.
+
+    KubernetesApiUnreachable = "kubernetes_api_unreachable" Warning
+        "A member cannot reach the Kubernetes API server"
+        "Check the API server, and the member's route and permissions";
+    KubernetesServiceNotServed = "kubernetes_service_not_served" Warning
+        "Kubernetes Services are not served as written"
+        "Run `kubectl describe service` for the Services that the problem names";
+}

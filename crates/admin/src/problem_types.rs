@@ -1,0 +1,103 @@
+//! The JSON types of `/v1/problems`.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The response of `/v1/problems`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterProblems {
+    /// The current problems of all members, the critical ones first. Each member reports up to 100 with one code.
+    pub problems: Vec<ClusterProblem>,
+    /// The members whose problems are unknown, because they did not reply or run a version before 0.4.
+    pub missing: Vec<u32>,
+}
+
+/// Something that is wrong now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterProblem {
+    /// The kind of problem, such as `member_down`. The manual has an entry for each code, and later versions add codes.
+    pub code: String,
+    /// Whether clients may be affected now.
+    pub severity: ProblemSeverity,
+    /// The members that report the problem. "This member" in `detail` means them.
+    pub seen_by: Vec<u32>,
+    /// What the problem is about.
+    pub subject: Subject,
+    /// When the first of those members noticed it, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// What is wrong and why, as a sentence for people.
+    pub detail: String,
+    /// What to do about problems with this code, as a sentence for people.
+    pub remedy: String,
+}
+
+/// The severity of a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ProblemSeverity {
+    /// Clients may be failing now, or a member cannot serve.
+    Critical,
+    /// Clients are served, but the operator should correct something.
+    Warning,
+}
+
+/// What a problem or an event is about. Without any field, it is about the members that report it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Subject {
+    /// A member's id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member: Option<u32>,
+    /// A service's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// A backend's address, with its port if it is a NAT backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backend: Option<String>,
+    /// A VIP or a NAT gateway.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub vip: Option<IpAddr>,
+    /// An interface of the reporting members.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+}
+
+impl ProblemSeverity {
+    /// The severity's name in the API and the metrics.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+impl Subject {
+    /// A member.
+    pub fn member(id: u32) -> Self {
+        Self { member: Some(id), ..Self::default() }
+    }
+
+    /// A service.
+    pub fn service(name: &str) -> Self {
+        Self { service: Some(name.to_owned()), ..Self::default() }
+    }
+
+    /// A backend of a service.
+    pub fn backend(service: &str, backend: phalanx_forwarder::BackendKey) -> Self {
+        Self { backend: Some(backend.to_string()), ..Self::service(service) }
+    }
+
+    /// A VIP or a NAT gateway.
+    pub fn vip(address: IpAddr) -> Self {
+        Self { vip: Some(address), ..Self::default() }
+    }
+
+    /// An interface of the reporting member.
+    pub fn interface(name: &str) -> Self {
+        Self { interface: Some(name.to_owned()), ..Self::default() }
+    }
+}

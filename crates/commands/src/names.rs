@@ -1,0 +1,92 @@
+//! Resolves the names of members and backends that an operator gives.
+
+use std::net::Ipv4Addr;
+
+use anyhow::bail;
+use phalanx_admin::{BackendKey, MemberNames, Members, Services};
+use phalanx_config::shown;
+
+use crate::client::{Client, Request};
+
+/// Returns the members' names. Output has IDs instead if the daemon does not list them.
+pub(crate) async fn of_members(client: &Client) -> MemberNames {
+    client
+        .call::<Members>(Request::get("/v1/members"))
+        .await
+        .map(|members| members.names())
+        .unwrap_or_default()
+}
+
+/// Returns the ID that a member's name stands for. As in the configuration, an ID may be written as an IPv4 address.
+pub(crate) async fn member(client: &Client, text: &str) -> anyhow::Result<u32> {
+    match text.parse().ok().or_else(|| text.parse().ok().map(Ipv4Addr::to_bits)) {
+        Some(id) => Ok(id),
+        None => member_named(&client.call(Request::get("/v1/members")).await?, text),
+    }
+}
+
+fn member_named(members: &Members, name: &str) -> anyhow::Result<u32> {
+    let current = || members.members.iter().map(|member| (member.id, &member.name));
+    let mut found: Vec<u32> =
+        current().filter(|(_, own)| own.eq_ignore_ascii_case(name)).map(|(id, _)| id).collect();
+    if found.is_empty() {
+        found.extend(
+            members.lost.iter().filter(|lost| lost.name.eq_ignore_ascii_case(name)).map(|lost| lost.id),
+        );
+    }
+    match found[..] {
+        [id] if !name.is_empty() => Ok(id),
+        [_, _, ..] if !name.is_empty() => {
+            bail!("several members are named {}: give the ID, which `phalanx members` shows", shown(name))
+        }
+        _ => {
+            let names = members.names();
+            let all: Vec<String> = current().map(|(id, _)| names.label(id)).collect();
+            bail!("unknown member {}; current members: {}", shown(name), all.join(", "))
+        }
+    }
+}
+
+/// Returns the backend that an address or a name stands for. A name is looked up in `service`, or else in all services.
+pub(crate) async fn backend(
+    client: &Client,
+    service: Option<&str>,
+    text: &str,
+) -> anyhow::Result<BackendKey> {
+    if let Ok(key) = text.parse() {
+        return Ok(key);
+    }
+    let services: Services = client.call(Request::get("/v1/services")).await?;
+    let of = services.services.iter().filter(|one| service.is_none_or(|name| one.name == name));
+    let named = of.flat_map(|service| &service.backends).filter(|one| one.name.as_deref() == Some(text));
+    let keys: Vec<BackendKey> = named.map(phalanx_admin::BackendStatus::key).collect();
+    match keys[..] {
+        [] => {
+            bail!("{} is neither an address nor a backend's name: `phalanx services` lists them", shown(text))
+        }
+        [first, ..] if keys.iter().all(|key| *key == first) => Ok(first),
+        [first, ..] if keys.iter().all(|key| key.address == first.address) => Ok(first.address.into()),
+        _ => bail!("backends on several addresses are named {}: give the address", shown(text)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use phalanx_admin::{AdminSource as _, MemberStatus};
+    use phalanx_testkit::admin::Fake;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn name_must_belong_to_one_member() {
+        let mut members = Arc::new(Fake { ready: true }).members().await;
+        assert_eq!(member_named(&members, "LB1").ok(), Some(1));
+        let unknown = member_named(&members, "lb9").unwrap_err().to_string();
+        assert_eq!(unknown, "unknown member lb9; current members: lb1");
+        assert!(member_named(&members, "").is_err(), "the lost member has no name");
+        members.members.push(MemberStatus { id: 3, ..members.members[0].clone() });
+        assert!(member_named(&members, "lb1").unwrap_err().to_string().starts_with("several members"));
+    }
+}

@@ -1,0 +1,95 @@
+//! Says what a drain or a leave would do to the current connections, for a dry run.
+
+use std::sync::Arc;
+
+use phalanx_admin::{Done, Forecast, Freshness};
+use phalanx_config::counted;
+use phalanx_control::overrides::Subject;
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+
+use super::Source;
+
+/// An action that was validated and not performed.
+pub(in crate::daemon) struct Rehearsal {
+    /// The backends or the member that would take no new connections.
+    pub(in crate::daemon) subjects: Vec<Subject>,
+    /// A deadline would end the backends' remaining connections.
+    pub(in crate::daemon) has_deadline: bool,
+    /// The member would exit.
+    pub(in crate::daemon) exits: bool,
+    pub(in crate::daemon) warnings: Vec<String>,
+}
+
+impl Source {
+    pub(in crate::daemon) async fn forecast(self: Arc<Self>, rehearsal: Rehearsal) -> Done {
+        let Rehearsal { subjects, has_deadline, exits, mut warnings } = rehearsal;
+        let census = self.census(Freshness::Current).await;
+        warnings.extend(census.iter().flat_map(|census| census.coverage(std::time::Instant::now()).warnings));
+        let active = |subject: &Subject| match (subject, &census) {
+            (_, None) => 0,
+            (Subject::Backend(service, backend), Some(census)) => {
+                census.service(*service).1.get(backend).map_or(0, |usage| usage.active)
+            }
+            (Subject::Member(id), Some(census)) => {
+                census.member(MemberId(*id)).map_or(0, |(_, usage)| usage.active)
+            }
+        };
+        let (count, status) = (subjects.iter().map(active).sum(), self.shared.status.load());
+        let connections = |count: u64| counted(count as usize, "connection", "connections");
+        let (forecast, text) = if let [Subject::Member(id)] = subjects[..] {
+            let forecast = self.forecast_for_member(MemberId(id), count, exits);
+            let Forecast { stay, moved, broken, vips } = &forecast;
+            let vips = match &vips[..] {
+                [] => None,
+                [vip] => Some(vip.to_string()),
+                all => Some(format!("{} VIPs", all.len())),
+            };
+            let text = [
+                Some(format!("{} of member {id} would move to other members", connections(*moved))),
+                (*stay > 0).then(|| format!("{stay} would stay")),
+                Some(format!("{broken} would break")),
+                vips.map(|vips| format!("it would stop advertising {vips}")),
+            ];
+            (forecast, text.into_iter().flatten().collect::<Vec<_>>().join("; "))
+        } else {
+            let backends = match &subjects[..] {
+                [one] => status.overrides.describe(one),
+                all => format!("{} backends", all.len()),
+            };
+            let (broken, then) = if has_deadline {
+                (count, "those still open at the deadline would break")
+            } else {
+                (0, "none would break")
+            };
+            let text =
+                format!("{backends} would get no new connections; {} would stay; {then}", connections(count));
+            (Forecast { stay: count, broken, ..Forecast::default() }, text)
+        };
+        Done {
+            done: format!("dry run, nothing was changed: {text}"),
+            warnings,
+            forecast: Some(forecast),
+            broken: None,
+        }
+    }
+
+    fn forecast_for_member(&self, id: MemberId, count: u64, exits: bool) -> Forecast {
+        let (status, advertisements) = (self.shared.status.load(), self.shared.advertiser.current());
+        let has_successor =
+            status.view.ranked().any(|(other, _)| other.id != id && other.liveness == Liveness::Alive);
+        let statuses = advertisements.statuses().into_iter();
+        // A drained member keeps its routes.
+        let advertised =
+            statuses.filter(|vip| vip.answered_by == Some(id.0) || exits && vip.routed_by.contains(&id.0));
+        let vips = advertised.filter(|_| exits || has_successor).map(|vip| vip.address).collect();
+        let strands_clients = exits && advertisements.irreplaceable().next().is_some();
+        match (has_successor, exits) {
+            (false, false) => Forecast { stay: count, vips, ..Forecast::default() },
+            (true, _) if self.replication && !strands_clients => {
+                Forecast { moved: count, vips, ..Forecast::default() }
+            }
+            _ => Forecast { broken: count, vips, ..Forecast::default() },
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Ends each failover, leave, partition and backend failure with a summary event, and lists the cluster's events.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{
+    ChangeLevel, Event, EventKind, EventQuery, EventSummary, Events, Freshness, Subject, rough_duration,
+};
+use phalanx_config::counted;
+use phalanx_control::TableRanking;
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{MemberId, Record};
+use phalanx_forwarder::engine::wall_ms;
+use phalanx_forwarder::{BackendKey, RowSet, ServiceKey};
+use phalanx_membership::View;
+use phalanx_replication::Ranking as _;
+use phalanx_status::failover::{
+    Departure, Departures, FailoverShare, SETTLE_TIME, Transition, partition_summary,
+};
+use phalanx_status::history;
+
+use super::problems::FailedBackend;
+use super::{Source, lock};
+use crate::daemon::peer_rpc::{self, Json};
+
+/// The time that the other members get for their scans. They may have noticed the departure a little later.
+const SCAN_TIME: Duration = Duration::from_secs(2);
+
+/// A share that is older than this belongs to an earlier departure of the member.
+const SHARE_KEPT: Duration = Duration::from_secs(12);
+
+/// The incidents that have no summary yet.
+#[derive(Default)]
+pub(super) struct Incidents {
+    departures: Mutex<Departures>,
+    /// This member's counts of the latest departure of each member.
+    shares: Mutex<HashMap<MemberId, OwnShare>>,
+    /// The failed backends, each with the number of connections that it had at first, if that is known.
+    backends: Mutex<BTreeMap<(ServiceKey, BackendKey), (FailedBackend, Option<u64>)>>,
+}
+
+#[derive(Clone, Copy)]
+struct OwnShare {
+    heard: Option<Instant>,
+    resumed: Instant,
+    /// `None` until the flow table has been scanned.
+    counts: Option<FailoverShare>,
+}
+
+impl Source {
+    /// Handles a new view. `table` is still that of `before`, and `heard` has the time of each peer's last reply.
+    pub(in crate::daemon) fn watch_members(
+        self: &Arc<Self>,
+        (before, after): (&View, &View),
+        table: &Arc<TableRanking>,
+        heard: &HashMap<MemberId, Instant>,
+    ) {
+        let now = Instant::now();
+        for transition in lock(&self.incidents.departures).handle_view(now, self.local, before, after) {
+            match transition {
+                Transition::Return(member, duration) => self.report(partition_summary(member, duration)),
+                Transition::Departure(departure) => {
+                    let mut shares = lock(&self.incidents.shares);
+                    shares.retain(|_, share| now - share.resumed < SHARE_KEPT);
+                    // The summary that is under way covers a member that flaps.
+                    if shares
+                        .get(&departure.member)
+                        .is_some_and(|share| now - share.resumed < SETTLE_TIME + SCAN_TIME)
+                    {
+                        continue;
+                    }
+                    let heard = heard.get(&departure.member).copied();
+                    shares.insert(departure.member, OwnShare { heard, resumed: now, counts: None });
+                    let resumed = self.forwarder.timestamp();
+                    self.runtime.spawn(Arc::clone(self).summarize(departure, Arc::clone(table), resumed));
+                }
+            }
+        }
+    }
+
+    async fn summarize(self: Arc<Self>, departure: Departure, table: Arc<TableRanking>, resumed: u64) {
+        let (member, scanned_at) = (departure.member, tokio::time::Instant::now() + SETTLE_TIME);
+        tokio::time::sleep_until(scanned_at).await;
+        let counts =
+            Arc::clone(&self).run_blocking(move |source| source.count(member, &table, resumed)).await;
+        lock(&self.incidents.shares).entry(member).and_modify(|share| share.counts = Some(counts));
+        tokio::time::sleep_until(scanned_at + SCAN_TIME).await;
+        let own = self.failover_share(member);
+        let (replies, mut missing) = self.ask_peers(peer_rpc::Failover(member.0)).await;
+        let status = self.shared.status.load();
+        // A member that has joined since then has nothing to count.
+        let uncounted = replies.iter().filter(|(id, share)| {
+            share.is_none() && status.table.table.members().iter().any(|owner| owner.id == *id)
+        });
+        missing.extend(uncounted.map(|(id, _)| id.0));
+        missing.retain(|id| *id != member.0);
+        let shares: Vec<FailoverShare> =
+            replies.into_iter().filter_map(|(_, share)| share).chain(own).collect();
+        self.report(departure.summary(&shares, missing));
+    }
+
+    /// Counts the flows of `member`'s rows in `table`. Of the members that have a flow's record, its first remaining
+    /// holder counts it, or its new owner if none remains. Blocks.
+    fn count(&self, member: MemberId, table: &TableRanking, resumed: u64) -> FailoverShare {
+        let (status, mut share) = (self.shared.status.load(), FailoverShare::default());
+        let remains = |id: &MemberId| {
+            *id != member && status.view.get(*id).is_some_and(|one| one.liveness == Liveness::Alive)
+        };
+        let now = self.forwarder.timestamp();
+        self.forwarder.visit(&RowSet::All, &mut |record: &Record| {
+            let holders = table.holders(table.row_of(&record.key, record.created_at));
+            let counter = || holders.into_iter().chain(status.holders(record)).flatten().find(remains);
+            if holders[0] == Some(member) && counter() == Some(self.local) {
+                share.add(record, resumed, now);
+            }
+        });
+        share
+    }
+
+    /// Returns this member's counts of `member`'s departure, if it has noticed one and has scanned its flow table.
+    pub(in crate::daemon) fn failover_share(&self, member: MemberId) -> Option<FailoverShare> {
+        let own = lock(&self.incidents.shares)
+            .get(&member)
+            .copied()
+            .filter(|own| own.resumed.elapsed() < SHARE_KEPT)?;
+        let (mut share, ago) = (own.counts?, |at: Instant| at.elapsed().as_millis() as u64);
+        (share.heard_ago_ms, share.resumed_ago_ms) = (own.heard.map(ago), ago(own.resumed));
+        Some(share)
+    }
+
+    /// Notes the connections of backends that have failed, and reports those whose failure has ended.
+    pub(super) async fn watch_backends(self: &Arc<Self>) {
+        let failed = Arc::clone(self).run_blocking(Self::failed_backends).await;
+        let key = |one: &FailedBackend| (one.service.0, one.backend);
+        let is_new = |one: &FailedBackend| !lock(&self.incidents.backends).contains_key(&key(one));
+        let census = if failed.iter().any(is_new) { self.census(Freshness::Current).await } else { None };
+        let mut backends = lock(&self.incidents.backends);
+        let mut ended = std::mem::take(&mut *backends);
+        for one in failed {
+            let count = |census: &Arc<phalanx_status::Census>| {
+                census.service(one.service.0).1.get(&one.backend).map_or(0, |usage| usage.active)
+            };
+            let connections =
+                ended.remove(&key(&one)).map_or_else(|| census.as_ref().map(count), |(_, known)| known);
+            backends.insert(key(&one), (one, connections));
+        }
+        for (failed, connections) in ended.into_values() {
+            self.shared.notices.history().record(backend_summary(&failed, connections));
+        }
+    }
+
+    fn report(&self, event: Event) {
+        let EventSummary { duration_ms, continued, hashed, may_have_broken, .. } =
+            event.summary.clone().unwrap_or_default();
+        let (kind, member, detail) =
+            (event.kind.as_str(), event.subject.member.map(tracing::field::display), &event.text);
+        tracing::info!(
+            kind,
+            member,
+            duration_ms,
+            continued,
+            hashed,
+            may_have_broken,
+            detail,
+            "incident summary"
+        );
+        self.shared.notices.history().record(event);
+    }
+
+    /// Returns the events of all members.
+    pub(super) async fn cluster_events(self: Arc<Self>, query: EventQuery) -> Events {
+        let (replies, missing) = self.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
+        self.run_blocking(move |source| {
+            let own = (source.local.0, source.shared.notices.history().select(&query));
+            let peers = replies.into_iter().map(|(id, Json(events))| (id.0, events));
+            Events { events: history::merged(peers.chain([own]), query.limit), missing }
+        })
+        .await
+    }
+}
+
+fn backend_summary(failed: &FailedBackend, connections: Option<u64>) -> Event {
+    let FailedBackend { service: (_, service), backend, label, since_ms, .. } = failed;
+    let duration_ms = wall_ms().saturating_sub(*since_ms);
+    let had = connections.map(|count| {
+        let count = counted(count as usize, "connection", "connections");
+        format!(", and had {count} at first; inferred: those have broken if the server stopped")
+    });
+    let text = format!(
+        "the failure of backend {label} of service {service} has ended; counted: it was unhealthy for {}{}",
+        rough_duration(duration_ms),
+        had.unwrap_or_default()
+    );
+    let summary = EventSummary {
+        began_ms: *since_ms,
+        duration_ms: Some(duration_ms),
+        connections,
+        ..EventSummary::default()
+    };
+    Event {
+        subject: Subject::backend(service, *backend),
+        summary: Some(summary),
+        ..history::event(EventKind::Backend, ChangeLevel::Info, &text)
+    }
+}

@@ -1,0 +1,194 @@
+//! The events that a member has recorded, which `/v1/events` and `/v1/changes` serve.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use arc_swap::ArcSwap;
+use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, MemberNames, Subject};
+use phalanx_forwarder::engine::wall_ms;
+use phalanx_membership::View;
+
+/// The most events of one kind. All kinds together take about 2 MB.
+const KEPT_PER_KIND: usize = 1000;
+
+/// The age at which an event is dropped.
+const MAX_AGE_MS: u64 = 90 * 24 * 3600 * 1000;
+
+/// Of the events of one kind within [`BURST_MS`], those beyond this many are only counted. A large `apply` changes
+/// thousands of backends at once.
+const MAX_BURST: u32 = 100;
+const BURST_MS: u64 = 60_000;
+
+/// The longest text. With it, a peer's reply stays within its size limit.
+const MAX_TEXT_BYTES: usize = 1000;
+
+/// The number of changes that `/v1/changes` lists.
+const CHANGES: usize = 200;
+
+/// Events of different members within this time are the same one if they are alike. It allows for clock differences, and
+/// for health checks that members run at different times.
+const SAME_WITHIN_MS: u64 = 10_000;
+
+/// A member's events, and the members' names that their text has. Clones share both.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    log: Arc<Mutex<Log>>,
+    names: Arc<ArcSwap<MemberNames>>,
+}
+
+#[derive(Debug, Default)]
+struct Log {
+    kinds: BTreeMap<EventKind, Events>,
+    /// The number of the latest event.
+    latest: u64,
+}
+
+/// The events of one kind.
+#[derive(Debug, Default)]
+struct Events {
+    /// Each has its number, which is 0 if an earlier process recorded it.
+    kept: VecDeque<(u64, Event)>,
+    /// The time of the current burst's first event, and the number of its events.
+    burst: (u64, u32),
+}
+
+/// Creates an event that happens now, and is about this member.
+pub fn event(kind: EventKind, level: ChangeLevel, text: &str) -> Event {
+    let (seen_by, subject, text) = (Vec::new(), Subject::default(), text.to_owned());
+    Event { at_ms: wall_ms(), kind, level, seen_by, subject, code: None, text, summary: None }
+}
+
+impl History {
+    /// Records an event that happens now.
+    pub fn add(&self, kind: EventKind, level: ChangeLevel, subject: Subject, text: &str) {
+        self.record(Event { subject, ..event(kind, level, text) });
+    }
+
+    /// Records an event, with members' names in place of their IDs.
+    pub fn record(&self, mut event: Event) {
+        event.text = self.names().insert_into(&event.text);
+        event.text.truncate(event.text.floor_char_boundary(MAX_TEXT_BYTES));
+        let log = &mut *self.lock();
+        let events = log.kinds.entry(event.kind).or_default();
+        let (began_ms, count) = events.burst;
+        events.burst =
+            if event.at_ms.abs_diff(began_ms) < BURST_MS { (began_ms, count + 1) } else { (event.at_ms, 1) };
+        if events.burst.1 > MAX_BURST + 1 {
+            return;
+        }
+        if events.burst.1 > MAX_BURST {
+            let text = format!(
+                "more events of the kind {} followed within a minute; the log has them",
+                event.kind.as_str()
+            );
+            event = Event { at_ms: event.at_ms, ..self::event(event.kind, ChangeLevel::Warning, &text) };
+        }
+        log.latest += 1;
+        events.push(log.latest, event);
+    }
+
+    /// Adds the events that an earlier process has stored, oldest first.
+    pub fn restore(&self, stored: Vec<Event>) {
+        let mut log = self.lock();
+        for event in stored.into_iter().rev() {
+            let events = log.kinds.entry(event.kind).or_default();
+            if events.kept.len() < KEPT_PER_KIND {
+                events.kept.push_front((0, event));
+            }
+        }
+    }
+
+    /// Returns the number of the latest event, and the events after the one with `number`, oldest first. Without a
+    /// number it returns all.
+    pub fn after(&self, number: Option<u64>) -> (u64, Vec<Event>) {
+        let log = self.lock();
+        let is_new = |own: u64| number.is_none_or(|number| own > number);
+        let kinds = log.kinds.values().flat_map(|events| {
+            let old = events.kept.partition_point(|(own, _)| !is_new(*own));
+            events.kept.range(old..)
+        });
+        let oldest_ms = wall_ms().saturating_sub(MAX_AGE_MS);
+        let mut events: Vec<_> = kinds.filter(|(_, event)| event.at_ms >= oldest_ms).collect();
+        events.sort_by_key(|(number, event)| (*number, event.at_ms));
+        (log.latest, events.into_iter().map(|(_, event)| event.clone()).collect())
+    }
+
+    /// Returns the latest events that match `query`, oldest first.
+    pub fn select(&self, query: &EventQuery) -> Vec<Event> {
+        let (_, mut events) = self.after(None);
+        events.retain(|event| query.accepts(event));
+        last(events, query.limit.min(EventQuery::MAX_LIMIT) as usize)
+    }
+
+    /// The latest events of this process, oldest first.
+    pub fn latest(&self) -> Vec<Change> {
+        let log = self.lock();
+        let first = log.latest.saturating_sub(CHANGES as u64);
+        let recent = log.kinds.values().flat_map(|events| &events.kept).filter(|(number, _)| *number > first);
+        let change = |(number, event): &(u64, Event)| Change {
+            number: *number,
+            at_ms: event.at_ms,
+            level: event.level,
+            text: event.text.clone(),
+        };
+        let mut changes: Vec<Change> = recent.map(change).collect();
+        changes.sort_by_key(|change| change.number);
+        changes
+    }
+
+    /// The names of all members that this process has seen. It never blocks.
+    pub fn names(&self) -> Arc<MemberNames> {
+        self.names.load_full()
+    }
+
+    /// Learns the names of a view's members.
+    pub fn set_view(&self, view: &View) {
+        let mut names = MemberNames::clone(&self.names());
+        if view.members.iter().filter(|member| names.set(member.id.0, &member.metadata.name)).count() > 0 {
+            self.names.store(Arc::new(names));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Log> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Events {
+    fn push(&mut self, number: u64, event: Event) {
+        if self.kept.len() >= KEPT_PER_KIND {
+            self.kept.pop_front();
+        }
+        self.kept.push_back((number, event));
+    }
+}
+
+/// Combines the members' events, and returns the latest `limit`. An event that several recorded is listed once.
+pub fn merged(members: impl IntoIterator<Item = (u32, Vec<Event>)>, limit: u32) -> Vec<Event> {
+    let events =
+        members.into_iter().flat_map(|(id, events)| events.into_iter().map(move |event| (id, event)));
+    let mut events: Vec<(u32, Event)> = events.collect();
+    events.sort_by_key(|(_, event)| event.at_ms);
+    let mut list: Vec<Event> = Vec::new();
+    for (id, event) in events {
+        let recent = list.partition_point(|known| known.at_ms + SAME_WITHIN_MS < event.at_ms);
+        // Members measure the times in a summary separately, so its text may differ.
+        let is_same = |known: &&mut Event| {
+            (known.kind, &known.subject) == (event.kind, &event.subject)
+                && (known.text == event.text || known.summary.is_some() && event.summary.is_some())
+                && !known.seen_by.contains(&id)
+        };
+        match list[recent..].iter_mut().find(is_same) {
+            Some(known) => known.seen_by.insert(known.seen_by.partition_point(|other| *other < id), id),
+            None => list.push(Event { seen_by: vec![id], ..event }),
+        }
+    }
+    last(list, limit as usize)
+}
+
+fn last(mut events: Vec<Event>, count: usize) -> Vec<Event> {
+    events.split_off(events.len().saturating_sub(count))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,69 @@
+use super::*;
+
+fn at(at_ms: u64, kind: EventKind, text: &str) -> Event {
+    Event { at_ms, ..event(kind, ChangeLevel::Info, text) }
+}
+
+fn texts(history: &History, kind: EventKind) -> Vec<String> {
+    let query = EventQuery { kinds: vec![kind], limit: EventQuery::MAX_LIMIT, ..EventQuery::default() };
+    history.select(&query).into_iter().map(|event| event.text).collect()
+}
+
+#[test]
+fn large_apply_erases_no_earlier_event() {
+    let (history, now) = (History::default(), wall_ms());
+    history.record(at(now - 2 * BURST_MS, EventKind::Failover, "failover"));
+    history.record(at(now - 2 * BURST_MS, EventKind::Backend, "last night"));
+    (0..10_000).for_each(|_| history.record(at(now, EventKind::Backend, "new backend")));
+    let backends = texts(&history, EventKind::Backend);
+    assert_eq!((&*backends[0], backends.len()), ("last night", MAX_BURST as usize + 2));
+    assert!(backends.last().unwrap().starts_with("more events"));
+    assert_eq!(texts(&history, EventKind::Failover), ["failover"]);
+}
+
+#[test]
+fn history_is_bounded_in_size_and_age() {
+    let (history, now) = (History::default(), wall_ms());
+    history.record(at(now - MAX_AGE_MS - 1, EventKind::Failover, "too old"));
+    let count = KEPT_PER_KIND as u64 + 3;
+    for number in 1..=count {
+        history.record(at(now - (count - number) * BURST_MS, EventKind::Member, &number.to_string()));
+    }
+    let kept = texts(&history, EventKind::Member);
+    assert_eq!((kept.len(), &*kept[0]), (KEPT_PER_KIND, "4"));
+    assert_eq!(texts(&history, EventKind::Failover), [""; 0]);
+    let changes = history.latest();
+    assert_eq!((changes.len(), changes[CHANGES - 1].number), (CHANGES, count + 1));
+}
+
+#[test]
+fn restored_events_precede_new_ones_and_are_no_changes() {
+    let (history, now) = (History::default(), wall_ms());
+    history.record(at(now, EventKind::Member, "new"));
+    history.restore(vec![at(now - 2, EventKind::Member, "first"), at(now - 1, EventKind::Member, "second")]);
+    assert_eq!(texts(&history, EventKind::Member), ["first", "second", "new"]);
+    assert_eq!((history.latest().len(), history.after(Some(0)).1.len()), (1, 1));
+    assert_eq!(history.after(Some(1)), (1, Vec::new()));
+}
+
+#[test]
+fn event_of_several_members_is_listed_once_and_a_repetition_again() {
+    let down = |at_ms| at(at_ms, EventKind::Backend, "down");
+    let list = merged([(2, vec![down(1000), down(3000)]), (1, vec![down(1100), down(60_000)])], 10);
+    let list: Vec<_> = list.iter().map(|event| (event.at_ms, &event.seen_by[..])).collect();
+    assert_eq!(list, [(1000, &[1, 2][..]), (3000, &[2]), (60_000, &[1])]);
+}
+
+#[test]
+fn only_unique_names_replace_ids() {
+    let names: MemberNames =
+        [(1, "lb1"), (10, "lb10"), (3, "same"), (4, "same"), (5, "")].into_iter().collect();
+    for (text, expected) in [
+        ("member 1 (10.0.0.1) has 10 flows", "member lb1 (10.0.0.1) has 10 flows"),
+        ("members 1, 3 and 10 (routes), 1 more", "members lb1, 3 and lb10 (routes), 1 more"),
+        ("member=10 peer=1: member 5. member 1.", "member=lb10 peer=lb1: member 5. member lb1."),
+        ("member 10.0.0.1, member 1, 10 times", "member 10.0.0.1, member lb1, 10 times"),
+    ] {
+        assert_eq!(names.insert_into(text), expected);
+    }
+}

@@ -46,6 +46,8 @@ impl BackendStatus {
             awaits_check: false,
             reason: None,
             down_since_ms: None,
+            check_ms: None,
+            ejected: false,
             flows: 0,
             usage: None,
             traffic: None,

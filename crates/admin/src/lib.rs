@@ -74,4 +74,4 @@ pub use types::{
     BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, Health, Holder,
     LostMember, MemberStatus, Members, Override, Ranked, ServiceStatus, Services, SiteStatus, Traffic,
 };
-pub use types::{Coverage, Rates, Usage};
+pub use types::{Coverage, Handshakes, Rates, Usage};

@@ -292,6 +292,12 @@ pub struct BackendStatus {
     /// When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since_ms: Option<u64>,
+    /// The duration of this member's last health check of the backend, whether it passed or not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_ms: Option<f64>,
+    /// True if the backend is drained for a while because its handshakes fail (`eject_for`).
+    #[serde(default)]
+    pub ejected: bool,
     /// The number of flows to the backend in this member's flow table.
     pub flows: u64,
     /// The connections and rates of the backend in the whole cluster.
@@ -492,8 +498,12 @@ pub struct ErrorBody {
 /// Connections and rates. Each connection is counted once, although several members have its record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Usage {
-    /// TCP connections that are established or being established, and UDP flows that have not expired.
+    /// TCP connections that are established, and UDP flows that have not expired. Before version 0.4 it included the
+    /// half-open connections.
     pub active: u64,
+    /// TCP connections whose handshake has not completed.
+    #[serde(default)]
+    pub half_open: u64,
     /// TCP connections that the client has closed or reset, and whose records linger.
     pub closing: u64,
     /// Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after
@@ -501,6 +511,28 @@ pub struct Usage {
     pub finishing: u64,
     /// The rates over the last few seconds.
     pub rates: Rates,
+    /// The outcomes of the TCP handshakes of the last minute. Absent for a UDP service and its backends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handshakes: Option<Handshakes>,
+}
+
+impl Usage {
+    /// The connections that may still carry data: active, half-open and finishing ones.
+    pub const fn unfinished(&self) -> u64 {
+        self.active.saturating_add(self.half_open).saturating_add(self.finishing)
+    }
+}
+
+/// Numbers of TCP handshakes by outcome. Members before version 0.4 count none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Handshakes {
+    /// The client has acknowledged the backend's reply.
+    pub completed: u64,
+    /// The client has retransmitted its SYN, and the handshake did not complete within 4 s. These are real clients that
+    /// get no reply.
+    pub retried: u64,
+    /// Nothing followed the SYN for 4 s: the backend refused it, the client gave up early, or the SYN was forged.
+    pub abandoned: u64,
 }
 
 /// Rates of the traffic from clients to backends.

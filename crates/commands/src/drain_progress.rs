@@ -81,16 +81,18 @@ impl DrainedBackend {
                 backend.key()
             ));
         }
-        let (mut active, mut closing, mut before_deadline) = (0, 0, 0);
+        let (mut active, mut half_open, mut closing, mut before_deadline) = (0, 0, 0, 0);
         for backend in backends {
             let usage = backend.usage.unwrap_or_default();
             active += usage.active;
+            half_open += usage.half_open;
             closing += usage.closing;
             if backend.overridden.as_ref().is_none_or(|set| set.resets_in_ms != Some(0)) {
-                before_deadline += usage.active + usage.finishing;
+                before_deadline += usage.unfinished();
             }
         }
-        let counts = format!("{name}: {active} active, {closing} closing");
+        let opening = if half_open > 0 { format!(", {half_open} half-open") } else { String::new() };
+        let counts = format!("{name}: {active} active, {closing} closing{opening}");
         if active > 0 && before_deadline == 0 {
             DrainProgress::Done(format!(
                 "{name} has reached its drain deadline; its remaining connections ({active}) end with their next packet"
@@ -186,6 +188,7 @@ mod tests {
         assert_eq!(progress(|_| {}), r#"Done("10.0.2.21 has no active connections (81 closing)")"#);
         assert_eq!(progress(|all| usage(all).active = 2), r#"Waiting("10.0.2.21: 2 active, 81 closing")"#);
         assert!(progress(|all| usage(all).finishing = 1).starts_with("Waiting"));
+        assert!(progress(|all| usage(all).half_open = 1).ends_with(r#"81 closing, 1 half-open")"#));
         assert!(progress(|all| all.coverage.as_mut().unwrap().age_ms = 501).starts_with("Waiting"));
         assert!(progress(|all| all.coverage.as_mut().unwrap().complete = false).starts_with("Uncertain"));
         assert!(progress(|all| all.coverage = None).starts_with("Uncertain"));

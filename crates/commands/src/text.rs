@@ -132,9 +132,14 @@ pub(crate) fn services(answer: &Services) -> String {
     let head = ["service", "address", "method", "source", "backend", "weight", "drain", "health"];
     let has_names =
         answer.services.iter().flat_map(|service| &service.backends).any(|backend| backend.name.is_some());
+    let has_outcomes =
+        answer.services.iter().any(|service| service.usage.is_some_and(|usage| usage.handshakes.is_some()));
+    let outcomes: &[&str] =
+        if has_outcomes { &["half-open", "completed", "retried", "abandoned"] } else { &[] };
     let mut rows: Vec<Vec<String>> = vec![
         head.iter()
             .chain(counts)
+            .chain(outcomes)
             .chain(has_names.then_some(&"name"))
             .map(|name| (*name).to_owned())
             .collect(),
@@ -168,6 +173,7 @@ pub(crate) fn services(answer: &Services) -> String {
                 backend.weight.to_string(),
                 match (backend.removed, backend.drain) {
                     (true, _) => "removed",
+                    (false, true) if backend.ejected => "ejected",
                     (false, true) => "yes",
                     (false, false) => "no",
                 }
@@ -183,6 +189,14 @@ pub(crate) fn services(answer: &Services) -> String {
             match backend.usage {
                 Some(usage) => row.extend([usage.active, usage.closing].map(|count| count.to_string())),
                 None => row.push(backend.flows.to_string()),
+            }
+            match backend.usage.and_then(|usage| Some((usage.half_open, usage.handshakes?))) {
+                Some((half_open, of)) => {
+                    row.extend(
+                        [half_open, of.completed, of.retried, of.abandoned].map(|count| count.to_string()),
+                    );
+                }
+                None => row.extend(outcomes.iter().map(|_| "-".to_owned())),
             }
             row.extend(backend.name.clone());
             rows.push(row);

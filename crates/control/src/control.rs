@@ -21,6 +21,7 @@ mod anti_entropy;
 mod backend_gc;
 mod cache_recovery;
 mod catch_up;
+mod completed_handshakes;
 mod ended_flows;
 mod flow_events;
 mod flow_table_access;
@@ -44,6 +45,7 @@ use anti_entropy::Repair;
 pub use anti_entropy::{REPAIR_EVERY, RepairCounters};
 use cache_recovery::CacheSnapshot;
 use catch_up::CatchUp;
+pub use completed_handshakes::CompletedHandshakes;
 use ended_flows::EndedFlows;
 use flow_table_preallocation::Preallocation;
 use flush_pacing::FlushPacer;
@@ -170,6 +172,7 @@ pub struct Control {
     catch_up: CatchUp,
     ended: EndedFlows,
     young: YoungFlows,
+    completed: CompletedHandshakes,
     /// Flows that their backups have acknowledged. They are marked in the flow table in one batch.
     acknowledged: Vec<FlowVersion>,
     retransmit_timer: Interval,
@@ -225,6 +228,7 @@ impl Control {
             catch_up: CatchUp::default(),
             ended: EndedFlows::default(),
             young: YoungFlows::default(),
+            completed: CompletedHandshakes::default(),
             acknowledged: Vec::new(),
             retransmit_timer: Interval::default(),
             refused_at_retransmission: None,
@@ -277,6 +281,11 @@ impl Control {
     /// This member's progress in the planned change, if there is one.
     pub const fn change(&self) -> Phase {
         self.change
+    }
+
+    /// The counts of the handshakes that complete at this member.
+    pub const fn completed_handshakes(&self) -> &CompletedHandshakes {
+        &self.completed
     }
 
     /// The number of views since startup that had a new digest or changed the row table.

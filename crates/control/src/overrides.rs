@@ -108,7 +108,7 @@ pub struct OverrideRequest {
 ///
 /// **Getters**: [`get`](Self::get), [`active`](Self::active), [`to_wire`](Self::to_wire),
 /// [`weight_of`](Self::weight_of), [`overdue`](Self::overdue). **Inputs**: [`merge`](Self::merge),
-/// [`set_services`](Self::set_services). **Commands**: [`set`](Self::set).
+/// [`set_services`](Self::set_services). **Commands**: [`set`](Self::set), [`set_yielding`](Self::set_yielding).
 /// **Outputs**: [`poll_due`](Self::poll_due).
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
@@ -151,9 +151,25 @@ impl Overrides {
 
     /// Sets an override on an operator's request. `wall_ms` is the Unix time in milliseconds.
     pub fn set(&mut self, now: Instant, wall_ms: u64, member: MemberId, request: OverrideRequest) {
-        let OverrideRequest { subject, value, author, lasts, deadline } = request;
         let newest = self.records.values().map(|record| record.version.at_ms).max().unwrap_or_default();
-        let version = Version { at_ms: wall_ms.max(newest.saturating_add(1)), member: member.0 };
+        self.insert(now, Version { at_ms: wall_ms.max(newest.saturating_add(1)), member: member.0 }, request);
+    }
+
+    /// Sets an override that loses against any that an operator has set meanwhile on another member. Its version is just
+    /// above that of the record it replaces, and so is no time of day.
+    pub fn set_yielding(&mut self, now: Instant, member: MemberId, request: OverrideRequest) {
+        let replaced = self.records.get(&request.subject).map_or(0, |record| record.version.at_ms);
+        // `merge` relies on distinct versions.
+        let taken: BTreeSet<Version> = self.records.values().map(|record| record.version).collect();
+        let mut versions =
+            (replaced.saturating_add(1)..=u64::MAX).map(|at_ms| Version { at_ms, member: member.0 });
+        if let Some(version) = versions.find(|version| !taken.contains(version)) {
+            self.insert(now, version, request);
+        }
+    }
+
+    fn insert(&mut self, now: Instant, version: Version, request: OverrideRequest) {
+        let OverrideRequest { subject, value, author, lasts, deadline } = request;
         let after = |time: Duration| now + time.min(MAX_DURATION);
         let record = Override {
             version,

@@ -1,7 +1,7 @@
 //! The results of one backend's checks, as the daemon and the admin API read them.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use phalanx_flow::BackendId;
@@ -46,6 +46,8 @@ pub struct BackendCheck {
     pub failing_since: Option<Instant>,
     /// When the backend became unhealthy. `None` in the other states.
     pub down_since: Option<SystemTime>,
+    /// The duration of the last check that had a result.
+    pub last_duration: Option<Duration>,
     pub(crate) tracker: Tracker,
     /// How the most recent failure looked, if it got no connection to the VIP.
     pub(crate) symptom: Option<Symptom>,
@@ -64,6 +66,7 @@ impl BackendCheck {
             last_success_at: None,
             failing_since: None,
             down_since: None,
+            last_duration: None,
             tracker,
             symptom: None,
             own_address: None,
@@ -95,6 +98,7 @@ impl BackendCheck {
         began: Instant,
         thresholds: Thresholds,
     ) -> Option<HealthChange> {
+        self.last_duration = Some(began.elapsed());
         let event = match result {
             Ok(()) => {
                 self.good += 1;

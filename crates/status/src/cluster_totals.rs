@@ -8,10 +8,12 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_admin::{Coverage, Rates, Usage};
+use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::handshakes::{Tally, is_opening};
 use crate::member_reports::{Holders, Predecessors, Reports, Wording};
 use crate::takeover_observation::{Observation, Observations};
 
@@ -39,11 +41,23 @@ pub struct FlowCounts(HashMap<(ServiceBackend, Predecessors), Counts>);
 /// The wire format of [`Usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Counts {
+    /// It includes the half-open connections, for which `drain --wait` on a member of version 0.3 must wait too.
     pub(crate) active: u64,
     closing: u64,
     finishing: u64,
     /// The traffic rates over the last few seconds.
     pub rates: WireRates,
+    /// Sent in [`Report::openings`].
+    #[serde(skip)]
+    pub openings: Openings,
+}
+
+/// The figures about handshakes. The order of the fields is the wire format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Openings {
+    half_open: u64,
+    /// The outcomes of the last minute.
+    pub outcomes: Tally,
 }
 
 /// One member's figures. The order of the fields is the wire format, and readers ignore appended ones.
@@ -62,6 +76,20 @@ pub struct Report {
     /// What the member has observed of each takeover.
     #[serde(deserialize_with = "appended")]
     pub takeovers: Observations,
+    /// The [`Counts::openings`] of `backends`, which version 0.3 could not decode there.
+    #[serde(deserialize_with = "appended")]
+    pub openings: BTreeMap<ServiceBackend, Openings>,
+}
+
+impl Report {
+    fn counts(&self) -> impl Iterator<Item = (ServiceBackend, Counts)> {
+        self.backends.iter().map(|(backend, counts)| {
+            (
+                *backend,
+                Counts { openings: self.openings.get(backend).copied().unwrap_or_default(), ..*counts },
+            )
+        })
+    }
 }
 
 /// The cluster's connection counts and traffic rates: the sum of the members' reports.
@@ -84,6 +112,7 @@ impl FlowCounts {
         let counts = self.0.entry(((service, BackendKey::of(&record.backend)), predecessors)).or_default();
         if record.state.is_live() {
             counts.active += 1;
+            counts.openings.half_open += u64::from(is_opening(record));
         } else {
             counts.closing += 1;
             counts.finishing +=
@@ -109,17 +138,20 @@ impl Counts {
         self.closing = self.closing.saturating_add(other.closing);
         self.finishing = self.finishing.saturating_add(other.finishing);
         self.rates = add_rates(self.rates, other.rates);
+        self.openings.half_open = self.openings.half_open.saturating_add(other.openings.half_open);
+        self.openings.outcomes = self.openings.outcomes.plus(other.openings.outcomes);
     }
 
-    fn sum<'a>(all: impl Iterator<Item = &'a Self>) -> Self {
+    fn sum(all: impl Iterator<Item = Self>) -> Self {
         let mut sum = Self::default();
-        all.for_each(|counts| sum.add(counts));
+        all.for_each(|counts| sum.add(&counts));
         sum
     }
 
     const fn usage(self) -> Usage {
-        let Self { active, closing, finishing, rates } = self;
-        Usage { active, closing, finishing, rates: api_rates(rates) }
+        let Self { active, closing, finishing, rates, openings: Openings { half_open, outcomes } } = self;
+        let (active, handshakes) = (active.saturating_sub(half_open), Some(outcomes.handshakes()));
+        Usage { active, half_open, closing, finishing, rates: api_rates(rates), handshakes }
     }
 }
 
@@ -127,10 +159,11 @@ impl Census {
     /// Adds up the reports that were requested at `began`.
     pub fn new(began: Instant, reports: &Reports<Report>) -> Self {
         let mut backends: BTreeMap<ServiceBackend, Counts> = BTreeMap::new();
-        for (backend, counts) in reports.received.values().flat_map(|report| &report.backends) {
-            backends.entry(*backend).or_default().add(counts);
+        for (backend, counts) in reports.received.values().flat_map(Report::counts) {
+            backends.entry(backend).or_default().add(&counts);
         }
-        let totals = |report: &Report| (report.uptime_ms, Counts::sum(report.backends.values()));
+        let totals =
+            |report: &Report| (report.uptime_ms, Counts::sum(report.counts().map(|(_, counts)| counts)));
         Self {
             began,
             backends,
@@ -153,15 +186,19 @@ impl Census {
 
     /// The connection counts and traffic rates of all services together.
     pub fn total(&self) -> Usage {
-        Counts::sum(self.backends.values()).usage()
+        Counts::sum(self.backends.values().copied()).usage()
     }
 
     /// The figures of a service, and of each of its backends that has any.
     pub fn service(&self, service: ServiceKey) -> (Usage, BTreeMap<BackendKey, Usage>) {
         let from = self.backends.range((service, IpAddr::from([0; 4]).into())..);
         let backends = from.take_while(|((of, _), _)| *of == service);
-        let total = Counts::sum(backends.clone().map(|(_, counts)| counts)).usage();
-        (total, backends.map(|((_, backend), counts)| (*backend, counts.usage())).collect())
+        let usage = |counts: Counts| {
+            let usage = counts.usage();
+            Usage { handshakes: usage.handshakes.filter(|_| service.protocol == TCP), ..usage }
+        };
+        let total = usage(Counts::sum(backends.clone().map(|(_, counts)| *counts)));
+        (total, backends.map(|((_, backend), counts)| (*backend, usage(*counts))).collect())
     }
 
     /// A member's uptime in milliseconds, and its connection counts and traffic rates, if it reported them.
@@ -266,13 +303,24 @@ mod tests {
         let report: Report = postcard::from_bytes(&postcard::to_stdvec(&earlier).unwrap()).unwrap();
         assert_eq!(report.backends, BTreeMap::from([((WEB, address.into()), counts)]));
         let takeovers = Observations::from([((WEB, address), Observation::default())]);
-        let current = postcard::to_stdvec(&Report { takeovers: takeovers.clone(), ..report }).unwrap();
+        let openings =
+            BTreeMap::from([((WEB, address.into()), Openings { half_open: 1, ..Openings::default() })]);
+        let of_0_3 = postcard::to_stdvec(&(&earlier, &takeovers)).unwrap();
+        assert_eq!(
+            postcard::from_bytes(&of_0_3),
+            Ok(Report { takeovers: takeovers.clone(), ..report.clone() })
+        );
+        let current =
+            postcard::to_stdvec(&Report { takeovers: takeovers.clone(), openings, ..report }).unwrap();
+        assert!(current.starts_with(&of_0_3));
+        let (_, counts) = postcard::from_bytes::<Report>(&current).unwrap().counts().next().unwrap();
+        assert_eq!((counts.usage().active, counts.usage().half_open), (2, 1));
         assert_eq!(postcard::from_bytes(&current), Ok(earlier));
         assert_eq!(postcard::from_bytes::<Report>(&current).unwrap().takeovers, takeovers);
     }
 
     #[test]
-    fn closed_connections_are_not_active() {
+    fn closed_and_half_open_connections_are_not_active() {
         let (mut counts, local) = (FlowCounts::default(), MemberId(1));
         for (state, idle_ms) in [
             (FlowState::HalfOpen, 0),
@@ -283,8 +331,9 @@ mod tests {
         ] {
             counts.add(local, WEB, &record(state, idle_ms), [Some(local), None, None]);
         }
-        let Usage { active, closing, finishing, .. } = Counts::sum(counts.share(&[]).values()).usage();
-        assert_eq!((active, closing, finishing), (2, 3, 1));
+        let Usage { active, half_open, closing, finishing, .. } =
+            Counts::sum(counts.share(&[]).into_values()).usage();
+        assert_eq!((active, half_open, closing, finishing), (1, 1, 3, 1));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 mod cluster_totals;
 mod connection_list;
 pub mod failover;
+pub mod handshakes;
 pub mod history;
 mod hold_down;
 mod lease;

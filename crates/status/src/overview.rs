@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use phalanx_admin::{
-    BackendHealth, BackendStatus, DropCount, MemberOverview, Members, OverrideStatus, Services,
-    UnhealthyBackend,
+    BackendHealth, BackendStatus, DropCount, Handshakes, MemberOverview, Members, OverrideStatus, Services,
+    UnhealthyBackend, Usage,
 };
 use phalanx_flow::MemberId;
 use phalanx_flow::key::{TCP, UDP};
@@ -22,12 +22,14 @@ pub fn add_usage(services: &mut Services, census: &Census, now: Instant) {
             census.service(ServiceKey { address: service.address, port: service.port, protocol });
         service.usage = Some(total);
         for backend in &mut service.backends {
-            backend.usage = Some(backends.remove(&backend.key()).unwrap_or_default());
+            let unused =
+                Usage { handshakes: total.handshakes.map(|_| Handshakes::default()), ..Usage::default() };
+            backend.usage = Some(backends.remove(&backend.key()).unwrap_or(unused));
         }
         if let Some(takeover) = &service.takeover {
             backends.remove(&takeover.previous.into());
         }
-        let removed = backends.into_iter().filter(|(_, usage)| usage.active > 0);
+        let removed = backends.into_iter().filter(|(_, usage)| usage.active > 0 || usage.half_open > 0);
         service.backends.extend(
             removed.map(|(backend, usage)| BackendStatus {
                 usage: Some(usage),

@@ -132,7 +132,7 @@ impl TakeoverSpec<'_> {
             }
         }
         let usage = census.service(self.service).1.remove(&self.previous.into()).unwrap_or_default();
-        takeover.connections = usage.active + usage.finishing;
+        takeover.connections = usage.unfinished();
         takeover.quiet_ms = receiving_ms.map(|receiving_ms| receiving_ms.min(quiet_ms));
         takeover.missing = missing.into_iter().collect();
         (takeover.state, takeover.summary) = summarize(&takeover, coverage.complete);

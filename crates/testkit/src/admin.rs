@@ -247,6 +247,8 @@ impl AdminSource for Fake {
                     awaits_check: false,
                     reason: Some("status 503 instead of 200".into()),
                     down_since_ms: Some(1_700_000_000_000),
+                    check_ms: Some(1.5),
+                    ejected: false,
                     flows: 7,
                     usage: Some(usage()),
                     traffic: Some(Traffic {

@@ -134,6 +134,12 @@ pub struct ServiceDefinition {
     /// Default: `"use"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub all_down: Option<AllDown>,
+    /// TCP only: a backend whose handshakes fail while those of other backends complete is drained for this time, and
+    /// is then tried again. The last usable backend is never ejected.
+    ///
+    /// Default: no backend is ejected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub eject_for: Option<String>,
     /// The health check, default none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthDefinition>,

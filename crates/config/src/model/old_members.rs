@@ -28,6 +28,7 @@ impl ServiceSpec {
             ((0, 4), self.all_down == AllDown::Refuse, "all_down = \"refuse\""),
             ((0, 4), self.backends.iter().any(|backend| !backend.name.is_empty()), "a backend's name"),
             ((0, 4), !self.direct_clients.is_empty(), "direct_clients"),
+            ((0, 4), self.eject_for.is_some(), "eject_for"),
             ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
             ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
         ];
@@ -94,6 +95,7 @@ mod tests {
         let changes: [(&str, Change); _] = [
             ("all_down", |service| service.all_down = AllDown::Refuse),
             ("direct_clients", |service| service.direct_clients = vec![IpAddr::from([10, 0, 0, 9]).into()]),
+            ("eject_for", |service| service.eject_for = Some(std::time::Duration::from_secs(30))),
             ("name", |service| service.backends[0].name = "web1".to_owned()),
             ("on_recovery", |service| {
                 service.health.as_mut().unwrap().on_recovery = crate::OnRecovery::Manual

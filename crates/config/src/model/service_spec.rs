@@ -99,6 +99,8 @@ pub struct ServiceSpec {
     pub local_percent: u32,
     /// The behaviour when no backend is healthy, default use.
     pub all_down: AllDown,
+    /// The time for which a backend whose handshakes fail is ejected: 5 s to 1 h. By default none is.
+    pub eject_for: Option<Duration>,
     /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
     pub health: Option<HealthSpec>,
     /// The service's backends, in the order of their definition. Without any, its packets are dropped.
@@ -340,6 +342,7 @@ impl ServiceSpec {
             fragment: false,
             local_percent: defaults::LOCAL_PERCENT,
             all_down: AllDown::Use,
+            eject_for: None,
             health: None,
             backends: Vec::new(),
         }

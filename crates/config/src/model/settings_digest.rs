@@ -139,6 +139,7 @@ fn service(service: &ServiceSpec) -> String {
         (!direct.is_empty()).then(|| format!("direct {:016x}", digest("direct", &direct))),
         (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
         service.has_manual_recovery().then(|| "manual".to_owned()),
+        service.eject_for.map(|_| "eject".to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }

@@ -99,6 +99,7 @@ impl Defaults {
             fragment: self.field(service.fragment, false),
             local_percent: self.field(service.local_percent, defaults::LOCAL_PERCENT),
             all_down: self.field(service.all_down, AllDown::default()),
+            eject_for: service.eject_for.map(duration_text),
             health: service.health.as_ref().map(|health| self.health(health, service)),
             backend: service.backends.iter().map(|backend| self.backend(backend, service)).collect(),
         }

@@ -83,6 +83,11 @@ pub(crate) fn service(
             &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw), ("refuse", AllDown::Refuse)],
         )
     });
+    let eject_for = section.take("eject_for", |value| values::duration(value, 5 * SECOND..=HOUR));
+    if let Some(at) = eject_for.as_ref().filter(|_| protocol == Protocol::Udp) {
+        let message = "applies only with protocol = \"tcp\", because UDP has no handshake: remove it";
+        section.fail(at.line, "eject_for", Kind::Conflict, message);
+    }
     let parent = Parent {
         name: &name,
         address,
@@ -114,6 +119,7 @@ pub(crate) fn service(
         fragment,
         local_percent,
         all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
+        eject_for: eject_for.map(|at| at.value),
         health,
         backends,
     };

@@ -293,6 +293,7 @@ fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
         ("previous = \"10.0.1.5\"", Some("previous")),
         ("previous = \"10.0.1.5\"\nprevious_method = \"ipip\"", Some("previous")),
         ("backend = [{ address = \"10.0.2.21\", spare = true }]", Some("spare = true")),
+        ("eject_for = \"30s\"", Some("eject_for")),
         ("all_down = \"refuse\"", Some("all_down = \"refuse\"")),
         ("health = { kind = \"tcp\", on_recovery = \"manual\" }", Some("on_recovery = \"manual\"")),
     ] {

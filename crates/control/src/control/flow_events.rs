@@ -28,6 +28,7 @@ impl Control {
             return;
         }
         self.last_activity = Some(now);
+        self.completed.count(&self.planner, &events);
         for event in events {
             // A flow that we record in place of a suspected owner is an orphan here (not in our rows): its owner and
             // backups keep it.

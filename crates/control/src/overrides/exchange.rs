@@ -150,6 +150,18 @@ impl OverrideExchange {
         }
     }
 
+    /// Sets and shares overrides that yield to an operator's. See [`Overrides::set_yielding`].
+    pub fn set_yielding(&mut self, now: Instant, local: MemberId, requests: Vec<OverrideRequest>) {
+        if !requests.is_empty() {
+            self.events.push_back(OverrideEvent::Changed);
+            self.share();
+        }
+        for request in requests {
+            self.events.push_back(OverrideEvent::Replaced(request.subject.clone()));
+            Arc::make_mut(&mut self.overrides).set_yielding(now, local, request);
+        }
+    }
+
     /// The next event for the driver.
     pub fn poll_event(&mut self) -> Option<OverrideEvent> {
         self.events.pop_front()

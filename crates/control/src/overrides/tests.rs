@@ -233,3 +233,26 @@ fn nat_backends_on_one_address_have_separate_records_that_older_versions_ignore(
     assert_eq!(subjects(&receiver, now), [backend(), nat(8080)]);
     assert_eq!(receiver.describe(&nat(8080)), "backend 10.0.2.21:8080 of service api");
 }
+
+#[test]
+fn yielding_override_loses_against_a_concurrent_one_and_replaces_a_known_one() {
+    let now = crate::test_epoch();
+    let (mut operator, mut automatic) = (Overrides::default(), Overrides::default());
+    set(&mut operator, now, 1000, 1, OverrideValue::Weight(7));
+    automatic.set_yielding(now, MemberId(2), request(OverrideValue::Drain));
+    operator.merge(now, automatic.to_wire(now));
+    automatic.merge(now, operator.to_wire(now));
+    assert_eq!([value(&operator, now), value(&automatic, now)], [Some(OverrideValue::Weight(7)); 2]);
+
+    let other = Subject::Backend(service(81), "10.0.2.21".parse().expect("an address"));
+    for subject in [backend(), other, Subject::Backend(service(82), "10.0.2.21".parse().expect("an address"))]
+    {
+        automatic.set_yielding(
+            now,
+            MemberId(2),
+            OverrideRequest { subject, ..request(OverrideValue::Drain) },
+        );
+    }
+    operator.merge(now, automatic.to_wire(now));
+    assert_eq!(operator.active(now).filter(|(_, set)| set.value == OverrideValue::Drain).count(), 3);
+}

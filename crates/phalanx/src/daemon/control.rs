@@ -42,6 +42,7 @@ use super::status::{Rehearsal, Source};
 mod actions;
 pub(super) mod advertising;
 pub(super) mod backends;
+pub(super) mod ejection;
 pub(super) mod events;
 mod explain;
 pub(super) mod inboxes;
@@ -188,6 +189,9 @@ impl ControlDriver {
                     self.update_lost_nodes();
                 }
                 self.overrides.exchange.handle_timeout(now);
+                let (services, health) = (&self.effective.services, self.backends.health());
+                let readmitted = ejection::readmit(now, services, health, self.overrides.current());
+                self.overrides.exchange.set_yielding(now, self.file.member.id, readmitted);
             }
         }
     }
@@ -324,6 +328,7 @@ impl ControlDriver {
             Incoming::TopClients(request, reply) => {
                 self.source.answer_top_clients(request.0, (request.1, request.2), reply)
             }
+            Incoming::Handshakes(request, reply) => self.source.answer_handshakes(request.0, reply),
             Incoming::Problems(_, reply) => self.source.answer_problems(reply),
             Incoming::Events(request, reply) => self.source.answer_events(request.0.0, reply),
             Incoming::Failover(request, reply) => {
@@ -392,6 +397,13 @@ impl ControlDriver {
             Request::ReloadRefused(error) => self.log.count_refused_reload(&error),
             Request::Leave => self.request_leave(),
             Request::Act(action, reply) => self.act(action, reply),
+            Request::Eject(key, failing) => {
+                if let Some(service) = self.effective.services.iter().find(|service| service.key() == key) {
+                    let (now, health) = (Instant::now(), self.backends.health());
+                    let drains = ejection::eject(now, service, &failing, health, self.overrides.current());
+                    self.overrides.exchange.set_yielding(now, self.file.member.id, drains);
+                }
+            }
             Request::Explain(key, reply) => {
                 drop(reply.send(FlowFacts::of(
                     &self.core,

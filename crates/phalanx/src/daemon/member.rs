@@ -239,6 +239,7 @@ impl Member {
             notices: notices.clone(),
             lease,
             checks,
+            completed_handshakes: core.completed_handshakes().clone(),
             routes,
             advertiser,
             kubernetes: ArcSwapOption::empty(),

@@ -1,12 +1,13 @@
 //! The requests that signals, the admin API and the catalog send to the control task.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use phalanx_admin::{Action, Done, Ranked, Refusal};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowKey, MemberId};
-use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_services::KubernetesServices;
 use tokio::sync::oneshot;
 
@@ -28,6 +29,8 @@ pub enum Request {
     Leave,
     /// Perform an admin action and reply with its result.
     Act(Action, Reply),
+    /// Eject these backends of a service, whose handshakes fail.
+    Eject(ServiceKey, BTreeSet<BackendKey>),
     /// Look up a flow's owner, backups and hashed backend, for `phalanx explain`.
     Explain(FlowKey, oneshot::Sender<FlowFacts>),
 }

@@ -90,6 +90,8 @@ requests! {
     Failover(u32) -> Option<phalanx_status::failover::FailoverShare>;
     /// Like [`Connections`], and also asks for the numbers of connections by the client's prefix. Since version 0.4.
     TopClients(Vec<u32>, phalanx_status::Selection, phalanx_status::Grouping) -> Option<(phalanx_status::Share, phalanx_status::Tally)>;
+    /// Asks for the recent outcomes of the handshakes with these services' backends. Since version 0.4.
+    Handshakes(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceBackend, phalanx_status::handshakes::Evidence)>;
 }
 
 /// A request to another member.

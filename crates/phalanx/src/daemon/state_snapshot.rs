@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_advertise::{Advertisements, Advertiser, Routes};
-use phalanx_config::{ServiceSpec, counted};
+use phalanx_config::{BackendSpec, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
-use phalanx_control::{Control, TableRanking};
+use phalanx_control::{CompletedHandshakes, Control, TableRanking};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Record};
 use phalanx_health::{HealthStatusHandle, HealthTable};
@@ -110,6 +110,16 @@ impl Status {
         (self.view.pending.is_none() && self.transfers.is_empty()).then_some(self.view.digest.0)
     }
 
+    /// Whether a backend's weight and health let it take new connections.
+    pub(super) fn is_in_use(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
+        backend.effective_weight() > 0 && self.health.is_usable(service.key(), service.backend_id(backend))
+    }
+
+    /// Whether a backend is ejected because its handshakes fail.
+    pub(super) fn is_ejected(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
+        super::control::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
+    }
+
     /// The owner and the backups of a record's flow.
     pub(super) fn holders(&self, record: &Record) -> Holders {
         self.table.holders(self.table.row_of(&record.key, record.created_at))
@@ -128,6 +138,8 @@ pub struct DaemonState {
     pub readiness: Arc<Readiness>,
     /// The results of the health checks.
     pub checks: HealthStatusHandle,
+    /// The handshakes that the control task has seen complete.
+    pub completed_handshakes: CompletedHandshakes,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
     /// Decides which VIPs this member advertises.

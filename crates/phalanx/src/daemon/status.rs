@@ -29,6 +29,8 @@ mod connections;
 mod explain;
 mod explain_decision;
 mod forecast;
+mod handshake_problems;
+mod handshakes;
 mod incidents;
 mod member_reports;
 mod members;
@@ -65,6 +67,7 @@ pub struct Source {
     counter: cluster_totals::Counter,
     problems: problems::ProblemList,
     incidents: incidents::Incidents,
+    handshakes: handshakes::HandshakeCounter,
     scanner: Scanner,
     lister: Lister,
     traffic: traffic::Meter,
@@ -102,6 +105,7 @@ impl Source {
             counter: cluster_totals::Counter::default(),
             problems: problems::ProblemList::default(),
             incidents: incidents::Incidents::default(),
+            handshakes: handshakes::HandshakeCounter::default(),
             traffic: traffic::Meter::default(),
             takeovers: Mutex::default(),
             started: SystemTime::now(),
@@ -111,8 +115,10 @@ impl Source {
 }
 
 impl Source {
-    /// Spawns the task that watches the status. It ends with the runtime.
+    /// Spawns the tasks that watch the status and the handshakes. They end with the runtime.
     pub(super) fn spawn_watcher(source: &Arc<Self>) {
+        Self::spawn_handshake_counter(source);
+        Self::spawn_handshake_judge(source);
         let source = Arc::clone(source);
         tokio::spawn(async move {
             loop {

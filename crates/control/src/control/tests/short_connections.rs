@@ -225,3 +225,14 @@ fn closed_flow_is_evicted_only_if_the_hash_finds_its_backend() {
         assert!(!is_kept(&cluster));
     }
 }
+
+#[test]
+fn each_completed_handshake_is_counted_once_in_the_cluster() {
+    let mut cluster = Cluster::settled(1024);
+    let connections: [&[&str]; _] =
+        [&["S", "A", "A", "FA"], &["S", "S", "A"], &["S"], &["S", "R"], &["A", "A"]];
+    (0..).zip(connections).for_each(|(n, segments)| cluster.send_segments(n, segments));
+    cluster.pass(4 * TICK);
+    let counts = cluster.members.values().flat_map(|(control, _)| control.completed_handshakes().take());
+    assert_eq!(counts.map(|(_, count)| count).sum::<u64>(), 2);
+}

@@ -72,7 +72,11 @@ impl Source {
         for (backend, rates) in self.traffic.rates() {
             backends.entry(backend).or_default().rates = rates;
         }
+        for (backend, outcomes) in lock(&self.handshakes.ledger).last_minute() {
+            backends.entry(backend).or_default().openings.outcomes = outcomes;
+        }
         Report {
+            openings: backends.iter().map(|(backend, counts)| (*backend, counts.openings)).collect(),
             uptime_ms: self.uptime_ms(),
             age_ms: scan.began.elapsed().as_millis() as u64,
             settled_view: scan.settled_view,

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use phalanx_admin::metrics::{self, Sample};
-use phalanx_admin::{ClusterProblem, Code, TakeoverState};
+use phalanx_admin::{ClusterProblem, Code, Handshakes, TakeoverState};
+use phalanx_config::Protocol;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::counters::OUTCOME_NAMES;
 use phalanx_forwarder::{BackendKey, Counters, Drop, Totals, Traffic};
@@ -13,7 +14,7 @@ use phalanx_status::Census;
 use super::services::removed;
 use super::takeover::takeover;
 use super::traffic::by_backend;
-use super::{Source, Status, liveness_name};
+use super::{Source, Status, liveness_name, lock};
 use crate::logging;
 
 impl Source {
@@ -129,7 +130,7 @@ impl Source {
 
     fn backend_samples(&self, status: &Status, traffic: &Totals) -> Vec<Sample> {
         let flows = std::sync::Arc::clone(&self.scan().flows);
-        let traffic = by_backend(traffic);
+        let (traffic, handshakes) = (by_backend(traffic), lock(&self.handshakes.ledger).totals());
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         for service in status.services.iter() {
@@ -144,6 +145,19 @@ impl Source {
                     &[&service.name, &backend.key().to_string()],
                     u64::from(healthy),
                 );
+                if service.protocol == Protocol::Tcp {
+                    let Handshakes { completed, retried, abandoned } =
+                        handshakes.get(&(service.key(), backend.key())).copied().unwrap_or_default();
+                    for (outcome, count) in
+                        [("completed", completed), ("retried", retried), ("abandoned", abandoned)]
+                    {
+                        push(
+                            &metrics::BACKEND_HANDSHAKES,
+                            &[&service.name, &backend.key().to_string(), outcome],
+                            count,
+                        );
+                    }
+                }
             }
             for id in service
                 .backends

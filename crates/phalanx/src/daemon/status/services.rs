@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use phalanx_admin::{BackendHealth, BackendStatus, ServiceStatus, Services};
+use phalanx_admin::{BackendHealth, BackendStatus, Override, ServiceStatus, Services};
 use phalanx_flow::BackendId;
 
 use super::takeover::takeover;
@@ -12,6 +12,7 @@ use super::{Source, Status};
 use phalanx_advertise::Advertisements;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Subject;
+use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{BackendCheck, Health};
 use phalanx_status::{Census, ServiceDirectory};
@@ -59,10 +60,27 @@ impl Source {
                     ),
                     reason: failed.and_then(BackendCheck::reason),
                     down_since_ms: down_since.map(|time| time.as_millis() as u64),
+                    check_ms: checks
+                        .get(&(key, id))
+                        .and_then(|check| Some(check.last_duration?.as_micros() as f64 / 1000.0)),
+                    ejected: status.is_ejected(service, backend),
                     flows: flows_to(&id),
                     usage: None,
                     traffic: Some(traffic.to(key, id)),
-                    overridden: self.overridden(status, &Subject::Backend(key, backend.key())),
+                    overridden: self.overridden(status, &Subject::Backend(key, backend.key())).map(|set| {
+                        // The version of an ejection is no time of day.
+                        match service
+                            .eject_for
+                            .zip(set.ends_in_ms)
+                            .filter(|_| status.is_ejected(service, backend))
+                        {
+                            Some((time, left_ms)) => {
+                                let age_ms = (time.as_millis() as u64).saturating_sub(left_ms);
+                                Override { at_ms: wall_ms().saturating_sub(age_ms), ..set }
+                            }
+                            None => set,
+                        }
+                    }),
                 }
             })
             .collect();

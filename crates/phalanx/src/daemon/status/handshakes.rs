@@ -1,0 +1,93 @@
+//! Counts the outcomes of the handshakes that this member sees.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{MemberId, Record};
+use phalanx_forwarder::BackendKey;
+use phalanx_status::ServiceBackend;
+use phalanx_status::handshakes::{Ledger, Tally, Watcher, is_opening};
+
+use super::services::service_directory;
+use super::{Source, Status, lock};
+
+/// The pause between two scans is 20 times the duration of one, within these bounds. After a pause of more than a
+/// second, some retried handshakes look abandoned.
+const SCAN_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration::from_secs(5));
+
+/// How long failures are ignored after the forwarder has missed a record or an event. It exceeds the time for which a
+/// handshake may stay open.
+const BLIND_FOR: Duration = Duration::from_secs(6);
+
+/// The counts, and the state of the scans that feed them.
+#[derive(Default)]
+pub(super) struct HandshakeCounter {
+    pub(super) ledger: Mutex<Ledger>,
+    scans: Mutex<Scans>,
+}
+
+#[derive(Default)]
+struct Scans {
+    watcher: Watcher,
+    /// The forwarder's count of the SYNs, flows and events that it has not recorded, and when that last grew.
+    missed: Option<(u64, Option<Instant>)>,
+}
+
+impl Source {
+    /// Spawns the task that counts handshakes. It ends with the runtime.
+    pub(super) fn spawn_handshake_counter(source: &Arc<Self>) {
+        let source = Arc::clone(source);
+        tokio::spawn(async move {
+            loop {
+                let began = Instant::now();
+                Arc::clone(&source).run_blocking(Self::count_handshakes).await;
+                tokio::time::sleep((began.elapsed() * 20).clamp(SCAN_PAUSE.0, SCAN_PAUSE.1)).await;
+            }
+        });
+    }
+
+    fn count_handshakes(&self) {
+        let (status, counters) = (self.shared.status.load_full(), self.forwarder.counters());
+        let mut scans = lock(&self.handshakes.scans);
+        let records = self.forwarder.half_open().into_iter();
+        let now = Instant::now();
+        let own = records.filter(|record| is_opening(record) && is_acting_owner(&status, self.local, record));
+        let mut failed = scans.watcher.handle_scan(now, own, |key| self.forwarder.get(key).is_some());
+        // Completions are invisible then, so the failures alone would mislead. Each cause is a problem of its own.
+        let missed = counters.syns_unrecorded + counters.table_full + counters.events_lost;
+        let missed_at = scans.missed.and_then(|(before, at)| if missed > before { Some(now) } else { at });
+        scans.missed = Some((missed, missed_at));
+        if missed_at.is_some_and(|at| now < at + BLIND_FOR) {
+            failed.clear();
+        }
+        let services = std::cell::LazyCell::new(|| service_directory(&status));
+        let failed = failed.into_iter().map(|(record, failure)| {
+            ((services.key_of(&record), BackendKey::of(&record.backend)), Tally::failed(failure))
+        });
+        let completed = self.shared.completed_handshakes.take().into_iter();
+        let completed =
+            completed.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::completed(count)));
+        let in_use = backends_in_use(&status);
+        let second = now.duration_since(self.running_since).as_secs();
+        lock(&self.handshakes.ledger).update(second, completed.chain(failed), |one| in_use.get(one).copied());
+    }
+}
+
+/// Whether `local` is the first holder of the record that is alive. The others may have a copy.
+fn is_acting_owner(status: &Status, local: MemberId, record: &Record) -> bool {
+    let is_alive = |id: &MemberId| status.view.get(*id).is_some_and(|one| one.liveness == Liveness::Alive);
+    status.holders(record).into_iter().flatten().find(|id| *id == local || is_alive(id)) == Some(local)
+}
+
+/// Returns for each configured backend whether it may take new connections.
+fn backends_in_use(status: &Status) -> HashMap<ServiceBackend, bool> {
+    let backends = status.services.iter().flat_map(|service| {
+        service
+            .backends
+            .iter()
+            .map(move |backend| ((service.key(), backend.key()), status.is_in_use(service, backend)))
+    });
+    backends.collect()
+}

@@ -1,0 +1,16 @@
+//! The outcomes of TCP handshakes, and what they say about services and backends
+//! (docs/contributing/design/handshakes.md).
+//!
+//! [`Watcher`] finds the handshakes that fail, [`Ledger`] keeps the counts, and [`judge`] draws the conclusion. All are
+//! sans-io: times are arguments.
+
+mod ledger;
+mod verdict;
+mod watcher;
+
+pub use ledger::{Ledger, Tally};
+pub use verdict::{Evidence, Verdict, judge};
+pub use watcher::{Failure, Watcher, is_opening};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,145 @@
+//! Decides from the outcomes of handshakes whether a service or some of its backends fail their clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use phalanx_forwarder::BackendKey;
+use serde::{Deserialize, Serialize};
+
+use super::ledger::Tally;
+
+/// The lengths of the spans that are judged, in seconds up to now. The short one finds an outage soon after good times,
+/// and the long one at low rates. Each must be below 64.
+pub(super) const SPANS: [u64; 3] = [12, 24, 48];
+
+/// Failures must be spread over this many seconds, so that a failover or a short stall is no problem.
+const LASTS: u32 = 5;
+
+/// One kind of outcome prevails if it is this many times as frequent as the other.
+const PREVAILS: u64 = 4;
+
+/// The fewest handshakes that show anything, if their clients have tried more than once or have succeeded.
+const FEW: u64 = 3;
+
+/// The fewest lone SYNs that count against a backend. If it were as good as siblings whose completions prevail, so many
+/// would fail in a row with a probability below 10^-7.
+const MANY: u64 = 10;
+
+/// The outcomes of one backend in each of the [`SPANS`]. The order of the fields is the wire format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evidence(pub(super) [Span; SPANS.len()]);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Span {
+    tally: Tally,
+    /// Bit `n` is set if a handshake failed `n` seconds ago.
+    failed_at: u64,
+    /// The same for [credible](Tally::credible) failures.
+    credible_at: u64,
+}
+
+/// What fails.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The service fails, and no backend is known to work.
+    Service,
+    /// These backends fail while others work.
+    Backends(BTreeSet<BackendKey>),
+}
+
+/// Judges a service by the evidence about its backends, of which each member may contribute some.
+///
+/// With client affinity a single host's SYNs all reach one backend, so only retransmissions count against a backend.
+pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Verdict> {
+    let (mut failing, mut service_fails) = (BTreeSet::new(), false);
+    for span in 0..SPANS.len() {
+        let mut backends: BTreeMap<BackendKey, Span> = BTreeMap::new();
+        for (backend, Evidence(spans)) in evidence {
+            let sum = backends.entry(*backend).or_default();
+            *sum = sum.plus(spans[span]);
+        }
+        let sum = |is_included: fn(&Span) -> bool| {
+            backends.values().copied().filter(is_included).fold(Span::default(), Span::plus)
+        };
+        service_fails |= sum(|_| true).fails();
+        let siblings = sum(|span| span.tally.completed > 0 && !span.fails()).tally;
+        let siblings_work = siblings.completed >= FEW && prevails(siblings.completed, siblings.credible());
+        let siblings_are_clean =
+            siblings.completed >= MANY && prevails(siblings.completed, siblings.failures());
+        let fails = |span: &Span| {
+            if has_affinity {
+                siblings_work && span.retries_fail()
+            } else {
+                siblings_work && span.fails() || siblings_are_clean && span.all_fail()
+            }
+        };
+        failing.extend(backends.iter().filter(|(_, span)| fails(span)).map(|(backend, _)| *backend));
+    }
+    if failing.is_empty() {
+        service_fails.then_some(Verdict::Service)
+    } else {
+        Some(Verdict::Backends(failing))
+    }
+}
+
+impl Evidence {
+    /// The outcomes in the longest span, as the numbers of completed and of failed handshakes.
+    pub const fn counts(&self) -> (u64, u64) {
+        let [.., Span { tally, .. }] = self.0;
+        (tally.completed, tally.failures())
+    }
+
+    pub(super) fn is_suspect(&self) -> bool {
+        self.0
+            .iter()
+            .any(|Span { tally, .. }| tally.failures() > 0 && prevails(tally.failures(), tally.completed))
+    }
+}
+
+impl Span {
+    pub(super) fn add(&mut self, age: u64, tally: Tally) {
+        let bit = |count: u64| u64::from(count > 0) << age;
+        *self =
+            self.plus(Self { tally, failed_at: bit(tally.failures()), credible_at: bit(tally.credible()) });
+    }
+
+    const fn plus(self, other: Self) -> Self {
+        Self {
+            tally: self.tally.plus(other.tally),
+            failed_at: self.failed_at | other.failed_at,
+            credible_at: self.credible_at | other.credible_at,
+        }
+    }
+
+    /// Whether real clients fail.
+    const fn fails(&self) -> bool {
+        self.retries_fail() || self.repeats_fail()
+    }
+
+    /// Whether clients retransmit in vain. A flood has some equal tuples too, but far more lone SYNs.
+    const fn retries_fail(&self) -> bool {
+        let Tally { completed, retried, abandoned, .. } = self.tally;
+        retried >= FEW
+            && lasts(self.credible_at)
+            && (completed == 0 || prevails(retried, completed) && retried >= abandoned)
+    }
+
+    /// Whether nothing completes, and most lone SYNs come from clients that try again.
+    const fn repeats_fail(&self) -> bool {
+        let Tally { completed, abandoned, again, .. } = self.tally;
+        completed == 0 && self.tally.credible() >= FEW && again >= abandoned / 2 && lasts(self.credible_at)
+    }
+
+    /// Whether many handshakes fail and none completes, whoever their clients are.
+    const fn all_fail(&self) -> bool {
+        self.tally.completed == 0 && self.tally.failures() >= MANY && lasts(self.failed_at)
+    }
+}
+
+const fn prevails(one: u64, other: u64) -> bool {
+    one >= other.saturating_mul(PREVAILS)
+}
+
+/// Whether the first and the last of these seconds are [`LASTS`] apart.
+const fn lasts(seconds: u64) -> bool {
+    seconds != 0 && seconds.ilog2() - seconds.trailing_zeros() >= LASTS
+}

@@ -1,0 +1,116 @@
+//! Finds the handshakes that fail, by comparing successive scans of the half-open flows.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use phalanx_flow::key::TCP;
+use phalanx_flow::{FlowFlags, FlowKey, FlowState, Record};
+
+/// A handshake has failed if it is still open after this time. Clients retransmit a SYN after 1 s (RFC 6298 §2.1), and
+/// old ones after 3 s.
+const PATIENCE: Duration = Duration::from_secs(4);
+
+/// A SYN that follows the first one sooner is a duplicate, and no retransmission.
+const RETRANSMISSION_AFTER: Duration = Duration::from_millis(500);
+
+/// A client that abandons two handshakes within this time is trying again.
+const REPEATS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The most handshakes and clients that are remembered, which is the default of `max_half_open`.
+const MAX_TRACKED: usize = 1 << 16;
+
+/// The most lookups of vanished records after one scan. A flood evicts far more, and with XDP each is a system call.
+const MAX_LOOKUPS: usize = 4096;
+
+/// How a handshake has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The client has retransmitted its SYN.
+    Retried,
+    /// The client has sent one SYN.
+    Abandoned,
+    /// Like `Abandoned`, and the client has recently abandoned another handshake with the same port. Clients with a
+    /// short timeout do that, but a port scan or a flood from random addresses does not.
+    AbandonedAgain,
+}
+
+/// Tracks the handshakes that are open.
+#[derive(Debug, Default)]
+pub struct Watcher {
+    open: HashMap<FlowKey, Handshake>,
+    /// When each client last abandoned a handshake, by its address, the VIP and the port.
+    abandoned: HashMap<(IpAddr, IpAddr, [u8; 2]), Instant>,
+}
+
+#[derive(Debug)]
+struct Handshake {
+    record: Record,
+    first_syn: Instant,
+    scanned: Instant,
+    is_retried: bool,
+    is_reported: bool,
+}
+
+/// Whether a record is that of a TCP handshake in progress. A UDP flow with one datagram is half-open too, and so is a
+/// connection that was recovered without its SYN.
+pub fn is_opening(record: &Record) -> bool {
+    (record.state, record.key.protocol) == (FlowState::HalfOpen, TCP)
+        && !record.flags.has(FlowFlags::RECOVERED)
+}
+
+impl Watcher {
+    /// Takes a scan of the half-open records, and returns the handshakes that have failed since the previous one.
+    /// `has_record` tells whether the flow table has a flow in any state.
+    pub fn handle_scan(
+        &mut self,
+        now: Instant,
+        records: impl Iterator<Item = Record>,
+        has_record: impl Fn(&FlowKey) -> bool,
+    ) -> Vec<(Record, Failure)> {
+        for record in records.filter(is_opening) {
+            let last_syn = now.checked_sub(Duration::from_millis(record.idle_ms.into())).unwrap_or(now);
+            if let Some(known) = self.open.get_mut(&record.key) {
+                known.is_retried |= last_syn >= known.first_syn + RETRANSMISSION_AFTER;
+                known.scanned = now;
+            } else if self.open.len() < MAX_TRACKED {
+                let (first_syn, scanned) = (last_syn, now);
+                let new = Handshake { record, first_syn, scanned, is_retried: false, is_reported: false };
+                self.open.insert(record.key, new);
+            }
+        }
+        let (mut failed, mut lookups) = (Vec::new(), 0..MAX_LOOKUPS);
+        self.open.retain(|key, handshake| {
+            let is_open = handshake.scanned == now;
+            // A record that has left no established one behind has expired or was evicted.
+            let has_failed = !handshake.is_reported
+                && if is_open {
+                    now >= handshake.first_syn + PATIENCE
+                } else {
+                    lookups.next().is_some() && !has_record(key)
+                };
+            if has_failed {
+                handshake.is_reported = true;
+                failed.push((handshake.record, handshake.is_retried));
+            }
+            is_open
+        });
+        self.abandoned.retain(|_, at| now < *at + REPEATS_WITHIN);
+        let classify = |(record, is_retried): (Record, bool)| {
+            (record, if is_retried { Failure::Retried } else { self.abandon(now, &record.key) })
+        };
+        failed.into_iter().map(classify).collect()
+    }
+
+    fn abandon(&mut self, now: Instant, key: &FlowKey) -> Failure {
+        if self.abandoned.len() >= MAX_TRACKED {
+            self.abandoned.clear();
+        }
+        let client = (key.source_address(), key.destination_address(), key.destination_port);
+        if self.abandoned.insert(client, now).is_some() {
+            Failure::AbandonedAgain
+        } else {
+            Failure::Abandoned
+        }
+    }
+}

@@ -27,12 +27,12 @@ from pathlib import Path
 
 PLACES = {
     "on each backend": ["backend-1", "backend-2"],
-    "on both members": ["member-1", "member-2"],
-    "on 10.0.1.11": ["member-1"],
-    "on 10.0.1.12": ["member-2"],
+    "on both members": ["lb1", "lb2"],
+    "on 10.0.1.11": ["lb1"],
+    "on 10.0.1.12": ["lb2"],
     "on the client": ["client"],
 }
-ADDRESSES = {"10.0.1.11": "member-1", "10.0.1.12": "member-2"}
+ADDRESSES = {"10.0.1.11": "lb1", "10.0.1.12": "lb2"}
 
 # All that may differ between the page and a run. Each match is replaced in both before they are compared.
 VOLATILE = [

@@ -144,11 +144,11 @@ codes! {
     PeerIncompatible = "peer_incompatible" Warning
         "A seed or a peer does not answer, or has another key, cluster name or cluster-wide setting"
         "Give all members the same `[cluster]` section and key, and let gossip pass (UDP port 7946 by default)";
-    /// See [the firewall](../set-up/hosts.md#firewall).
+    /// See [the ports](../set-up/hosts.md#requirements).
     TransferPortBlocked = "transfer_port_blocked" Critical
         "Gossip reaches a member but QUIC does not, so the connections that the two share have no backup"
         "Let `cluster.transfer_port` (UDP port 7947 by default) pass between the members in both directions";
-    /// See [the firewall](../set-up/hosts.md#firewall).
+    /// See [the ports](../set-up/hosts.md#requirements).
     HandOffsBlocked = "handoffs_blocked" Critical
         "Gossip reaches a member but hand-offs do not"
         "Let `cluster.handoff_port` (UDP port 6081 by default) pass between the members in both directions";

@@ -21,6 +21,7 @@ mod lan_protocol;
 mod nat;
 mod netlink;
 mod old_commands;
+mod on_call;
 mod operator_status;
 mod quick_start;
 mod rawsock;

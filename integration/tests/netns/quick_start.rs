@@ -10,7 +10,7 @@ const README: &str = include_str!("../../../README.md");
 
 /// The page's hosts, each with the last byte of its address.
 const HOSTS: [(&str, u8); 5] =
-    [("member-1", 11), ("member-2", 12), ("backend-1", 21), ("backend-2", 22), ("client", 50)];
+    [("lb1", 11), ("lb2", 12), ("backend-1", 21), ("backend-2", 22), ("client", 50)];
 
 #[test]
 fn commands_work_and_print_what_the_page_shows() {

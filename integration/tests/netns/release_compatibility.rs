@@ -85,7 +85,9 @@ fn running_cluster_keeps_the_released_interface() {
         log().iter().any(|line| line["member"] == "2" && line["reason"] == "Confirmed")
     });
     until("the API lists the lost member", || get("/v1/members")["lost"][0].is_object());
-    for route in ["status", "members", "services", "changes", "actions", "history"] {
+    for route in
+        ["status", "members", "services", "changes", "actions", "history", "problems", "events", "top"]
+    {
         let route = format!("/v1/{route}");
         documents.push((route.clone(), get(&route)));
     }

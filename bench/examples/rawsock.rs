@@ -338,6 +338,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             protocol: 17,
             affinity: None,
             allowed_sources: [].into(),
+            denied_sources: [].into(),
             direct_clients: [].into(),
             slots: Arc::new(Slots::all(BackendIndex(0))),
             earlier: None,
@@ -357,6 +358,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
         }],
         nat_replies: [].into(),
         gateways: Vec::new(),
+        blocks: [].into(),
     };
     let forwarder = RawsockForwarder::start(&Config::new(vec!["in1".to_owned()], MEMBER), plan)?;
     forwarder.set_next_hops(NextHops {

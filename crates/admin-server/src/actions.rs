@@ -1,4 +1,4 @@
-//! The routes for operator actions: drain, undrain, weight, leave and reload.
+//! The routes for operator actions: drain, undrain, weight, block, unblock, leave and reload.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json, Router, middleware};
-use phalanx_admin::{Action, Actions, AdminSource, Done, LeaveOrder, Order, Problem, Reload};
+use phalanx_admin::{Action, Actions, AdminSource, BlockOrder, Done, LeaveOrder, Order, Problem, Reload};
 use serde::de::DeserializeOwned;
 
 use crate::access_level::writers_only;
@@ -21,6 +21,8 @@ pub(crate) fn routes<S: AdminSource>() -> Router<Arc<S>> {
         ("/v1/drain", post(drain::<S>)),
         ("/v1/undrain", post(undrain::<S>)),
         ("/v1/weight", post(weight::<S>)),
+        ("/v1/block", post(block::<S>)),
+        ("/v1/unblock", post(unblock::<S>)),
         ("/v1/leave", post(leave::<S>)),
         ("/v1/reload", post(reload::<S>)),
     ];
@@ -57,6 +59,20 @@ async fn change_override<S: AdminSource>(
     let order: Order = read(body).await?;
     let author = caller.author(&order.author);
     let outcome = source.act(action(Order { author: author.clone(), ..order }));
+    caller.logged(name, &author, outcome).await.map(Json)
+}
+
+/// Sets or clears a block in the caller's name.
+async fn change_block<S: AdminSource>(
+    source: Arc<S>,
+    caller: &Caller,
+    body: Body,
+    name: &str,
+    action: fn(BlockOrder) -> Action,
+) -> Result<Json<Done>, ApiError> {
+    let order: BlockOrder = read(body).await?;
+    let author = caller.author(&order.author);
+    let outcome = source.act(action(BlockOrder { author: author.clone(), ..order }));
     caller.logged(name, &author, outcome).await.map(Json)
 }
 
@@ -136,6 +152,54 @@ pub(crate) async fn weight<S: AdminSource>(
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
     change_override(source, &caller, body, "weight", Action::Weight).await
+}
+
+/// Blocks a prefix of clients. The members drop its packets, also those of open connections.
+///
+/// `phalanx block` sends this request.
+#[utoipa::path(
+    post,
+    tag = "actions",
+    path = "/v1/block",
+    request_body = BlockOrder,
+    responses(
+        (status = 200, description = "Applied on all members, except those listed in `warnings`", body = Done),
+        (status = 400, description = "The request is malformed or invalid", body = Problem),
+        (status = 403, description = "The listener or the token is read-only, or the request is cross-origin", body = Problem),
+        (status = 404, description = "There is no such service", body = Problem),
+        (status = 409, description = "The block looks like a mistake, or there are too many; nothing was changed", body = Problem),
+    )
+)]
+pub(crate) async fn block<S: AdminSource>(
+    State(source): State<Arc<S>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<Done>, ApiError> {
+    change_block(source, &caller, body, "block", Action::Block).await
+}
+
+/// Clears the block of a prefix.
+///
+/// `phalanx unblock` sends this request.
+#[utoipa::path(
+    post,
+    tag = "actions",
+    path = "/v1/unblock",
+    request_body = BlockOrder,
+    responses(
+        (status = 200, description = "Applied on all members, except those listed in `warnings`", body = Done),
+        (status = 400, description = "The request is malformed or invalid", body = Problem),
+        (status = 403, description = "The listener or the token is read-only, or the request is cross-origin", body = Problem),
+        (status = 404, description = "There is no such service", body = Problem),
+        (status = 409, description = "Only other blocks overlap the prefix; nothing was changed", body = Problem),
+    )
+)]
+pub(crate) async fn unblock<S: AdminSource>(
+    State(source): State<Arc<S>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<Done>, ApiError> {
+    change_block(source, &caller, body, "unblock", Action::Unblock).await
 }
 
 /// Makes the member hand over its connections, leave the cluster and exit, as SIGTERM does.

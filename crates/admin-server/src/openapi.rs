@@ -37,6 +37,8 @@ use crate::{actions, catalog_routes, connection_route, history_routes, on_call_r
         actions::drain,
         actions::undrain,
         actions::weight,
+        actions::block,
+        actions::unblock,
         actions::leave,
         actions::reload,
         catalog_routes::apply,
@@ -168,6 +170,8 @@ mod tests {
         ("/v1/weight", "{\"member\": \"x\"}"),
         ("/v1/leave", "{\"force\": true, \"wait\": true}"),
         ("/v1/leave", ""),
+        ("/v1/block", "{\"prefix\": \"198.51.100.0/24\"}"),
+        ("/v1/unblock", "{\"prefix\": 1}"),
         ("/v1/reload", ""),
     ];
 

@@ -4,6 +4,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::block_types::BlockOrder;
 use crate::connection_types::{ConnectionQuery, Connections};
 use crate::event_types::{EventQuery, Events};
 use crate::metrics::Sample;
@@ -22,6 +23,10 @@ pub enum Action {
     Undrain(Order),
     /// Override the weight of a backend or a member.
     Weight(Order),
+    /// Drop the packets of a prefix of clients.
+    Block(BlockOrder),
+    /// Clear a block.
+    Unblock(BlockOrder),
     /// Leave the cluster, and then exit.
     Leave(LeaveOrder),
 }

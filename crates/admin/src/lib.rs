@@ -17,7 +17,7 @@
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
 //! | `GET /metrics` | the [`metrics`], for Prometheus |
 //! | `GET /v1/actions` | [`Actions`]: whether this listener accepts the POST routes |
-//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/leave` | [`Done`] |
+//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/block`, `/v1/unblock`, `/v1/leave` | [`Done`] |
 //! | `POST /v1/reload` | [`Reload`]; status 422 if refused |
 //! | `GET /v1/services/-/export`, `/v1/services/{name}` | the definitions of services |
 //! | `POST /v1/services`; `PUT`, `DELETE /v1/services/{name}[/backends/{address}]` | [`EditResult`] |
@@ -26,6 +26,7 @@
 //!
 //! Invariant: the drivers depend on this crate, so it contains no HTTP code.
 
+mod block_types;
 mod catalog_interface;
 mod catalog_types;
 mod connection_types;
@@ -45,6 +46,7 @@ mod takeover_types;
 mod top_types;
 pub mod types;
 
+pub use block_types::{BlockOrder, BlockStatus};
 pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
 pub use catalog_types::{
     BackendChange, CatalogStatus, ChangeKind, EditResult, EditWarning, FieldChange, FieldError, History,

@@ -6,6 +6,7 @@ use phalanx_forwarder::BackendKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::block_types::BlockStatus;
 use crate::catalog_types::CatalogStatus;
 use crate::problem_types::ClusterProblems;
 use crate::takeover_types::Takeover;
@@ -48,6 +49,9 @@ pub struct Overview {
     pub unhealthy: Vec<UnhealthyBackend>,
     /// The overrides in force.
     pub overrides: Vec<OverrideStatus>,
+    /// The blocked prefixes, the latest first. Absent before version 0.4.
+    #[serde(default)]
+    pub blocks: Vec<BlockStatus>,
     /// The services that are being taken over from another load balancer. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub takeovers: Vec<Takeover>,

@@ -92,6 +92,10 @@ codes! {
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";
+    /// See [blocking clients](../operate/security.md#block-clients).
+    BlocksIgnored = "blocks_ignored" Warning
+        "A member runs a version without `phalanx block`, so blocked clients can still connect through it"
+        "Upgrade that member, or block the clients on the router";
     NoNextHop = "no_next_hop" Warning
         "A member has no route or neighbour for a backend, another member or a previous load balancer"
         "Start the destination's host, or correct the route to it";

@@ -122,7 +122,7 @@ pub struct MemberStatus {
 /// A cluster-wide runtime setting by an operator, which takes precedence over the configuration files.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Override {
-    /// The override's value: `drain` or `weight N`.
+    /// The override's value: `drain`, `weight N` or `block`.
     pub says: String,
     /// The value in the responding member's configuration file, or null if the file has none.
     pub file: Option<String>,
@@ -213,6 +213,10 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub allowed_sources: Vec<IpNet>,
+    /// The prefixes from which packets are dropped, apart from the blocks in `/v1/status`. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub denied_sources: Vec<IpNet>,
     /// The progress of the takeover from the previous load balancer. Present only with `previous`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub takeover: Option<Takeover>,
@@ -373,9 +377,12 @@ pub struct Explain {
     /// The service's ports: a range such as `20000-20100`, or `all`. Absent for a single port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<String>,
-    /// Whether the service accepts packets from the client. Present only with `allowed_sources`.
+    /// Whether the service accepts packets from the client. Present only with `allowed_sources`, or if it does not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_allowed: Option<bool>,
+    /// The block or the entry of `denied_sources` that refuses the client, for people. Absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_denial: Option<String>,
     /// The client's prefix, which selects the slot. Present only with client affinity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]

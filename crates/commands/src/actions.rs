@@ -223,7 +223,7 @@ pub(crate) async fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints the result of an action to stdout and its warnings to stderr.
-fn print_result(done: &Done, json: bool) -> anyhow::Result<ExitCode> {
+pub(crate) fn print_result(done: &Done, json: bool) -> anyhow::Result<ExitCode> {
     if json {
         return print_json(done);
     }

@@ -8,6 +8,7 @@
 use std::process::ExitCode;
 
 mod actions;
+mod block;
 mod catalog;
 mod client;
 mod cluster_support;
@@ -82,6 +83,12 @@ pub enum Command {
     Undrain(actions::Undrain),
     /// Override the weight of a backend or a member across the cluster.
     Weight(actions::Weight),
+    /// Drop the packets of a client or prefix across the cluster, also those of its open connections.
+    ///
+    /// `phalanx top` finds the prefix, and `phalanx status` lists the blocks. They survive restarts.
+    Block(block::Block),
+    /// Clear a block, given the same prefix and service.
+    Unblock(block::Clients),
     /// Make the member hand over its connections, leave the cluster and exit.
     Leave(actions::Leave),
     /// Wait until the member is ready for traffic, for example between the steps of a rolling restart.
@@ -119,6 +126,8 @@ impl Command {
             Self::Drain(args) => actions::drain(args).await,
             Self::Undrain(args) => actions::undrain(args).await,
             Self::Weight(args) => actions::weight(args).await,
+            Self::Block(args) => block::block(args).await,
+            Self::Unblock(args) => block::unblock(args).await,
             Self::Leave(args) => actions::leave(&args).await,
             Self::Wait(args) => wait::wait(&args).await,
         }

@@ -235,10 +235,12 @@ pub(crate) fn services(answer: &Services) -> String {
 /// Describes the settings of a service that the table has no column for.
 fn settings(service: &ServiceStatus) -> Vec<String> {
     let sources: Vec<String> = service.allowed_sources.iter().map(ToString::to_string).collect();
+    let denied: Vec<String> = service.denied_sources.iter().map(ToString::to_string).collect();
     let settings = [
         service.gateway.map(|gateway| format!("gateway {gateway}")),
         service.affinity_prefix.map(|length| format!("client affinity by /{length}")),
         (!sources.is_empty()).then(|| format!("allowed sources {}", sources.join(", "))),
+        (!denied.is_empty()).then(|| format!("denied sources {}", denied.join(", "))),
         service
             .takeover
             .as_ref()
@@ -372,6 +374,7 @@ mod tests {
             gateway: None,
             affinity_prefix: None,
             allowed_sources: Vec::new(),
+            denied_sources: Vec::new(),
             takeover: None,
             fail_open: false,
             refuses: false,

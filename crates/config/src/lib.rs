@@ -53,7 +53,7 @@ pub use model::dns_query::{DnsQuery, RecordType};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
 pub use model::kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
-pub use model::old_members::unsupported_setting;
+pub use model::old_members::{ignores_blocks, unsupported_setting};
 pub use model::restart_required::is_reloadable;
 pub use model::server_name::server_name;
 pub use model::service_spec::{
@@ -66,6 +66,7 @@ pub use model::settings::{
 };
 pub use model::settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 pub use phalanx_forwarder::ForwarderKind;
+pub use read::client_settings::parse_source;
 pub use read::from_toml::{field_names, has_only_services};
 pub use read::validator::{Validated, Validator};
 pub use syntax::file::{read as read_text, read_from as read_text_from};

@@ -564,6 +564,13 @@ impl Control {
         }
     }
 
+    /// Sets the blocked clients, which must be sorted.
+    pub fn set_blocks(&mut self, blocks: Arc<[phalanx_forwarder::Block]>) {
+        if self.planner.set_blocks(blocks) {
+            self.install();
+        }
+    }
+
     // Outputs.
 
     /// The next frame for a peer. Do not call this while the peers' streams are full.

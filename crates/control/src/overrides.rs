@@ -1,6 +1,6 @@
 //! Cluster-wide overrides, which operators set at runtime and which take precedence over the configuration files.
 //!
-//! An override is a small record about one backend or member. Members exchange all their records and keep the latest
+//! An override is a small record about one backend, member or blocked prefix. Members exchange all their records and keep the latest
 //! for each subject (last writer wins), so the order and repetition of exchanges do not matter. Neither a reload nor a
 //! restart removes an override. It ends when it expires, or when a later record restores the file's value. A backend's
 //! record follows the identity of its service, so a rename does not affect it either.
@@ -8,6 +8,7 @@
 //! This module is sans-io: times are arguments. Deadlines are sent as remaining durations, because the members' clocks
 //! differ.
 
+mod blocks;
 mod exchange;
 mod names;
 mod wire;
@@ -17,13 +18,15 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
-use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_forwarder::{BackendKey, Block, ServiceKey};
 use serde::{Deserialize, Serialize};
 
+use blocks::MAX_BLOCK_RECORDS;
+pub use blocks::MAX_BLOCKS;
 pub use exchange::{OverrideEvent, OverrideExchange};
 use names::ServiceNames;
 use wire::WireSubject;
-pub use wire::{WireIdentity, WireNatOverride, WireOverride, WireOverrides};
+pub use wire::{WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides};
 
 /// The most records kept, including inactive ones. Operators set only a few; this bounds the memory that a faulty peer
 /// can consume.
@@ -35,13 +38,15 @@ pub const MAX_NAME: usize = 64;
 /// The maximum duration of an override.
 pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The backend or member that an override applies to.
+/// The backend, member or prefix that an override applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// A backend, by its service's identity and its own.
     Backend(ServiceKey, BackendKey),
     /// A member.
     Member(u32),
+    /// A prefix of clients, in one service or in all.
+    Block(Block),
 }
 
 /// The value of an override.
@@ -53,6 +58,8 @@ pub enum OverrideValue {
     Drain,
     /// This weight replaces the file's.
     Weight(u32),
+    /// A prefix's packets are dropped.
+    Block,
 }
 
 /// Orders the records of one subject, identically on every member.
@@ -146,6 +153,10 @@ impl Overrides {
                 format!("backend {backend} of service {}", self.names.name(*service))
             }
             Subject::Member(id) => format!("member {id}"),
+            Subject::Block(Block { service: None, prefix }) => format!("{prefix} in all services"),
+            Subject::Block(Block { service: Some(service), prefix }) => {
+                format!("{prefix} in service {}", self.names.name(*service))
+            }
         }
     }
 
@@ -184,8 +195,9 @@ impl Overrides {
     }
 
     /// Merges another member's records.
-    pub fn merge(&mut self, now: Instant, received: WireOverrides) -> Merged {
-        let mut merged = Merged::default();
+    pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Merged {
+        let changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
+        let mut merged = Merged { changed, ..Merged::default() };
         for (record, identity, port) in received.into_entries() {
             let WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } = record;
             let name = if let WireSubject::Backend(service, _) = &subject { service.len() } else { 0 };
@@ -223,9 +235,7 @@ impl Overrides {
                 self.records.remove(&other);
                 merged.changed.push(other);
             }
-            // Backdate deadlines that have already passed, so that `poll_due` does not report them as new.
-            let over = self.polled_at.unwrap_or(now);
-            let after = |ms| if ms == 0 { over } else { now + Duration::from_millis(ms).min(MAX_DURATION) };
+            let after = |ms| self.deadline(now, ms);
             let record = Override {
                 version,
                 value,
@@ -238,6 +248,10 @@ impl Overrides {
             merged.changed.push(subject);
         }
         self.evict(now);
+        // A peer may still have a block's record that was evicted here.
+        merged
+            .changed
+            .retain(|subject| !matches!(subject, Subject::Block(_)) || self.records.contains_key(subject));
         merged
     }
 
@@ -260,6 +274,10 @@ impl Overrides {
                 Subject::Member(id) => {
                     wire.records.push(encode(WireSubject::Member(id)));
                     wire.identities.push(None);
+                    continue;
+                }
+                Subject::Block(block) => {
+                    wire.blocks.push(self.block_to_wire(block, record, record.ends.map(left)));
                     continue;
                 }
             };
@@ -299,6 +317,11 @@ impl Overrides {
         self.records.get(subject).filter(|record| record.is_active(now))
     }
 
+    /// Returns the record of `subject`, also if it was cleared or has expired.
+    pub fn latest(&self, subject: &Subject) -> Option<&Override> {
+        self.records.get(subject)
+    }
+
     /// Iterates over the active overrides.
     pub fn active(&self, now: Instant) -> impl Iterator<Item = (&Subject, &Override)> {
         self.records.iter().filter(move |(_, record)| record.is_active(now))
@@ -312,7 +335,7 @@ impl Overrides {
     /// Returns a member's effective weight, given the weight in its file.
     pub fn weight_of(&self, now: Instant, member: MemberId, configured: u32) -> u32 {
         match self.get(now, &Subject::Member(member.0)).map(|record| record.value) {
-            None | Some(OverrideValue::File) => configured,
+            None | Some(OverrideValue::File | OverrideValue::Block) => configured,
             Some(OverrideValue::Drain) => 0,
             Some(OverrideValue::Weight(weight)) => weight,
         }
@@ -329,6 +352,16 @@ impl Overrides {
         .collect()
     }
 
+    /// Converts a received duration. A deadline that has passed is backdated, so that [`Self::poll_due`] does not report
+    /// it as new.
+    fn deadline(&self, now: Instant, left_ms: u64) -> Instant {
+        if left_ms == 0 {
+            self.polled_at.unwrap_or(now)
+        } else {
+            now + Duration::from_millis(left_ms).min(MAX_DURATION)
+        }
+    }
+
     /// Finds the record of a backend, in any service, that has this version.
     fn subject_of(&self, version: Version, backend: BackendKey) -> Option<Subject> {
         let same_version = self.records.iter().filter(|(_, record)| record.version == version);
@@ -339,20 +372,31 @@ impl Overrides {
     }
 
     fn prune_names(&mut self) {
-        let service = |subject: &Subject| {
-            if let Subject::Backend(service, _) = subject { Some(*service) } else { None }
+        let service = |subject: &Subject| match subject {
+            Subject::Backend(service, _) => Some(*service),
+            Subject::Block(block) => block.service,
+            Subject::Member(_) => None,
         };
         let needed: BTreeSet<ServiceKey> = self.records.keys().filter_map(service).collect();
         self.names.prune(|service| needed.contains(service));
     }
 
-    /// Evicts the oldest records beyond [`MAX_RECORDS`], inactive ones first.
+    /// Evicts the oldest records beyond the limits, inactive ones first. Blocks have a limit of their own, so that many
+    /// of them cannot displace a drain.
     fn evict(&mut self, now: Instant) {
-        while self.records.len() > MAX_RECORDS {
-            let oldest =
-                self.records.iter().min_by_key(|(_, record)| (record.is_active(now), record.version));
-            let Some(subject) = oldest.map(|(subject, _)| subject.clone()) else { return };
-            self.records.remove(&subject);
+        for (of_blocks, limit) in [(false, MAX_RECORDS), (true, MAX_BLOCK_RECORDS)] {
+            if self.records.len() <= limit {
+                continue;
+            }
+            let records =
+                self.records.iter().filter(|(subject, _)| matches!(subject, Subject::Block(_)) == of_blocks);
+            let mut ranked: Vec<_> = records
+                .map(|(subject, record)| (record.is_active(now), record.version, subject.clone()))
+                .collect();
+            ranked.sort_unstable();
+            for (_, _, subject) in &ranked[..ranked.len().saturating_sub(limit)] {
+                self.records.remove(subject);
+            }
         }
         self.prune_names();
     }

@@ -11,7 +11,7 @@ use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
 use phalanx_flow::{BackendId, FlowKey, FlowSeed, MemberId, Method, Record, flow_hash};
 use phalanx_forwarder::plan::Rankings;
-use phalanx_forwarder::{Draft, Handoff, NatReply, Plan, SlotSet};
+use phalanx_forwarder::{Block, Draft, Handoff, NatReply, Plan, SlotSet};
 use phalanx_membership::{KeyRing, MemberView, View};
 
 use crate::row_table_cache::SharedTables;
@@ -123,6 +123,7 @@ pub struct Planner {
     fragments: bool,
     /// The latest suspicion counts as new until this time.
     new_suspect: Option<Instant>,
+    blocks: Arc<[Block]>,
 }
 
 impl Planner {
@@ -131,6 +132,7 @@ impl Planner {
         Ok(Self {
             rows: Rows::new(&fixed)?,
             services: Services::default(),
+            blocks: Arc::default(),
             backends: Backends::new(fixed.address),
             nat: NatReplies::default(),
             rankings: Rankings::default(),
@@ -170,6 +172,13 @@ impl Planner {
         }
         self.nat.configure(configs);
         self.rankings.prune();
+    }
+
+    /// Sets the blocked clients, which must be sorted. Returns whether the forwarding plan changed.
+    pub fn set_blocks(&mut self, blocks: Arc<[Block]>) -> bool {
+        let changes = self.blocks != blocks;
+        self.blocks = blocks;
+        changes
     }
 
     /// Saves the services and backends, for [`Self::roll_back`].
@@ -423,6 +432,7 @@ impl Planner {
             backends: self.backends.to_plan(),
             nat_replies: Arc::clone(&self.nat.table),
             gateways: gateways.into_iter().collect(),
+            blocks: Arc::clone(&self.blocks),
         }
     }
 

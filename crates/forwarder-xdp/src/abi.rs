@@ -65,6 +65,8 @@ pub const NEW_SUSPECT: u8 = 2;
 pub const HAS_PORT_RANGES: u8 = 4;
 /// A bit of [`Header::flags`]: the forwarding plan has NAT backends whose replies must be translated.
 pub const HAS_NAT_REPLIES: u8 = 8;
+/// A bit of [`Header::flags`]: `SOURCES` has prefixes that are blocked in all services.
+pub const HAS_BLOCKS: u8 = 16;
 /// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other
 /// bits hold the backend's index, or are all set if the slot has none.
 pub const REMAPPED: u32 = 1 << 31;
@@ -115,7 +117,7 @@ pub struct Header {
     pub local_family: u8,
     /// 1 if the flow cache may have entries. Otherwise the program skips the lookup.
     pub caching: u8,
-    /// [`CACHE_FILL`], [`NEW_SUSPECT`], [`HAS_PORT_RANGES`] and [`HAS_NAT_REPLIES`].
+    /// [`CACHE_FILL`], [`NEW_SUSPECT`], [`HAS_PORT_RANGES`], [`HAS_NAT_REPLIES`] and [`HAS_BLOCKS`].
     pub flags: u8,
     /// The microflow cache has `1 << microflow_bits` lines.
     pub microflow_bits: u8,
@@ -285,7 +287,7 @@ pub struct ServiceValue {
     pub replicate_syn: u8,
     /// An `Affinity` as a number.
     pub affinity: u8,
-    /// 1 if only the clients in `SOURCES` are allowed.
+    /// 1 if `SOURCES` decides which clients are allowed.
     pub filters_sources: u8,
     /// 1 if new flows are refused while the service has no backend. Releases before 0.4 write 0.
     pub refuses: u8,

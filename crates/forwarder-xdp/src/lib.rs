@@ -13,7 +13,6 @@
 //! program reads.
 
 pub mod abi;
-mod allowed_sources;
 mod apply;
 mod array_mapping;
 mod attach;
@@ -53,6 +52,7 @@ mod slot_preparation;
 mod slot_table;
 mod slot_table_swap;
 mod snapshot;
+mod source_filter;
 mod traffic_stats;
 mod tuple_filter;
 pub mod tuple_filter_layout;

@@ -17,12 +17,11 @@ use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
 
 use crate::abi::{
-    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_NAT_REPLIES,
-    HAS_PORT_RANGES, Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey,
-    NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey,
-    ServiceValue, backend_key, front_index,
+    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_BLOCKS,
+    HAS_NAT_REPLIES, HAS_PORT_RANGES, Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS,
+    Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, ROW_BLOCKS, ROWS, SITE_MASK_SHIFT,
+    SITE_SHIFT, ServiceKey, ServiceValue, backend_key, front_index,
 };
-use crate::allowed_sources::AllowedSources;
 use crate::attach::Egresses;
 use crate::grace_period::wait_for_packets;
 use crate::maps::{Maps, now_ms};
@@ -30,6 +29,7 @@ use crate::mirror::{ArrayMirror, HashMirror, TrieMirror};
 use crate::nat_replies::NatReplies;
 use crate::prefixes::words;
 use crate::slot_table::{Inventory, SlotMap, SlotTable, Wanted, replicates_every_syn};
+use crate::source_filter::{self, SourceFilter};
 use crate::traffic_stats::ServiceId;
 use crate::{lock, port_ranges, slot_preparation};
 
@@ -140,7 +140,7 @@ pub(crate) struct Writer {
     by_short_name: [HashMirror<NamedKey, u32>; 2],
     services: [HashMirror<ServiceKey, ServiceValue>; 2],
     port_ranges: TrieMirror<ServiceValue>,
-    allowed_sources: AllowedSources,
+    source_filter: SourceFilter,
     nat_replies: NatReplies,
     failed: [HashMirror<FailedKey, u32>; 2],
     members: [Vec<MemberKey>; 2],
@@ -167,7 +167,7 @@ impl Writer {
             by_short_name: Default::default(),
             services: Default::default(),
             port_ranges: TrieMirror::default(),
-            allowed_sources: AllowedSources::default(),
+            source_filter: SourceFilter::default(),
             nat_replies: NatReplies::default(),
             failed: Default::default(),
             members: [Vec::new(), Vec::new()],
@@ -192,7 +192,7 @@ impl Writer {
             }
         })?;
         writer.port_ranges = TrieMirror::adopt(&maps.port_ranges)?;
-        writer.allowed_sources = AllowedSources::adopt(maps)?;
+        writer.source_filter = SourceFilter::adopt(maps)?;
         writer.nat_replies = NatReplies::adopt(maps)?;
         maps.failed.each(&mut |key, value| writer.failed[(key.plan & 1) as usize].adopt(*key, *value))?;
         maps.member_slots.each(&mut |key, _| writer.members[(key.plan & 1) as usize].push(*key))?;
@@ -291,7 +291,7 @@ impl Writer {
         self.write_names(maps, names, next).map_err(refused("BACKEND_NAMES"))?;
         self.write_members(maps, plan, next_hops, next, host)?;
         self.write_services(maps, plan, &numbers, next)?;
-        self.allowed_sources.write(maps, &plan.services, next).map_err(refused("SOURCES"))?;
+        self.source_filter.write(maps, plan, next).map_err(refused("SOURCES"))?;
         self.nat_replies
             .write(maps, plan, next_hops, next, host.keep_hops)
             .map_err(refused("NAT_REPLIES"))?;
@@ -331,6 +331,7 @@ impl Writer {
             flags: if plan.handoff.uses_cache_fill { CACHE_FILL } else { 0 }
                 | if plan.has_new_suspect { NEW_SUSPECT } else { 0 }
                 | if extension.range_vips == 0 { 0 } else { HAS_PORT_RANGES }
+                | if plan.blocked(None).next().is_none() { 0 } else { HAS_BLOCKS }
                 | if plan.nat_replies.is_empty() { 0 } else { HAS_NAT_REPLIES },
             microflow_bits: maps.microflow_bits,
             half_open_sets: maps.half_open.table.sets(),
@@ -604,7 +605,7 @@ impl Writer {
                 index,
                 replicate_syn: replicates_every_syn(service).into(),
                 affinity: service.slot_affinity().0,
-                filters_sources: (!service.allowed_sources.is_empty()).into(),
+                filters_sources: source_filter::has_own_list(plan, service).into(),
                 refuses: service.refuses.into(),
                 resets: (!service.failed.is_empty()).into(),
                 port_be: key.port_be,

@@ -37,7 +37,7 @@ pub enum Drop {
     Stale,
     /// This member has no authority to pick a backend, and cannot hand the packet off. The client retransmits.
     NotJoined,
-    /// The client is not in the service's `allowed_sources`.
+    /// The client is blocked, is in the service's `denied_sources`, or is not in its `allowed_sources`.
     SourceNotAllowed,
     /// The host has no route to the client, which a NAT reply needs.
     NoRoute,

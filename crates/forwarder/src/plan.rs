@@ -57,9 +57,31 @@ pub struct Plan {
     pub nat_replies: Arc<[NatReply]>,
     /// The floating gateway addresses of NAT backends. Each answers pings, like a VIP without services.
     pub gateways: Vec<IpAddr>,
+    /// The clients that operators have blocked, sorted.
+    pub blocks: Arc<[Block]>,
+}
+
+/// A prefix whose packets are dropped, whatever the services' own lists say.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Block {
+    /// The service, or `None` for all services.
+    pub service: Option<ServiceKey>,
+    /// The clients.
+    pub prefix: IpNet,
 }
 
 impl Plan {
+    /// The prefixes that are blocked in exactly this service, or with `None` in all services.
+    pub fn blocked(&self, service: Option<ServiceKey>) -> impl Iterator<Item = IpNet> {
+        let rest = &self.blocks[self.blocks.partition_point(|block| block.service < service)..];
+        rest.iter().take_while(move |block| block.service == service).map(|block| block.prefix)
+    }
+
+    /// The prefixes that only this service refuses: its denied sources and its blocks.
+    pub fn denied(&self, service: &PlanService) -> impl Iterator<Item = IpNet> {
+        service.denied_sources.iter().copied().chain(self.blocked(Some(service.key())))
+    }
+
     /// The addresses whose packets the forwarder handles: the VIPs and the gateways. An address may appear repeatedly.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + Clone {
         self.services.iter().map(|service| service.address).chain(self.gateways.iter().copied())
@@ -153,6 +175,8 @@ pub struct PlanService {
     pub affinity: Option<u8>,
     /// The clients that may use the service. An empty list allows all.
     pub allowed_sources: Arc<[IpNet]>,
+    /// The clients that may not use the service, even if `allowed_sources` covers them.
+    pub denied_sources: Arc<[IpNet]>,
     /// The hosts to which the packets of the service's NAT backends are not translated.
     pub direct_clients: Arc<[IpNet]>,
     /// The hashed backend of each hash slot.

@@ -97,6 +97,7 @@ impl Configured {
     pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
         match subject {
             Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
+            Subject::Block(_) => None,
             Subject::Backend(key, backend_key) => {
                 let service = self.services.iter().find(|service| service.key() == *key)?;
                 let backend = service.backends.iter().find(|backend| backend.key() == *backend_key)?;
@@ -119,7 +120,7 @@ fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec
         let backends = service.into_iter().flat_map(|service| &mut service.backends);
         for backend in backends.filter(|backend| backend.key() == *backend_key) {
             match record.value {
-                OverrideValue::File => {}
+                OverrideValue::File | OverrideValue::Block => {}
                 OverrideValue::Drain => backend.drain = true,
                 OverrideValue::Weight(weight) => (backend.weight, backend.drain) = (weight, false),
             }
@@ -132,6 +133,7 @@ fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec
 pub fn format_value(value: OverrideValue) -> String {
     match value {
         OverrideValue::File => "no override".to_owned(),
+        OverrideValue::Block => "block".to_owned(),
         OverrideValue::Drain => "drain".to_owned(),
         OverrideValue::Weight(weight) => format!("weight {weight}"),
     }

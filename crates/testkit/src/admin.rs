@@ -153,6 +153,7 @@ impl AdminSource for Fake {
                 down_since_ms: Some(1000),
             }],
             overrides: Vec::new(),
+            blocks: Vec::new(),
             takeovers: Vec::new(),
             drops: Vec::new(),
             nat_replies: None,
@@ -227,6 +228,7 @@ impl AdminSource for Fake {
                 gateway: None,
                 affinity_prefix: None,
                 allowed_sources: Vec::new(),
+                denied_sources: Vec::new(),
                 takeover: None,
                 fail_open: true,
                 refuses: false,
@@ -286,6 +288,7 @@ impl AdminSource for Fake {
             service: None,
             ports: None,
             source_allowed: None,
+            source_denial: None,
             affinity: None,
             translated_to: None,
             previous: None,
@@ -330,6 +333,9 @@ impl AdminSource for Fake {
             }
             Action::Drain(_) | Action::Undrain(_) | Action::Weight(_) => {
                 Err(Refusal::Unknown("member", "no such member: the only member is 1".into()))
+            }
+            Action::Block(order) | Action::Unblock(order) => {
+                Ok(Done { done: order.prefix, ..Done::default() })
             }
             Action::Leave(LeaveOrder { force: false, .. }) => {
                 Err(Refusal::forcible("this is the last member".into(), ": use --force"))

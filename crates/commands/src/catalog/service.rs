@@ -53,6 +53,9 @@ pub struct AddService {
     /// Accept packets only from this address or prefix. Repeat the flag, or separate prefixes with commas.
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
     allowed_source: Vec<String>,
+    /// Drop the packets from this address or prefix, even if it is allowed. Repeat the flag, or separate prefixes with commas.
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    denied_source: Vec<String>,
     /// The load balancer that is being replaced, which keeps the connections that began on it.
     #[arg(long, value_name = "ADDR")]
     previous: Option<IpAddr>,
@@ -113,6 +116,7 @@ impl AddService {
     fn definition(&self) -> Value {
         let backends: Vec<Value> = self.backend.iter().map(|name| backend(name.trim())).collect();
         let sources: Vec<&str> = self.allowed_source.iter().map(|prefix| prefix.trim()).collect();
+        let denied: Vec<&str> = self.denied_source.iter().map(|prefix| prefix.trim()).collect();
         let health = self.health.as_ref().map(|kind| {
             without_nulls(json!({ "kind": kind, "path": self.health_path, "port": self.health_port }))
         });
@@ -125,6 +129,7 @@ impl AddService {
             "affinity": self.affinity,
             "affinity_prefix": self.affinity_prefix,
             "allowed_sources": (!sources.is_empty()).then_some(sources),
+            "denied_sources": (!denied.is_empty()).then_some(denied),
             "previous": self.previous,
             "previous_method": self.previous_method,
             "health": health,
@@ -181,11 +186,11 @@ mod tests {
     fn flags_become_the_fields_of_the_service() {
         let arguments = "192.0.2.1:80 --method nat --backend 10.0.2.21:8080,10.0.2.22 --gateway 10.0.2.1 --affinity client \
                          --affinity-prefix 24 --allowed-source 10.0.0.0/8,192.0.2.7 --previous 10.0.1.5 --previous-method ipip \
-                         --health tcp";
+                         --health tcp --denied-source 10.7.0.0/16";
         let expected = json!({
             "address": "192.0.2.1", "port": 80, "protocol": "tcp", "method": "nat", "gateway": "10.0.2.1",
             "affinity": "client", "affinity_prefix": 24, "allowed_sources": ["10.0.0.0/8", "192.0.2.7"],
-            "previous": "10.0.1.5", "previous_method": "ipip", "health": { "kind": "tcp" },
+            "previous": "10.0.1.5", "previous_method": "ipip", "health": { "kind": "tcp" }, "denied_sources": ["10.7.0.0/16"],
             "backend": [{ "address": "10.0.2.21", "port": 8080 }, { "address": "10.0.2.22" }],
         });
         assert_eq!(definition(arguments), Some(expected));

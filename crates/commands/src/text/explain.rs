@@ -25,7 +25,8 @@ pub(crate) fn explain(answer: &Explain) -> String {
     let ports = answer.ports.as_ref().map(|ports| format!(" (ports {ports})")).unwrap_or_default();
     line("service", some(answer.service.clone()) + &ports);
     if let Some(is_allowed) = answer.source_allowed {
-        line("source", if is_allowed { "allowed" } else { "refused: not in allowed_sources" }.to_owned());
+        let why = answer.source_denial.as_deref().unwrap_or("not in allowed_sources");
+        line("source", if is_allowed { "allowed".to_owned() } else { format!("refused: {why}") });
     }
     line("row", format!("{} (flow hash {})", answer.row, answer.hash));
     if let Some(site) = &answer.site {
@@ -113,6 +114,7 @@ mod tests {
             service: Some("web".into()),
             ports: None,
             source_allowed: None,
+            source_denial: None,
             affinity: None,
             translated_to: None,
             previous: None,

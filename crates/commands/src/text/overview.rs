@@ -87,6 +87,16 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         format!("{subject}: {}", overridden(&set.overridden, now_ms))
     });
     out += &list("overrides", overrides.collect());
+    if !overview.blocks.is_empty() {
+        let blocks = overview.blocks.iter().map(|block| {
+            let scope = block
+                .service
+                .as_ref()
+                .map_or_else(|| "all services".to_owned(), |name| format!("service {name}"));
+            format!("{} in {scope}: {}", block.prefix, overridden(&block.overridden, now_ms))
+        });
+        out += &list("blocks", blocks.collect());
+    }
     if let Some(catalog) = &overview.catalog {
         if !catalog.lagging.is_empty() {
             out += &list(

@@ -81,6 +81,12 @@ pub struct ServiceDefinition {
     /// Value: a list of addresses and prefixes of the VIP's family. Default: all sources.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allowed_sources: Option<Vec<String>>,
+    /// Packets from these sources are dropped and counted as `source_not_allowed`, also on open connections and also if
+    /// `allowed_sources` covers them. A prefix with host bits or of length 0 is an error.
+    ///
+    /// Value: a list of addresses and prefixes of the VIP's family. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub denied_sources: Option<Vec<String>>,
     /// TCP only: the load balancer that is being replaced. Connections that began on it are sent on to it.
     ///
     /// Value: an IPv4 or IPv6 address. Default: none.

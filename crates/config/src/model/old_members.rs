@@ -27,6 +27,7 @@ impl ServiceSpec {
             ((0, 3), self.backends.iter().any(|backend| backend.spare), "spare = true"),
             ((0, 4), self.all_down == AllDown::Refuse, "all_down = \"refuse\""),
             ((0, 4), self.backends.iter().any(|backend| !backend.name.is_empty()), "a backend's name"),
+            ((0, 4), !self.denied_sources.is_empty(), "denied_sources"),
             ((0, 4), !self.direct_clients.is_empty(), "direct_clients"),
             ((0, 4), self.eject_for.is_some(), "eject_for"),
             ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
@@ -58,6 +59,11 @@ pub fn unsupported_setting<'a, 's>(
             old.collect::<Vec<_>>().join(", and ")
         ))
     })
+}
+
+/// Returns true if a member of this version ignores the prefixes that `phalanx block` sets.
+pub fn ignores_blocks(version: &str) -> bool {
+    release(version).is_some_and(|release| release < (0, 4))
 }
 
 fn release(version: &str) -> Option<Release> {
@@ -96,6 +102,7 @@ mod tests {
             ("all_down", |service| service.all_down = AllDown::Refuse),
             ("direct_clients", |service| service.direct_clients = vec![IpAddr::from([10, 0, 0, 9]).into()]),
             ("eject_for", |service| service.eject_for = Some(std::time::Duration::from_secs(30))),
+            ("denied_sources", |service| service.denied_sources = vec![IpAddr::from([10, 0, 0, 9]).into()]),
             ("name", |service| service.backends[0].name = "web1".to_owned()),
             ("on_recovery", |service| {
                 service.health.as_mut().unwrap().on_recovery = crate::OnRecovery::Manual

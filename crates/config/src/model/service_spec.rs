@@ -80,6 +80,8 @@ pub struct ServiceSpec {
     pub affinity: Option<u8>,
     /// The clients whose packets are forwarded, in the order of their definition. If empty (the default), all are.
     pub allowed_sources: Vec<IpNet>,
+    /// The clients whose packets are dropped even if `allowed_sources` covers them, default none.
+    pub denied_sources: Vec<IpNet>,
     /// The load balancer that is being replaced, default none. For TCP only.
     pub previous: Option<Previous>,
     /// A flow expires after this time without packets: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. A
@@ -334,6 +336,7 @@ impl ServiceSpec {
             direct_clients: Vec::new(),
             affinity: None,
             allowed_sources: Vec::new(),
+            denied_sources: Vec::new(),
             previous: None,
             idle_timeout: defaults::idle_timeout(protocol),
             linger: defaults::LINGER,

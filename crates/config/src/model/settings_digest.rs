@@ -124,6 +124,7 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
 /// cluster that uses one.
 fn service(service: &ServiceSpec) -> String {
     let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
+    let denied = lines(service.denied_sources.iter().map(ToString::to_string));
     let direct = lines(service.direct_clients.iter().map(ToString::to_string));
     let parts = [
         Some(format!("{} {}", service.protocol.as_str(), service.socket_text())),
@@ -140,6 +141,7 @@ fn service(service: &ServiceSpec) -> String {
         (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
         service.has_manual_recovery().then(|| "manual".to_owned()),
         service.eject_for.map(|_| "eject".to_owned()),
+        (!denied.is_empty()).then(|| format!("denied {:016x}", digest("denied", &denied))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }

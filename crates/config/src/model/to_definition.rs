@@ -87,6 +87,7 @@ impl Defaults {
                 .affinity
                 .and_then(|prefix| self.field(prefix, defaults::affinity_prefix(service.address))),
             allowed_sources: prefix_list(&service.allowed_sources),
+            denied_sources: prefix_list(&service.denied_sources),
             previous: service.previous.map(|previous| previous.address),
             previous_method: service
                 .previous

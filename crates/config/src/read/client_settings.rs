@@ -1,5 +1,5 @@
-//! Reads the settings of a service that depend on the client's address: affinity, allowed sources and direct
-//! clients.
+//! Reads the settings of a service that depend on the client's address: affinity, allowed and denied sources, and
+//! direct clients.
 
 use std::net::IpAddr;
 
@@ -39,6 +39,21 @@ pub(crate) fn allowed_sources(section: &mut Section<'_, '_>, vip: IpAddr) -> Vec
         section.fail(at.line, FIELD, Kind::Range, message);
     }
     let sources = section.list(FIELD, |text| source(text, vip)).unwrap_or_default();
+    sources.into_iter().map(|at| at.value).collect()
+}
+
+/// Reads `denied_sources`.
+pub(crate) fn denied_sources(section: &mut Section<'_, '_>, vip: IpAddr) -> Vec<IpNet> {
+    const FIELD: &str = "denied_sources";
+    let sources = section.list(FIELD, |text| source(text, vip)).unwrap_or_default();
+    if let Some(all) = sources.iter().find(|source| source.value.prefix_len() == 0) {
+        let message = format!(
+            "{} denies every client, even those in allowed_sources: remove it, because allowed_sources alone keeps all \
+             others out",
+            all.value
+        );
+        section.fail(all.line, FIELD, Kind::Range, message);
+    }
     sources.into_iter().map(|at| at.value).collect()
 }
 
@@ -82,6 +97,17 @@ fn mask_length(text: &str) -> Option<u8> {
 }
 
 fn source(text: &str, vip: IpAddr) -> Result<IpNet, String> {
+    let source = parse_prefix(text)?;
+    if values::families_differ(source.addr(), vip) {
+        return Err(format!(
+            "{} is not in the address family of VIP {vip}, so no client can match it: remove it",
+            source_text(&source)
+        ));
+    }
+    Ok(source)
+}
+
+fn parse_prefix(text: &str) -> Result<IpNet, String> {
     let Some(source) = values::parse_ip(text).map(IpNet::from).or_else(|| text.parse().ok()) else {
         let with_mask = text
             .split_once('/')
@@ -100,11 +126,14 @@ fn source(text: &str, vip: IpAddr) -> Result<IpNet, String> {
             source.addr()
         ));
     }
-    if values::families_differ(source.addr(), vip) {
-        return Err(format!(
-            "{} is not in the address family of VIP {vip}, so no client can match it: remove it",
-            source_text(&source)
-        ));
-    }
     Ok(source)
+}
+
+/// Parses a client's address or a prefix without host bits. An IPv4-mapped one is returned as IPv4.
+pub fn parse_source(text: &str) -> Result<IpNet, String> {
+    let source = parse_prefix(text)?;
+    Ok(match (source.addr().to_canonical(), source.prefix_len().checked_sub(96)) {
+        (address @ IpAddr::V4(_), Some(length)) => IpNet::new(address, length).unwrap_or(source),
+        _ => source,
+    })
 }

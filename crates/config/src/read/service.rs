@@ -111,6 +111,7 @@ pub(crate) fn service(
         direct_clients: client_settings::direct_clients(section, address, method),
         affinity: client_settings::affinity(section, address),
         allowed_sources: client_settings::allowed_sources(section, address),
+        denied_sources: client_settings::denied_sources(section, address),
         previous,
         idle_timeout: idle.value,
         linger: linger.value,

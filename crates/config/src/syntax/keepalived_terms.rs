@@ -85,6 +85,7 @@ const FIELDS: &[(&[&str], &str)] = &[
         "write port, in a [[service.backend]] of a service with method = \"nat\"",
     ),
     (&["allow", "source_ranges", "loadbalancersourceranges"], "write allowed_sources, in [[service]]"),
+    (&["deny", "blocked_sources"], "write denied_sources, in [[service]]"),
     (&["sorry_server", "fallback"], "write a [[service.backend]] with spare = true"),
     (
         &["inhibit_on_failure"],

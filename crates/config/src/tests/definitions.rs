@@ -38,6 +38,7 @@ all_down = "refuse"
 affinity = "client"
 affinity_prefix = 24
 allowed_sources = ["192.0.2.7", "10.0.0.0/8"]
+denied_sources = ["10.7.0.0/16"]
 previous = "fd00::5"
 previous_method = "gue"
 gue_port = 7

@@ -201,6 +201,18 @@ fn affinity_prefix_defaults_to_the_whole_address() {
 }
 
 #[test]
+fn denied_sources_may_be_empty_but_not_everybody() {
+    assert_eq!(service("denied_sources = [\"10.0.0.0/8\"]").denied_sources, ["10.0.0.0/8".parse().unwrap()]);
+    assert_eq!(service("denied_sources = []"), service(""));
+    for (source, words) in
+        [("0.0.0.0/0", "every client"), ("10.1.2.3/8", "host bits"), ("fd00::/8", "address family")]
+    {
+        assert_refused(&[&format!("denied_sources = [\"{source}\"]")], "denied_sources", words);
+    }
+    assert_eq!(crate::parse_source("::ffff:10.0.0.0/104"), Ok("10.0.0.0/8".parse().unwrap()));
+}
+
+#[test]
 fn allowed_sources_are_exact_prefixes_of_the_vips_family() {
     let sources =
         service("allowed_sources = [\"10.0.0.0/8\", \"::ffff:192.0.2.7\", \"0.0.0.0/0\"]").allowed_sources;

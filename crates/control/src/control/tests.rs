@@ -58,6 +58,7 @@ fn service() -> Service {
         last_port: 80,
         affinity: None,
         allowed_sources: Arc::default(),
+        denied_sources: Arc::default(),
         direct_clients: Arc::default(),
         previous: None,
         gateway: None,

@@ -2,10 +2,12 @@
 //!
 //! Version 0.2 sends a list of records that identify a service by name. Later versions append a second list with each
 //! record's service identity, which 0.2 ignores as trailing bytes. The records of NAT backends are in a third list,
-//! so that a version without NAT ignores them instead of applying them to every port of the address.
+//! so that a version without NAT ignores them instead of applying them to every port of the address. Blocks are
+//! in a fourth list, which versions before 0.4 ignore.
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
 
@@ -21,12 +23,15 @@ pub struct WireOverrides {
     /// The records of NAT backends.
     #[serde(default)]
     pub nat: Vec<WireNatOverride>,
+    /// The records of blocked prefixes.
+    #[serde(default)]
+    pub blocks: Vec<WireBlock>,
 }
 
 impl WireOverrides {
     /// Returns true if there are no records.
     pub const fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.nat.is_empty()
+        self.records.is_empty() && self.nat.is_empty() && self.blocks.is_empty()
     }
 
     /// Returns each record with its service's identity and its backend's port, as far as it has them.
@@ -46,6 +51,9 @@ impl WireOverrides {
             for left in [&mut record.ends_in_ms, &mut record.resets_in_ms].into_iter().flatten() {
                 *left = left.saturating_sub(elapsed_ms);
             }
+        }
+        for left in self.blocks.iter_mut().filter_map(|block| block.ends_in_ms.as_mut()) {
+            *left = left.saturating_sub(elapsed_ms);
         }
         self
     }
@@ -78,6 +86,20 @@ pub struct WireIdentity {
     pub(super) service: ServiceKey,
     /// The record came from a member of version 0.2, and its service was inferred from the name.
     pub(super) is_inferred: bool,
+}
+
+/// The block of a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireBlock {
+    pub(super) prefix: IpNet,
+    /// The service's identity and name, or `None` for all services.
+    pub(super) service: Option<(ServiceKey, String)>,
+    pub(super) version: Version,
+    /// False if the record clears an earlier block.
+    pub(super) is_blocked: bool,
+    pub(super) author: String,
+    /// The time left until the block expires.
+    pub(super) ends_in_ms: Option<u64>,
 }
 
 /// The override of a NAT backend.

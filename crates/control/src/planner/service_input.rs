@@ -25,6 +25,8 @@ pub struct Service {
     pub affinity: Option<u8>,
     /// The clients whose packets are forwarded. If empty, all are.
     pub allowed_sources: Arc<[IpNet]>,
+    /// The clients whose packets are dropped, even if `allowed_sources` covers them.
+    pub denied_sources: Arc<[IpNet]>,
     /// The hosts to which the packets of its NAT backends are not translated.
     pub direct_clients: Arc<[IpNet]>,
     /// The load balancer that is being replaced. It receives the connections that no member has a record of.

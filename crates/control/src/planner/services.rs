@@ -207,6 +207,7 @@ impl ServicePlan {
             protocol: config.protocol,
             affinity: config.affinity,
             allowed_sources: Arc::clone(&config.allowed_sources),
+            denied_sources: Arc::clone(&config.denied_sources),
             direct_clients: Arc::clone(&config.direct_clients),
             slots: Arc::clone(&self.slots),
             earlier: earlier.or_else(|| self.slots_at(last_contact?)).map(Arc::clone),

@@ -357,6 +357,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
         last_port: 80,
         affinity: None,
         allowed_sources: Arc::default(),
+        denied_sources: Arc::default(),
         direct_clients: Arc::default(),
         previous: None,
         gateway: None,

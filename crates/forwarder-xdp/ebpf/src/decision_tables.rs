@@ -191,7 +191,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     fn service(&self, key: &FlowKey) -> ServiceMatch {
         let words = if FAST { self.words } else { in_map(key) };
         if let Some(value) = services::find(self.header, self.plan, words) {
-            let is_allowed = services::allows(value, self.plan, words);
+            let is_allowed = services::allows(self.header, value, self.plan, words);
             return if is_allowed { self.found_service(value) } else { ServiceMatch::Refused };
         }
         if !FAST && is_service_address(&key.destination, self.plan) {

@@ -62,7 +62,7 @@ pub(crate) static FRONT_SERVICES: Array<FrontService> = Array::with_max_entries(
 /// All services of the VIPs that have one with several ports. A range is stored as the prefixes that cover it.
 #[map]
 pub(crate) static PORT_RANGES: Trie<ServiceValue> = Trie::with_max_entries(MAX_PREFIXES, 0);
-/// The allowed sources, by service.
+/// The sources of each service, with 1 if they are allowed or 0 if denied, and the prefixes blocked in all services.
 #[map]
 pub(crate) static SOURCES: Trie<u32> = Trie::with_max_entries(MAX_PREFIXES, 0);
 /// The NAT backends, each with the source that its replies get.

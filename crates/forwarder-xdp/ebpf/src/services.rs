@@ -1,6 +1,6 @@
 //! Finds a packet's service, and checks that its client is allowed.
 
-use crate::abi::{FRONT, HAS_PORT_RANGES, Header, NO_BLOCK, ServiceKey, ServiceValue, front_index, vip_bit};
+use crate::abi::{FRONT, HAS_BLOCKS, HAS_PORT_RANGES, Header, NO_BLOCK, ServiceKey, ServiceValue, front_index, vip_bit};
 use crate::flow_keys::{Aligned, halves};
 use crate::maps::{EXTENSIONS, FRONT_SERVICES, PORT_RANGES, SERVICES, SOURCES};
 use crate::packet_access::read;
@@ -36,11 +36,19 @@ pub(crate) fn identifying_port(header: &Header, plan: u32, words: [u64; 5]) -> u
 
 /// Returns true if the service accepts packets from the client of the flow key `words`.
 #[inline(always)]
-pub(crate) fn allows(service: &ServiceValue, plan: u32, words: [u64; 5]) -> bool {
+pub(crate) fn allows(header: &Header, service: &ServiceValue, plan: u32, words: [u64; 5]) -> bool {
+    if header.flags & HAS_BLOCKS != 0 {
+        core::hint::cold_path();
+        let family = (words[4] >> 40) as u8;
+        let query = Query { protocol: family, ..Query::new(plan, [words[0], words[1]]) };
+        if query.find(&SOURCES).is_some() {
+            return false;
+        }
+    }
     service.filters_sources == 0
         || Query { service: service.index as u16, ..Query::new(plan, [words[0], words[1]]) }
             .find(&SOURCES)
-            .is_some()
+            .is_some_and(|is_allowed| *is_allowed != 0)
 }
 
 /// Returns true if the address is a VIP or a NAT gateway.

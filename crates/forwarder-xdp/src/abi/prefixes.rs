@@ -12,7 +12,7 @@ pub struct Prefix {
     pub length: u32,
     /// Which of the two forwarding plans in the maps this belongs to: 0 or 1.
     pub plan: u8,
-    /// The IP protocol number.
+    /// The IP protocol number. In `SOURCES` it is the IP version of a prefix that is blocked in all services, or else 0.
     pub protocol: u8,
     /// The service's position in the forwarding plan.
     pub service: u16,

@@ -8,9 +8,9 @@ use phalanx_flow::decide::{Began, Choice, Service, ServiceMatch};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowKey, MemberId, MemberSlot, Row};
 
-use super::allowed_sources::AllowedSources;
 use super::entry::{FLOW_STATES, shortest_lifetimes};
 use super::reply_table::ReplyTable;
+use super::source_filter::SourceFilter;
 use crate::plan::{Plan, PlanBackend, PlanMember, PlanService};
 use crate::{InstallError, ServiceKey, ServiceLookup};
 
@@ -23,8 +23,8 @@ pub struct CompiledPlan {
     /// The forwarding plan that the lookup maps were built from.
     pub plan: Plan,
     lookup: ServiceLookup,
-    /// The services and their allowed sources, in the order of the plan.
-    services: Vec<(Service, Option<AllowedSources>)>,
+    /// The services and their source filters, in the order of the plan.
+    services: Vec<(Service, Option<Box<SourceFilter>>)>,
     /// The VIPs and gateways.
     addresses: HashSet<[u8; 16]>,
     pub(super) replies: ReplyTable,
@@ -56,6 +56,7 @@ impl CompiledPlan {
         let addresses = plan.addresses().map(|address| phalanx_flow::key::octets(address).0).collect();
         let replies = ReplyTable::new(&plan);
         let mut services = Vec::with_capacity(plan.services.len());
+        let filter_of = SourceFilter::compiler(&plan);
         for (index, service) in (0_u32..).zip(&plan.services) {
             let read = Service {
                 index,
@@ -65,8 +66,9 @@ impl CompiledPlan {
                 evict_failed: !service.failed.is_empty(),
                 affinity: service.slot_affinity(),
             };
-            services.push((read, AllowedSources::new(service.address, &service.allowed_sources)));
+            services.push((read, filter_of(service)));
         }
+        drop(filter_of);
         let slots =
             (0_u16..).zip(&plan.members).map(|(slot, member)| (member.id, MemberSlot(slot))).collect();
         let backends = (0_u32..).zip(&plan.backends).filter(|(_, backend)| !backend.is_vacant());
@@ -175,7 +177,7 @@ impl CompiledPlan {
     #[inline]
     pub(super) fn match_service(&self, key: &FlowKey, found: Option<usize>) -> ServiceMatch {
         match found.and_then(|position| self.services.get(position)) {
-            Some((_, Some(allowed))) if !allowed.contains(key.source) => ServiceMatch::Refused,
+            Some((_, Some(filter))) if !filter.accepts(key.source) => ServiceMatch::Refused,
             Some((service, _)) => ServiceMatch::Service(*service),
             None if self.is_service_address(&key.destination) => ServiceMatch::AddressOnly,
             None => ServiceMatch::Foreign,

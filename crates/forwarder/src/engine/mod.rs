@@ -4,7 +4,6 @@
 //! decision to the flow table. [`Batch::target`] resolves the destination, and [`crate::rewrite`] builds the outgoing
 //! frame.
 
-mod allowed_sources;
 mod backend_refs;
 mod clock;
 mod compiled_plan;
@@ -19,8 +18,10 @@ mod huge_pages;
 mod miss_rate_limit;
 mod packet_batch;
 mod prefetch;
+mod prefix_set;
 mod rate_limiter;
 mod reply_table;
+mod source_filter;
 mod syn_flood_guard;
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use phalanx_flow::FlowKey;
 use phalanx_flow::key::octets;
 use phalanx_flow::nat::{Endpoint, Side};
 
-use super::allowed_sources::AllowedSources;
+use super::prefix_set::PrefixSet;
 use crate::{NatReply, Plan, ServiceKey};
 
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub(super) struct ReplyTable {
     /// The backends' addresses. A later fragment has nothing else to match.
     addresses: HashSet<[u8; 16]>,
     /// The direct clients of the services that have any.
-    direct_clients: HashMap<ServiceKey, AllowedSources>,
+    direct_clients: HashMap<ServiceKey, PrefixSet>,
 }
 
 impl ReplyTable {
@@ -31,7 +31,7 @@ impl ReplyTable {
         };
         let services: HashMap<_, _> = replies.map(entry).collect();
         let direct_clients = plan.services.iter().filter_map(|service| {
-            Some((service.key(), AllowedSources::new(service.address, &service.direct_clients)?))
+            Some((service.key(), PrefixSet::new(service.address, &service.direct_clients)?))
         });
         let addresses = services.keys().map(|(backend, ..)| backend.address).collect();
         Self { services, addresses, direct_clients: direct_clients.collect() }

@@ -42,6 +42,7 @@ use super::status::{Rehearsal, Source};
 mod actions;
 pub(super) mod advertising;
 pub(super) mod backends;
+mod blocks;
 pub(super) mod ejection;
 pub(super) mod events;
 mod explain;
@@ -451,6 +452,8 @@ impl ControlDriver {
             },
             Action::Undrain(order) => actions.prepare_undrain(&order),
             Action::Weight(order) => actions.prepare_weight(&order),
+            Action::Block(order) => actions.prepare_block(&order),
+            Action::Unblock(order) => actions.prepare_unblock(&order),
         };
         match prepared {
             Ok((requests, done)) => self.set_overrides(requests, done, reply),
@@ -614,6 +617,7 @@ impl ControlDriver {
 
     fn drain_overrides(&mut self, now: Instant) {
         if self.overrides.poll_changes(now) {
+            self.core.set_blocks(self.overrides.current().blocks(now).map(|(block, _)| block).collect());
             self.update_effective(now);
             self.update_backends();
             self.publish_metadata();

@@ -106,7 +106,8 @@ async fn run_forwarder(
         .with_context(|| format!("cluster.key_file {}", file.cluster.key_file.display()))?;
     let start = |applied, kubernetes| {
         let effective = stored.effective(&file, applied, kubernetes);
-        let planner = first_planner(&file, &effective.services, &keys)?;
+        let mut planner = first_planner(&file, &effective.services, &keys)?;
+        planner.set_blocks(stored.overrides.blocks(Instant::now()).map(|(block, _)| block).collect());
         let started = forwarder::start(&file, planner.plan())?;
         anyhow::Ok((effective, planner, started))
     };

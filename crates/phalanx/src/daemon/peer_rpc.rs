@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_control::overrides::{WireIdentity, WireNatOverride, WireOverride, WireOverrides};
+use phalanx_control::overrides::{WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides};
 use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_flow::{MemberId, Record};
@@ -66,7 +66,7 @@ requests! {
     /// Asks whether the receiver reaches backends of these services. Since version 0.2.
     Serves(Vec<ServiceKey>) -> phalanx_control::self_demotion::Serves;
     /// Carries all of the sender's overrides: see [`WireOverrides`]. Since version 0.2.
-    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>) -> OverridesReply;
+    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>, Appended<Vec<WireBlock>>) -> OverridesReply;
     /// Asks for the receiver's vote on each of these backends. Since version 0.3.
     Votes(Vec<ServiceBackend>) -> Vec<Vote>;
     /// Asks which VIPs the receiver can advertise. It is sent only to members that gossip an offer.
@@ -231,14 +231,14 @@ impl Peers {
 }
 
 impl From<WireOverrides> for Overrides {
-    fn from(WireOverrides { records, identities, nat }: WireOverrides) -> Self {
-        Self(records, Appended(identities), Appended(nat))
+    fn from(WireOverrides { records, identities, nat, blocks }: WireOverrides) -> Self {
+        Self(records, Appended(identities), Appended(nat), Appended(blocks))
     }
 }
 
 impl From<Overrides> for WireOverrides {
-    fn from(Overrides(records, Appended(identities), Appended(nat)): Overrides) -> Self {
-        Self { records, identities, nat }
+    fn from(Overrides(records, Appended(identities), Appended(nat), Appended(blocks)): Overrides) -> Self {
+        Self { records, identities, nat, blocks }
     }
 }
 
@@ -249,12 +249,13 @@ pub(super) struct OverridesReply {
     identities: Appended<Vec<Option<WireIdentity>>>,
     not_stored: Appended<Option<String>>,
     nat: Appended<Vec<WireNatOverride>>,
+    blocks: Appended<Vec<WireBlock>>,
 }
 
 impl OverridesReply {
     pub(super) fn new(own: WireOverrides, not_stored: Option<String>) -> Self {
-        let Overrides(records, identities, nat) = own.into();
-        Self { records, identities, not_stored: Appended(not_stored), nat }
+        let Overrides(records, identities, nat, blocks) = own.into();
+        Self { records, identities, not_stored: Appended(not_stored), nat, blocks }
     }
 
     /// The reason why the receiver could not store the overrides.
@@ -264,7 +265,7 @@ impl OverridesReply {
 
     /// The receiver's overrides.
     pub(super) fn into_overrides(self) -> WireOverrides {
-        Overrides(self.records, self.identities, self.nat).into()
+        Overrides(self.records, self.identities, self.nat, self.blocks).into()
     }
 }
 
@@ -307,7 +308,7 @@ mod tests {
             (PushPull(vec![7]).encode(), &[0, 1, 7][..]),
             (Flow(client, vip, 6).encode(), &[1, 0, 10, 0, 0, 1, 2, 0, 10, 0, 0, 3, 4, 6]),
             (Serves(Vec::new()).encode(), &[2, 0]),
-            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0]),
+            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0, 0]),
             (Votes(Vec::new()).encode(), &[4, 0]),
             (Offer().encode(), &[5]),
             (Usage(vec![9]).encode(), &[6, 1, 9]),
@@ -324,6 +325,7 @@ mod tests {
     fn overrides_of_version_0_2_lack_the_appended_values() {
         let decode = |body: &[u8]| Incoming::decode(body, oneshot::channel().0);
         assert!(matches!(decode(&[3, 0]), Ok(Incoming::Overrides(..))));
+        assert!(matches!(decode(&[3, 0, 0, 0]), Ok(Incoming::Overrides(..))), "version 0.3 sends no blocks");
         assert!(decode(&[3]).is_err() && decode(&[99]).is_err());
         let not_stored =
             |bytes: &[u8]| OverridesReply::decode(bytes.to_vec()).map(|reply| reply.not_stored.0);

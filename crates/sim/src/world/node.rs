@@ -250,6 +250,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             backends: backends(address, protocol),
             affinity: settings.affinity.then(|| prefix(address)),
             allowed_sources: Arc::default(),
+            denied_sources: Arc::default(),
             direct_clients: Arc::default(),
             previous: None,
             gateway: None,

@@ -72,6 +72,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a SYN flood goes unrecorded with affinity too", service_options::affinity_in_a_syn_flood),
     ("a range takes its ports, and a service for all ports takes the rest", service_options::port_ranges),
     ("packets from other sources than the allowed ones are dropped", service_options::allowed_sources),
+    ("packets from denied and blocked sources are dropped", service_options::denied_sources),
     ("a NAT request gets the backend's address and port", nat::requests),
     ("a NAT reply gets the VIP and port on a member without a record", nat::replies),
     ("other packets of a NAT backend are not translated", nat::other_traffic),

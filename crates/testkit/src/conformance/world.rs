@@ -211,6 +211,7 @@ impl World {
             protocol,
             affinity: None,
             allowed_sources: Arc::default(),
+            denied_sources: Arc::default(),
             direct_clients: Arc::default(),
             slots: slots(self.backend),
             earlier: self.earlier.map(slots),
@@ -264,6 +265,7 @@ impl World {
                 .collect(),
             nat_replies: Arc::default(),
             gateways: Vec::new(),
+            blocks: [].into(),
         };
         if self.nat { with_nat(plan) } else { plan }
     }

@@ -74,3 +74,21 @@ fn new_setting_is_refused_while_an_old_member_is_present_and_then_keeps_it_out()
     });
     assert_eq!(site.ask(1, "/v1/members")["members"].as_array().map(Vec::len), Some(2));
 }
+
+#[test]
+fn old_member_is_named_by_a_block_and_gets_it_once_upgraded() {
+    let mut site = Site::builder(2).state_dirs().build();
+    site.member_mut(2).set_program(&old_program());
+    site.start(&site.web());
+    let reply = site.phalanx(1, &["block", "198.51.100.77", "--service", "web"]);
+    assert_reports(&reply, 0, "runs version 0.2.0, which ignores blocks");
+    // The old member still reads the other overrides.
+    site.run_clean(1, &["drain", &site.backend_address(1)]);
+    assert_eq!(site.backends_in_use(), [2].into());
+    until("it is a problem", || site.ask(1, "/v1/problems").to_string().contains("blocks_ignored"));
+
+    site.kill(2);
+    site.member_mut(2).set_program(&program());
+    site.spawn(2);
+    until("the upgraded member has the block", || site.ask(2, "/v1/status")["blocks"][0]["service"] == "web");
+}

@@ -1,4 +1,4 @@
-//! The options that select a service's packets and backends: affinity, port ranges, allowed sources and takeover.
+//! The options that select a service's packets and backends: affinity, port ranges, allowed and denied sources, and takeover.
 
 /// Runs `$test` with each forwarder, address family and source of services. Each pair of those occurs once.
 macro_rules! test_variants {
@@ -22,6 +22,7 @@ macro_rules! test_variants {
 
 mod affinity;
 mod allowed_sources;
+mod denied_sources;
 mod ftp;
 mod port_ranges;
 mod takeover;

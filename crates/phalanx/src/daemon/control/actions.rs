@@ -18,7 +18,7 @@ use super::events::EventLog;
 use super::name_lookup;
 
 /// Ends a refusal that `force` overrides.
-const FORCE_HINT: &str = "; use --force to proceed anyway";
+pub(super) const FORCE_HINT: &str = "; use --force to proceed anyway";
 
 /// What a request names.
 enum Target<'a> {
@@ -84,7 +84,7 @@ impl Actions<'_> {
             done.done = sentence;
             done.warnings.extend(warning);
             let request =
-                |subject| OverrideRequest { subject, value, author: author(order), lasts, deadline };
+                |subject| OverrideRequest { subject, value, author: author(&order.author), lasts, deadline };
             requests.extend(target.subjects().into_iter().map(request));
         }
         if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
@@ -388,7 +388,7 @@ fn clearing(order: &Order, subjects: Vec<Subject>) -> Vec<OverrideRequest> {
     let request = |subject| OverrideRequest {
         subject,
         value: OverrideValue::File,
-        author: author(order),
+        author: author(&order.author),
         lasts: None,
         deadline: None,
     };
@@ -399,12 +399,12 @@ fn names(backends: &[BackendKey]) -> String {
     name_lookup::list(&backends.iter().map(BackendKey::to_string).collect::<Vec<_>>())
 }
 
-fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
+pub(super) fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
     if condition { Err(Refusal::Invalid(field, message.to_owned())) } else { Ok(()) }
 }
 
 /// Validates a duration from a request.
-fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
+pub(super) fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
     let time = ms.map(Duration::from_millis);
     refuse_if(
         time.is_some_and(|time| time.is_zero() || time > MAX_DURATION),
@@ -415,8 +415,8 @@ fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusa
 }
 
 /// Returns the request's author, without control characters and truncated to [`MAX_NAME`] bytes.
-fn author(order: &Order) -> String {
-    let name: String = order.author.chars().filter(|character| !character.is_control()).collect();
+pub(super) fn author(name: &str) -> String {
+    let name: String = name.chars().filter(|character| !character.is_control()).collect();
     let end = name.floor_char_boundary(MAX_NAME);
     if name.trim().is_empty() { "unknown".to_owned() } else { name[..end].to_owned() }
 }

@@ -48,6 +48,7 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
         backends: service.backends.iter().map(|backend| service.backend_id(backend)).collect(),
         affinity: service.affinity,
         allowed_sources: service.allowed_sources.as_slice().into(),
+        denied_sources: service.denied_sources.as_slice().into(),
         direct_clients: service.direct_clients.as_slice().into(),
         previous: service.previous_id(),
         gateway: service.gateway,

@@ -7,7 +7,7 @@ use std::time::Instant;
 use phalanx_admin::{Order, Refusal};
 use phalanx_config::{BackendSpec, ServiceSpec, shown};
 use phalanx_control::overrides::{Overrides, Subject};
-use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::{MemberView, View};
 
 /// The maximum number of backend or member names in one message. The table of services shows all of them.
@@ -25,6 +25,17 @@ pub(super) fn list(names: &[String]) -> String {
     }
 }
 
+/// Finds a service by its name.
+pub(super) fn service<'a>(services: &'a [ServiceSpec], name: &str) -> Result<&'a ServiceSpec, Refusal> {
+    services.iter().find(|one| one.name == name).ok_or_else(|| {
+        let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
+        Refusal::Unknown(
+            "service",
+            format!("unknown service {}; configured services: {}", shown(name), list(&all)),
+        )
+    })
+}
+
 /// Finds the backends of one service that a name selects: by their name, a NAT backend by its address and port, or all
 /// backends on an address. `service` is required only if several services have such a backend.
 pub(super) fn backends<'a>(
@@ -32,13 +43,10 @@ pub(super) fn backends<'a>(
     service: Option<&str>,
     backend: &str,
 ) -> Result<(&'a ServiceSpec, Vec<BackendKey>), Refusal> {
-    let of: Vec<&ServiceSpec> =
-        services.iter().filter(|one| service.is_none_or(|name| one.name == name)).collect();
-    if let (Some(service), true) = (service, of.is_empty()) {
-        let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
-        let message = format!("unknown service {}; configured services: {}", shown(service), list(&all));
-        return Err(Refusal::Unknown("service", message));
-    }
+    let of: Vec<&ServiceSpec> = match service {
+        Some(name) => vec![self::service(services, name)?],
+        None => services.iter().collect(),
+    };
     let found = matching(of.iter().copied(), |one| one.is_called(backend));
     match &found[..] {
         [one] => Ok(one.clone()),
@@ -116,6 +124,7 @@ pub(super) fn overridden_subjects(overrides: &Overrides, now: Instant, order: &O
         order.backend.as_ref().or(order.host.as_ref()).and_then(|name| name.parse::<BackendKey>().ok());
     let is_match = |subject: &&Subject| match subject {
         Subject::Member(id) => order.member == Some(*id),
+        Subject::Block(_) => false,
         Subject::Backend(service, backend) => {
             name.is_some_and(|name| name.selects(*backend))
                 && order.service.as_ref().is_none_or(|name| name == overrides.service_name(*service))
@@ -134,6 +143,10 @@ pub(super) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, backend) => format!("{} {backend}", overrides.service_name(*service)),
         Subject::Member(id) => format!("--member {id}"),
+        Subject::Block(Block { service: None, prefix }) => prefix.to_string(),
+        Subject::Block(Block { service: Some(service), prefix }) => {
+            format!("{prefix} --service {}", overrides.service_name(*service))
+        }
     }
 }
 

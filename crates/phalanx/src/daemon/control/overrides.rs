@@ -9,7 +9,7 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{OverrideEvent, OverrideExchange, OverrideValue, Overrides, Subject};
 use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_flow::MemberId;
-use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::View;
 use phalanx_services::{Configured, OverrideStore, format_value};
 use phalanx_status::{EventKind, History, Subject as EventSubject};
@@ -19,7 +19,7 @@ use super::events::EventLog;
 use super::name_lookup;
 use crate::daemon::peer_rpc::OverridesReply;
 
-/// The overrides (drains and weights), with their file in the state directory.
+/// The overrides (drains, weights and blocks), with their file in the state directory.
 pub(crate) struct OverrideDriver {
     pub(crate) exchange: OverrideExchange,
     pub(crate) store: OverrideStore,
@@ -54,6 +54,7 @@ impl OverrideDriver {
             self.name_services(&new.services);
         }
         self.warn_left_behind(now, &old.services, &new.services);
+        self.warn_blocks_left_behind(now, &old.services, &new.services);
         if is_of_file {
             self.warn_overridden(now, local, new);
         }
@@ -65,6 +66,7 @@ impl OverrideDriver {
         while let Some(event) = self.exchange.poll_event() {
             match event {
                 OverrideEvent::Changed => has_changed = true,
+                OverrideEvent::Replaced(Subject::Block(block)) => self.report_block(now, block),
                 OverrideEvent::Replaced(subject) => self.report_override(now, &subject),
                 OverrideEvent::DeadlineReached(subject) => {
                     let (service, backend, _) = log_fields(self.current(), &subject);
@@ -107,6 +109,10 @@ impl OverrideDriver {
                 EventSubject::backend(self.current().service_name(*service), *backend)
             }
             Subject::Member(id) => EventSubject::member(*id),
+            Subject::Block(block) => block
+                .service
+                .map(|key| EventSubject::service(self.current().service_name(key)))
+                .unwrap_or_default(),
         };
         self.history.add(EventKind::Override, level, subject, text);
     }
@@ -124,6 +130,47 @@ impl OverrideDriver {
         let (value, author, origin) = (format_value(set.value), &set.author, set.version.member);
         tracing::info!(service, backend, member, value, author, %origin, "override set");
         self.record(Info, subject, &format!("{name}: {value}, set by {author} on member {origin}"));
+    }
+
+    /// Logs that a prefix is now blocked, or why it no longer is.
+    fn report_block(&self, now: Instant, block: Block) {
+        let subject = Subject::Block(block);
+        let Some(set) = self.current().latest(&subject) else { return };
+        let (name, prefix) = (self.current().describe(&subject), display(block.prefix));
+        let (service, author, origin) =
+            (log_fields(self.current(), &subject).0, &set.author, set.version.member);
+        let text = if set.is_active(now) {
+            tracing::info!(prefix, service, author, %origin, "block set");
+            format!("{name}: blocked by {author} on member {origin}")
+        } else if set.value == OverrideValue::File {
+            tracing::info!(prefix, service, author, %origin, "block cleared");
+            format!("{name}: unblocked by {author} on member {origin}")
+        } else {
+            tracing::info!(prefix, service, "block expired");
+            format!("{name}: the block has expired")
+        };
+        self.record(Info, &subject, &text);
+    }
+
+    /// Warns about each block whose service keeps its name in a reload, but gets another VIP, protocol or port.
+    fn warn_blocks_left_behind(&self, now: Instant, old: &[ServiceSpec], services: &[ServiceSpec]) {
+        for (block, _) in self.current().blocks(now) {
+            let Some(key) = block.service.filter(|key| services.iter().all(|one| one.key() != *key)) else {
+                continue;
+            };
+            let Some(service) = old.iter().find(|one| one.key() == key).map(|before| &before.name) else {
+                continue;
+            };
+            if services.iter().any(|one| one.name == *service) {
+                let detail = format!(
+                    "service {service} has a new VIP, protocol or port, so the block of {} no longer applies; repeat the \
+                     command if it is still needed",
+                    block.prefix
+                );
+                tracing::warn!(service, prefix = %block.prefix, detail, "block no longer applies");
+                self.record(Warn, &Subject::Block(block), &detail);
+            }
+        }
     }
 
     /// Warns about each override that a reload leaves behind: its service keeps its name but gets another VIP, protocol
@@ -228,6 +275,7 @@ fn log_fields<'a>(
             (Some(overrides.service_name(*service)), Some(display(*backend)), None)
         }
         Subject::Member(id) => (None, None, Some(display(*id))),
+        Subject::Block(block) => (block.service.map(|key| overrides.service_name(key)), None, None),
     }
 }
 

@@ -1,12 +1,14 @@
 //! Implements `phalanx explain`: where a flow's packets go, and why.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use phalanx_admin::{Explain, FlowQuery, Holder};
 use phalanx_config::{BackendSpec, ServiceSpec};
+use phalanx_control::overrides::{Overrides, Subject};
 use phalanx_flow::{FlowKey, FlowState, MemberId};
 use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::FlowSnapshot;
@@ -30,6 +32,7 @@ impl Source {
             service: None,
             ports: None,
             source_allowed: None,
+            source_denial: None,
             affinity: None,
             hash: String::new(),
             row: 0,
@@ -127,6 +130,12 @@ impl Source {
         explain.consistent_backend = facts.consistent;
         if let Some(service) = service {
             add_settings(&mut explain, service, &reading, &key);
+            if explain.source_allowed == Some(false) {
+                explain.source_denial = denial(&status.overrides, service, flow.source.ip());
+            }
+            if let Some(denial) = &explain.source_denial {
+                explain.verdict = format!("packets are dropped: {denial}");
+            }
         }
         explain
     }
@@ -149,6 +158,23 @@ impl Source {
     }
 }
 
+/// Names the entry of `denied_sources` or else the block that covers a client.
+fn denial(overrides: &Overrides, service: &ServiceSpec, client: IpAddr) -> Option<String> {
+    if let Some(prefix) = service.denied_sources.iter().find(|prefix| prefix.contains(&client)) {
+        return Some(format!("{prefix} is in denied_sources"));
+    }
+    let now = Instant::now();
+    let blocks = overrides.blocks(now).filter(|(block, _)| {
+        block.prefix.contains(&client) && block.service.is_none_or(|key| key == service.key())
+    });
+    // The block that lasts longest says when the client can return.
+    let (block, set) = blocks.max_by_key(|(_, set)| (set.ends.is_none(), set.ends))?;
+    let left = set.ends.map(|ends| Duration::from_secs(ends.saturating_duration_since(now).as_secs()));
+    let until =
+        left.map(|left| format!(", for another {}", humantime::format_duration(left))).unwrap_or_default();
+    Some(format!("{} has blocked {}{until}", set.author, overrides.describe(&Subject::Block(block))))
+}
+
 /// Adds the effects that the optional settings of the flow's service have on it.
 fn add_settings(explain: &mut Explain, service: &ServiceSpec, reading: &FlowSnapshot, key: &FlowKey) {
     explain.ports = (service.last_port != service.port).then(|| service.ports_text());
@@ -158,7 +184,7 @@ fn add_settings(explain: &mut Explain, service: &ServiceSpec, reading: &FlowSnap
         .map(|prefix| prefix.trunc());
     explain.spares = service.backends.iter().filter(|backend| backend.spare).map(BackendSpec::key).collect();
     let is_refused = explain_decision::is_refused(reading, key);
-    explain.source_allowed = (!service.allowed_sources.is_empty()).then_some(!is_refused);
+    explain.source_allowed = (is_refused || !service.allowed_sources.is_empty()).then_some(!is_refused);
     let backend = explain.recorded_backend.or(explain.consistent_backend).filter(|_| !is_refused);
     explain.translated_to =
         backend.and_then(|BackendKey { address, port }| Some(SocketAddr::new(address, port?)));

@@ -27,7 +27,7 @@ impl Source {
         let census = self.census(Freshness::Current).await;
         warnings.extend(census.iter().flat_map(|census| census.coverage(std::time::Instant::now()).warnings));
         let active = |subject: &Subject| match (subject, &census) {
-            (_, None) => 0,
+            (_, None) | (Subject::Block(_), _) => 0,
             (Subject::Backend(service, backend), Some(census)) => {
                 census.service(*service).1.get(backend).map_or(0, |usage| usage.active)
             }

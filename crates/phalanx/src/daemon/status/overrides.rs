@@ -1,14 +1,28 @@
-//! Converts runtime overrides (drains and weights) to their admin API form.
+//! Converts runtime overrides (drains, weights and blocks) to their admin API form.
 
 use std::time::Instant;
 
-use phalanx_admin::Override;
+use phalanx_admin::{BlockStatus, Override};
 
 use super::{Source, Status};
 use phalanx_control::overrides::Subject;
 use phalanx_services::format_value;
 
 impl Source {
+    /// Lists the active blocks, the latest first.
+    pub(super) fn blocks(&self, status: &Status) -> Vec<BlockStatus> {
+        let blocks = status.overrides.blocks(Instant::now()).filter_map(|(block, _)| {
+            Some(BlockStatus {
+                prefix: block.prefix,
+                service: block.service.map(|key| status.overrides.service_name(key).to_owned()),
+                overridden: self.overridden(status, &Subject::Block(block))?,
+            })
+        });
+        let mut blocks: Vec<BlockStatus> = blocks.collect();
+        blocks.sort_by_key(|block| std::cmp::Reverse(block.overridden.at_ms));
+        blocks
+    }
+
     /// Returns the active override of `subject`.
     pub(super) fn overridden(&self, status: &Status, subject: &Subject) -> Option<Override> {
         let now = Instant::now();

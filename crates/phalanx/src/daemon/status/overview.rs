@@ -26,6 +26,7 @@ impl Source {
             backends: status.services.iter().map(|service| service.backends.len() as u32).sum(),
             unhealthy: overview::unhealthy_backends(&services),
             overrides: overview::overrides(&members, &services),
+            blocks: self.blocks(&status),
             takeovers: services.services.iter().filter_map(|service| service.takeover.clone()).collect(),
             drops: overview::drops(&counters),
             nat_replies: has_nat.then(|| counters.outcome(Outcome::NatReply)),

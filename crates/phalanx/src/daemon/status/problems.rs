@@ -49,6 +49,20 @@ impl Source {
             let detail = format!("service {} has no backend that takes new connections", service.name);
             found.push((Code::ServiceHasNoBackend, Subject::service(&service.name), detail));
         }
+        if status.overrides.blocks(std::time::Instant::now()).next().is_some() {
+            for member in status
+                .view
+                .members
+                .iter()
+                .filter(|member| phalanx_config::ignores_blocks(&member.metadata.version))
+            {
+                let detail = format!(
+                    "member {} runs version {}, which ignores blocks",
+                    member.id, member.metadata.version
+                );
+                found.push((Code::BlocksIgnored, Subject::member(member.id.0), detail));
+            }
+        }
         let catalog = self.catalog.status(&status.configured);
         found.extend(
             catalog

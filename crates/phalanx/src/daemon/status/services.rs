@@ -98,6 +98,7 @@ impl Source {
             gateway: service.gateway,
             affinity_prefix: service.affinity,
             allowed_sources: service.allowed_sources.clone(),
+            denied_sources: service.denied_sources.clone(),
             takeover: None,
             protocol: service.protocol.as_str().to_owned(),
             method: phalanx_config::method_name(service.method).to_owned(),

@@ -1,11 +1,11 @@
-//! Client affinity, port ranges and allowed sources.
+//! Client affinity, port ranges, and allowed, denied and blocked sources.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use phalanx_flow::{BackendIndex, BackendList, RankedBackend};
-use phalanx_forwarder::{Drop, Plan, PlanService, Slots};
+use phalanx_forwarder::{Block, Drop, Plan, PlanService, Slots};
 
 use super::{HANDED, assert_no_output, begin_with, destination};
 use crate::conformance::Start;
@@ -171,5 +171,71 @@ pub(super) fn allowed_sources(start: &mut Start<'_>) {
         }
         // The list belongs to one service, not to its VIP.
         assert_eq!(destination(&mut *harness, "ip4 10.9.7.7>192.0.2.1 tcp 40000>443 S"), backend);
+    }
+}
+
+pub(super) fn denied_sources(start: &mut Start<'_>) {
+    let world = World { backend: 1, ..World::default() };
+    let prefixes =
+        |texts: &[&str]| texts.iter().map(|text| text.parse().expect("a prefix")).collect::<Arc<[_]>>();
+    // `other` covers OTHER but not CLIENT, and `hosts` covers both, with longer prefixes.
+    let other = prefixes(&["10.9.7.0/24", "2001:db8:9:7::/64"]);
+    let hosts = prefixes(&["10.9.7.0/25", "10.9.0.0/24", "2001:db8:9:7::/96", "2001:db8:9::/64"]);
+    let with = |allowed: &Arc<[_]>, denied: &Arc<[_]>| {
+        let mut plan = world.plan();
+        for service in plan.services.iter_mut().filter(|service| service.port == 80) {
+            (service.allowed_sources, service.denied_sources) = (Arc::clone(allowed), Arc::clone(denied));
+        }
+        plan
+    };
+    let blocking = |mut plan: Plan, prefixes: &[_], in_all: bool| {
+        let web =
+            plan.services.iter().filter(|service| service.port == 80).map(|service| Some(service.key()));
+        let scopes: Vec<_> = if in_all { vec![None] } else { web.collect() };
+        let blocks = scopes
+            .into_iter()
+            .flat_map(|service| prefixes.iter().map(move |&prefix| Block { service, prefix }));
+        plan.blocks = blocks.collect::<std::collections::BTreeSet<_>>().into_iter().collect();
+        plan
+    };
+    // Each plan, and whether it affects all services.
+    let plans = [
+        (with(&[].into(), &other), false),
+        (with(&hosts, &other), false),
+        (blocking(world.plan(), &other, false), false),
+        (blocking(with(&hosts, &[].into()), &other, false), false),
+        (blocking(world.plan(), &other, true), true),
+        (blocking(with(&hosts, &[].into()), &other, true), true),
+    ];
+    for family in FAMILIES {
+        let mut harness = begin_with(start, &world, world.plan());
+        let backend = backends()[1].ip();
+        let open = family.line("OTHER>VIP tcp 40000>80 A");
+        assert_eq!(destination(&mut *harness, &family.line("OTHER>VIP tcp 40000>80 S")), backend);
+        // A block of the other family refuses nobody, although ::/0 covers the IPv4-mapped addresses.
+        let foreign = prefixes(&[if ip(family.vip).is_ipv4() { "::/0" } else { "0.0.0.0/0" }]);
+        for (index, (plan, in_all)) in plans.iter().enumerate() {
+            harness.forwarder().install(blocking(world.plan(), &foreign, *in_all)).expect("a plan");
+            // This puts the connection into every cache.
+            (0..3).for_each(|_| assert_eq!(destination(&mut *harness, &open), backend));
+            harness.forwarder().install(plan.clone()).expect("a plan");
+            let dropped = harness.forwarder().counters().dropped(Drop::SourceNotAllowed);
+            let syn = family.line("OTHER>VIP tcp 40001>80 S");
+            for line in [&open, &syn, &format!("{HANDED} {{{syn}}}")] {
+                assert_no_output(&mut *harness, line);
+            }
+            assert_eq!(
+                harness.forwarder().counters().dropped(Drop::SourceNotAllowed),
+                dropped + 3,
+                "plan {index}"
+            );
+            assert_eq!(destination(&mut *harness, &family.line("CLIENT>VIP tcp 40001>80 S")), backend);
+            let sibling = "ip4 10.9.7.7>192.0.2.1 tcp 40000>443 S";
+            if *in_all {
+                assert_no_output(&mut *harness, sibling);
+            } else {
+                assert_eq!(destination(&mut *harness, sibling), backend);
+            }
+        }
     }
 }

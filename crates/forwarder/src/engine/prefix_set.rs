@@ -1,16 +1,16 @@
-//! A service's allowed sources, compiled for a binary search.
+//! A list of prefixes, compiled for a binary search.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_flow::key::octets;
 
-/// The allowed addresses as sorted, disjoint, inclusive ranges. IPv4 addresses are IPv4-mapped.
+/// The addresses as sorted, disjoint, inclusive ranges. IPv4 addresses are IPv4-mapped.
 #[derive(Debug)]
-pub(super) struct AllowedSources(Box<[(u128, u128)]>);
+pub(super) struct PrefixSet(Box<[(u128, u128)]>);
 
-impl AllowedSources {
-    /// Compiles the prefixes of a service at `vip`. Returns `None` for an empty list, which allows all.
+impl PrefixSet {
+    /// Compiles the prefixes of a service at `vip`. Returns `None` for an empty list.
     pub(super) fn new(vip: IpAddr, prefixes: &[IpNet]) -> Option<Self> {
         if prefixes.is_empty() {
             return None;
@@ -45,7 +45,7 @@ mod tests {
             let address = |last| IpAddr::from([10, 0, 0, last]);
             let prefixes: Vec<IpNet> =
                 prefixes.into_iter().map(|(last, length)| IpNet::new(address(last), length).unwrap()).collect();
-            let allowed = AllowedSources::new(address(0), &prefixes).unwrap();
+            let allowed = PrefixSet::new(address(0), &prefixes).unwrap();
             for client in (0..=255).map(address) {
                 let expected = prefixes.iter().any(|prefix| prefix.contains(&client));
                 prop_assert_eq!(allowed.contains(octets(client).0), expected);
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn ipv6_prefix_allows_no_ipv4_client() {
         let client = IpAddr::from([10, 0, 0, 1]);
-        let allowed = AllowedSources::new(client, &["::/0".parse().unwrap()]).unwrap();
+        let allowed = PrefixSet::new(client, &["::/0".parse().unwrap()]).unwrap();
         assert!(!allowed.contains(octets(client).0));
     }
 }

@@ -13,11 +13,11 @@ const PAGE: &str = "crates/admin-server/page";
 /// The browser scenario to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Browser {
-    /// Drain a backend and make a member leave, using the page's controls. Takes half a minute.
+    /// Drain a backend, block a client and make a member leave, using the page's controls. Takes half a minute.
     Steer,
     /// Show a member's failure, and then a large cluster.
     Story,
-    /// Sign in with a token over TLS, and add and remove backends.
+    /// Sign in with a token over TLS, add and remove backends, and restore a revision.
     Catalog,
     /// Run all scenarios.
     All,

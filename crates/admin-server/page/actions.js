@@ -1,7 +1,7 @@
 // Builds the confirmation text and the request for each action. Does not use the DOM.
 
 import { differences } from "./history.js";
-import { backendName } from "./model.js";
+import { backendKey } from "./model.js";
 import { counted } from "./units.js";
 
 /**
@@ -14,8 +14,13 @@ import { counted } from "./units.js";
  */
 
 /**
- * An action and its target: a member, a backend of a service, or a revision. The backend to add is entered in the form instead.
- * @typedef {{ verb: Verb, member: number } | { verb: Verb, service: string, backend: string } | Rollback} Target
+ * An action and its target: a member, a backend of a service, a prefix or a revision. The backend to add is entered in the form instead.
+ * @typedef {{ verb: Verb, member: number } | { verb: Verb, service: string, backend: string } | Block | Rollback} Target
+ */
+
+/**
+ * Without a service, the block is that of all services.
+ * @typedef {{ verb: "block" | "unblock", prefix: string, service: string | undefined }} Block
  */
 
 /**
@@ -33,11 +38,11 @@ import { counted } from "./units.js";
  * @property {number} weight the current weight
  */
 
-/** @typedef {"address" | "weight" | "deadline" | "lasts" | "author"} Field */
+/** @typedef {"address" | "weight" | "deadline" | "scope" | "lasts" | "author"} Field */
 
 /**
- * The form's values. An empty string means no time limit.
- * @typedef {Record<Field, string>} Choice
+ * The form's values. An empty string means no time limit. The `scope` of a block is `all`, or else its service.
+ * @typedef {Record<Exclude<Field, "scope">, string> & { scope?: string }} Choice
  */
 
 /**
@@ -59,7 +64,21 @@ export function confirmation(snapshot, target) {
     const effects = ["All applied services become what they were after this revision. That is a new revision, so it can be undone too."];
     return { title: `Restore revision ${target.revision}?`, button: "Restore", fields: ["author"], weight: 0, effects };
   }
+  if ("prefix" in target) return confirmBlock(target);
   return "member" in target ? confirmMember(snapshot, target.verb, target.member) : confirmBackend(snapshot, target);
+}
+
+/**
+ * @param {Block} target
+ * @returns {Confirmation}
+ */
+function confirmBlock({ verb, prefix, service }) {
+  if (verb === "block") {
+    const effects = ["All members drop its packets, also those of its open connections."];
+    return { title: `Block ${prefix}?`, button: "Block", fields: ["scope", "lasts", "author"], weight: 0, effects };
+  }
+  const effects = [`It can connect to ${service ?? "all services"} again, unless another block or a service's settings refuse it.`];
+  return { title: `Unblock ${prefix}?`, button: "Unblock", fields: ["author"], weight: 0, effects };
 }
 
 /**
@@ -68,11 +87,11 @@ export function confirmation(snapshot, target) {
  * @param {number} id
  * @returns {Confirmation | null}
  */
-function confirmMember({ members, status }, verb, id) {
+function confirmMember({ members, status, label }, verb, id) {
   const member = members.members.find((member) => member.id === id);
   if (!member) return null;
   const { weight } = member;
-  const name = `member ${id}`;
+  const name = `member ${label(id)}`;
   const usage = status.members.find((member) => member.id === id)?.usage;
   const connections = usage ? counted(usage.active, "connection") : "connections";
   switch (verb) {
@@ -108,17 +127,17 @@ function confirmMember({ members, status }, verb, id) {
  * @returns {Confirmation | null}
  */
 function confirmBackend({ services }, { verb, service, backend }) {
-  const found = services.services.find(({ name }) => name === service);
+  const found = services.find(({ name }) => name === service);
   if (found && verb === "add") {
     return {
       title: `Add a backend to ${service}`, button: "Add", fields: ["address", "weight", "author"], weight: DEFAULT_WEIGHT,
       effects: ["All members give it a share of the new connections. Existing connections are not affected."],
     };
   }
-  const status = found?.backends.find((one) => backendName(one) === backend);
+  const status = found?.backends.find((one) => backendKey(one) === backend);
   if (!found || !status) return null;
   const { weight } = status;
-  const name = `${backend} of ${service}`;
+  const name = `${status.name ?? backend} of ${service}`;
   const connections = status.usage ? [`It has ${counted(status.usage.active, "active connection")}.`] : [];
   switch (verb) {
     case "drain":
@@ -161,6 +180,13 @@ export function request(target, choice, force) {
   if ("revision" in target) {
     const query = new URLSearchParams({ force: String(force), author: choice.author.trim() });
     return { method: "POST", path: `v1/history/${encodeURIComponent(target.revision)}/rollback?${query}`, ifMatch: target.previewed ?? "" };
+  }
+  if ("prefix" in target) {
+    /** @type {import('./api').BlockOrder} */
+    const order = { prefix: target.prefix, force, author: choice.author.trim() };
+    if (target.service !== undefined && choice.scope !== "all") order.service = target.service;
+    if (target.verb === "block" && choice.lasts) order.for_ms = Number(choice.lasts);
+    return { method: "POST", path: `v1/${target.verb}`, body: order };
   }
   if ("service" in target && (target.verb === "add" || target.verb === "remove")) {
     const backend = target.verb === "add" ? choice.address.trim() : target.backend;

@@ -1,4 +1,4 @@
-// The API's JSON types. Generated from crates/admin/src/{types,orders,overview,catalog_types,takeover_types}.rs by a test in src/page/tests.rs.
+// The API's JSON types. Generated from crates/admin/src by a test in src/page/tests.rs.
 
 /** The response of `/v1/members`. */
 export interface Members {
@@ -34,6 +34,8 @@ export interface SiteStatus {
 export interface LostMember {
   /** The member's id. */
   id: number;
+  /** The member's name, or empty if it is unknown or runs a version before 0.4. */
+  name: string;
   /** The member's last known address. */
   address: string | null;
   /** The time since the member was declared dead. */
@@ -44,6 +46,8 @@ export interface LostMember {
 export interface MemberStatus {
   /** The member's id. */
   id: number;
+  /** The member's name, or empty if it is unknown or runs a version before 0.4. */
+  name: string;
   /** The member's data address. */
   address: string;
   /** The member's site, or empty if it has none. */
@@ -88,7 +92,7 @@ export interface MemberStatus {
 
 /** A cluster-wide runtime setting by an operator, which takes precedence over the configuration files. */
 export interface Override {
-  /** The override's value: `drain` or `weight N`. */
+  /** The override's value: `drain`, `weight N` or `block`. */
   says: string;
   /** The value in the responding member's configuration file, or null if the file has none. */
   file: string | null;
@@ -162,6 +166,8 @@ export interface ServiceStatus {
   affinity_prefix?: number;
   /** The prefixes from which packets are accepted. Absent if they are accepted from all. */
   allowed_sources?: string[];
+  /** The prefixes from which packets are dropped, apart from the blocks in `/v1/status`. Absent if there are none. */
+  denied_sources?: string[];
   /** The progress of the takeover from the previous load balancer. Present only with `previous`. */
   takeover?: Takeover;
   /** True if no backend is healthy, so that all of them are used. */
@@ -204,6 +210,8 @@ export interface BackendStatus {
   address: string;
   /** The backend's port. Present only with NAT, where it is part of the backend's name. */
   port?: number;
+  /** The backend's name, if it has one. */
+  name?: string;
   /** The effective weight, from the configuration or an override. */
   weight: number;
   /** True if the backend gets no new flows, because it is drained by the configuration or an override, or was removed. */
@@ -220,6 +228,10 @@ export interface BackendStatus {
   reason: string | null;
   /** When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy. */
   down_since_ms?: number;
+  /** The duration of this member's last health check of the backend, whether it passed or not. */
+  check_ms?: number;
+  /** True if the backend is drained for a while because its handshakes fail (`eject_for`). */
+  ejected: boolean;
   /** The number of flows to the backend in this member's flow table. */
   flows: number;
   /** The connections and rates of the backend in the whole cluster. */
@@ -266,8 +278,10 @@ export interface Explain {
   service: string | null;
   /** The service's ports: a range such as `20000-20100`, or `all`. Absent for a single port. */
   ports?: string;
-  /** Whether the service accepts packets from the client. Present only with `allowed_sources`. */
+  /** Whether the service accepts packets from the client. Present only with `allowed_sources`, or if it does not. */
   source_allowed?: boolean;
+  /** The block or the entry of `denied_sources` that refuses the client, for people. Absent if there is none. */
+  source_denial?: string;
   /** The client's prefix, which selects the slot. Present only with client affinity. */
   affinity?: string;
   /** The flow hash, as 16 hexadecimal digits. */
@@ -366,14 +380,28 @@ export interface ErrorBody {
 
 /** Connections and rates. Each connection is counted once, although several members have its record. */
 export interface Usage {
-  /** TCP connections that are established or being established, and UDP flows that have not expired. */
+  /** TCP connections that are established, and UDP flows that have not expired. Before version 0.4 it included the half-open connections. */
   active: number;
+  /** TCP connections whose handshake has not completed. */
+  half_open: number;
   /** TCP connections that the client has closed or reset, and whose records linger. */
   closing: number;
   /** Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after the client's FIN. */
   finishing: number;
   /** The rates over the last few seconds. */
   rates: Rates;
+  /** The outcomes of the TCP handshakes of the last minute. Absent for a UDP service and its backends. */
+  handshakes?: Handshakes;
+}
+
+/** Numbers of TCP handshakes by outcome. Members before version 0.4 count none. */
+export interface Handshakes {
+  /** The client has acknowledged the backend's reply. */
+  completed: number;
+  /** The client has retransmitted its SYN, and the handshake did not complete within 4 s. These are real clients that get no reply. */
+  retried: number;
+  /** Nothing followed the SYN for 4 s: the backend refused it, the client gave up early, or the SYN was forged. */
+  abandoned: number;
 }
 
 /** Rates of the traffic from clients to backends. */
@@ -410,10 +438,12 @@ export interface Actions {
 
 /** The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the whole cluster. */
 export interface Order {
-  /** The backend's address, or `ADDRESS:PORT` for one NAT backend. An address stands for all of the service's backends on it. */
+  /** The backend's name or address, or `ADDRESS:PORT` for one NAT backend. An address stands for all of the service's backends on it. */
   backend?: string;
   /** The name of the backend's service. Required if several services have a backend with this address. */
   service?: string;
+  /** A backend's name or address, instead of `backend`. It stands for the backends of all services on that host. Since version 0.4. */
+  host?: string;
   /** A member's id, instead of a backend. */
   member?: number;
   /** The weight, for `/v1/weight`. */
@@ -424,6 +454,8 @@ export interface Order {
   for_ms?: number;
   /** Proceed even if no backend or member would be left to take new connections. */
   force: boolean;
+  /** For `/v1/drain`: change nothing, and report what would happen to the current connections. Since version 0.4. */
+  dry_run?: boolean;
   /** The name of the operator, which is shown with the override, after the name of the token if there is one. */
   author: string;
 }
@@ -434,6 +466,8 @@ export interface LeaveOrder {
   wait: boolean;
   /** Leave even if no other member can take over the connections. */
   force: boolean;
+  /** Change nothing, and report what would happen to the current connections. Since version 0.4. */
+  dry_run?: boolean;
 }
 
 /** The result of a successful action. */
@@ -444,6 +478,20 @@ export interface Done {
   warnings: string[];
   /** After a leave with `wait`: the number of connections whose records were not replicated when the member exited. */
   broken?: number;
+  /** After a dry run: what the action would do. */
+  forecast?: Forecast;
+}
+
+/** What a drain or a leave would do to the connections that are active now. */
+export interface Forecast {
+  /** The connections that would stay where they are. */
+  stay: number;
+  /** The connections that would move to other members, without breaking. */
+  moved: number;
+  /** The most connections that would break. With a deadline, it includes those that stay until then. */
+  broken: number;
+  /** The VIPs that the member would stop advertising. */
+  vips: string[];
 }
 
 /** The response of `/v1/status`: an overview of the member and its cluster. */
@@ -462,6 +510,8 @@ export interface Overview {
   health: Health;
   /** The responding member's current warnings, one sentence each. */
   warnings: string[];
+  /** The problems of all members, as in `/v1/problems`. Absent before version 0.4. */
+  problems?: ClusterProblems;
   /** The members, sorted by id. */
   members: MemberOverview[];
   /** Members that disappeared without leaving in the last 24 hours and have not returned, sorted by id. */
@@ -478,6 +528,8 @@ export interface Overview {
   unhealthy: UnhealthyBackend[];
   /** The overrides in force. */
   overrides: OverrideStatus[];
+  /** The blocked prefixes, the latest first. Absent before version 0.4. */
+  blocks: BlockStatus[];
   /** The services that are being taken over from another load balancer. Absent if there are none. */
   takeovers?: Takeover[];
   /** The packets that the responding member has dropped since its daemon started. Absent if there are none. */
@@ -506,6 +558,8 @@ export interface DropCount {
 export interface MemberOverview {
   /** The member's id. */
   id: number;
+  /** The member's name, or empty if it is unknown or runs a version before 0.4. */
+  name: string;
   /** The member's data address. */
   address: string;
   /** The state that the member reports: `joining`, `active` or `leaving`. */
@@ -588,6 +642,8 @@ export interface EditResult {
   warnings: string[];
   /** The same warnings, each with its line as a field. */
   warning_details?: EditWarning[];
+  /** The cluster's problems that are critical, or are about a changed service. The change may not have affected them yet. */
+  problems?: ClusterProblem[];
 }
 
 /** The latest revisions of the catalog. */
@@ -707,3 +763,204 @@ export interface Takeover {
 
 /** Whether a service still needs its previous load balancer. */
 export type TakeoverState = "waiting" | "active" | "quiet" | "safe" | "unknown";
+
+/** The response of `/v1/problems`. */
+export interface ClusterProblems {
+  /** The current problems of all members, the critical ones first. Each member reports up to 100 with one code. */
+  problems: ClusterProblem[];
+  /** The members whose problems are unknown, because they did not reply or run a version before 0.4. */
+  missing: number[];
+}
+
+/** Something that is wrong now. */
+export interface ClusterProblem {
+  /** The kind of problem, such as `member_down`. The manual has an entry for each code, and later versions add codes. */
+  code: string;
+  /** Whether clients may be affected now. */
+  severity: ProblemSeverity;
+  /** The members that report the problem. "This member" in `detail` means them. */
+  seen_by: number[];
+  /** What the problem is about. */
+  subject: Subject;
+  /** When the first of those members noticed it, in milliseconds since the Unix epoch. */
+  since_ms: number;
+  /** What is wrong and why, as a sentence for people. */
+  detail: string;
+  /** What to do about problems with this code, as a sentence for people. */
+  remedy: string;
+}
+
+/** The severity of a problem. */
+export type ProblemSeverity = "critical" | "warning";
+
+/** What a problem or an event is about. Without any field, it is about the members that report it. */
+export interface Subject {
+  /** A member's id. */
+  member?: number;
+  /** A service's name. */
+  service?: string;
+  /** A backend's address, with its port if it is a NAT backend. */
+  backend?: string;
+  /** A VIP or a NAT gateway. */
+  vip?: string;
+  /** An interface of the reporting members. */
+  interface?: string;
+}
+
+/** The response of `/v1/events`. */
+export interface Events {
+  /** The latest matching events of all members, oldest first. */
+  events: Event[];
+  /** The members whose events are not included, because they did not reply or run a version before 0.4. */
+  missing: number[];
+}
+
+/** Something that has happened in the cluster. */
+export interface Event {
+  /** The time by the clock of the first member that recorded it, in milliseconds since the Unix epoch. */
+  at_ms: number;
+  /** The kind of event. */
+  kind: EventKind;
+  /** The severity. */
+  level: ChangeLevel;
+  /** The members that recorded the event. "This member" in `text` means them. */
+  seen_by: number[];
+  /** What the event is about. */
+  subject: Subject;
+  /** The code of the problem that began or ended. Present only with the kind `problem`. */
+  code?: string;
+  /** What has happened, as a sentence for people. */
+  text: string;
+  /** The figures of a failover, a leave, a partition or a backend's failure that has ended. */
+  summary?: EventSummary;
+}
+
+/** The kind of an event. Each kind has its own share of the history, so that many events of one cannot erase another. */
+export type EventKind = "failover" | "leave" | "partition" | "member" | "backend" | "catalog" | "override" | "vip" | "problem" | "other";
+
+/** The figures of an incident. A field is absent if it does not apply or is unknown. */
+export interface EventSummary {
+  /** When the incident began, in milliseconds since the Unix epoch. For a failover, it is the member's last reply. */
+  began_ms: number;
+  /** For a failover, the time until the other members served the connections. For a partition or a backend's failure, the time until it ended. */
+  duration_ms?: number;
+  /** Counted: the member's connections that continued from a record on another member. */
+  continued?: number;
+  /** Counted: the member's connections that had no record, and went to their hashed backend. Only those that sent a packet within 5 s are included. */
+  hashed?: number;
+  /** Inferred: those of the hashed connections whose client then fell silent, as it does after a backend's RST. */
+  may_have_broken?: number;
+  /** Counted: the connections that a backend had when it was found unhealthy. */
+  connections?: number;
+  /** The members whose counts are not included. */
+  missing?: number[];
+}
+
+/** The response of `/v1/connections`. */
+export interface Connections {
+  /** The first matching connections, sorted by the client's address and port. */
+  connections: ConnectionStatus[];
+  /** The number of matching connections in the whole cluster, including those beyond the limit. */
+  matched: number;
+  /** How current and complete the list is. */
+  coverage: Coverage;
+}
+
+/** One TCP connection or UDP flow. */
+export interface ConnectionStatus {
+  /** `tcp` or `udp`. */
+  protocol: string;
+  /** The client. */
+  client: ConnectionClient;
+  /** The service to which the client connected. */
+  service: ConnectionService;
+  /** The backend that receives the client's packets. */
+  backend: ConnectionBackend;
+  /** The connection's state. */
+  state: ConnectionState;
+  /** The time since the reporting member last saw a packet of the connection, or was notified of one. */
+  idle_ms: number;
+  /** The id of the owner, also while it is suspected. */
+  owner: number;
+  /** The id of the backup, or null if there is none. */
+  backup: number | null;
+  /** The id of the second backup, if there is one. */
+  second_backup?: number;
+}
+
+/** The client of a connection. */
+export interface ConnectionClient {
+  /** The client's address. */
+  address: string;
+  /** The client's port. */
+  port: number;
+}
+
+/** The service of a connection. */
+export interface ConnectionService {
+  /** The service's name, or null if the responding member does not have the service. */
+  name: string | null;
+  /** The VIP. */
+  address: string;
+  /** The port to which the client connected. */
+  port: number;
+}
+
+/** The backend of a connection. */
+export interface ConnectionBackend {
+  /** The backend's address. */
+  address: string;
+  /** The backend's port. Present only with NAT. */
+  port?: number;
+}
+
+/**  */
+export type ConnectionState = "half-open" | "established" | "closing" | "reset";
+
+/** The response of `/v1/top`. */
+export interface TopClients {
+  /** The prefixes with the most connections in any state, in descending order. */
+  clients: TopClient[];
+  /** The number of connections of all clients. */
+  connections: number;
+  /** True if there were so many prefixes that a listed one may have somewhat more connections than shown. */
+  approximate: boolean;
+  /** How current and complete the figures are. */
+  coverage: Coverage;
+}
+
+/** The connections from one prefix, in the whole cluster. */
+export interface TopClient {
+  /** The client's address or prefix. */
+  prefix: string;
+  /** Established TCP connections, and UDP flows with more than one datagram. */
+  established: number;
+  /** Connections that have sent only their first packet. */
+  half_open: number;
+  /** Connections that have ended, and whose records linger. */
+  closed: number;
+}
+
+/** The request for `/v1/block` and `/v1/unblock`. It applies to the whole cluster. */
+export interface BlockOrder {
+  /** A client's address, or a prefix such as `198.51.100.0/24`. */
+  prefix: string;
+  /** The name of a service. Without it, the block is that of all services. */
+  service?: string;
+  /** For `/v1/block`: the time after which the block expires. Without it, the block lasts until it is cleared. */
+  for_ms?: number;
+  /** Proceed even if the prefix is very short, or covers a member, a VIP or all of a service's allowed sources. */
+  force: boolean;
+  /** The name of the operator, which is shown with the block, after the name of the token if there is one. */
+  author: string;
+}
+
+/** A blocked prefix. */
+export interface BlockStatus {
+  /** The clients whose packets are dropped. */
+  prefix: string;
+  /** The service's name, or null if the prefix is blocked in all services. */
+  service: string | null;
+  /** Who set the block, and when it expires. */
+  overridden: Override;
+}

@@ -16,7 +16,10 @@ const TIMEOUT_MS = 15_000;
 const LEAVE_TIMEOUT_MS = 3_600_000;
 
 /** @type {Field[]} */
-const FIELDS = ["address", "weight", "deadline", "lasts", "author"];
+const FIELDS = ["address", "weight", "deadline", "scope", "lasts", "author"];
+
+/** The duration of a block that the dialog suggests, because addresses pass to other clients. */
+const BLOCK_MS = "3600000";
 
 /** The `localStorage` key of the operator's name. */
 const AUTHOR_KEY = "phalanx-author";
@@ -59,7 +62,8 @@ export function open(snapshot, about) {
   input("weight").value = String(confirmation.weight);
   input("address").value = "";
   input("deadline").value = "";
-  input("lasts").value = "";
+  input("scope").value = "";
+  input("lasts").value = about.verb === "block" ? BLOCK_MS : "";
   input("author").value = author();
   stage("confirm");
   dialog().showModal();
@@ -103,7 +107,7 @@ async function send(force) {
   if (sent === null) return;
   /** @param {Field} field */
   const chosen = (field) => input(field).value;
-  const choice = { address: chosen("address"), weight: chosen("weight"), deadline: chosen("deadline"), lasts: chosen("lasts"), author: chosen("author") };
+  const choice = { address: chosen("address"), weight: chosen("weight"), deadline: chosen("deadline"), scope: chosen("scope"), lasts: chosen("lasts"), author: chosen("author") };
   if (!input("author").disabled) author(choice.author);
   const call = actions.request(sent, choice, force);
   stage("pending");
@@ -125,7 +129,7 @@ async function submit(call, timeout_ms) {
   try {
     return await actions.perform(call, (each) => request(each, timeout_ms));
   } catch {
-    return { stage: "confirm", tone: "bad", sentences: ["The member did not respond. Check Changes on this page or the member's log to see whether the action was applied."] };
+    return { stage: "confirm", tone: "bad", sentences: ["The member did not respond. Check the events or the member's log to see whether the action was applied."] };
   }
 }
 
@@ -144,12 +148,13 @@ function showOutcome(tone, sentences) {
  * @param {() => void} changed called after an action
  */
 export function start(snapshot, changed) {
-  byId("columns").addEventListener("click", (event) => {
+  byId("main").addEventListener("click", (event) => {
     const now = snapshot();
     const data = event.target instanceof HTMLElement ? event.target.dataset : {};
     const verb = /** @type {actions.Verb | undefined} */ (data["verb"]);
     if (verb === undefined || now === null) return;
     if (data["revision"] !== undefined) return open(now, { verb: "rollback", revision: data["revision"] });
+    if (data["prefix"] !== undefined) return open(now, { verb: data["verb"] === "block" ? "block" : "unblock", prefix: data["prefix"], service: data["service"] });
     const { member, service = "", backend = "" } = /** @type {Record<string, string | undefined>} */ (data);
     open(now, member === undefined ? { verb, service, backend } : { verb, member: Number(member) });
   });

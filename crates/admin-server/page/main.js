@@ -1,213 +1,248 @@
-// Polls the member and renders its status.
+// Polls the member, and renders the overview or the service that the URL's fragment names.
 
-import { request } from "./http.js";
+import { blockList } from "./blocks.js";
+import { connectionList, topClients } from "./clients.js";
 import * as dialog from "./dialog.js";
+import { byId, element, input, render } from "./dom.js";
+import { eventList } from "./events.js";
+import * as explain from "./explain.js";
+import { Feed } from "./feed.js";
 import { revisionList } from "./history.js";
 import { memberTable, ORDERS } from "./members.js";
 import * as model from "./model.js";
+import { clusterProblems, serviceProblems, verdict } from "./problems.js";
+import { serviceLink, serviceOf } from "./route.js";
+import { backendList, serviceFacts } from "./service.js";
 import { serviceList } from "./services.js";
 import * as token from "./token.js";
 import { trafficTiles } from "./traffic.js";
-import { byId, input, render } from "./dom.js";
-import { roughDuration, timeOfDay } from "./units.js";
+import { number, roughDuration, timeOfDay } from "./units.js";
 import * as view from "./view.js";
 
 /**
+ * @typedef {import('./dom.js').Tree} Tree
  * @typedef {import('./model.js').Snapshot} Snapshot
- * @typedef {import('./members.js').Filter} Filter
  */
 
-/** The minimum polling interval. The member's data changes more often, but faster updates are hard to read. */
-const POLL_INTERVAL_MS = 2000;
+/** The pace of the status and the problems. The data changes more often, but faster updates are hard to read. */
+const URGENT = { min_ms: 2000, max_ms: 10_000, timeout_ms: 5000 };
 
-/** The interval is at least this multiple of the response time, so the page takes at most a tenth of the member's time. */
-const BACKOFF_FACTOR = 10;
+/** The pace of responses that grow with the number of services. */
+const LARGE = { min_ms: 2000, max_ms: 60_000, timeout_ms: 15_000 };
 
-/** The timeout for a status request. */
-const TIMEOUT_MS = 5000;
+/** The pace of the events, for which the member asks all others. */
+const ASKS_PEERS = { min_ms: 4000, max_ms: 15_000, timeout_ms: 15_000 };
 
-/** The timeout for an explain request, which queries other members. */
-const EXPLAIN_TIMEOUT_MS = 15_000;
+/** The pace of requests that make every member scan its flow table, and of the history, which is read when it changes. */
+const RARE = { min_ms: 60_000, max_ms: 300_000, timeout_ms: 30_000 };
 
-/** @type {Snapshot | null} */
-let before = null;
-/** @type {Snapshot | null} */
-let now = null;
-/**
- * The time of the last response, or `null` before the first.
- * @type {Date | null}
- */
-let answered = null;
-/**
- * The catalog's revisions, and the state of the catalog for which they were read.
- * @type {{ state: string, revisions: import('./api').Revision[] }}
- */
-let history = { state: "", revisions: [] };
-let timer = 0;
-let polling = false;
+/** The number of top clients and of connections on a service's page. */
+const [TOP_CLIENTS, CONNECTIONS] = [10, 20];
 
-/** @type {Filter} */
-const filter = { words: "", problemsOnly: false, order: "id", reverse: false };
+/** @type {Feed<Pick<Snapshot, "members" | "status" | "actions">>} */
+const cluster = new Feed(URGENT, (status, members, actions) => ({ status: JSON.parse(status), members: JSON.parse(members), actions: JSON.parse(actions) }), clusterChanged);
+/** @type {Feed<import('./api').Services>} */
+const services = new Feed(LARGE, (body) => JSON.parse(body), show);
+/** @type {Feed<{ before: model.Metrics | null, now: model.Metrics }>} */
+const metrics = new Feed(LARGE, (text) => ({ before: metrics.value?.now ?? null, now: { text, at: performance.now() } }), show);
+/** @type {Feed<import('./api').Events>} */
+const events = new Feed(ASKS_PEERS, (body) => JSON.parse(body), show);
+/** @type {Feed<import('./api').History>} */
+const revisions = new Feed(RARE, (body) => JSON.parse(body), show);
+/** @type {Feed<import('./api').TopClients>} */
+const top = new Feed(RARE, (body) => JSON.parse(body), show);
+/** @type {Feed<import('./api').Connections>} */
+const connections = new Feed(RARE, (body) => JSON.parse(body), show);
 
-/**
- * Returns the body of a successful response.
- * @param {string} path
- */
-async function read(path) {
-  const { status, text } = await request({ path }, TIMEOUT_MS);
-  if (status === 401) throw new token.Unauthorized();
-  if (status !== 200) throw new Error(`${path}: status ${status}`);
-  return text;
-}
+/** @type {import('./members.js').Filter} */
+const filter = { words: "", problemsOnly: false, order: "name", reverse: false, page: 0 };
 
-/** @returns {Promise<Snapshot>} */
-async function readAll() {
-  const paths = ["v1/status", "v1/members", "v1/services", "v1/changes", "v1/actions", "metrics"];
-  const [status = "", members = "", services = "", changes = "", actions = "", metrics = ""] = await Promise.all(paths.map(read));
-  return {
-    members: JSON.parse(members),
-    services: JSON.parse(services),
-    status: JSON.parse(status),
-    changes: /** @type {model.Changes} */ (JSON.parse(changes)).changes,
-    actions: JSON.parse(actions),
-    metrics,
-    at: performance.now(),
-  };
-}
+/** The client that the operator has submitted as a filter for the connections. */
+let client = "";
 
-/**
- * Reads the revisions if the catalog has changed, because they may be large. A joining member has none to show.
- * @param {Snapshot} snapshot
- */
-async function readHistory({ status: { catalog } }) {
+/** The state of the catalog for which the revisions were read. */
+let catalogState = "";
+
+/** The problems that screen readers have been told of, or that existed when the page was loaded. */
+let announced = /** @type {Set<string> | null} */ (null);
+
+const snapshot = () => cluster.value && model.snapshot(cluster.value, services.value?.services ?? [], cluster.isStale);
+
+function clusterChanged() {
+  if (cluster.isUnauthorized) token.ask();
+  else if (cluster.error === "") token.showForm(false);
+  const { catalog, problems } = cluster.value?.status ?? {};
   const state = `${catalog?.etag} ${catalog?.conflicts.length}`;
-  if (state === history.state) return;
-  const { status, text } = await request({ path: "v1/history" }, TIMEOUT_MS);
-  if (status === 200) history = { state, revisions: /** @type {import('./api').History} */ (JSON.parse(text)).revisions };
-}
-
-async function poll() {
-  clearTimeout(timer);
-  if (polling) return;
-  polling = true;
-  const begun = performance.now();
-  let pause = POLL_INTERVAL_MS;
-  try {
-    const snapshot = await readAll();
-    await readHistory(snapshot);
-    pause = Math.max(POLL_INTERVAL_MS, BACKOFF_FACTOR * (performance.now() - begun));
-    announce(now, snapshot);
-    [before, now] = [now, snapshot];
-    answered = new Date();
-    token.showForm(false);
-    show();
-    showUnresponsive(false);
-  } catch (error) {
-    // Keep showing the last known status of a member that does not respond.
-    showUnresponsive(!(error instanceof token.Unauthorized));
-    if (error instanceof token.Unauthorized) return token.ask();
-  } finally {
-    polling = false;
-  }
-  if (!document.hidden) timer = setTimeout(poll, pause);
-}
-
-/** @param {boolean} silent */
-function showUnresponsive(silent) {
-  const since = answered ? ` since ${timeOfDay(answered, new Date())}, so the data below is stale` : "";
-  const text = silent ? `No response from this member${since}. Retrying every ${POLL_INTERVAL_MS / 1000} s.` : "";
-  document.body.classList.toggle("silent", silent);
-  render(byId("silent"), text ? [text] : []);
+  if (state !== catalogState || (revisions.error !== "" && cluster.error === "")) void revisions.refresh();
+  catalogState = state;
+  if (problems) announce(problems.problems);
+  show();
 }
 
 /**
- * Announces the latest warning or error to screen readers.
- * @param {Snapshot | null} earlier
- * @param {Snapshot} snapshot
+ * Announces the worst new problem to screen readers.
+ * @param {model.Problem[]} problems
  */
-function announce(earlier, snapshot) {
-  const last = earlier?.changes.at(-1)?.number ?? Infinity;
-  const latest = snapshot.changes.filter((change) => change.number > last && change.level !== "info").at(-1);
-  if (latest) render(byId("announcer"), [latest.text]);
+function announce(problems) {
+  /** @param {model.Problem} problem */
+  const key = ({ code, subject }) => JSON.stringify([code, subject]);
+  const fresh = problems.find((problem) => announced?.has(key(problem)) === false);
+  if (fresh) render(byId("announcer"), [`${fresh.severity}: ${fresh.detail}`]);
+  announced = new Set(problems.map(key));
+}
+
+/**
+ * Polls what the current page shows, and nothing else.
+ * @param {Snapshot | null} now
+ * @param {string | null} name the service whose page is open
+ */
+function follow(now, name) {
+  const isOpen = now !== null && !cluster.isUnauthorized;
+  const isOverview = isOpen && name === null;
+  const service = isOpen && now.services.some((one) => one.name === name) ? `service=${encodeURIComponent(name ?? "")}` : "";
+  const kinds = input("event-kinds").value;
+  services.follow(isOpen ? ["v1/services"] : []);
+  metrics.follow(isOverview ? ["metrics"] : []);
+  revisions.follow(isOverview ? ["v1/history"] : []);
+  events.follow(isOverview ? [`v1/events${kinds && `?kind=${kinds}`}`] : service ? [`v1/events?${service}`] : []);
+  top.follow(service ? [`v1/top?${service}&${input("top-grouping").value}&limit=${TOP_CLIENTS}`] : []);
+  const from = client && `&client=${encodeURIComponent(client)}`;
+  connections.follow(service ? [`v1/connections?${service}&state=${input("connection-state").value}${from}&limit=${CONNECTIONS}`] : []);
 }
 
 function show() {
+  const [now, name] = [snapshot(), serviceOf(location.hash)];
+  follow(now, name);
+  showUnresponsive();
   if (!now) return;
-  const { members, status } = now;
-  const summary = view.summary(now);
-  render(byId("identity"), [`cluster ${members.cluster}, member ${members.local}, version ${status.version}, ${status.forwarder}, up ${roughDuration(status.uptime_ms)}`]);
-  render(byId("updated"), answered ? [`as of ${timeOfDay(answered, answered)}`] : []);
-  render(byId("summary"), summary);
-  render(byId("traffic"), trafficTiles(now));
+  const { members, status, label } = now;
+  render(byId("identity"), [`cluster ${members.cluster}, member ${label(members.local)}, version ${status.version}, ${status.forwarder}, up ${roughDuration(status.uptime_ms)}`]);
+  render(byId("updated"), asOf(cluster));
   render(byId("read-only"), view.readOnlyNotice(now));
-  render(byId("warnings"), view.warnings(now));
+  byId("overview").hidden = name !== null;
+  byId("service-page").hidden = name === null;
+  if (name === null) showOverview(now);
+  else showService(now, name);
+  const alarm = verdict(now).tone === "good" && status.health.ready ? "" : "(!) ";
+  document.title = `${alarm}${name === null ? "" : `${name}, `}${members.cluster}, member ${label(members.local)} - Phalanx`;
+}
+
+/** Keeps showing the last known status of a member that does not respond, below a banner. */
+function showUnresponsive() {
+  const silent = cluster.error !== "" && !cluster.isUnauthorized;
+  const since = cluster.at ? ` since ${timeOfDay(cluster.at, new Date())}, so the data below is stale` : "";
+  document.body.classList.toggle("silent", silent);
+  render(byId("silent"), silent ? [`No response from this member${since}. Retrying every ${URGENT.min_ms / 1000} s.`] : []);
+}
+
+/** @param {Snapshot} now */
+function showOverview(now) {
+  render(byId("problems"), clusterProblems(now));
+  render(byId("summary"), view.summary(now));
+  render(byId("traffic"), trafficTiles(now));
+  render(byId("remarks"), view.remarks(now));
   render(byId("member-table"), memberTable(now, filter));
-  render(byId("service-list"), serviceList(now, filter));
-  render(byId("in-progress"), view.inProgress(now));
-  render(byId("change-list"), view.changeList(now));
-  render(byId("revision-list"), revisionList(history.revisions, now.actions.taken));
-  render(byId("rates"), view.rateTable(before, now));
-  render(byId("service"), view.serviceChoice(now));
-  showServicePort();
-  const alarm = document.querySelector("#summary .bad") ? "(!) " : "";
-  document.title = `${alarm}${members.cluster}, member ${members.local} - Phalanx`;
+  render(byId("in-progress"), view.inProgress(now, metrics.value?.now ?? null));
+  render(byId("services-title"), [`Services (${number(now.status.services)})`]);
+  showFeed("service-list", services, () => serviceList(now, filter));
+  showFeed("event-list", events, (value) => eventList(now, value, true));
+  render(byId("blocks"), blockList(now, null));
+  showFeed("revision-list", revisions, (value) => revisionList(value.revisions, now.actions.taken, now.label));
+  showFeed("rates", metrics, (value) => view.rateTable(value.before, value.now));
+  explain.show(now);
 }
 
-/** Shows the explain form's field for the service's port only if the service has several. */
-function showServicePort() {
-  byId("service-port-field").hidden = !input("service").value.endsWith(":");
+/**
+ * @param {Snapshot} now
+ * @param {string} name
+ */
+function showService(now, name) {
+  const service = now.services.find((one) => one.name === name);
+  render(byId("service-title"), [name]);
+  showFeed("service-facts", services, () => (service ? serviceFacts(now, service) : [element("p", { class: "notice" }, "This member has no such service.")]));
+  byId("service-details").hidden = !service;
+  if (!service) return;
+  render(byId("service-problems"), serviceProblems(now, service));
+  render(byId("backends"), backendList(now, service));
+  render(byId("top-time"), asOf(top));
+  showFeed("top-clients", top, (value) => topClients(now, name, value));
+  render(byId("connections-time"), asOf(connections));
+  showFeed("connection-list", connections, (value) => connectionList(now, service, value));
+  render(byId("service-blocks"), blockList(now, name));
+  showFeed("service-events", events, (value) => eventList(now, value, false));
 }
 
-async function explain() {
-  const [protocol = "", vip = ""] = input("service").value.split(" ");
-  const destination = vip.endsWith(":") ? vip + input("service-port").value.trim() : vip;
-  const query = new URLSearchParams({ src: model.client(input("client").value, input("port").value), dst: destination, protocol });
-  let error = "";
-  let isClientInvalid = false;
-  /** @type {ReturnType<typeof view.explanation>} */
-  let shown = { facts: [], holders: [] };
-  try {
-    const { status, text } = await request({ path: `v1/explain?${query}` }, EXPLAIN_TIMEOUT_MS);
-    if (status === 200) {
-      shown = view.explanation(JSON.parse(text));
-    } else {
-      const body = /** @type {model.ErrorBody} */ (JSON.parse(text));
-      isClientInvalid = body.parameter === "src";
-      // The form has other names for the two parameters.
-      error = body.error.replace(/\bsrc\b/, "the client").replace(/\bdst\b/, "the service");
-    }
-  } catch {
-    error = "no response from this member: try again";
+/**
+ * Renders a feed's value, and says if there is none yet or if it could not be updated.
+ * @template T
+ * @param {string} id
+ * @param {Feed<T>} feed
+ * @param {(value: T) => Tree[]} draw
+ */
+function showFeed(id, feed, draw) {
+  const { value, error } = feed;
+  const failure = value === null ? `Not available: ${error}.` : `Stale, ${asOf(feed).join()}: ${error}.`;
+  const notice = error !== "" ? [element("p", { key: "error", class: "notice" }, failure)] : value === null ? [element("p", { class: "none" }, "Loading.")] : [];
+  render(byId(id), [...notice, ...(value === null ? [] : draw(value))]);
+}
+
+/** @param {{ at: Date | null }} feed */
+const asOf = ({ at }) => (at ? [`as of ${timeOfDay(at, new Date())}`] : []);
+
+/**
+ * Shows the page of a new fragment, and moves the focus there. Back from a service, that is its row in the list.
+ * @param {HashChangeEvent} event
+ */
+function navigate({ oldURL }) {
+  const [left, name] = [serviceOf(new URL(oldURL).hash), serviceOf(location.hash)];
+  client = input("connection-client").value = "";
+  show();
+  if (name !== null) {
+    scrollTo(0, 0);
+    byId("service-title").focus({ preventScroll: true });
+  } else if (left !== null) {
+    const section = document.getElementById(location.hash.slice(1));
+    const row = section === null || section.id === "services" ? byId("service-list").querySelector(`a[href="${serviceLink(left)}"]`) : null;
+    (row instanceof HTMLElement ? row : section ?? byId("problems")).focus();
   }
-  render(byId("explain-error"), error ? [error] : []);
-  input("client").setAttribute("aria-invalid", String(isClientInvalid));
-  if (error) input("client").focus();
-  render(byId("facts"), shown.facts);
-  render(byId("holders"), shown.holders);
 }
+
+/** @param {Event} event */
+const dataOf = ({ target }) => (target instanceof HTMLElement ? target.dataset : {});
 
 byId("filter").addEventListener("submit", (event) => event.preventDefault());
 byId("filter").addEventListener("input", () => {
-  filter.words = input("words").value.trim();
-  filter.problemsOnly = input("only").checked;
+  Object.assign(filter, { words: input("words").value.trim(), problemsOnly: input("only").checked, page: 0 });
   show();
 });
 byId("member-table").addEventListener("click", (event) => {
-  const order = event.target instanceof HTMLElement ? event.target.dataset["order"] : undefined;
+  const order = dataOf(event)["order"];
   if (order === undefined || !(order in ORDERS)) return;
   filter.reverse = filter.order === order && !filter.reverse;
   filter.order = /** @type {import('./members.js').Order} */ (order);
   show();
 });
-byId("service").addEventListener("change", showServicePort);
-byId("explain-form").addEventListener("submit", (event) => {
+byId("service-list").addEventListener("click", (event) => {
+  const page = dataOf(event)["page"];
+  if (page === undefined) return;
+  filter.page = Number(page);
+  show();
+});
+for (const id of ["event-kinds", "top-grouping", "connection-state"]) byId(id).addEventListener("change", show);
+byId("top-refresh").addEventListener("click", () => void top.refresh());
+byId("connection-form").addEventListener("submit", (event) => {
   event.preventDefault();
-  void explain();
+  const entered = input("connection-client").value.trim();
+  if (entered === client) void connections.refresh();
+  client = entered;
+  show();
 });
+addEventListener("hashchange", navigate);
 document.addEventListener("visibilitychange", () => {
-  if (document.hidden) clearTimeout(timer);
-  else void poll();
+  for (const feed of [cluster, services, metrics, events, revisions, top, connections]) feed.schedule();
+  show();
 });
-dialog.start(() => now, () => void poll());
-token.start(() => void poll());
-void poll();
+dialog.start(snapshot, () => [cluster, services, events].forEach((feed) => void feed.refresh()));
+explain.start(snapshot);
+token.start(() => void cluster.refresh());
+cluster.follow(["v1/status", "v1/members", "v1/actions"]);

@@ -1,9 +1,9 @@
 // Renders the member table.
 
 import * as model from "./model.js";
-import { badge, cell, controls, hasProblem, notes, abbreviate, verbs, nowrapClass } from "./table.js";
+import { badge, cell, controls, hasProblem, notes, verbs } from "./table.js";
 import { element } from "./dom.js";
-import { roughDuration } from "./units.js";
+import { abbreviate, compareNames, roughDuration } from "./units.js";
 
 /**
  * @typedef {import('./dom.js').Tree} Tree
@@ -19,15 +19,14 @@ import { roughDuration } from "./units.js";
  * @property {boolean} problemsOnly show only rows with problems
  * @property {Order} order the sort key for members
  * @property {boolean} reverse reverse the sort order
+ * @property {number} page the page of the list of services, from 0
  */
-
-/** @type {Record<Tone, number>} */
-const WORST_FIRST = { bad: 0, warn: 1, idle: 2, good: 3 };
 
 /**
  * A row of the member table.
  * @typedef {object} Row
  * @property {number} id
+ * @property {string} name
  * @property {boolean} isLocal
  * @property {string} address
  * @property {string} site
@@ -41,29 +40,34 @@ const WORST_FIRST = { bad: 0, warn: 1, idle: 2, good: 3 };
  * @property {model.MemberStatus | null} member `null` for a lost member
  */
 
+/** @type {(a: Row, b: Row) => number} */
+const byName = (a, b) => compareNames(a.name, b.name);
+
 /**
  * The comparator for each sort key.
- * @type {Record<"id" | "site" | "state" | "share" | "flows" | "losses", (a: Row, b: Row) => number>}
+ * @type {Record<"name" | "site" | "state" | "share" | "flows" | "losses", (a: Row, b: Row) => number>}
  */
 export const ORDERS = {
-  id: (a, b) => a.id - b.id,
-  site: (a, b) => a.site.localeCompare(b.site) || a.id - b.id,
-  state: (a, b) => WORST_FIRST[a.state.tone] - WORST_FIRST[b.state.tone] || a.id - b.id,
-  share: (a, b) => (b.share ?? -1) - (a.share ?? -1) || a.id - b.id,
-  flows: (a, b) => (b.flows ?? -1) - (a.flows ?? -1) || a.id - b.id,
-  losses: (a, b) => (b.losses ?? -1) - (a.losses ?? -1) || a.id - b.id,
+  name: byName,
+  site: (a, b) => a.site.localeCompare(b.site) || byName(a, b),
+  state: (a, b) => model.WORST_FIRST[a.state.tone] - model.WORST_FIRST[b.state.tone] || byName(a, b),
+  share: (a, b) => (b.share ?? -1) - (a.share ?? -1) || byName(a, b),
+  flows: (a, b) => (b.flows ?? -1) - (a.flows ?? -1) || byName(a, b),
+  losses: (a, b) => (b.losses ?? -1) - (a.losses ?? -1) || byName(a, b),
 };
 
 /**
  * @param {Snapshot} snapshot
  * @returns {Row[]}
  */
-function rows({ members, status }) {
+function rows({ members, status, label }) {
   const reports = new Map(status.members.map((member) => [member.id, member]));
+  const { hasBackups } = model.unprotected(members);
   const all = members.members.reduce((sum, member) => sum + member.rows_owned, 0);
   return [
     ...members.members.map((member) => ({
       id: member.id,
+      name: label(member.id),
       isLocal: member.id === members.local,
       address: member.address,
       site: member.site,
@@ -72,12 +76,13 @@ function rows({ members, status }) {
       flows: reports.get(member.id)?.usage?.active ?? null,
       version: member.version,
       uptime_ms: reports.get(member.id)?.uptime_ms ?? null,
-      losses: member.unprotected_flows,
+      losses: hasBackups ? member.unprotected_flows : null,
       answers: member.answers_for ?? [],
       member,
     })),
     ...model.lost(members).map((gone) => ({
       id: gone.id,
+      name: label(gone.id),
       isLocal: false,
       address: gone.address ?? "",
       site: "",
@@ -102,7 +107,7 @@ function rows({ members, status }) {
 export function memberTable(snapshot, filter) {
   const shown = rows(snapshot)
     .filter((row) => !filter.problemsOnly || hasProblem(row.state.tone) || (row.losses ?? 0) > 0)
-    .filter((row) => model.matches(filter.words, [row.id, row.address, row.site, row.version, row.state.text]))
+    .filter((row) => model.matches(filter.words, [row.id, row.name, row.address, row.site, row.version, row.state.text]))
     .sort((a, b) => ORDERS[filter.order](a, b) * (filter.reverse ? -1 : 1));
   if (shown.length === 0) return [element("p", { class: "none" }, "No members match the filter.")];
   /**
@@ -119,19 +124,20 @@ export function memberTable(snapshot, filter) {
   return [element(
     "table",
     { class: "full" },
-    element("thead", {}, element("tr", {}, head("id", "Member"), head("site", "Site"), head("state", "State"),
-      element("th", { scope: "col", class: "unsorted" }, "Version"), element("th", { scope: "col", class: "number unsorted" }, "Uptime"),
+    element("thead", {}, element("tr", {}, head("name", "Member"), head("site", "Site"), head("state", "State"),
+      element("th", { scope: "col", class: "unsorted" }, "Version"),
       head("share", "Share", "number"), head("flows", "Active", "number"), head("losses", "No backup", "number"),
       hasActions && element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
-    element("tbody", {}, ...shown.flatMap((row) => memberRow(row, hasActions))),
+    element("tbody", {}, ...shown.flatMap((row) => memberRow(row, hasActions, snapshot.label))),
   )];
 }
 
 /**
  * @param {Row} row
  * @param {boolean} hasActions whether to show action buttons
+ * @param {model.Label} label
  */
-function memberRow(row, hasActions) {
+function memberRow(row, hasActions, label) {
   const share = row.share === null ? element("td", { class: "number", "data-name": "Share" }, "-")
     : element("td", { class: "number share", "data-name": "Share", "--share": row.share.toFixed(4) }, `${(row.share * 100).toFixed(1)} %`);
   const protocol = row.answers.some((address) => address.includes(":")) ? "ARP/NDP" : "ARP";
@@ -139,18 +145,18 @@ function memberRow(row, hasActions) {
   const shown = element(
     "tr",
     { key: String(row.id), class: hasProblem(row.state.tone) ? row.state.tone : false },
-    element("th", { scope: "row" }, String(row.id), row.isLocal && element("span", { class: "local" }, "this member"),
-      element("span", { class: `address ${nowrapClass(row.address)}` }, row.address)),
+    element("th", { scope: "row", title: `ID ${row.id}` }, `${row.name} `, row.isLocal && element("span", { class: "local" }, "this member"),
+      element("span", { class: "address" }, row.address)),
     element("td", { class: "site", "data-name": "Site" }, row.site || "-"),
     element("td", { class: "state-cell" }, badge(row.state)),
-    element("td", { class: "version", "data-name": "Version" }, row.version || "-"),
-    element("td", { class: "number", "data-name": "Uptime" }, row.uptime_ms === null ? "-" : roughDuration(row.uptime_ms)),
+    element("td", { class: "version", "data-name": "Version" }, row.version || "-",
+      row.uptime_ms !== null && element("span", { class: "address" }, `up ${roughDuration(row.uptime_ms)}`)),
     share,
     cell("Active", row.flows),
     cell("No backup", row.losses),
     hasActions && (member === null ? element("td", { class: "controls" })
-      : controls(`member ${row.id}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.isLocal ? [/** @type {const} */ ("leave")] : [])])),
+      : controls(`member ${row.name}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.isLocal ? [/** @type {const} */ ("leave")] : [])])),
   );
   const answers = row.answers.length > 0 ? `answers ${protocol} for ${abbreviate(row.answers)}` : "";
-  return [shown, ...notes(String(row.id), hasActions ? 9 : 8, member?.overridden ?? null, answers)];
+  return [shown, ...notes(String(row.id), hasActions ? 8 : 7, answers, model.overridden(member?.overridden ?? null, label))];
 }

@@ -1,42 +1,87 @@
 // Derives figures and status text from API responses. Does not use the DOM.
 
-import { counted, exactDuration, roughDuration, timeOfDay } from "./units.js";
+import { abbreviate, exactDuration, roughDuration, timeOfDay } from "./units.js";
 
 /**
  * @typedef {import('./api').Members} Members
  * @typedef {import('./api').MemberStatus} MemberStatus
- * @typedef {import('./api').Services} Services
  * @typedef {import('./api').ServiceStatus} ServiceStatus
  * @typedef {import('./api').BackendStatus} BackendStatus
- * @typedef {import('./api').Traffic} Traffic
  * @typedef {import('./api').Usage} Usage
  * @typedef {import('./api').Overview} Overview
  * @typedef {import('./api').Override} Override
  * @typedef {import('./api').Actions} Actions
- * @typedef {import('./api').Health} Health
- * @typedef {import('./api').Change} Change
- * @typedef {import('./api').Changes} Changes
+ * @typedef {import('./api').ClusterProblem} Problem
  * @typedef {import('./api').Takeover} Takeover
  * @typedef {import('./api').Explain} Explain
  * @typedef {import('./api').ErrorBody} ErrorBody
  */
 
 /**
- * The responses of one polling round.
+ * What the page knows about the cluster.
  * @typedef {object} Snapshot
  * @property {Members} members
- * @property {Services} services
  * @property {Overview} status
- * @property {Change[]} changes
  * @property {Actions} actions whether this listener accepts actions
- * @property {string} metrics the text of `/metrics`
- * @property {number} at the time of the poll, in milliseconds on a monotonic clock
+ * @property {ServiceStatus[]} services
+ * @property {Problem[]} problems
+ * @property {number[]} unasked the members whose problems are unknown
+ * @property {boolean} isStale true if the members, the status and the problems may be outdated
+ * @property {Label} label
+ */
+
+/** @typedef {(member: number) => string} Label returns a member's name */
+
+/**
+ * The text of `/metrics`, and its time in milliseconds on a monotonic clock.
+ * @typedef {{ text: string, at: number }} Metrics
  */
 
 /**
  * The condition of a member or backend: `good`, `idle` (deliberately or briefly out of service), `warn` or `bad`.
  * @typedef {"good" | "idle" | "warn" | "bad"} Tone
  */
+
+/** @type {Record<Tone, number>} */
+export const WORST_FIRST = { bad: 0, warn: 1, idle: 2, good: 3 };
+
+/** @type {Record<Problem["severity"], Tone>} */
+export const TONES = { critical: "bad", warning: "warn" };
+
+/**
+ * Combines the responses.
+ * @param {Pick<Snapshot, "members" | "status" | "actions">} cluster
+ * @param {ServiceStatus[]} services
+ * @param {boolean} isStale
+ * @returns {Snapshot}
+ */
+export function snapshot(cluster, services, isStale) {
+  const { members, status } = cluster;
+  // The member may have been downgraded since it served the page.
+  const { problems, missing } = status.problems ?? { problems: [], missing: members.members.map(({ id }) => id) };
+  const known = [...members.members, ...lost(members)];
+  // A name that several members share identifies none of them.
+  const names = new Map(known.filter(({ id, name }) => known.every((other) => other.id === id || other.name !== name)).map(({ id, name }) => [id, name]));
+  return { ...cluster, services, problems, unasked: missing, isStale, label: (id) => names.get(id) || String(id) };
+}
+
+/**
+ * Returns a function that lists the problems of a service, its backends, its VIP and its gateway, the critical ones first.
+ * @param {Problem[]} problems
+ * @returns {(service: ServiceStatus) => Problem[]}
+ */
+export function problemFinder(problems) {
+  /** @type {Map<string, Problem[]>} */
+  const index = new Map();
+  for (const problem of problems) {
+    const { service, vip } = problem.subject;
+    const key = service !== undefined ? `service ${service}` : vip !== undefined ? `vip ${vip}` : "";
+    if (!index.get(key)?.push(problem)) index.set(key, [problem]);
+  }
+  return ({ name, address, gateway }) => [`service ${name}`, `vip ${address}`, `vip ${gateway}`]
+    .flatMap((key) => index.get(key) ?? [])
+    .sort((a, b) => WORST_FIRST[TONES[a.severity]] - WORST_FIRST[TONES[b.severity]]);
+}
 
 /**
  * Formats an address and a port.
@@ -57,10 +102,10 @@ export function endpoint({ protocol, address, port, last_port }) {
 }
 
 /**
- * Returns a backend's name: its address, with the port of a NAT backend.
- * @param {BackendStatus} backend
+ * Returns what identifies a backend in its service: its address, with the port of a NAT backend.
+ * @param {{ address: string, port?: number }} backend
  */
-export function backendName({ address, port }) {
+export function backendKey({ address, port }) {
   return port === undefined ? address : socket(address, port);
 }
 
@@ -74,6 +119,7 @@ export function settings(service) {
     service.gateway !== undefined && `gateway ${service.gateway}`,
     service.affinity_prefix !== undefined && `client affinity by /${service.affinity_prefix}`,
     service.allowed_sources !== undefined && `allowed sources ${service.allowed_sources.join(", ")}`,
+    service.denied_sources !== undefined && `denied sources ${abbreviate(service.denied_sources)}`,
   ].filter(Boolean).join("; ");
 }
 
@@ -112,21 +158,21 @@ export function values(metrics, name) {
   return found;
 }
 
-/** An older snapshot, taken before the page was hidden, is not used to compute rates. */
-const RECENT_MS = 60_000;
+/** Older metrics, read before the page was hidden, are not used to compute rates. */
+const RECENT_MS = 90_000;
 
 /**
- * Returns a counter's increase per second between two snapshots, for each label. The rate is `null` if there is no recent
- * earlier snapshot, or if the daemon restarted in between.
- * @param {Snapshot | null} before
- * @param {Snapshot} now
+ * Returns a counter's increase per second between two readings, for each label. The rate is `null` if there is no recent
+ * earlier reading, or if the daemon restarted in between.
+ * @param {Metrics | null} before
+ * @param {Metrics} now
  * @param {string} name
  * @returns {{ label: string, total: number, rate: number | null }[]}
  */
 export function rates(before, now, name) {
-  const earlier = before ? values(before.metrics, name) : new Map();
+  const earlier = before ? values(before.text, name) : new Map();
   const seconds = before && now.at - before.at < RECENT_MS ? (now.at - before.at) / 1000 : 0;
-  return [...values(now.metrics, name)].map(([label, total]) => {
+  return [...values(now.text, name)].map(([label, total]) => {
     const grown = total - (earlier.get(label) ?? NaN);
     return { label, total, rate: seconds > 0 && grown >= 0 ? grown / seconds : null };
   });
@@ -134,10 +180,10 @@ export function rates(before, now, name) {
 
 /**
  * Returns the number of unacknowledged transfer records for each receiving member.
- * @param {Snapshot} now
+ * @param {Metrics} now
  */
 export function transfers(now) {
-  return [...values(now.metrics, "phalanx_transfer_pending_records")].filter(([, records]) => records > 0);
+  return [...values(now.text, "phalanx_transfer_pending_records")].filter(([, records]) => records > 0);
 }
 
 /**
@@ -178,6 +224,7 @@ function healthState(backend) {
     const since = backend.down_since_ms ? ` since ${timeOfDay(new Date(backend.down_since_ms), new Date())}` : "";
     return { tone: drained ? "warn" : "bad", text: `${drained ? "drained, " : ""}down${since}` };
   }
+  if (backend.ejected) return { tone: "bad", text: "ejected: handshakes fail" };
   if (drained) return { tone: "idle", text: backend.overridden ? `drained by ${backend.overridden.author}` : "drained" };
   if (backend.awaits_check) return { tone: "good", text: "not checked yet" };
   return { tone: "good", text: backend.health === "healthy" ? "healthy" : "not checked" };
@@ -193,12 +240,14 @@ export function downReason(backend) {
 
 /**
  * Describes an override: its value, author and expiry, and the value in the configuration file.
- * @param {Override} override
- * @param {string} when
+ * @param {Override | null} override
+ * @param {Label} label
  * @param {ServiceStatus["source"]} [source] where the overridden value is defined
  */
-export function overridden(override, when, source = "file") {
-  const parts = [`${override.says}, set by ${override.author} on member ${override.member} at ${when}`];
+export function overridden(override, label, source = "file") {
+  if (override === null) return "";
+  const when = timeOfDay(new Date(override.at_ms), new Date());
+  const parts = [`${override.says}, set by ${override.author} on member ${label(override.member)} at ${when}`];
   if (override.resets_in_ms !== null) parts.push(`connections are reset ${override.resets_in_ms > 0 ? `in ${roughDuration(override.resets_in_ms)}` : "now"}`);
   parts.push(override.ends_in_ms === null ? "no expiry" : `expires in ${roughDuration(override.ends_in_ms)}`);
   if (override.file !== null) parts.push(`${{ file: "this member's configuration file", api: "the catalog", kubernetes: "Kubernetes" }[source]} has ${override.file}`);
@@ -208,14 +257,15 @@ export function overridden(override, when, source = "file") {
 /**
  * Describes how a service's VIP is advertised: by ARP or NDP, and to routers.
  * @param {ServiceStatus} service
+ * @param {Label} label
  * @returns {{ tone: Tone, text: string }[]}
  */
-export function advertisements(service) {
+export function advertisements(service, label) {
   /** @type {{ tone: Tone, text: string }[]} */
   const found = [];
   if (service.answered_by !== undefined) {
     const protocol = service.address.includes(":") ? "NDP" : "ARP";
-    found.push({ tone: "good", text: `member ${service.answered_by} answers ${protocol} for the VIP` });
+    found.push({ tone: "good", text: `member ${label(service.answered_by)} answers ${protocol} for the VIP` });
   }
   if (service.announcement) {
     const { announced, reason } = service.announcement;
@@ -226,23 +276,15 @@ export function advertisements(service) {
 }
 
 /**
- * Summarises whether a service has usable backends.
+ * Counts a service's usable backends. The problems do not replace this, because a member lists at most 100 with one code.
  * @param {ServiceStatus} service
  * @returns {{ tone: Tone, text: string }}
  */
-export function serviceState(service) {
+export function usableBackends(service) {
   const tones = service.backends.filter((backend) => !backend.removed).map((backend) => backendState(backend).tone);
-  if (tones.length === 0) return { tone: "bad", text: "no backends" };
-  const good = tones.filter((tone) => tone === "good").length;
-  if (service.fail_open) return { tone: "bad", text: "no healthy backend: failing open to all" };
-  if (service.refuses) return { tone: "bad", text: "no usable backend: refusing connections" };
-  if (good === 0) return { tone: "bad", text: "no backend accepts new connections" };
-  if (service.uses_spares) return { tone: "warn", text: "no usable regular backend: using spares" };
-  const down = tones.filter((tone) => tone === "bad" || tone === "warn").length;
-  if (down > 0) return { tone: "warn", text: `${down} of ${tones.length} backends down` };
-  const drained = tones.length - good;
-  const spares = service.backends.filter((backend) => backend.spare && backendState(backend).tone === "good").length;
-  return { tone: "good", text: counted(good - spares, "backend") + (spares > 0 ? `, ${counted(spares, "spare")}` : "") + (drained > 0 ? `, and ${drained} drained` : "") };
+  const usable = tones.filter((tone) => tone === "good").length;
+  const isDead = service.fail_open || service.refuses || (usable === 0 && service.takeover === undefined);
+  return { tone: isDead ? "bad" : service.uses_spares || tones.includes("bad") ? "warn" : "good", text: `${usable} of ${tones.length} usable` };
 }
 
 /**
@@ -254,7 +296,7 @@ export function unprotected(members) {
   const total = losses.reduce((sum, member) => sum + member.unprotected_flows, 0);
   // Every new connection is briefly unreplicated, so a busy cluster always has some.
   const areOnlyNew = total <= members.members.reduce((sum, member) => sum + member.flows, 0) / 100;
-  return { total, losses, areOnlyNew };
+  return { total, losses, areOnlyNew, hasBackups: members.members.some((member) => member.rows_backed_up > 0) };
 }
 
 /**
@@ -278,11 +320,14 @@ export function matches(words, texts) {
 /**
  * Formats an explain response with the same lines and columns as `phalanx explain`.
  * @param {Explain} answer
+ * @param {Label} name
  * @returns {{ facts: [string, string][], ranking: string[][], holders: string[][], silent: string }}
  */
-export function explanation(answer) {
+export function explanation(answer, name) {
   /** @param {string | number | null | undefined} value */
   const orNone = (value) => (value === null || value === undefined ? "none" : String(value));
+  /** @param {number | null} id */
+  const member = (id) => (id === null ? "none" : name(id));
   /** @param {string | null} backend */
   const label = (backend) => orNone(backend) +
     (backend === answer.previous ? " (previous load balancer)" : answer.spares?.some((spare) => spare === backend) ? " (spare)" : "");
@@ -292,12 +337,12 @@ export function explanation(answer) {
     ["flow", `${answer.protocol} ${source} -> ${destination}`],
     ["service", orNone(answer.service) + (answer.ports === undefined ? "" : ` (ports ${answer.ports})`)],
   ];
-  if (answer.source_allowed !== undefined) facts.push(["source", answer.source_allowed ? "allowed" : "refused: not in allowed_sources"]);
+  if (answer.source_allowed !== undefined) facts.push(["source", answer.source_allowed ? "allowed" : `refused: ${answer.source_denial ?? "not in allowed_sources"}`]);
   facts.push(["row", `${answer.row} (flow hash ${answer.hash})`]);
   if (answer.site !== undefined) facts.push(["entered at", answer.site]);
-  facts.push(["owner", orNone(answer.owner)], ["backup", orNone(answer.backup)]);
-  if (answer.second_backup !== undefined) facts.push(["second backup", String(answer.second_backup)]);
-  if (answer.acting_owner !== answer.owner) facts.push(["acting owner", orNone(answer.acting_owner)]);
+  facts.push(["owner", member(answer.owner)], ["backup", member(answer.backup)]);
+  if (answer.second_backup !== undefined) facts.push(["second backup", name(answer.second_backup)]);
+  if (answer.acting_owner !== answer.owner) facts.push(["acting owner", member(answer.acting_owner)]);
   if (answer.affinity !== undefined) facts.push(["affinity", `${answer.affinity} selects the slot`]);
   if (answer.slot !== null) facts.push(["hashed", `${label(answer.consistent_backend)} (slot ${answer.slot})`]);
   const note = answer.deviates ? " (deviates: this flow breaks if its record is lost)" : "";
@@ -309,16 +354,16 @@ export function explanation(answer) {
   facts.push(["verdict", answer.verdict]);
   const sites = answer.ranking.some((ranked) => ranked.site !== undefined);
   const ranking = answer.ranking.map((ranked, index) =>
-    [index + 1, ranked.member, ranked.score, ranked.weight, ranked.liveness, ...(sites ? [ranked.site ?? "-"] : [])].map(String));
+    [index + 1, name(ranked.member), ranked.score, ranked.weight, ranked.liveness, ...(sites ? [ranked.site ?? "-"] : [])].map(String));
   /** @param {boolean} value */
   const yes = (value) => (value ? "yes" : "no");
   const holders = answer.holders.map((holder) => [
-    String(holder.member), holder.role, holder.backend, holder.state, exactDuration(holder.idle_ms), yes(holder.protected), yes(holder.recovered),
+    name(holder.member), holder.role, holder.backend, holder.state, exactDuration(holder.idle_ms), yes(holder.protected), yes(holder.recovered),
   ]);
   return {
     facts,
     ranking: [["rank", "member", "score", "weight", "liveness", ...(sites ? ["site"] : [])], ...ranking],
     holders: holders.length > 0 ? [["holder", "role", "backend", "state", "idle", "protected", "recovered"], ...holders] : [],
-    silent: answer.silent.join(", "),
+    silent: answer.silent.map(name).join(", "),
   };
 }

@@ -1,32 +1,22 @@
-// Components that the member table and the backend tables share.
+// Components that the tables and lists share.
 
-import { overridden } from "./model.js";
 import { element } from "./dom.js";
-import { timeOfDay, number } from "./units.js";
+import { serviceLink } from "./route.js";
+import { abbreviate, number, short } from "./units.js";
 
 /**
  * @typedef {import('./dom.js').Tree} Tree
  * @typedef {import('./model.js').Tone} Tone
  * @typedef {import('./actions.js').Verb} Verb
+ * @typedef {import('./actions.js').Block["verb"]} BlockVerb
  */
 
 /**
- * Returns the class that keeps an IPv4 or short IPv6 address on one line.
- * @param {string} address
+ * Names some members.
+ * @param {import('./model.js').Snapshot} snapshot
+ * @param {number[]} ids
  */
-export const nowrapClass = (address) => (address.length <= "255.255.255.255".length ? "nowrap" : "");
-
-/** The maximum number of names in an abbreviated list. */
-const MAX_NAMED = 3;
-
-/**
- * Lists the first few names, and counts the rest.
- * @param {string[]} names
- */
-export function abbreviate(names) {
-  const more = names.length - MAX_NAMED;
-  return names.slice(0, MAX_NAMED).join(", ") + (more > 0 ? `, and ${more} more` : "");
-}
+export const memberList = ({ label }, ids) => `${ids.length === 1 ? "member" : "members"} ${abbreviate(ids.map(label))}`;
 
 /** @param {Tone} tone */
 export const hasProblem = (tone) => tone === "bad" || tone === "warn";
@@ -35,25 +25,53 @@ export const hasProblem = (tone) => tone === "bad" || tone === "warn";
 export const badge = ({ tone, text }) => element("span", { class: `state ${tone}` }, text);
 
 /**
- * Renders a numeric cell. On narrow screens it is labelled with its column name.
- * @param {string} name
- * @param {number | null} value
+ * Renders a link to a service's page.
+ * @param {string} service
  */
-export const cell = (name, value) => element("td", { class: "number", "data-name": name }, value === null ? "-" : number(value));
+export const linkTo = (service) => element("a", { href: serviceLink(service) }, service);
 
 /**
- * Renders a full-width row of notes, such as an override, below the row that they refer to.
+ * Renders the cells of a table's head.
+ * @param {string[]} texts the titles of the first columns
+ * @param {string[]} figures the titles of the numeric columns, which follow
+ * @param {boolean} [hasActions] whether the last column has buttons
+ */
+export function heads(texts, figures, hasActions = false) {
+  return [
+    ...texts.map((title) => element("th", { scope: "col" }, title)),
+    ...figures.map((title) => element("th", { scope: "col", class: "number" }, title)),
+    ...(hasActions ? [element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions"))] : []),
+  ];
+}
+
+/**
+ * Renders a numeric cell. On narrow screens it is labelled with its column name.
+ * @param {string} name
+ * @param {number | null | undefined} value
+ */
+export const cell = (name, value) => element("td", { class: "number", "data-name": name }, typeof value === "number" ? number(value) : "-");
+
+/**
+ * Renders a rate in short form.
+ * @param {string} name
+ * @param {number | undefined} value
+ */
+export function rateCell(name, value) {
+  const [digits, letter] = value === undefined ? ["-", ""] : short(value);
+  return element("td", { class: "number rate", "data-name": name }, digits, element("span", { class: "letter" }, letter));
+}
+
+/**
+ * Renders a full-width row of notes below the row that they refer to. Either text may be empty.
  * @param {string} key
  * @param {number} columns
- * @param {import('./model.js').Override | null} override
- * @param {string} [more]
- * @param {import('./api').ServiceSource} [source] where the overridden value is defined
+ * @param {string} remark
+ * @param {string} override
  * @returns {Tree[]}
  */
-export function notes(key, columns, override, more = "", source = "file") {
-  const text = override === null ? "" : overridden(override, timeOfDay(new Date(override.at_ms), new Date()), source);
-  if (text === "" && more === "") return [];
-  const lines = [more !== "" && element("p", {}, more), text !== "" && element("p", { class: "override" }, text)];
+export function notes(key, columns, remark, override) {
+  if (remark === "" && override === "") return [];
+  const lines = [remark !== "" && element("p", {}, remark), override !== "" && element("p", { class: "override" }, override)];
   return [element("tr", { key: `${key} notes`, class: "note" }, element("td", { colspan: String(columns) }, ...lines))];
 }
 
@@ -71,14 +89,14 @@ export function controls(name, target, verbs) {
  * Renders a button that opens the dialog. It has no key, so that keyboard focus stays in place when Drain turns into Undrain.
  * @param {string} name
  * @param {Record<string, string>} target
- * @param {Verb} verb
+ * @param {Verb | BlockVerb} verb
  */
 export function actionButton(name, target, verb) {
   return element("button", { type: "button", "data-verb": verb, "aria-label": `${TITLES[verb]} ${name}`, ...target }, TITLES[verb]);
 }
 
-/** @type {Record<Verb, string>} */
-export const TITLES = { drain: "Drain", undrain: "Undrain", weight: "Weight", leave: "Leave", add: "Add backend", remove: "Remove" };
+/** @type {Record<Verb | BlockVerb, string>} */
+const TITLES = { drain: "Drain", undrain: "Undrain", weight: "Weight", leave: "Leave", add: "Add backend", remove: "Remove", block: "Block", unblock: "Unblock" };
 
 /**
  * Returns the actions that apply to a member or backend in its current state.

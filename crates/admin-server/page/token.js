@@ -3,9 +3,6 @@
 import { hasToken, setToken } from "./http.js";
 import { byId, input, render } from "./dom.js";
 
-/** Thrown when the member refuses a request because its token is missing or unknown. */
-export class Unauthorized extends Error {}
-
 /** Replaces the member's status with the form. */
 export function ask() {
   render(byId("token-error"), hasToken() ? ["This member does not accept the token."] : []);

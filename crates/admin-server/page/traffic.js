@@ -27,7 +27,7 @@ const [WIDTH, HEIGHT] = [300, 40];
 export function trafficTiles({ status: { usage, history } }) {
   if (usage === null) return [element("p", { class: "none" }, "Counting the cluster's connections.")];
   return [
-    tile("Active connections", number(usage.active), element("p", {}, `${number(usage.closing)} closing`), element("p", { class: "hint" }, "Totals of the whole cluster.")),
+    tile("Active connections", number(usage.active), element("p", {}, `${number(usage.half_open)} half-open, ${number(usage.closing)} closing`), element("p", { class: "hint" }, "Totals of the whole cluster.")),
     ...GRAPHS.map(([title, field]) => tile(title, withPrefix(usage.rates[field]), ...graph(history.map((rates) => rates[field])))),
   ];
 }

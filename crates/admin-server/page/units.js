@@ -1,4 +1,4 @@
-// Formats numbers and times.
+// Formats numbers, times and lists.
 
 /** @param {number} count */
 export function number(count) {
@@ -43,14 +43,18 @@ export function exactDuration(ms) {
   return parts.join(" ") || "0s";
 }
 
+// `toLocaleTimeString` would create a format in each call, which is slow.
+const TIME = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+
 /**
  * Formats a time of day, with the date unless it is today.
  * @param {Date} at
  * @param {Date} now
  */
 export function timeOfDay(at, now) {
-  const time = at.toLocaleTimeString("en-GB");
-  return at.toDateString() === now.toDateString() ? time : `${at.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${time}`;
+  const time = TIME.format(at);
+  return at.toDateString() === now.toDateString() ? time : `${DAY.format(at)} ${time}`;
 }
 
 /** The SI prefixes. */
@@ -68,3 +72,18 @@ export function short(value) {
   const isWhole = rest >= 9.95 || (large === 0 && Number.isInteger(rest));
   return [isWhole ? String(Math.round(rest)) : rest.toFixed(1), SI_PREFIXES[large] ?? ""];
 }
+
+/** The maximum number of names in an abbreviated list. */
+const MAX_NAMED = 3;
+
+/**
+ * Lists the first few names, and counts the rest.
+ * @param {string[]} names
+ */
+export function abbreviate(names) {
+  const more = names.length - MAX_NAMED;
+  return names.slice(0, MAX_NAMED).join(", ") + (more > 0 ? `, and ${more} more` : "");
+}
+
+/** Orders names so that `web-2` precedes `web-10`. */
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;

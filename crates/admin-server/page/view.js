@@ -1,9 +1,9 @@
-// Renders everything except the member table and the services.
+// Renders the overview's tiles, notices and packet rates.
 
 import * as model from "./model.js";
-import { abbreviate } from "./table.js";
+import { memberList } from "./table.js";
 import { element } from "./dom.js";
-import { timeOfDay, counted, number } from "./units.js";
+import { abbreviate, timeOfDay, counted, number } from "./units.js";
 
 /**
  * @typedef {import('./dom.js').Tree} Tree
@@ -16,27 +16,23 @@ import { timeOfDay, counted, number } from "./units.js";
  * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function summary({ members, services, status: { health, takeovers = [] } }) {
+export function summary({ members, label, status: { health, takeovers = [] } }) {
   const suspects = members.members.filter((member) => member.liveness !== "alive");
   const lost = model.lost(members);
   const trouble = [
-    suspects.length > 0 && `suspected: ${abbreviate(suspects.map((member) => String(member.id)))}`,
-    lost.length > 0 && `lost: ${abbreviate(lost.map((gone) => String(gone.id)))}`,
+    suspects.length > 0 && `suspected: ${abbreviate(suspects.map((member) => label(member.id)))}`,
+    lost.length > 0 && `lost: ${abbreviate(lost.map((gone) => label(gone.id)))}`,
   ].filter(Boolean);
   const alive = members.members.length - suspects.length;
-  const dead = services.services.filter((service) => model.serviceState(service).tone === "bad");
-  const { total, losses, areOnlyNew } = model.unprotected(members);
-  const breaks = losses.map((member) => `${number(member.unprotected_flows)} on member ${member.id}`);
+  const { total, losses, areOnlyNew, hasBackups } = model.unprotected(members);
+  const breaks = losses.map((member) => `${number(member.unprotected_flows)} on member ${label(member.id)}`);
   const ready = health.ready ? (health.safe_to_lose ? "ready, safe to lose" : "ready, not safe to lose now") : "not ready";
   return [
     tile("Members", `${alive} of ${alive + suspects.length + lost.length} alive`, trouble.join("; ") || "all responding",
       lost.length > 0 ? "bad" : suspects.length > 0 ? "warn" : "good"),
-    tile("Services", dead.length > 0 ? `${dead.length} of ${services.services.length} without a healthy backend`
-      : counted(services.services.length, "service"),
-      dead.length > 0 ? abbreviate(dead.map((service) => service.name)) : services.services.length > 0 ? "each has a healthy backend" : "none configured", dead.length > 0 ? "bad" : "good"),
-    tile("Connections without a backup", number(total),
+    !hasBackups ? tile("Connections without a backup", "all", "No member is a backup for another.", "warn") : tile("Connections without a backup", number(total),
       total === 0 ? "No single member failure breaks a connection." : areOnlyNew ? "New connections, being replicated." : `At risk if their member fails: ${abbreviate(breaks)}.`, areOnlyNew ? "good" : "warn"),
-    tile(`This member (${members.local})`, ready, health.reasons[0] ?? "no problems",
+    tile(`This member (${label(members.local)})`, ready, health.reasons[0] ?? "Its failure would break no connection.",
       !health.ready ? "bad" : health.safe_to_lose ? "good" : "warn"),
     ...[...new Set(takeovers.map(({ previous }) => previous))].map((previous) => takeoverTile(previous, takeovers.filter((one) => one.previous === previous))),
   ];
@@ -67,22 +63,20 @@ function tile(title, value, detail, tone) {
 }
 
 /**
- * Renders the member's warnings, the reasons why it is not ready, and problems with the catalog or its last reload.
+ * Renders what the operator should know although it is no problem: incomplete figures, and a pending restart.
  * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function warnings({ members, status: { health, coverage, last_reload, catalog } }) {
-  const sentences = new Set([...(health.ready ? [] : health.reasons), ...members.warnings, ...health.notes]);
-  for (const sentence of catalog ? [...catalog.lagging.map(({ reason }) => reason), ...catalog.conflicts] : []) sentences.add(sentence);
-  // Counts are briefly approximate during every membership change, which needs no warning.
-  if (coverage !== null && coverage.missing.length > 0) coverage.warnings.forEach((warning) => sentences.add(warning));
-  if (last_reload !== null) {
-    const reload = `the reload at ${timeOfDay(new Date(last_reload.at_ms), new Date())}`;
-    if (!last_reload.applied) sentences.add(`${reload} was refused: ${abbreviate(last_reload.errors)}`);
-    if (last_reload.needs_restart.length > 0) sentences.add(`${reload} changed settings that need a restart: ${last_reload.needs_restart.join(", ")}`);
+export function remarks(snapshot) {
+  const { coverage, last_reload } = snapshot.status;
+  const sentences = [];
+  // Counts are briefly approximate during every membership change, which needs no remark.
+  if (coverage !== null && coverage.missing.length > 0) sentences.push(`The figures lack the traffic of ${memberList(snapshot, coverage.missing)}.`);
+  if (last_reload !== null && last_reload.needs_restart.length > 0) {
+    const time = timeOfDay(new Date(last_reload.at_ms), new Date());
+    sentences.push(`This member's reload at ${time} changed settings that need a restart: ${last_reload.needs_restart.join(", ")}.`);
   }
-  if (sentences.size === 0) return [];
-  return [element("ul", {}, ...[...sentences].map((sentence) => element("li", {}, sentence)))];
+  return sentences.map((sentence) => element("p", { class: "notice" }, sentence));
 }
 
 /**
@@ -105,37 +99,21 @@ const TUNNEL = 7981;
 /**
  * Renders the pending membership change and the transfers in progress.
  * @param {Snapshot} snapshot
+ * @param {model.Metrics | null} metrics
  * @returns {Tree[]}
  */
-export function inProgress(snapshot) {
+export function inProgress(snapshot, metrics) {
   const { members } = snapshot;
   const items = [];
   if (members.pending_view !== null) {
     const waiting = members.members.filter((member) => member.state === "active" && !member.ready);
-    const names = waiting.map((member) => String(member.id));
+    const names = waiting.map((member) => snapshot.label(member.id));
     items.push(`A membership change is pending${names.length > 0 ? `; waiting for members: ${abbreviate(names)}` : ""}.`);
   }
-  for (const [member, records] of model.transfers(snapshot)) {
-    items.push(`Transferring ${counted(records, "flow record")} to member ${member}.`);
+  for (const [member, records] of metrics ? model.transfers(metrics) : []) {
+    items.push(`Transferring ${counted(records, "flow record")} to member ${snapshot.label(Number(member))}.`);
   }
-  if (items.length === 0) items.push("No pending membership change or outgoing transfer.");
-  return [element("ul", {}, ...items.map((item) => element("li", {}, item)))];
-}
-
-/**
- * Renders the change log, newest first.
- * @param {Snapshot} snapshot
- * @returns {Tree[]}
- */
-export function changeList({ changes }) {
-  if (changes.length === 0) return [element("p", { class: "none" }, "None since the daemon started.")];
-  return [element("ol", {}, ...[...changes].reverse().map((change) => element(
-    "li",
-    { key: String(change.number), class: change.level },
-    element("time", { datetime: new Date(change.at_ms).toISOString() }, timeOfDay(new Date(change.at_ms), new Date())),
-    change.level !== "info" && element("span", { class: "visually-hidden" }, `${change.level}: `),
-    element("span", {}, change.text),
-  )))];
+  return items.map((item) => element("p", {}, item));
 }
 
 /**
@@ -160,8 +138,8 @@ const VERDICTS = {
 };
 
 /**
- * @param {Snapshot | null} before
- * @param {Snapshot} now
+ * @param {model.Metrics | null} before
+ * @param {model.Metrics} now
  * @returns {Tree[]}
  */
 export function rateTable(before, now) {
@@ -179,50 +157,4 @@ export function rateTable(before, now) {
       element("td", { class: "number" }, rate === null ? "..." : rate > 0 && rate < 10 ? rate.toFixed(1) : number(Math.round(rate))),
     ))),
   )];
-}
-
-/**
- * Renders the service options of the explain form. If a service has several ports, its value ends with the colon.
- * @param {Snapshot} snapshot
- * @returns {Tree[]}
- */
-export function serviceChoice({ services }) {
-  return services.services.map((service) => {
-    return element("option", { value: `${service.protocol} ${model.socket(service.address, service.last_port === undefined ? service.port : "")}` },
-      `${service.name} (${model.endpoint(service)})`);
-  });
-}
-
-/**
- * @param {model.Explain} answer
- * @returns {{ facts: Tree[], holders: Tree[] }}
- */
-export function explanation(answer) {
-  const { facts, ranking, holders, silent } = model.explanation(answer);
-  return {
-    facts: [element("dl", {}, ...facts.map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))))],
-    holders: [
-      holders.length > 0 ? plainTable("Holders", holders) : element("p", {}, "No member holds the flow."),
-      silent !== "" && element("p", {}, `No response from members: ${silent}`),
-      plainTable("Ranking", ranking),
-    ].flatMap((tree) => tree || []),
-  };
-}
-
-/**
- * @param {string} title
- * @param {string[][]} lines the header row, followed by the data rows
- */
-function plainTable(title, [head = [], ...lines]) {
-  return element(
-    "div",
-    { class: "wide" },
-    element(
-      "table",
-      {},
-      element("caption", {}, title),
-      element("thead", {}, element("tr", {}, ...head.map((name) => element("th", { scope: "col" }, name)))),
-      element("tbody", {}, ...lines.map((line) => element("tr", {}, ...line.map((value) => element("td", {}, value))))),
-    ),
-  );
 }

@@ -1,4 +1,4 @@
-// Tests signing in with a token, and adding and removing backends, on a single member with TLS.
+// Tests signing in with a token, adding and removing backends, and restoring a revision, on a single member with TLS.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
@@ -23,6 +23,7 @@ export function start(program, directory) {
   writeFileSync(`${directory}/member1.toml`, `
     [member]
     id = 1
+    name = "lb-a"
     address = "10.0.1.11"
     state_dir = "${directory}"
     [cluster]
@@ -66,18 +67,18 @@ export async function run({ browser, screenshot, phalanx }) {
   await screenshot("token-light", DESKTOP, "light");
   await signIn(browser, READER);
   await browser.until("#read-only", /The token wall is read-only/);
-  await browser.until("#summary", /This member \(1\) ready/);
+  await browser.until("#summary", /This member \(lb-a\) ready/);
   phalanx("service", "add", "shop", "192.0.2.2:443", "--method", "ipip", "--backend", "10.0.1.101");
-  await browser.until("#service-list", /^(?=.*web source: file)(?=.*shop source: api)/);
+  await browser.until("#service-list", /shop tcp .* web tcp/);
   assert.equal(await browser.value("document.querySelectorAll('[data-verb]').length"), 0, "a read-only token must have no action buttons");
 
-  await signIn(browser, WRITER);
-  await browser.until("[data-source=api]", /Add backend/);
+  await signIn(browser, WRITER, "#/services/shop");
+  await browser.until("#backends", /Add backend/);
   await add(browser, "10.0.1.102", /Backend 10\.0\.1\.102 of shop was added/);
-  await browser.until("[data-source=api]", /10\.0\.1\.102 .*not checked 100/);
+  await browser.until("#backends", /10\.0\.1\.102 .*not checked - 100/);
   await add(browser, "10.0.1.102", /already has this backend/);
   await add(browser, "10.0.1.999", /address/);
-  await browser.until("#change-list", /by ops/);
+  await browser.until("#service-events", /by ops/);
   await screenshot("catalog-light", DESKTOP, "light");
   await screenshot("catalog-phone", PHONE, "dark");
   await browser.setScreen(DESKTOP, "light");
@@ -87,6 +88,14 @@ export async function run({ browser, screenshot, phalanx }) {
   await browser.until("#outcome", /Backend 10\.0\.1\.101 of shop was removed/);
   assert.deepEqual(phalanx("export").match(/10\.0\.1\.\d+/g), ["10.0.1.102"]);
   await browser.value("document.getElementById('close').click()");
+
+  await browser.click("nav a[href='#history']");
+  await browser.until("#revision-list > :first-child", /on member lb-a .*10\.0\.1\.101 removed/);
+  await browser.click("[data-verb=rollback]");
+  await browser.until("#effects", /backend 10\.0\.1\.101 added/);
+  await browser.click("#do");
+  await browser.until("#revision-list > :first-child", /10\.0\.1\.101 added/);
+  await browser.click("#close");
   await natAndTakeover({ browser, screenshot, phalanx });
 }
 
@@ -98,14 +107,16 @@ async function natAndTakeover({ browser, screenshot, phalanx }) {
   phalanx("service", "remove", "shop", "--force");
   phalanx("service", "add", "app", "192.0.2.3:80", "--method", "nat", "--backend", "10.0.1.103:8080", "--previous", "10.0.1.5");
   await browser.until("#summary", /Takeover from 10\.0\.1\.5 keep it running app: waiting/);
+  await browser.click("#service-list a[href$='/app']");
   await add(browser, "10.0.1.103:8081", /Backend 10\.0\.1\.103:8081 of app was added/);
-  await browser.until("[data-source=api]", /10\.0\.1\.103:8081/);
+  await browser.until("#backends", /10\.0\.1\.103:8081/);
   await browser.value("document.querySelector('[data-verb=drain][data-backend=\"10.0.1.103:8081\"]').click()");
   await browser.value("document.getElementById('do').click()");
   await browser.until("#outcome", /^backend 10\.0\.1\.103:8081 of service app is draining/);
   await browser.value("document.getElementById('close').click()");
 
   phalanx("service", "add", "ftp", "192.0.2.3:20000-20100", "--method", "l2", "--backend", "10.0.1.103", "--affinity", "client");
+  await browser.click("nav a[href='#explain']");
   await browser.until("#service", /ftp \(tcp 192\.0\.2\.3:20000-20100\)/);
   assert.equal(await browser.value("document.getElementById('service-port-field').hidden"), true);
   for (const [id, value] of [["service", "tcp 192.0.2.3:"], ["client", "198.51.100.7:40000"], ["service-port", "20007"]]) {
@@ -122,9 +133,11 @@ async function natAndTakeover({ browser, screenshot, phalanx }) {
  * Loads the page, and enters a token by keyboard.
  * @param {Browser} browser
  * @param {string} secret
+ * @param {string} [fragment]
  */
-async function signIn(browser, secret) {
-  await browser.open("https://localhost:7980/");
+async function signIn(browser, secret, fragment = "") {
+  // A URL that differs only in its fragment would not load the page again.
+  await browser.open(`https://localhost:7980/?${Date.now()}${fragment}`);
   await browser.until("#token-form:not([hidden])", /needs a token/);
   await browser.call("Input.insertText", { text: secret });
   await browser.press("Enter", "\r");
@@ -137,7 +150,7 @@ async function signIn(browser, secret) {
  * @param {RegExp} outcome
  */
 async function add(browser, address, outcome) {
-  await browser.value("document.querySelector('[data-verb=add]').click()");
+  await browser.click("[data-verb=add]");
   await browser.call("Input.insertText", { text: address });
   await browser.press("Enter", "\r");
   await browser.until("#outcome", outcome);

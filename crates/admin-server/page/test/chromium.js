@@ -112,6 +112,10 @@ export class Browser {
     await this.call("Emulation.setEmulatedMedia", { features: [{ name: "prefers-color-scheme", value: scheme }] });
     const wide = await this.value("document.documentElement.scrollWidth");
     assert(wide <= size.width, `the page is ${wide} px wide on a screen of ${size.width} px`);
+    // A table can overflow into the next column without widening the page.
+    const clipped = await this.value(`[...document.querySelectorAll("table button")].filter((button) => button.checkVisibility()
+      && button.getBoundingClientRect().right > button.closest("section").getBoundingClientRect().right + 1).length`);
+    assert.equal(clipped, 0, `buttons are outside their section on a screen of ${size.width} px`);
     const blank = await this.value("document.documentElement.scrollHeight - Math.max(innerHeight, document.body.offsetHeight)");
     assert(blank <= 1, `the page scrolls ${blank} px beyond its content`);
   }
@@ -126,6 +130,15 @@ export class Browser {
     const event = { key, code: key, windowsVirtualKeyCode: code, ...(text ? { text } : {}) };
     await this.call("Input.dispatchKeyEvent", { type: "keyDown", ...event });
     await this.call("Input.dispatchKeyEvent", { type: "keyUp", ...event });
+  }
+
+  /**
+   * Clicks an element, as soon as it exists.
+   * @param {string} selector
+   */
+  async click(selector) {
+    await this.until(selector, /./);
+    await this.value(`document.querySelector(${JSON.stringify(selector)}).click()`);
   }
 
   /**

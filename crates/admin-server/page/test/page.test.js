@@ -3,10 +3,17 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { blockList } from "../blocks.js";
+import { connectionList, topClients } from "../clients.js";
+import { eventList } from "../events.js";
+import { serviceChoice } from "../explain.js";
 import { revisionList } from "../history.js";
 import { memberTable } from "../members.js";
 import * as model from "../model.js";
 import * as actions from "../actions.js";
+import { clusterProblems, serviceProblems } from "../problems.js";
+import { serviceLink, serviceOf } from "../route.js";
+import { backendList, serviceFacts } from "../service.js";
 import { serviceList } from "../services.js";
 import { trafficTiles } from "../traffic.js";
 import { element, textOf } from "../dom.js";
@@ -25,7 +32,7 @@ import * as view from "../view.js";
  */
 function member(id, other = {}) {
   return {
-    id, address: `10.0.1.${id}`, site: "", weight: 100, state: "active", liveness: "alive", boot: 1, generation: 1, cache: true,
+    id, name: "", address: `10.0.1.${id}`, site: "", weight: 100, state: "active", liveness: "alive", boot: 1, generation: 1, cache: true,
     version: "0.1.0", admin_address: null, view_digest: "aa", waits: null, ready: false, flows: 10, unprotected_flows: 0,
     rows_owned: 100, rows_backed_up: 100, overridden: null, ...other,
   };
@@ -37,7 +44,7 @@ const IDLE = { connections_per_second: 0, packets_per_second: 0, bytes_per_secon
  * @param {number} active
  * @returns {model.Usage}
  */
-const usage = (active, closing = 0, rates = IDLE) => ({ active, closing, finishing: 0, rates });
+const usage = (active, closing = 0, rates = IDLE) => ({ active, half_open: 0, closing, finishing: 0, rates });
 
 /**
  * @param {string} address
@@ -45,7 +52,7 @@ const usage = (active, closing = 0, rates = IDLE) => ({ active, closing, finishi
  * @returns {model.BackendStatus}
  */
 function backend(address, other = {}) {
-  return { address, weight: 100, drain: false, removed: false, spare: false, health: "healthy", awaits_check: false, reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
+  return { address, weight: 100, drain: false, removed: false, spare: false, health: "healthy", awaits_check: false, ejected: false, reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
 }
 
 /**
@@ -60,30 +67,43 @@ function service(name, backends, other = {}) {
 
 /**
  * Returns a snapshot of a healthy cluster, with the given fields replaced.
- * @param {{ members?: Partial<model.Members>, services?: model.ServiceStatus[], status?: Partial<model.Overview>, actions?: Partial<model.Actions>, metrics?: string, at?: number }} other
+ * @param {{ members?: Partial<model.Members>, services?: model.ServiceStatus[], status?: Partial<model.Overview>, actions?: Partial<model.Actions>, problems?: model.Problem[], missing?: number[], isStale?: boolean }} other
  * @returns {Snapshot}
  */
-function snapshot({ members, services, status, actions, metrics = "", at = 0 } = {}) {
+function snapshot({ members, services, status, actions, problems = [], missing = [], isStale = false } = {}) {
   const listed = members?.members ?? [member(1), member(2), member(3)];
-  return {
+  return model.snapshot({
     members: {
       cluster: "lab", local: 1, view_digest: "aa", pending_view: null, warnings: [], members: listed, lost: [], sites: [], ...members,
     },
-    services: { vips: [], services: services ?? [service("web", [backend("10.0.2.1"), backend("10.0.2.2")])] },
     status: {
       cluster: "lab", local: 1, version: "0.3.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, reasons: [], awaits_acknowledgements: false, notes: [] },
       warnings: [], members: listed.map((member) => ({ ...member, uptime_ms: 3 * 86_400_000, usage: usage(member.flows) })), lost: [], vips: [],
-      services: 1, backends: 2, unhealthy: [], overrides: [], last_reload: null, usage: null, coverage: null, history: [], ...status,
+      services: 1, backends: 2, unhealthy: [], overrides: [], last_reload: null, usage: null, coverage: null, history: [], blocks: [],
+      problems: { problems, missing }, ...status,
     },
-    changes: [],
     actions: { taken: false, socket: "/run/phalanx/admin.sock", ...actions },
-    metrics,
-    at,
-  };
+  }, services ?? [service("web", [backend("10.0.2.1"), backend("10.0.2.2")])], isStale);
 }
 
+/**
+ * @param {string} code
+ * @param {model.Problem["subject"]} subject
+ * @param {model.Problem["severity"]} [severity]
+ * @returns {model.Problem}
+ */
+function problem(code, subject, severity = "warning") {
+  return { code, severity, subject, seen_by: [1, 2], since_ms: Date.now() - 600_000, detail: "the cause", remedy: "Run `phalanx doctor`" };
+}
+
+/**
+ * Renders the settings and the backends of every service, as their pages do.
+ * @param {Snapshot} snapshot
+ */
+const pages = (snapshot) => snapshot.services.map((one) => element("div", {}, ...serviceFacts(snapshot, one), ...backendList(snapshot, one)));
+
 /** @type {import('../members.js').Filter} */
-const ALL = { words: "", problemsOnly: false, order: "id", reverse: false };
+const ALL = { words: "", problemsOnly: false, order: "name", reverse: false, page: 0 };
 
 /** @param {Tree[]} trees */
 const text = (trees) => textOf(element("div", {}, ...trees));
@@ -106,7 +126,7 @@ test("the summary shows lost and suspected members, and no problems for a health
   const healthy = snapshot();
   assert.equal(all(view.summary(healthy), "bad").length + all(view.summary(healthy), "warn").length, 0);
   assert.match(text(view.summary(healthy)), /3 of 3 alive/);
-  const members = { members: [member(1), member(3, { liveness: "suspect" })], lost: [{ id: 2, address: "10.0.1.2", lost_ms: 90_000 }] };
+  const members = { members: [member(1), member(3, { liveness: "suspect" })], lost: [{ id: 2, name: "", address: "10.0.1.2", lost_ms: 90_000 }] };
   const degraded = snapshot({ members });
   assert.match(text(view.summary(degraded)), /1 of 3 alive suspected: 3; lost: 2/);
   const table = memberTable(degraded, ALL);
@@ -115,7 +135,7 @@ test("the summary shows lost and suspected members, and no problems for a health
 });
 
 test("a member that has rejoined is not listed as lost", () => {
-  const members = { lost: [{ id: 2, address: null, lost_ms: 1 }] };
+  const members = { lost: [{ id: 2, name: "", address: null, lost_ms: 1 }] };
   assert.equal(all(memberTable(snapshot({ members }), ALL), "tr").length, 4);
 });
 
@@ -125,38 +145,131 @@ test("connections without a backup are counted per member", () => {
   assert.match(text(view.summary(snapshot())), /without a backup 0 No single member failure breaks a connection\./);
   const busy = { members: [member(1, { flows: 9_900, unprotected_flows: 99 }), member(2, { flows: 0 })] };
   assert.match(text(view.summary(snapshot({ members: busy }))), /without a backup 99 New connections, being replicated\./);
+  assert.match(text(view.summary(snapshot({ members: { members: [member(1, { rows_backed_up: 0 })] } }))), /without a backup all /);
 });
 
-test("spare backends are marked, and a service that uses them is highlighted", () => {
-  const spare = backend("10.0.2.9", { spare: true });
-  const idle = service("idle", [backend("10.0.2.1"), spare]);
-  const used = service("used", [backend("10.0.2.1", { drain: true }), spare], { uses_spares: true });
-  const cards = all(serviceList(snapshot({ services: [idle, used] }), ALL), "service");
-  const card = (/** @type {string} */ tone) => text(cards.filter(({ attributes }) => attributes["class"] === `service ${tone}`));
-  assert.match(card("good"), /^idle .* 1 backend, 1 spare .* 10\.0\.2\.9 spare, healthy/);
-  assert.match(card("warn"), /^used .* no usable regular backend: using spares/);
+test("no problems are claimed only if every member has just reported none", () => {
+  const { problems: _, ...old } = snapshot().status;
+  const unsure = [snapshot({ missing: [3] }), snapshot({ isStale: true }), model.snapshot({ ...snapshot(), status: old }, snapshot().services, false)];
+  /** @param {Snapshot} now */
+  const headings = (now) => [clusterProblems(now), serviceProblems(now, service("web", []))].map(text);
+  assert.deepEqual(headings(snapshot()), ["No problems", "No problems"]);
+  for (const heading of unsure.flatMap(headings)) assert.match(heading, /^Problems unknown/);
+  for (const now of unsure) assert(!/no problems/i.test(text([...view.summary(now), ...serviceList(now, ALL), ...pages(now)])));
+  for (const heading of headings(snapshot({ missing: [3], problems: [problem("member_down", {})] }))) assert.match(heading, /problems of member 3 are unknown/);
 });
 
-test("a service without a healthy backend is highlighted, and each backend shows why it is down", () => {
+test("a problem shows its severity, code, cause, service, age, members and remedy", () => {
+  const members = { members: [member(1, { name: "lb-a" }), member(2, { name: "lb-b" })] };
+  const shown = clusterProblems(snapshot({ members, problems: [problem("service_fails_open", { service: "a/b" }, "critical")] }));
+  assert.match(text(shown), /^1 problem, 1 critical critical service_fails_open the cause a\/b , since .* \(10 min\), seen by members lb-a, lb-b Remedy: Run phalanx doctor \.$/);
+  assert.deepEqual(all(shown, "a").map(({ attributes }) => serviceOf(attributes["href"] ?? "")), ["a/b"]);
+});
+
+test("many problems with one code do not hide another", () => {
+  const many = Array.from({ length: 300 }, (_, at) => problem("backend_unhealthy", { service: `s${at}` }));
+  const [first, second] = all(clusterProblems(snapshot({ problems: [...many, problem("member_down", {})] })), "problem");
+  assert(first && second);
+  assert.deepEqual([all([first], "li").length, all(all([first], "details"), "li").length], [100, 97]);
+  assert.match(textOf(first), /\(300 or more\) .* 297 more .* lists the rest/);
+  assert.match(textOf(second), /member_down/);
+});
+
+test("a service's page has the problems of the service and of its VIP, and counts the others", () => {
+  const problems = [problem("vip_conflict", { vip: "192.0.2.1" }, "critical"), problem("backend_unhealthy", { service: "web" }),
+    problem("service_on_spares", { service: "dns", vip: "192.0.2.1" }), problem("member_down", { member: 2 })];
+  const now = snapshot({ problems });
+  assert.match(text(serviceProblems(now, service("web", []))), /^2 problems, 1 critical critical vip_conflict .* backend_unhealthy .* 2 problems elsewhere in the cluster$/);
+  assert.equal(text(serviceProblems(now, service("mail", [], { address: "192.0.2.2" }))), "4 problems elsewhere in the cluster, 1 critical");
+});
+
+test("a member is shown by its name, unless it has none or shares it", () => {
+  const members = { members: [member(1, { name: "a" }), member(2, { name: "twin" }), member(3, { name: "twin" }), member(4)], lost: [{ id: 5, name: "e", address: null, lost_ms: 1 }] };
+  const now = snapshot({ members });
+  assert.deepEqual([1, 2, 3, 4, 5, 6].map(now.label), ["a", "2", "3", "4", "e", "6"]);
+  assert.match(text(memberTable(now, ALL)), / a this member .* e - lost/);
+  assert.equal(actions.confirmation(now, { verb: "drain", member: 1 })?.title, "Drain member a?");
+});
+
+test("1,000 services are listed a page at a time, with the troubled ones first", () => {
+  const services = Array.from({ length: 1000 }, (_, at) => service(`s${at}`, [backend("10.0.2.1"), backend("10.0.2.2", { name: `host-${at}.` })], { fail_open: at === 900 }));
+  const problems = [problem("service_handshakes_fail", { service: "s950" }, "critical"), problem("backends_differ", { service: "s500" })];
+  /** @param {Partial<import('../members.js').Filter>} filter */
+  const list = (filter) => serviceList(snapshot({ services, problems }), { ...ALL, ...filter });
+  /** @param {Partial<import('../members.js').Filter>} filter */
+  const names = (filter) => all(list(filter), "a").map(textOf);
+  // No problem names s900, as happens when a member has more than it reports.
+  assert.deepEqual([names({}).length, ...names({}).slice(0, 6)], [20, "s900", "s950", "s500", "s0", "s1", "s2"]);
+  assert.match(text(list({ page: 1 })), /s17 .* 21 to 40 of 1,000/);
+  assert.match(text(list({ page: 99 })), /981 to 1,000 of 1,000/);
+  assert.deepEqual(all(list({}), "button").map(({ attributes }) => attributes["data-page"]), [undefined, "1"]);
+  assert.deepEqual(names({ problemsOnly: true, page: 3 }), ["s900", "s950", "s500"]);
+  assert.deepEqual([names({ words: "host-77." }), names({ words: "handshakes" }), names({ words: "nowhere" })], [["s77"], ["s950"], []]);
+});
+
+test("any name of a service survives its link", () => {
+  for (const name of ["web", "default/web:80", "50% #1 \"ü\""]) assert.equal(serviceOf(serviceLink(name)), name);
+  assert.deepEqual(["", "#services", "#/services/", "#/services/%"].map(serviceOf), [null, null, null, "%"]);
+});
+
+test("a service's usable backends are counted, and each backend shows why it is out of service", () => {
   const down = { health: /** @type {const} */ ("unhealthy"), reason: "status 503 instead of 200", down_since_ms: Date.now() };
-  const dead = service("dns", [backend("10.0.2.1", down), backend("10.0.2.2", { ...down, reason: null })], { fail_open: true });
-  const half = service("web", [backend("10.0.2.1", down), backend("10.0.2.3")]);
-  const list = serviceList(snapshot({ services: [dead, half, service("ok", [backend("10.0.2.3")])] }), ALL);
-  assert.deepEqual(all(list, "service").map((card) => card.attributes["class"]), ["service bad", "service warn", "service good"]);
-  assert.match(text(list), /no healthy backend: failing open to all .* down since [0-9:]+ .* status 503 instead of 200 .* no check has passed yet/);
-  const overridden = { says: "drain", file: "weight 100", author: "alice", member: 1, at_ms: 0, ends_in_ms: null, resets_in_ms: null };
-  assert.equal(model.backendState(backend("10.0.2.1", { drain: true, overridden })).text, "drained by alice");
-  const drained = service("old", [backend("10.0.2.1", { drain: true })]);
-  assert.match(text(serviceList(snapshot({ services: [drained] }), ALL)), /no backend accepts new connections/);
+  const [good, drained] = [backend("10.0.2.3"), backend("10.0.2.4", { drain: true })];
+  const services = [
+    service("dead", [backend("10.0.2.1", down), backend("10.0.2.2", { ...down, reason: null })], { fail_open: true }),
+    service("half", [backend("10.0.2.1", { ejected: true, drain: true }), good]),
+    service("spares", [drained, backend("10.0.2.9", { spare: true })], { uses_spares: true }),
+    service("drained", [drained]),
+    service("fine", [drained, good]),
+  ];
+  assert.deepEqual(services.map(model.usableBackends).map(({ tone, text }) => `${tone} ${text}`),
+    ["bad 0 of 2 usable", "warn 1 of 2 usable", "warn 1 of 2 usable", "bad 0 of 1 usable", "good 1 of 2 usable"]);
+  assert.match(text(pages(snapshot({ services }))), /down since [0-9:]+ .* status 503 instead of 200 .* no check has passed yet .* ejected: handshakes fail .* spare, healthy/);
 });
 
-test("an unhealthy backend stays visible when the healthy ones are collapsed", () => {
+test("backends with problems stay visible when the others are collapsed", () => {
   const backends = Array.from({ length: 100 }, (_, at) => backend(`10.0.2.${at}`, at === 70 ? { health: "unhealthy" } : {}));
-  const list = serviceList(snapshot({ services: [service("web", backends)] }), ALL);
-  const [folded] = all(list, "details");
-  assert(folded);
-  assert.match(textOf(folded), /^99 healthy backends with 495 active connections/);
-  assert(!textOf(folded).includes("10.0.2.70 ") && text(list).includes("10.0.2.70 "));
+  const page = pages(snapshot({ services: [service("web", backends)], problems: [problem("backend_handshakes_fail", { service: "web", backend: "10.0.2.80" })] }));
+  assert.deepEqual(all(page, "tr").slice(1, 5).map(({ attributes }) => attributes["key"]), ["10.0.2.70", "10.0.2.70 notes", "10.0.2.80", "10.0.2.0"]);
+  assert.match(text(all(page, "details")), /^75 more Backend/);
+});
+
+test("events are listed newest first, with a failover's outcome and the members that are missing", () => {
+  /** @type {import('../api').Event} */
+  const event = { at_ms: Date.now(), kind: "backend", level: "info", seen_by: [1], subject: { service: "web" }, text: "first" };
+  const summary = { began_ms: 0, continued: 1200, hashed: 9, may_have_broken: 2, missing: [3] };
+  const list = eventList(snapshot(), { events: [event, { ...event, kind: "failover", subject: {}, summary, text: "second" }], missing: [3] }, true);
+  assert.match(text(list), /^The events of member 3 are missing\. .* Failover: 1,200 connections continued, 2 may have broken \(incomplete\) second .* web , member 1 first$/);
+});
+
+const COVERAGE = { age_ms: 0, complete: true, missing: [], warnings: [] };
+
+test("connections name their backends and members, and say if some are missing", () => {
+  const web = service("web", [backend("10.0.2.1", { name: "web-1" })]);
+  const connection = {
+    protocol: "tcp", client: { address: "2001:db8::7", port: 9 }, service: web, backend: { address: "10.0.2.1" }, state: /** @type {const} */ ("half-open"), idle_ms: 2000, owner: 1, backup: null,
+  };
+  const now = snapshot({ members: { members: [member(1, { name: "lb-a" })] } });
+  assert.match(text(connectionList(now, web, { connections: [connection], matched: 1500, coverage: COVERAGE })), /^Client .* \[2001:db8::7\]:9 web-1 half-open lb-a none 2 s The first 1 of 1,500 connections\.$/);
+  assert.match(text(connectionList(now, web, { connections: [], matched: 0, coverage: { ...COVERAGE, complete: false, missing: [2] } })), /may be missing: member 2 could not be asked/);
+});
+
+test("a top client can be blocked in its service or in all, and a block is cleared where it was set", () => {
+  const blocks = [null, "dns"].map((service, at) => ({ prefix: `198.51.100.${at}/32`, service, overridden: { ...OVERRIDE, says: "block", file: null, resets_in_ms: null } }));
+  const top = { clients: blocks.map(({ prefix }) => ({ prefix, established: 1, half_open: 0, closed: 0 })), connections: 2, approximate: false, coverage: COVERAGE };
+  /** @param {Tree[]} trees */
+  const buttons = (trees) => all(trees, "button").map(({ attributes }) => `${attributes["data-verb"]} ${attributes["data-service"]}`);
+  const [now, readOnly] = [snapshot({ status: { blocks }, actions: { taken: true } }), snapshot({ status: { blocks } })];
+  assert.deepEqual(buttons(topClients(now, "web", top)), ["unblock undefined", "block web"]);
+  assert.deepEqual(buttons(blockList(now, null)), ["unblock undefined", "unblock dns"]);
+  assert.deepEqual(buttons([...topClients(readOnly, "web", top), ...blockList(readOnly, null)]), []);
+  assert.match(text(blockList(now, "web")), /^Blocked clients \(1\) 198\.51\.100\.0\/32 in all services Unblock block, set by alice .* expires in 2 h$/);
+
+  const choice = { address: "", weight: "", deadline: "", lasts: "600000", author: "bob" };
+  const [target, order] = [{ verb: /** @type {const} */ ("block"), prefix: "p", service: "web" }, { prefix: "p", force: false, author: "bob" }];
+  assert.deepEqual(actions.request(target, choice, false), { method: "POST", path: "v1/block", body: { ...order, service: "web", for_ms: 600_000 } });
+  assert.deepEqual(actions.request(target, { ...choice, scope: "all" }, false).body, { ...order, for_ms: 600_000 });
+  assert.deepEqual(actions.request({ ...target, verb: "unblock" }, choice, false), { method: "POST", path: "v1/unblock", body: { ...order, service: "web" } });
 });
 
 test("64 members can be sorted, and filtered by text and by problems", () => {
@@ -179,25 +292,25 @@ test("64 members can be sorted, and filtered by text and by problems", () => {
 test("pending changes and transfers are shown", () => {
   const members = { pending_view: "bb", members: [member(1, { ready: true }), member(2)] };
   const metrics = 'phalanx_transfer_pending_records{member="2"} 0\nphalanx_transfer_pending_records{member="3"} 1500\n';
-  assert.match(text(view.inProgress(snapshot({ members, metrics }))), /waiting for members: 2\. Transferring 1,500 flow records to member 3\.$/);
-  assert.match(text(view.inProgress(snapshot())), /^No pending membership change/);
+  assert.match(text(view.inProgress(snapshot({ members }), { text: metrics, at: 0 })), /waiting for members: 2\. Transferring 1,500 flow records to member 3\.$/);
+  assert.deepEqual(view.inProgress(snapshot(), null), []);
 });
 
-test("a rate needs two recent snapshots of the same daemon", () => {
+test("a rate needs two recent readings of the same daemon", () => {
   /**
    * @param {number} hits
    * @param {number} at
    */
-  const at = (hits, at) => snapshot({ metrics: `# TYPE x counter\nphalanx_packets_total{verdict="hit"} ${hits}\nphalanx_packets_total{verdict="new"} 0\n`, at });
+  const at = (hits, at) => ({ text: `# TYPE x counter\nphalanx_packets_total{verdict="hit"} ${hits}\nphalanx_packets_total{verdict="new"} 0\n`, at });
   /**
-   * @param {Snapshot | null} before
-   * @param {Snapshot} now
+   * @param {model.Metrics | null} before
+   * @param {model.Metrics} now
    */
   const hit = (before, now) => model.rates(before, now, "phalanx_packets_total")[0]?.rate;
   assert.equal(hit(at(100, 1000), at(5100, 3000)), 2500);
   assert.equal(hit(null, at(100, 0)), null);
   assert.equal(hit(at(100, 1000), at(7, 3000)), null, "the daemon restarted");
-  assert.equal(hit(at(100, 1000), at(200, 600_000)), null, "the earlier snapshot is too old");
+  assert.equal(hit(at(100, 1000), at(200, 600_000)), null, "the earlier reading is too old");
   assert.match(text(view.rateTable(at(100, 1000), at(5100, 3000))), /^hit known connection 2,500$/);
 });
 
@@ -208,16 +321,16 @@ test("an override is shown with its author, its expiry and the configured value"
   const services = [service("web", [backend("10.0.2.1", { drain: true, overridden: OVERRIDE }), backend("10.0.2.2")])];
   const message = /drain, set by alice on member 2 at [0-9:]+; connections are reset in 60 s; expires in 2 h; this member's configuration file has weight 100/;
   const shown = snapshot({ services, members: { members: [member(1), member(2, { weight: 0, overridden: { ...OVERRIDE, resets_in_ms: null } })] } });
-  assert.equal(all(serviceList(shown, ALL), "note").length, 1);
-  assert.match(text(serviceList(shown, ALL)), message);
+  assert.equal(all(pages(shown), "note").length, 1);
+  assert.match(text(pages(shown)), message);
   assert.match(text(memberTable(shown, ALL)), /drained by alice .* drain, set by alice on member 2 at [0-9:]+; expires in 2 h/);
-  assert.match(model.overridden({ ...OVERRIDE, ends_in_ms: null, file: null }, "12:00:00"), /reset in 60 s; no expiry$/);
-  assert.equal(all(serviceList(snapshot(), ALL), "note").length, 0);
+  assert.match(model.overridden({ ...OVERRIDE, ends_in_ms: null, file: null }, String), /reset in 60 s; no expiry$/);
+  assert.equal(all(pages(snapshot()), "note").length, 0);
 });
 
 test("a read-only listener shows tunnel instructions instead of action buttons", () => {
   /** @param {Snapshot} snapshot */
-  const verbs = (snapshot) => all([...memberTable(snapshot, ALL), ...serviceList(snapshot, ALL)], "button").flatMap(({ attributes }) => attributes["data-verb"] ?? []);
+  const verbs = (snapshot) => all([...memberTable(snapshot, ALL), ...pages(snapshot)], "button").flatMap(({ attributes }) => attributes["data-verb"] ?? []);
   const readOnly = snapshot();
   assert.deepEqual(verbs(readOnly), []);
   assert.match(text(view.readOnlyNotice(readOnly)), /Read-only\. .* ssh -L 7981:\/run\/phalanx\/admin\.sock root@10\.0\.1\.1 , then open/);
@@ -251,18 +364,16 @@ test("only applied services can gain and lose backends, and each service shows i
   const backends = [backend("10.0.2.1"), backend("10.0.2.2", { removed: true, drain: true, weight: 0 })];
   const services = [service("web", backends), service("shop", backends, { source: "api" }), service("new", [], { source: "api" })];
   /** @param {boolean} taken */
-  const cards = (taken) => serviceList(snapshot({ services, actions: { taken } }), ALL);
+  const cards = (taken) => pages(snapshot({ services, actions: { taken } }));
   /** @param {Tree} card */
   const verbs = (card) => all([card], "button").map(({ attributes }) => attributes["data-verb"]);
   assert.deepEqual(cards(true).map(verbs), [["drain", "weight"], ["add", "drain", "weight", "remove"], ["add"]]);
   assert.deepEqual(cards(false).map(verbs), [[], [], []]);
-  assert.match(text(cards(false)), /^web source: file .* shop source: api .* 1 backend Backend .* 10\.0\.2\.2 removed, draining .* new source: api .* no backends$/);
+  assert.match(text(cards(false)), /configuration file .* catalog Backends 1 of 1 usable .* 10\.0\.2\.2 removed, draining .* catalog Backends 0 of 0 usable$/);
   assert.match(text(serviceList(snapshot({ services: [] }), ALL)), /^No services yet/);
 });
 
-test("lagging members, conflicts and a read-only token are shown", () => {
-  const catalog = { etag: "a", lagging: [{ member: 2, reason: "member 2 cannot store the catalog" }], conflicts: ["the file overrides web"] };
-  assert.deepEqual(all(view.warnings(snapshot({ status: { catalog } })), "li").map(textOf), ["member 2 cannot store the catalog", "the file overrides web"]);
+test("a read-only token is named", () => {
   assert.match(text(view.readOnlyNotice(snapshot({ actions: { socket: null, token: "grafana" } }))), /^The token grafana is read-only/);
 });
 
@@ -318,10 +429,10 @@ test("removing a backend reports lagging members, and can be forced if it is ref
 test("a service shows how its VIP is advertised", () => {
   const away = { announced: false, reason: "this member is not ready" };
   const services = [service("web", [backend("10.0.2.1")], { answered_by: 2, announcement: away }), service("old", [backend("10.0.2.1")])];
-  const [web, old] = serviceList(snapshot({ services }), ALL);
+  const [web, old] = pages(snapshot({ services }));
   assert.match(text([web ?? ""]), /member 2 answers ARP for the VIP not advertised to routers by this member: this member is not ready/);
   assert(!/ARP|advertised/.test(text([old ?? ""])));
-  assert.equal(model.advertisements(service("web", [], { announcement: { announced: true, reason: null } }))[0]?.tone, "good");
+  assert.equal(model.advertisements(service("web", [], { announcement: { announced: true, reason: null } }), String)[0]?.tone, "good");
   const members = { members: [member(1, { answers_for: ["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"] })] };
   assert.match(text(memberTable(snapshot({ members }), ALL)), /answers ARP for 192\.0\.2\.1, 192\.0\.2\.2, 192\.0\.2\.3, and 1 more/);
 });
@@ -329,33 +440,40 @@ test("a service shows how its VIP is advertised", () => {
 test("the cluster's rates have graphs of the last minutes", () => {
   const history = [0, 2000, 1000].map((packets_per_second) => ({ ...IDLE, packets_per_second }));
   const tiles = trafficTiles(snapshot({ status: { usage: usage(1200, 81, history[2]), history } }));
-  assert.match(text(tiles), /^Active connections 1,200 81 closing .* Packets per second 1\.0 k last 15 s, peak 2\.0 k /);
+  assert.match(text(tiles), /^Active connections 1,200 0 half-open, 81 closing .* Packets per second 1\.0 k last 15 s, peak 2\.0 k /);
   const lines = all(tiles, "polyline").map((line) => line.attributes["points"]);
   assert.deepEqual(lines.slice(0, 2), ["0.0,40.0 150.0,40.0 300.0,40.0", "0.0,40.0 150.0,0.0 300.0,20.0"]);
   assert.equal(all(trafficTiles(snapshot({ status: { usage: usage(0) } })), "svg").length, 0);
 });
 
 test("members show their version and uptime, unless they cannot be asked", () => {
-  assert.match(text(memberTable(snapshot(), ALL)), /active 0\.1\.0 3 days 33\.3 % 10 0/);
+  assert.match(text(memberTable(snapshot(), ALL)), /active 0\.1\.0 up 3 days 33\.3 % 10 0/);
   const coverage = { age_ms: 0, complete: true, missing: [2], warnings: ["member 2 cannot be asked"] };
   const old = snapshot({ status: { members: [], coverage } });
-  assert.match(text(memberTable(old, ALL)), /active 0\.1\.0 - 33\.3 % - 0/);
-  assert.equal(text(view.warnings(old)), "member 2 cannot be asked");
+  assert.match(text(memberTable(old, ALL)), /active 0\.1\.0 33\.3 % - 0/);
+  assert.equal(text(view.remarks(old)), "The figures lack the traffic of member 2.");
 });
 
-test("a refused reload is a warning", () => {
+test("a reload that needs a restart is remarked on", () => {
   /** @type {import('../api').Reload} */
   const applied = { applied: true, file: "a.toml", at_ms: Date.now(), trigger: "api", errors: [], warnings: [], needs_restart: [] };
-  assert.deepEqual(view.warnings(snapshot({ status: { last_reload: applied } })), []);
-  const last_reload = { ...applied, applied: false, errors: ["a.toml:7: unknown field"] };
-  assert.match(text(view.warnings(snapshot({ status: { last_reload } }))), /was refused: a\.toml:7: unknown field$/);
+  assert.deepEqual(view.remarks(snapshot({ status: { last_reload: applied } })), []);
+  assert.match(text(view.remarks(snapshot({ status: { last_reload: { ...applied, needs_restart: ["admin.listen"] } } }))), /need a restart: admin\.listen\.$/);
 });
 
-test("backends show the cluster's connections, and rates in short form", () => {
-  const busy = usage(7, 81, { connections_per_second: 0, packets_per_second: 84_123, bytes_per_second: 1_234_567 });
+test("backends show their names, check times, connections, handshakes, and rates in short form", () => {
+  const rates = { connections_per_second: 0, packets_per_second: 84_123, bytes_per_second: 1_234_567 };
+  const busy = { ...usage(7, 81, rates), half_open: 3, handshakes: { completed: 1200, retried: 4, abandoned: 5 } };
   const { usage: _, ...uncounted } = backend("10.0.2.2");
-  const list = serviceList(snapshot({ services: [service("web", [backend("10.0.2.1", { usage: busy }), uncounted], { usage: busy })] }), ALL);
-  assert.match(text(list), /Active Closing New\/s Packets\/s Bytes\/s 10\.0\.2\.1 healthy 100 7 81 0 84 k 1\.2 M 10\.0\.2\.2 healthy 100 - - - - - Total 7 81 0 84 k 1\.2 M$/);
+  const counted = backend("10.0.2.1", { name: "web-1", check_ms: 1.26, usage: busy });
+  const list = pages(snapshot({ services: [service("web", [counted, uncounted], { usage: busy })] }));
+  assert.deepEqual(all(list, "tr").map(textOf), [
+    "Backend State Check Weight Active Half-open Completed Retried Abandoned New/s Packets/s Bytes/s",
+    "web-1 10.0.2.1 healthy 1.3 ms 100 7 3 1,200 4 5 0 84 k 1.2 M",
+    "10.0.2.2 healthy - 100 - - - - - - - -",
+    "Total 7 3 1,200 4 5 0 84 k 1.2 M",
+  ]);
+  assert(!/Retried/.test(text(pages(snapshot({ services: [service("dns", [counted], { protocol: "udp" })] })))), "UDP has no handshakes");
   const read = [0, 0.25, 7, 12.4, 999.4, 999.6, 9_949, 9_950, 123_456, 999_500, 5e9].map((value) => short(value).join(""));
   assert.deepEqual(read, ["0", "0.3", "7", "12", "999", "1.0k", "9.9k", "10k", "123k", "1.0M", "5.0G"]);
 });
@@ -389,7 +507,7 @@ test("explain output matches the CLI's", () => {
   const cases = JSON.parse(readFileSync(new URL("explain.json", import.meta.url), "utf8"));
   assert(cases.length > 1);
   for (const { answer, text: expected } of cases) {
-    const { facts, ranking, holders, silent } = model.explanation(answer);
+    const { facts, ranking, holders, silent } = model.explanation(answer, String);
     const lines = facts.map(([name, value]) => `${name.padEnd(13)}${value}\n`).join("");
     const held = holders.length > 0 ? columns(holders) : "no member holds the flow\n";
     assert.equal(`${lines}\n${columns(ranking)}\n${held}${silent ? `no response from members: ${silent}\n` : ""}`, expected);
@@ -399,7 +517,7 @@ test("explain output matches the CLI's", () => {
 test("NAT backends on one address have their own rows and actions", () => {
   const backends = [8080, 8081].map((port) => backend("2001:db8::21", { port, weight: port }));
   const now = snapshot({ services: [service("web", backends, { method: "nat", gateway: "2001:db8::1" })], actions: { taken: true } });
-  const cards = serviceList(now, ALL);
+  const cards = pages(now);
   assert.match(text(cards), /via nat; gateway 2001:db8::1/);
   assert.deepEqual(all(cards, "tr").slice(1).map((row) => row.attributes["key"]), ["[2001:db8::21]:8080", "[2001:db8::21]:8081"]);
   assert.equal(actions.confirmation(now, { verb: "weight", service: "web", backend: "[2001:db8::21]:8081" })?.weight, 8081);
@@ -408,28 +526,28 @@ test("NAT backends on one address have their own rows and actions", () => {
 test("a service shows its ports, affinity and allowed sources", () => {
   const range = service("ftp", [], { port: 20, last_port: 30, affinity_prefix: 24, allowed_sources: ["10.0.0.0/8", "192.0.2.7/32"] });
   assert.equal(model.settings(range), "tcp 192.0.2.1:20-30 via l2; client affinity by /24; allowed sources 10.0.0.0/8, 192.0.2.7/32");
-  const choices = view.serviceChoice(snapshot({ services: [service("web", []), service("rest", [], { port: 0, last_port: 65_535 })] }));
-  assert.equal(text(choices), "web (tcp 192.0.2.1:80) rest (tcp 192.0.2.1:all)");
-  assert.deepEqual(all(choices, "option").map((option) => option.attributes["value"]), ["tcp 192.0.2.1:80", "tcp 192.0.2.1:"]);
+  const choices = serviceChoice(snapshot({ services: [service("web", []), service("rest", [], { port: 0, last_port: 65_535 })] }));
+  assert.equal(text(choices), "rest (tcp 192.0.2.1:all) web (tcp 192.0.2.1:80)");
+  assert.deepEqual(all(choices, "option").map((option) => option.attributes["value"]), ["tcp 192.0.2.1:", "tcp 192.0.2.1:80"]);
 });
 
 test("a previous load balancer is safe to retire only when all its services are", () => {
   /** @type {model.Takeover} */
   const safe = { service: "web", previous: "10.0.1.5", state: "safe", connections: 0, quiet_ms: 9, idle_timeout_ms: 9, missing: [], summary: "safe" };
   /** @param {Partial<model.Takeover>} other */
-  const tile = (other) => text(view.summary(snapshot({ status: { takeovers: [safe, { ...safe, service: "mail", ...other }] } })).slice(4));
+  const tile = (other) => text(view.summary(snapshot({ status: { takeovers: [safe, { ...safe, service: "mail", ...other }] } })).slice(3));
   assert.match(tile({}), /^Takeover from 10\.0\.1\.5 safe to retire/);
   assert.match(tile({ state: "active", connections: 3 }), /keep it running 3 connections still go to it\.$/);
   assert.match(tile({ state: "quiet", summary: "none seen for 1s" }), /keep it running mail: none seen for 1s$/);
-  assert.match(text(serviceList(snapshot({ services: [service("web", [], { takeover: safe })] }), ALL)), /takeover from 10\.0\.1\.5: safe/);
+  assert.match(text(pages(snapshot({ services: [service("web", [], { takeover: safe })] }))), /takeover from 10\.0\.1\.5: safe/);
 });
 
 test("an older revision can be restored, after a preview that changes nothing", async () => {
   const revision = { at_ms: 0, author: "alice", member: 1, overwritten: false, changes: edited("removed").changes };
   const revisions = [{ ...revision, id: "new" }, { ...revision, id: "old", overwritten: true }];
-  const [newest = "", older = ""] = revisionList(revisions, true).map(textOf);
+  const [newest = "", older = ""] = revisionList(revisions, true, String).map(textOf);
   assert.match(older, /alice on member 1 overwritten Restore Service a\/b: backend 2001:db8::9 removed\./);
-  assert.equal((newest + revisionList(revisions, false).map(textOf).join()).includes("Restore"), false);
+  assert.equal((newest + revisionList(revisions, false, String).map(textOf).join()).includes("Restore"), false);
 
   const call = actions.request({ verb: "rollback", revision: "old", previewed: '"c1"' }, { address: "", weight: "", deadline: "", lasts: "", author: "bob" }, false);
   /** @type {string[]} */

@@ -1,7 +1,7 @@
 // Tests the page's actions by keyboard and by mouse, and checks that cross-origin requests are refused.
 
 import assert from "node:assert/strict";
-import { DESKTOP, PHONE } from "./chromium.js";
+import { DESKTOP, PHONE, sleep } from "./chromium.js";
 
 /**
  * @typedef {import('./chromium.js').Browser} Browser
@@ -16,11 +16,14 @@ export async function run(site) {
   const { browser, phalanx } = site;
   await browser.open("http://127.0.0.1:7980/");
   await browser.until("#read-only", /Read-only\. .*ssh -L 7981:\S+member1\.sock root@10\.0\.1\.11, then open localhost:7981/);
+  await browser.click("#service-list a");
+  await browser.until("#top-clients", /All clients have/);
   assert.equal(await browser.value("document.querySelectorAll('[data-verb]').length"), 0, "a read-only page must have no action buttons");
 
   await browser.open("http://localhost:7981/");
   await browser.until("#summary", /3 of 3 alive/);
-  await browser.until("#service-list tbody tr:first-child", /^10\.0\.1\.101 .*not checked 100 [1-9]/);
+  await navigateByKeyboard(browser);
+  await browser.until("#backends tbody tr:first-child", /^10\.0\.1\.101 .*not checked - 100 [1-9]/);
   assert.equal(await browser.text("#read-only"), "");
   const [first = "", second = "", third = ""] = [1, 2, 3].map((number) => `10.0.1.10${number}`);
   await drainByKeyboard(site, first);
@@ -28,10 +31,58 @@ export async function run(site) {
   await checkLastBackendRefused(site, second, third);
   await perform(browser, "undrain", second);
   await perform(browser, "undrain", first);
-  await browser.until("#service-list", /^(?!.*drained)/);
+  await browser.until("#backends", /^(?!.*drained)/);
   await checkCrossOriginRefused(browser, third);
+  await block(site);
+  await browser.click("nav a[href='#members']");
   await setWeight(browser);
   await leave(site);
+}
+
+/**
+ * Opens the service's page, and checks Back, Forward, a reload, and that the flow tables are scanned rarely.
+ * @param {Browser} browser
+ */
+async function navigateByKeyboard(browser) {
+  await browser.until("#service-list a", /^web$/);
+  await browser.value("document.querySelector('#service-list a').focus()");
+  await browser.press("Enter", "\r");
+  await browser.until("#service-title:focus", /^web$/);
+  await browser.value("history.back()");
+  await browser.until("#service-list a:focus", /^web$/);
+  await browser.value("history.forward()");
+  await browser.until("#service-title:focus", /^web$/);
+  await browser.open("http://localhost:7981/?reload#/services/gone");
+  await browser.until("#service-facts", /no such service/);
+  await browser.open("http://localhost:7981/#/services/web");
+  await browser.until("#top-clients", /All clients have [1-9]/);
+  await browser.until("#connection-list", /10\.0\.1\.10[1-3] established .* The first 20 of/);
+  await sleep(5000);
+  const scans = () => browser.value("performance.getEntriesByType('resource').filter(({ name }) => /v1.(top|connections)/.test(name)).length");
+  assert.equal(await scans(), 2, "the page scans the flow tables once for each list");
+  await browser.value("document.getElementById('connection-client').focus()");
+  await browser.call("Input.insertText", { text: "nobody" });
+  await browser.press("Enter", "\r");
+  await browser.until("#connection-list", /^Not available: .*expected an address/);
+}
+
+/**
+ * Blocks the top client, and clears the block.
+ * @param {Site} site
+ */
+async function block({ browser, screenshot, phalanx }) {
+  await browser.click("#top-clients [data-verb=block]");
+  await screenshot("block-light", DESKTOP, "light");
+  await browser.click("#do");
+  await browser.until("#outcome.good, #outcome.warn", /./);
+  await browser.click("#close");
+  await browser.until("#service-blocks", /\/32 in web Unblock block, set by <b>alice<\/b> .* expires in 60 min/);
+  await screenshot("blocked-light", DESKTOP, "light");
+  await browser.click("#top-clients [data-verb=unblock]");
+  await browser.click("#do");
+  await browser.until("#service-blocks", /^$/);
+  await browser.click("#close");
+  assert.deepEqual(JSON.parse(phalanx("status", "--json")).blocks, []);
 }
 
 /**
@@ -87,7 +138,7 @@ async function drainByKeyboard({ browser, screenshot }, backend) {
   await browser.until("#outcome", /10\.0\.1\.101.* is draining: no member sends it new connections; existing ones continue/);
   await browser.press("Enter", "\r");
   assert(!(await browser.value("document.getElementById('dialog').open")), "Enter closes the dialog after the result is shown");
-  await browser.until("#service-list", /drained by <b>alice<\/b> .*drain, set by <b>alice<\/b> on member 1 at [0-9:]+; no expiry/);
+  await browser.until("#backends", /drained by <b>alice<\/b> .*drain, set by <b>alice<\/b> on member 1 at [0-9:]+; no expiry/);
   assert.equal(await browser.value("document.activeElement.dataset.verb"), "undrain", "keyboard focus stays in place");
 }
 
@@ -130,8 +181,8 @@ async function checkCrossOriginRefused(browser, backend) {
   await browser.value(`fetch("http://127.0.0.1:7981/v1/drain", { method: "POST", mode: "no-cors", body: ${JSON.stringify(body)} }).then(() => 0)`);
   assert.deepEqual(answers, [403], "a cross-origin request must be refused");
   await browser.call("Page.setBypassCSP", { enabled: false });
-  await browser.open("http://localhost:7981/");
-  await browser.until("#service-list", /^(?!.*drained).*10\.0\.1\.103/);
+  await browser.open("http://localhost:7981/#/services/web");
+  await browser.until("#backends", /^(?!.*drained).*10\.0\.1\.103/);
 }
 
 /** @param {Browser} browser */
@@ -139,7 +190,7 @@ async function setWeight(browser) {
   await openDialog(browser, "weight");
   await browser.value("document.getElementById('weight').value = '50'");
   await browser.value("document.getElementById('do').click()");
-  await browser.until("#outcome", /member 1.* has weight 50/);
+  await browser.until("#outcome", /member .* has weight 50/);
   await browser.value("document.getElementById('close').click()");
   await browser.until("#member-table", /weight 50, set by/);
 }
@@ -150,6 +201,6 @@ async function leave({ browser, screenshot }) {
   assert.equal(await browser.value("document.activeElement.id"), "close", "pressing Enter twice must not remove a member");
   await screenshot("leave-light", DESKTOP, "light");
   await browser.value("document.getElementById('do').click()");
-  await browser.until("#outcome", /member 1.* has left the cluster; no connections broke/, 60);
+  await browser.until("#outcome", /member .* has left the cluster; no connections broke/, 60);
   await screenshot("left-light", DESKTOP, "light");
 }

@@ -11,7 +11,7 @@ import { DESKTOP, PHONE, WIDE, sleep } from "./chromium.js";
 /** The lab's arguments. Event times count from when all connections are open. */
 export const LAB_ARGUMENTS = [
   "--members", "3", "--backends", "3", "--connections", "600", "--health-checks", "--quiet",
-  "--fail-backend", "1@10s", "--kill", "2@18s", "--join", "2@34s", "--pause", "1@46s+9s", "--duration", "150s",
+  "--fail-backend", "1@10s", "--kill", "2@18s", "--join", "2@45s", "--pause", "1@60s+12s", "--duration", "150s",
 ];
 
 /** @param {Site} site */
@@ -32,17 +32,20 @@ async function checkEvents(browser, screenshot, phalanx) {
   await browser.until("#member-table tbody tr:first-child", /^1 ?this member/);
   await browser.until("#rates", /hit known connection [1-9]/);
   await browser.until("#traffic", /^Active connections [1-9].* Packets per second [1-9].* last [0-9]+ s, peak [1-9]/);
-  await browser.until("#member-table tbody tr:last-child", / [0-9]+\.[0-9]+\.[0-9]+\S* [0-9]+ s /);
-  await browser.setScreen(DESKTOP, "light");
-  assert(await browser.value("((box) => box.scrollWidth <= box.clientWidth)(document.getElementById('member-table'))"), "the member table is cut off");
+  await browser.until("#member-table tbody tr:last-child", / [0-9]+\.[0-9]+\.[0-9]+\S* up [0-9]+ s /);
   await checkNames(browser);
   phalanx("drain", "10.0.1.103");
-  await browser.until("#service-list", /drain, set by alice on member 1/);
 
-  await browser.until("#service-list", /1 of 3 backends down .* down since [0-9:]+ .*status 503 instead of 200/);
-  await browser.until("#summary", /lost: 2|suspected: 2/);
+  await browser.until("#problems", /backend_unhealthy .*status 503 instead of 200.* web, since [0-9:]+ .* Remedy: Repair/);
+  await browser.click("#problems a");
+  await browser.until("#backends", /1 of 3 usable .* down since [0-9:]+ [0-9.]+ ms .*status 503 instead of 200 .*drain, set by alice on member 1/);
+  await browser.until("#service-events", /status 503/);
+  await screenshot("service-light", DESKTOP, "light");
+  await screenshot("service-phone", PHONE, "dark");
+  await browser.value("history.back()");
   await browser.until("#summary", /2 of 3 alive lost: 2/);
-  await browser.until("#change-list", /member 2 \([0-9.]+\) is not responding/);
+  await browser.until("#problems", /member_down/);
+  await browser.until("#event-list", /Failover: [1-9][0-9]* connections continued/);
   await browser.until("#announcer", /./);
   assert.match(await browser.value("document.title"), /^\(!\) lab, member 1/);
   await screenshot("lost-light", DESKTOP, "light");
@@ -55,6 +58,7 @@ async function checkEvents(browser, screenshot, phalanx) {
   await browser.until("#summary", /3 of 3 alive/);
 
   await browser.until("#silent", /No response from this member since [0-9:]+/);
+  await browser.until("#problems h2", /at the last response|the data is stale/);
   await screenshot("silent", DESKTOP, "light");
   await browser.until("#silent", /^$/);
   await hide(browser);
@@ -88,7 +92,7 @@ async function explainByKeyboard(browser, phalanx) {
   let steps = 0;
   while ((await browser.value("document.activeElement.id")) !== "client") {
     await browser.press("Tab");
-    assert(++steps < 60, "the tab key does not lead to the form");
+    assert(++steps < 120, "the tab key does not lead to the form");
   }
   const outline = await browser.value("getComputedStyle(document.activeElement).outlineStyle");
   assert.equal(outline, "solid", "keyboard focus is visible");
@@ -137,26 +141,26 @@ const MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>&amp;';
 async function checkLargeCluster(browser, screenshot) {
   /** @type {import('../model.js').Members} */
   const members = await browser.value("fetch('v1/members').then((answer) => answer.json())");
-  /** @type {import('../model.js').Services} */
+  /** @type {import('../api').Services} */
   const services = await browser.value("fetch('v1/services').then((answer) => answer.json())");
   const [member, service] = [members.members[0], services.services[0]];
   const [backend] = service?.backends ?? [];
   assert(member && service && backend);
   const answers = {
-    changes: { changes: Array.from({ length: 200 }, (_, at) => ({ number: at + 1, at_ms: Date.now(), level: "warning", text: `warning ${at}` })) },
+    events: { missing: [], events: Array.from({ length: 100 }, () => ({ at_ms: Date.now(), kind: "other", level: "warning", seen_by: [1], subject: {}, text: MARKUP })) },
     members: {
       ...members,
       cluster: MARKUP,
       members: Array.from({ length: 64 }, (_, at) => ({
-        ...member, id: at + 1, address: `2001:db8:1234:5678:9abc:def0:1234:${(at + 4096).toString(16)}`, site: at === 3 ? MARKUP : `site-${at % 4}`,
+        ...member, id: at + 1, name: `load-balancer-${at}.rack-12.fra.example.com`, address: `2001:db8:1234:5678:9abc:def0:1234:${(at + 4096).toString(16)}`, site: at === 3 ? MARKUP : `site-${at % 4}`,
         liveness: at === 9 ? "suspect" : "alive", flows: 1_234_567, unprotected_flows: at === 9 ? 12_345 : 0,
       })),
     },
     services: {
-      services: Array.from({ length: 50 }, (_, at) => ({
-        ...service, name: at === 2 ? MARKUP : `service-with-a-long-name.of-team-${at}`, fail_open: at === 7,
-        backends: Array.from({ length: at + 1 }, (_, number) => ({
-          ...backend, address: `10.${at}.2.${number + 1}`, health: at === 7 ? "unhealthy" : "healthy", reason: at === 7 ? MARKUP : null,
+      services: Array.from({ length: 1000 }, (_, at) => ({
+        ...service, name: at === 2 ? MARKUP : `service-with-a-long-name.of-team-${at}`, fail_open: at === 2 || at === 907,
+        backends: Array.from({ length: at === 2 ? 60 : 2 }, (_, number) => ({
+          ...backend, address: `10.0.2.${number + 1}`, health: at === 2 ? "unhealthy" : "healthy", reason: at === 2 ? MARKUP : null, drain: false,
         })),
       })),
     },
@@ -170,19 +174,38 @@ async function checkLargeCluster(browser, screenshot) {
   });
   await browser.call("Fetch.enable", { patterns: Object.keys(answers).map((route) => ({ urlPattern: `*/v1/${route}` })) });
   await browser.until("#summary", /of 64 alive/);
+  await browser.until("#service-list", /team-907 .* 1 to 20 of 1,000/);
+  await browser.until("#event-list", /bold/);
   const text = await browser.value("document.querySelector('#service-list').textContent + document.querySelector('#member-table').textContent");
-  // The markup occurs in one site name, one service name, and the reasons of eight backends.
-  assert.equal(text.split(MARKUP).length - 1, 1 + 1 + 8, "names with markup are shown as they are");
+  // The markup occurs in one site name and one service name.
+  assert.equal(text.split(MARKUP).length - 1, 2, "names with markup are shown as they are");
   assert.equal(await browser.value("document.querySelectorAll('main img, main b').length"), 0);
-  for (const size of [PHONE, DESKTOP, WIDE]) await browser.setScreen(size, "light");
+  await checkWidths(browser);
   await screenshot("large-phone", PHONE, "light");
   await screenshot("large-wide", WIDE, "dark");
+  await browser.click("[data-page='1']");
+  await browser.until("#service-list", /21 to 40 of 1,000/);
   await browser.value("document.getElementById('only').click()");
   assert.equal(await browser.value("document.querySelectorAll('#member-table tbody tr').length"), 1);
-  assert.equal(await browser.value("document.querySelectorAll('.service').length"), 1);
+  assert.equal(await browser.value("document.querySelectorAll('#service-list a').length"), 2);
+  await browser.click("#service-list a");
+  await browser.until("#backends", /0 of 60 usable .* 35 more, 35 with problems/);
+  assert.equal(await browser.text("#service-title"), MARKUP);
+  assert.equal(await browser.value("document.querySelectorAll('main img, main b').length"), 0);
+  await checkWidths(browser);
+  await browser.value("history.back()");
+  await browser.until("#event-list", /bold/);
   await browser.setScreen(DESKTOP, "light");
-  // Negative control: without its containing block, the hidden text of the long list of changes extends the page.
-  await browser.value("document.getElementById('change-list').style.position = 'static'");
+  // Negative control: without its containing block, the hidden text of the long list of events extends the page.
+  await browser.value("document.getElementById('event-list').style.position = 'static'");
   await assert.rejects(browser.setScreen(DESKTOP, "light"), /beyond its content/);
-  console.log("ok   64 members and 50 services, with markup for names, on every screen");
+  console.log("ok   64 members and 1,000 services, with markup for names, on every screen");
+}
+
+/**
+ * Checks that the page fits screens of many widths.
+ * @param {Browser} browser
+ */
+async function checkWidths(browser) {
+  for (const width of [360, 500, 750, 800, 870, 1024, 1160, 1248, 1280, 1300, 1920]) await browser.setScreen({ width, height: 860 }, "light");
 }

@@ -108,7 +108,12 @@ fn typescript_types_match_rust_types() {
         include_str!("../../../admin/src/orders.rs"),
         include_str!("../../../admin/src/overview.rs"),
         include_str!("../../../admin/src/catalog_types.rs"),
-        include_str!("../../../admin/src/takeover_types.rs")
+        include_str!("../../../admin/src/takeover_types.rs"),
+        include_str!("../../../admin/src/problem_types.rs"),
+        include_str!("../../../admin/src/event_types.rs"),
+        include_str!("../../../admin/src/connection_types.rs"),
+        include_str!("../../../admin/src/top_types.rs"),
+        include_str!("../../../admin/src/block_types.rs")
     ));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/page/api.d.ts");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -121,15 +126,24 @@ fn typescript_types_match_rust_types() {
     );
 }
 
-/// Translates the structs and enums of a file like `types.rs` to TypeScript.
+/// Translates the structs and enums that have a schema, in a file like `types.rs`, to TypeScript.
 fn typescript(rust: &str) -> String {
-    let mut out = "// The API's JSON types. Generated from crates/admin/src/{types,orders,overview,catalog_types,takeover_types}.rs by a test in src/page/tests.rs.\n".to_owned();
+    let mut out =
+        "// The API's JSON types. Generated from crates/admin/src by a test in src/page/tests.rs.\n"
+            .to_owned();
     let (mut doc, mut absent, mut names) = (Vec::new(), false, None::<Vec<String>>);
+    let (mut has_schema, mut is_kebab_case) = (false, false);
     for line in rust.lines().map(str::trim) {
         let comment =
             |indent: &str, doc: &mut Vec<&str>| format!("{indent}/** {} */\n", std::mem::take(doc).join(" "));
         if let Some(text) = line.strip_prefix("/// ") {
             doc.push(text);
+        } else if line.starts_with("#[derive") {
+            (has_schema, is_kebab_case) = (line.contains("ToSchema"), false);
+        } else if !has_schema {
+            doc.clear();
+        } else if line.starts_with("#[serde") && line.contains("kebab-case") {
+            is_kebab_case = true;
         } else if line.starts_with("#[serde") && line.contains("skip_serializing_if") {
             absent = true;
         } else if let Some(name) = line.strip_prefix("pub struct ").and_then(|line| line.strip_suffix(" {")) {
@@ -143,9 +157,14 @@ fn typescript(rust: &str) -> String {
             let kind = if optional.is_empty() { &kind } else { kind.trim_end_matches(" | null") };
             out += &format!("{}  {name}{optional}: {kind};\n", comment("  ", &mut doc));
         } else if line == "}" {
+            has_schema = false;
             out += &names.take().map_or("}\n".to_owned(), |names| format!("{};\n", names.join(" | ")));
         } else if let Some((names, name)) = names.as_mut().zip(line.strip_suffix(',')) {
             doc.clear();
+            let mut name = name.to_owned();
+            if let Some(word) = name.rfind(char::is_uppercase).filter(|at| is_kebab_case && *at > 0) {
+                name.insert(word, '-');
+            }
             names.push(format!("\"{}\"", name.to_lowercase()));
         }
     }
@@ -155,6 +174,7 @@ fn typescript(rust: &str) -> String {
 fn typescript_of(rust: &str) -> String {
     let inside =
         |name: &str| rust.strip_prefix(name)?.strip_prefix('<')?.strip_suffix('>').map(typescript_of);
+    let rust = rust.trim_start_matches("std::net::").trim_start_matches("crate::");
     match rust {
         "u8" | "u16" | "u32" | "u64" | "usize" | "f64" => "number".to_owned(),
         "bool" => "boolean".to_owned(),
@@ -171,8 +191,8 @@ fn typescript_of(rust: &str) -> String {
 
 #[test]
 fn rust_types_translate_to_typescript() {
-    let rust = "/// A.\npub struct A {\n/// B.\n#[serde(default, skip_serializing_if = \"Option::is_none\")]\npub b: Option<u32>,\n/// C.\npub c: Vec<Option<B>>,\n}\n\
-                /// B.\npub enum B {\n/// D.\nDa,\n/// E.\nE,\n}";
-    let expected = "\n/** A. */\nexport interface A {\n  /** B. */\n  b?: number;\n  /** C. */\n  c: (B | null)[];\n}\n\n/** B. */\nexport type B = \"da\" | \"e\";\n";
+    let rust = "/// A.\n#[derive(ToSchema)]\npub struct A {\n/// B.\n#[serde(default, skip_serializing_if = \"Option::is_none\")]\npub b: Option<u32>,\n/// C.\npub c: Vec<Option<B>>,\n}\n\
+                impl A {\n/// F.\npub const F: u32 = 1;\n}\n/// B.\n#[derive(ToSchema)]\n#[serde(rename_all = \"kebab-case\")]\npub enum B {\n/// D.\nDaDa,\n/// E.\nE,\n}";
+    let expected = "\n/** A. */\nexport interface A {\n  /** B. */\n  b?: number;\n  /** C. */\n  c: (B | null)[];\n}\n\n/** B. */\nexport type B = \"da-da\" | \"e\";\n";
     assert!(typescript(rust).ends_with(expected), "{}", typescript(rust));
 }

@@ -1,0 +1,52 @@
+// Renders the cluster's events, or those of one service.
+
+import { element } from "./dom.js";
+import { linkTo, memberList } from "./table.js";
+import { counted, timeOfDay } from "./units.js";
+
+/**
+ * @typedef {import('./api').Event} Event
+ * @typedef {import('./dom.js').Tree} Tree
+ * @typedef {import('./model.js').Snapshot} Snapshot
+ */
+
+/** @type {Partial<Record<Event["kind"], string>>} */
+const INCIDENTS = { failover: "Failover", leave: "Leave", partition: "Partition" };
+
+/**
+ * Renders events, newest first.
+ * @param {Snapshot} snapshot
+ * @param {import('./api').Events} answer
+ * @param {boolean} hasLinks whether to link to the events' services
+ * @returns {Tree[]}
+ */
+export function eventList(snapshot, { events, missing }, hasLinks) {
+  const gap = missing.length > 0 ? [element("p", { class: "notice" }, `The events of ${memberList(snapshot, missing)} are missing.`)] : [];
+  if (events.length === 0) return [...gap, element("p", { class: "none" }, "No events.")];
+  const items = [...events].reverse().map((event) => {
+    const link = hasLinks && event.subject.service !== undefined && linkTo(event.subject.service);
+    return element(
+      "li",
+      { class: event.level },
+      element("p", { class: "hint" }, element("time", { datetime: new Date(event.at_ms).toISOString() }, timeOfDay(new Date(event.at_ms), new Date())),
+        link && ", ", link, event.seen_by.length > 0 && `, ${memberList(snapshot, event.seen_by)}`),
+      event.level !== "info" && element("span", { class: "visually-hidden" }, `${event.level}: `),
+      headline(event),
+      element("p", {}, event.text),
+    );
+  });
+  return [...gap, element("ol", {}, ...items)];
+}
+
+/**
+ * Renders the outcome of an incident.
+ * @param {Event} event
+ */
+function headline({ kind, summary }) {
+  const title = INCIDENTS[kind];
+  if (title === undefined || summary === undefined) return null;
+  const { continued, may_have_broken: broken, missing = [] } = summary;
+  const outcome = continued === undefined || broken === undefined ? ""
+    : `: ${counted(continued, "connection")} continued, ${counted(broken, "may have broken", "may have broken")}${missing.length > 0 ? " (incomplete)" : ""}`;
+  return element("p", {}, element("strong", {}, title + outcome));
+}

@@ -1,0 +1,115 @@
+// Renders a service's settings and backends, on its own page.
+
+import * as model from "./model.js";
+import { actionButton, badge, cell, controls, hasProblem, heads, notes, rateCell, verbs } from "./table.js";
+import { element } from "./dom.js";
+import { number } from "./units.js";
+
+/**
+ * @typedef {import('./dom.js').Tree} Tree
+ * @typedef {import('./model.js').Snapshot} Snapshot
+ */
+
+/** Backends beyond this many are collapsed. Those with problems come first. */
+const BACKENDS_SHOWN = 25;
+
+/** @type {Record<model.ServiceStatus["source"], string>} */
+const SOURCES = { file: "this member's configuration file", api: "the cluster's catalog", kubernetes: "a Kubernetes Service" };
+
+/**
+ * Renders a service's settings, its takeover, and how its VIP is advertised.
+ * @param {Snapshot} snapshot
+ * @param {model.ServiceStatus} service
+ * @returns {Tree[]}
+ */
+export function serviceFacts(snapshot, service) {
+  const states = [...(service.takeover ? [model.takeoverState(service.takeover)] : []), ...model.advertisements(service, snapshot.label)];
+  return [element("p", {}, `${model.settings(service)}; defined by ${SOURCES[service.source]}`), ...states.map((state) => element("p", {}, badge(state)))];
+}
+
+/**
+ * Renders a service's backends.
+ * @param {Snapshot} snapshot
+ * @param {model.ServiceStatus} service
+ * @returns {Tree[]}
+ */
+export function backendList(snapshot, service) {
+  const named = new Set(model.problemFinder(snapshot.problems)(service).map(({ subject }) => subject.backend));
+  const rows = service.backends
+    .map((backend) => ({ backend, isTroubled: hasProblem(model.backendState(backend).tone) || named.has(model.backendKey(backend)) }))
+    .sort((a, b) => Number(b.isTroubled) - Number(a.isTroubled));
+  const folded = rows.slice(BACKENDS_SHOWN);
+  const troubled = folded.filter(({ isTroubled }) => isTroubled).length;
+  const mayAdd = snapshot.actions.taken && service.source === "api";
+  return [
+    element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(model.usableBackends(service)),
+      mayAdd && element("span", { class: "controls" }, actionButton(`to ${service.name}`, { "data-service": service.name }, "add"))),
+    rows.length > 0 && backendTable(snapshot, service, rows.slice(0, BACKENDS_SHOWN), service.usage),
+    folded.length > 0 && element("details", {}, element("summary", {}, `${number(folded.length)} more${troubled > 0 ? `, ${number(troubled)} with problems` : ""}`),
+      backendTable(snapshot, service, folded, undefined)),
+    rows.length > 0 && service.protocol === "tcp" && element("p", { class: "hint" },
+      "Completed, Retried and Abandoned count the last minute's handshakes. Retried ones are clients that got no answer. Abandoned ones ended after one SYN, as refused connections and scans do."),
+  ].flatMap((tree) => tree || []);
+}
+
+/** The title and the `Handshakes` field of each outcome's column. */
+const OUTCOMES = /** @type {const} */ ([["Completed", "completed"], ["Retried", "retried"], ["Abandoned", "abandoned"]]);
+
+/** The title and the `Rates` field of each rate's column. */
+const RATES = /** @type {const} */ ([["New/s", "connections_per_second"], ["Packets/s", "packets_per_second"], ["Bytes/s", "bytes_per_second"]]);
+
+/**
+ * @param {Snapshot} snapshot
+ * @param {model.ServiceStatus} service
+ * @param {{ backend: model.BackendStatus, isTroubled: boolean }[]} rows
+ * @param {model.Usage | undefined} totals the figures of the last row, if it has one
+ */
+function backendTable({ actions, label }, service, rows, totals) {
+  const outcomes = service.protocol === "tcp" ? OUTCOMES : [];
+  const figures = ["Check", "Weight", "Active", "Half-open", ...[...outcomes, ...RATES].map(([title]) => title)];
+  const head = heads(["Backend", "State"], figures, actions.taken);
+  /** @param {model.Usage | undefined} usage */
+  const usageCells = (usage) => [
+    cell("Active", usage?.active),
+    cell("Half-open", usage?.half_open),
+    ...outcomes.map(([title, field]) => cell(title, usage?.handshakes?.[field])),
+    ...RATES.map(([title, field]) => rateCell(title, usage?.rates[field])),
+  ];
+  return element(
+    "table",
+    { "aria-label": `Backends of ${service.name}`, class: "full" },
+    element("thead", {}, element("tr", {}, ...head)),
+    element("tbody", {}, ...rows.flatMap(({ backend, isTroubled }) => {
+      const key = model.backendKey(backend);
+      return [
+        element(
+          "tr",
+          { key, class: isTroubled && "warn" },
+          element("th", { scope: "row" }, backend.name ?? key, backend.name !== undefined && element("span", { class: "address" }, key)),
+          element("td", { class: "state-cell" }, badge(model.backendState(backend))),
+          element("td", { class: "number", "data-name": "Check" }, checkTime(backend.check_ms)),
+          cell("Weight", backend.weight),
+          ...usageCells(backend.usage),
+          actions.taken && controls(`${backend.name ?? key} of ${service.name}`, { "data-service": service.name, "data-backend": key }, backendVerbs(service, backend)),
+        ),
+        ...notes(key, head.length, model.downReason(backend), model.overridden(backend.overridden, label, service.source)),
+      ];
+    })),
+    totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: "3" }),
+      ...usageCells(totals), actions.taken && element("td", {}))),
+  );
+}
+
+/** @param {number | undefined} ms */
+const checkTime = (ms) => (ms === undefined ? "-" : `${ms < 10 ? ms.toFixed(1) : number(Math.round(ms))} ms`);
+
+/**
+ * Returns the actions that apply to a backend. Only the backends of applied services can be removed here.
+ * @param {model.ServiceStatus} service
+ * @param {model.BackendStatus} backend
+ * @returns {import('./actions.js').Verb[]}
+ */
+function backendVerbs(service, backend) {
+  if (backend.removed) return [];
+  return service.source === "api" ? [...verbs(backend), "remove"] : verbs(backend);
+}

@@ -27,7 +27,7 @@ export function eventList(snapshot, { events, missing }, hasLinks) {
     const link = hasLinks && event.subject.service !== undefined && linkTo(event.subject.service);
     return element(
       "li",
-      { class: event.level },
+      { key: `${event.at_ms} ${event.text}`, class: event.level },
       element("p", { class: "hint" }, element("time", { datetime: new Date(event.at_ms).toISOString() }, timeOfDay(new Date(event.at_ms), new Date())),
         link && ", ", link, event.seen_by.length > 0 && `, ${memberList(snapshot, event.seen_by)}`),
       event.level !== "info" && element("span", { class: "visually-hidden" }, `${event.level}: `),

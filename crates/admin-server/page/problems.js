@@ -93,7 +93,8 @@ function groups(snapshot, problems, hasLinks) {
     return element(
       "article",
       { key, class: `problem ${model.TONES[severity]}` },
-      element("p", { class: "kind" }, badge({ tone: model.TONES[severity], text: severity }), " ", element("code", {}, code), group.length > 1 && ` (${group.length}${group.length >= REPORTED ? " or more" : ""})`),
+      element("p", { class: "kind" }, badge({ tone: model.TONES[severity], text: severity }), " ", element("code", {}, code),
+        group.length > 1 && element("span", { class: "hint" }, `${group.length}${group.length >= REPORTED ? " or more" : ""} problems`)),
       element("div", {},
         list(group.slice(0, SHOWN)),
         group.length > SHOWN && element("details", {}, element("summary", {}, `${group.length - SHOWN} more`), list(group.slice(SHOWN, LISTED)),
@@ -112,7 +113,8 @@ function item(snapshot, { detail, seen_by, since_ms, subject }, hasLink) {
   const now = new Date();
   const since = `since ${timeOfDay(new Date(since_ms), now)} (${roughDuration(Math.max(0, now.getTime() - since_ms))})`;
   const link = hasLink && subject.service !== undefined && linkTo(subject.service);
-  return element("li", {}, element("p", {}, ...withCode(detail)), element("p", { class: "hint" }, link, link && ", ", `${since}, seen by ${memberList(snapshot, seen_by)}`));
+  return element("li", { key: JSON.stringify([subject, detail]) }, element("p", {}, ...withCode(detail)),
+    element("p", { class: "hint" }, link, link && ", ", `${since}, seen by ${memberList(snapshot, seen_by)}`));
 }
 
 /**

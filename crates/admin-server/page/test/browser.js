@@ -106,7 +106,8 @@ async function main() {
     // The lab stops its members, which removes the namespaces.
     for (const child of children) child.kill("SIGTERM");
     await Promise.all(children.map((child) => child.exitCode ?? new Promise((done) => child.on("exit", done))));
-    rmSync(files, { recursive: true, force: true });
+    // Chromium's child processes may still be writing its profile.
+    rmSync(files, { recursive: true, force: true, maxRetries: 10 });
   }
 }
 

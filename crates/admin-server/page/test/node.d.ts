@@ -20,7 +20,7 @@ declare module "node:fs" {
   export function mkdtempSync(prefix: string): string;
   export function readFileSync(path: string | URL, encoding: "utf8"): string;
   export function readdirSync(path: string): string[];
-  export function rmSync(path: string, options: { recursive: boolean; force: boolean }): void;
+  export function rmSync(path: string, options: { recursive: boolean; force: boolean; maxRetries: number }): void;
   export function writeFileSync(path: string, content: string | Uint8Array): void;
 }
 

@@ -171,7 +171,7 @@ test("many problems with one code do not hide another", () => {
   const [first, second] = all(clusterProblems(snapshot({ problems: [...many, problem("member_down", {})] })), "problem");
   assert(first && second);
   assert.deepEqual([all([first], "li").length, all(all([first], "details"), "li").length], [100, 97]);
-  assert.match(textOf(first), /\(300 or more\) .* 297 more .* lists the rest/);
+  assert.match(textOf(first), /300 or more problems .* 297 more .* lists the rest/);
   assert.match(textOf(second), /member_down/);
 });
 

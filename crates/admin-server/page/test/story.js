@@ -147,7 +147,7 @@ async function checkLargeCluster(browser, screenshot) {
   const [backend] = service?.backends ?? [];
   assert(member && service && backend);
   const answers = {
-    events: { missing: [], events: Array.from({ length: 100 }, () => ({ at_ms: Date.now(), kind: "other", level: "warning", seen_by: [1], subject: {}, text: MARKUP })) },
+    events: { missing: [], events: Array.from({ length: 100 }, (_, at) => ({ at_ms: Date.now() + at, kind: "other", level: "warning", seen_by: [1], subject: {}, text: MARKUP })) },
     members: {
       ...members,
       cluster: MARKUP,

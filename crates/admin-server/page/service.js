@@ -34,12 +34,12 @@ export function serviceFacts(snapshot, service) {
  * @returns {Tree[]}
  */
 export function backendList(snapshot, service) {
-  const named = new Set(model.problemFinder(snapshot.problems)(service).map(({ subject }) => subject.backend));
+  const named = new Map(model.problemFinder(snapshot.problems)(service).reverse().map((problem) => [problem.subject.backend, problem]));
   const rows = service.backends
-    .map((backend) => ({ backend, isTroubled: hasProblem(model.backendState(backend).tone) || named.has(model.backendKey(backend)) }))
-    .sort((a, b) => Number(b.isTroubled) - Number(a.isTroubled));
+    .map((backend) => row(backend, named.get(model.backendKey(backend))))
+    .sort((a, b) => Number(hasProblem(b.state.tone)) - Number(hasProblem(a.state.tone)));
   const folded = rows.slice(BACKENDS_SHOWN);
-  const troubled = folded.filter(({ isTroubled }) => isTroubled).length;
+  const troubled = folded.filter(({ state }) => hasProblem(state.tone)).length;
   const mayAdd = snapshot.actions.taken && service.source === "api";
   return [
     element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(model.usableBackends(service)),
@@ -52,6 +52,17 @@ export function backendList(snapshot, service) {
   ].flatMap((tree) => tree || []);
 }
 
+/**
+ * Combines a backend's state with its worst problem, which it can have although it passes its checks.
+ * @param {model.BackendStatus} backend
+ * @param {model.Problem | undefined} problem
+ */
+function row(backend, problem) {
+  const state = model.backendState(backend);
+  if (problem === undefined || hasProblem(state.tone)) return { backend, state, remark: model.downReason(backend) };
+  return { backend, state: { tone: model.TONES[problem.severity], text: `${state.text}, with a problem` }, remark: problem.code };
+}
+
 /** The title and the `Handshakes` field of each outcome's column. */
 const OUTCOMES = /** @type {const} */ ([["Completed", "completed"], ["Retried", "retried"], ["Abandoned", "abandoned"]]);
 
@@ -61,7 +72,7 @@ const RATES = /** @type {const} */ ([["New/s", "connections_per_second"], ["Pack
 /**
  * @param {Snapshot} snapshot
  * @param {model.ServiceStatus} service
- * @param {{ backend: model.BackendStatus, isTroubled: boolean }[]} rows
+ * @param {ReturnType<typeof row>[]} rows
  * @param {model.Usage | undefined} totals the figures of the last row, if it has one
  */
 function backendTable({ actions, label }, service, rows, totals) {
@@ -79,20 +90,20 @@ function backendTable({ actions, label }, service, rows, totals) {
     "table",
     { "aria-label": `Backends of ${service.name}`, class: "full" },
     element("thead", {}, element("tr", {}, ...head)),
-    element("tbody", {}, ...rows.flatMap(({ backend, isTroubled }) => {
+    element("tbody", {}, ...rows.flatMap(({ backend, state, remark }) => {
       const key = model.backendKey(backend);
       return [
         element(
           "tr",
-          { key, class: isTroubled && "warn" },
+          { key, class: hasProblem(state.tone) && state.tone },
           element("th", { scope: "row" }, backend.name ?? key, backend.name !== undefined && element("span", { class: "address" }, key)),
-          element("td", { class: "state-cell" }, badge(model.backendState(backend))),
+          element("td", { class: "state-cell" }, badge(state)),
           element("td", { class: "number", "data-name": "Check" }, checkTime(backend.check_ms)),
           cell("Weight", backend.weight),
           ...usageCells(backend.usage),
           actions.taken && controls(`${backend.name ?? key} of ${service.name}`, { "data-service": service.name, "data-backend": key }, backendVerbs(service, backend)),
         ),
-        ...notes(key, head.length, model.downReason(backend), model.overridden(backend.overridden, label, service.source)),
+        ...notes(key, head.length, remark, model.overridden(backend.overridden, label, service.source)),
       ];
     })),
     totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: "3" }),

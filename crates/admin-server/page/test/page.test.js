@@ -230,7 +230,8 @@ test("a service's usable backends are counted, and each backend shows why it is 
 test("backends with problems stay visible when the others are collapsed", () => {
   const backends = Array.from({ length: 100 }, (_, at) => backend(`10.0.2.${at}`, at === 70 ? { health: "unhealthy" } : {}));
   const page = pages(snapshot({ services: [service("web", backends)], problems: [problem("backend_handshakes_fail", { service: "web", backend: "10.0.2.80" })] }));
-  assert.deepEqual(all(page, "tr").slice(1, 5).map(({ attributes }) => attributes["key"]), ["10.0.2.70", "10.0.2.70 notes", "10.0.2.80", "10.0.2.0"]);
+  assert.deepEqual(all(page, "tr").slice(1, 5).map(({ attributes }) => attributes["key"]), ["10.0.2.70", "10.0.2.70 notes", "10.0.2.80", "10.0.2.80 notes"]);
+  assert.match(text(page), /10\.0\.2\.80 healthy, with a problem [^.]* backend_handshakes_fail 10\.0\.2\.0 healthy - /);
   assert.match(text(all(page, "details")), /^75 more Backend/);
 });
 

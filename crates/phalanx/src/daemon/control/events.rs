@@ -92,12 +92,7 @@ impl EventLog {
         self.lost.iter().map(|(id, at)| (*id, self.addresses.get(id).copied(), *at))
     }
 
-    /// Has the notice for `topic` cleared after [`WARNING_KEPT`], unless it recurs. Returns the topic.
-    fn one_off(&mut self, topic: String) -> String {
-        self.warnings.insert(topic.clone(), Instant::now());
-        topic
-    }
-
+    /// Clears the notices of one-off warnings that have not recurred for [`WARNING_KEPT`].
     pub(super) fn expire_warnings(&mut self, now: Instant) {
         let expired = self.warnings.extract_if(.., |_, at| now.duration_since(*at) >= WARNING_KEPT);
         expired.for_each(|(topic, _)| self.notices.clear(&topic));
@@ -121,9 +116,20 @@ impl EventLog {
             MemberEvent::Warning(Warning::SharedDiffers { .. }) => {}
             MemberEvent::Warning(warning) => {
                 let ((summary, member), detail) = (summarize(&warning), warning.to_string());
-                let topic = self.one_off(format!("{summary} {}", member.map(|id| id.0).unwrap_or_default()));
-                let member = member.map(tracing::field::display);
-                notice!(self.notices, &topic, about(&warning), Severity::Warning, summary, &detail, member);
+                let topic = format!("{summary} {}", member.map(|id| id.0).unwrap_or_default());
+                // A recurrence only extends the notice, because its detail has another round-trip time.
+                if self.warnings.insert(topic.clone(), Instant::now()).is_none() {
+                    let member = member.map(tracing::field::display);
+                    notice!(
+                        self.notices,
+                        &topic,
+                        about(&warning),
+                        Severity::Warning,
+                        summary,
+                        &detail,
+                        member
+                    );
+                }
             }
             MemberEvent::MemberUp(id) => self.handle_member_up(id),
             MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason),
@@ -331,7 +337,8 @@ impl EventLog {
                     "a membership change proceeded although these members did not acknowledge their flow transfers: {peers}; \
                      check that their cluster.transfer_port is reachable"
                 );
-                let topic = self.one_off("flow transfers".to_owned());
+                let topic = "flow transfers".to_owned();
+                self.warnings.insert(topic.clone(), Instant::now());
                 notice!(
                     self.notices,
                     &topic,

@@ -90,6 +90,20 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "phalanx-doctor",
+        &[
+            "phalanx-admin",
+            "phalanx-advertise",
+            "phalanx-config",
+            "phalanx-flow",
+            "phalanx-forwarder",
+            "phalanx-health",
+            "phalanx-host",
+            "phalanx-membership",
+            "phalanx-netlink",
+        ],
+    ),
+    (
         "phalanx-services",
         &[
             "phalanx-admin",
@@ -111,6 +125,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-commands",
             "phalanx-config",
             "phalanx-control",
+            "phalanx-doctor",
             "phalanx-flow",
             "phalanx-forwarder",
             "phalanx-forwarder-rawsock",
@@ -157,6 +172,7 @@ const ONLY_IN: &[(&str, &[&str])] = &[
             "phalanx-host",
             "phalanx-health",
             "phalanx-advertise",
+            "phalanx-doctor",
             "phalanx-services",
             "phalanx-admin-server",
             "phalanx-commands",

@@ -25,6 +25,7 @@ mod connections;
 mod credentials;
 mod csrf_protection;
 mod dns_rebinding;
+mod doctor_route;
 mod edit_description;
 mod edit_request;
 mod error_response;

@@ -28,6 +28,7 @@ use crate::{actions, catalog_routes, connection_route, history_routes, on_call_r
         on_call_routes::top,
         on_call_routes::problems,
         on_call_routes::events,
+        crate::doctor_route::doctor,
         routes::changes,
         routes::explain,
         routes::health,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::block_types::BlockOrder;
 use crate::connection_types::{ConnectionQuery, Connections};
+use crate::doctor_types::DoctorReport;
 use crate::event_types::{EventQuery, Events};
 use crate::metrics::Sample;
 use crate::orders::{Done, LeaveOrder, Order};
@@ -106,6 +107,8 @@ pub trait AdminSource: Send + Sync + 'static {
     fn problems(self: Arc<Self>, freshness: Freshness) -> impl Future<Output = ClusterProblems> + Send;
     /// Lists the events of all members. It waits until every member has replied or timed out.
     fn events(self: Arc<Self>, query: EventQuery) -> impl Future<Output = Events> + Send;
+    /// Tests what the cluster depends on, within 12 s. With [`Freshness::Recent`], earlier results may be returned.
+    fn doctor(self: Arc<Self>, freshness: Freshness) -> impl Future<Output = DoctorReport> + Send;
     /// Reloads the configuration file, and returns the result, also if the file was refused.
     fn reload(self: Arc<Self>) -> impl Future<Output = Result<Reload, Refusal>> + Send;
     /// Returns the latest changes, oldest first, without blocking.

@@ -12,6 +12,7 @@
 //! | `GET /v1/top` | [`TopClients`] |
 //! | `GET /v1/problems` | [`ClusterProblems`] |
 //! | `GET /v1/events` | [`Events`] |
+//! | `GET /v1/doctor` | [`DoctorReport`] |
 //! | `GET /v1/changes` | [`Changes`] |
 //! | `GET /v1/explain?src=IP:PORT&dst=IP:PORT&protocol=tcp` | [`Explain`] |
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
@@ -31,6 +32,7 @@ mod catalog_interface;
 mod catalog_types;
 mod connection_types;
 mod daemon_interface;
+mod doctor_types;
 mod duration;
 mod edit_warnings;
 mod endpoint_names;
@@ -57,6 +59,7 @@ pub use connection_types::{
     ConnectionStatus, Connections,
 };
 pub use daemon_interface::{Action, AdminSource, FlowQuery, Freshness, Refusal};
+pub use doctor_types::{DoctorCheck, DoctorReport, Finding, Outcome};
 pub use duration::rough_duration;
 pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};
 pub use member_names::MemberNames;

@@ -20,7 +20,7 @@ use crate::l2_announcer::hello_frame::{self, Hello};
 
 mod ping;
 
-use ping::Ping;
+pub use ping::Ping;
 
 /// A round resolves the next hops, pings, and collects what has arrived. These are the waits after each of the first two
 /// steps. Several rounds fit into the default `cluster.bootstrap_wait`.

@@ -31,10 +31,12 @@ mod protocol;
 mod reply_paths;
 mod responder;
 mod vip_interfaces;
+mod vip_query;
 mod warnings;
 mod worker;
 
 pub use host_settings_check::obstacles;
+pub use vip_query::VipQuery;
 use worker::{ThreadState, Worker};
 
 /// Owns the thread that answers ARP and NDP for the VIPs.

@@ -20,8 +20,8 @@ mod vip_state;
 
 pub use advertisements::Advertisements;
 pub use advertiser::{Advertiser, Fetch};
-pub use cluster_probe::ClusterProbe;
-pub use l2_announcer::{L2Announcer, obstacles};
+pub use cluster_probe::{ClusterProbe, Ping};
+pub use l2_announcer::{L2Announcer, VipQuery, obstacles};
 pub use open_connections::watch_connections;
 pub use routes::{Routes, WITHDRAWN_FOR};
 pub use vip_offer::Offer;

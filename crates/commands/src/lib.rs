@@ -14,6 +14,7 @@ mod client;
 mod cluster_support;
 mod compat_v0_3;
 mod connection;
+mod doctor;
 mod drain_progress;
 mod drain_wait;
 mod list_connections;
@@ -42,6 +43,11 @@ pub enum Command {
     Problems(Daemon),
     /// List what has happened in the whole cluster, with a summary of each failover. The history survives restarts.
     Events(on_call::Events),
+    /// Test the network and the hosts that the cluster depends on, from every member, without disturbing traffic.
+    ///
+    /// Exit status: 0 if all tests passed, 3 if one failed, 4 if none failed but something could not be tested, 1 if the
+    /// daemon did not respond.
+    Doctor(doctor::Doctor),
     /// List the cluster's members, as the daemon sees them.
     Members(Daemon),
     /// List the services, their sources and their backends, as the daemon sees them.
@@ -111,6 +117,7 @@ impl Command {
             Self::Problems(daemon) => on_call::problems(&daemon).await,
             Self::Events(args) => on_call::events(&args).await,
             Self::Top(args) => on_call::top(&args).await,
+            Self::Doctor(args) => doctor::doctor(&args).await,
             Self::Members(daemon) => query::members(&daemon).await,
             Self::Services(args) => query::services(&args).await,
             Self::Connections(args) => list_connections::connections(&args).await,

@@ -20,6 +20,7 @@ use crate::compat_v0_3;
 
 mod catalog;
 mod connections;
+pub(crate) mod doctor;
 mod explain;
 mod on_call;
 mod overview;

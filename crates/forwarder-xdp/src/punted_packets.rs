@@ -94,7 +94,7 @@ impl Worker {
             }
             for _ in 0..BATCH {
                 let Ok((length, from)) = hand_offs.recv_from(&mut datagram) else { break };
-                handler.reinjector.hand_off(&datagram[..length], from.ip());
+                handler.take_reassembled(&datagram[..length], from.ip());
             }
             handler.release_fragments();
             handler.release_packets();
@@ -135,6 +135,17 @@ impl PuntHandler {
             self.engine.counters.count_drop(Reason::NoNextHop);
         }
         self.packets.push_back((now_ms() + WAITING_MS, head, frame.to_vec()));
+    }
+
+    /// Processes a hand-off that the kernel reassembled. The program is not needed to answer a padded echo.
+    fn take_reassembled(&mut self, datagram: &[u8], from: IpAddr) {
+        if !self.reinjector.hand_off(datagram, from) {
+            let mut bytes = [&[0; HEADROOM], datagram].concat();
+            if let Some(mut frame) = FrameBuf::new(&mut bytes, HEADROOM, datagram.len()) {
+                let batch = self.engine.batch();
+                rewrite::process_datagram(&batch, &mut self.scratch, &mut frame, from, &mut self.sender);
+            }
+        }
     }
 
     /// Sends the queued packets whose next hop is now known, and drops those that have expired.

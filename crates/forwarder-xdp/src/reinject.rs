@@ -81,16 +81,17 @@ impl Reinjector {
         }
     }
 
-    /// Reinjects a hand-off that the kernel reassembled from fragments. `datagram` is the UDP payload.
-    pub(crate) fn hand_off(&mut self, datagram: &[u8], from: IpAddr) {
+    /// Reinjects a hand-off that the kernel reassembled from fragments. `datagram` is the UDP payload. Returns false for an
+    /// echo, which is left to the caller.
+    pub(crate) fn hand_off(&mut self, datagram: &[u8], from: IpAddr) -> bool {
         let plan = self.engine.plan();
         let handoff = &plan.plan.handoff;
         let cookies = [handoff.cookie, handoff.old_cookie.unwrap_or(handoff.cookie)];
         let reason = match parse_hand_off(datagram, 0, cookies) {
-            // Echoes are small, so a fragmented one cannot come from a member.
-            Ok((header, inner)) if !header.flags.is_echo() => {
+            Ok((header, _)) if header.flags.is_echo() => return false,
+            Ok((header, inner)) => {
                 match self.handed_off(datagram.get(inner..).unwrap_or_default(), &header) {
-                    Ok(_) => return,
+                    Ok(_) => return true,
                     Err(error) => {
                         tracing::debug!(%error, %from, "cannot reinject reassembled hand-off");
                         Reason::Malformed
@@ -98,10 +99,11 @@ impl Reinjector {
                 }
             }
             Err(HandOffError::Cookie) => Reason::BadCookie,
-            Ok(_) | Err(_) => Reason::BadHandoff,
+            Err(_) => Reason::BadHandoff,
         };
         self.engine.counters.count(Outcome::Dropped);
         self.engine.counters.count_drop(reason);
+        true
     }
 
     /// Returns the original packet, if `seen` is a truncated copy that was given to the program.

@@ -51,6 +51,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use backend_health_table::HealthTable;
 pub use check_results::{BackendCheck, HealthChange, HealthStatusHandle};
 pub use driver::{HealthDriver, HealthError};
+pub use failure_diagnosis::silent_vip_causes;
 pub use site_preference::prefers_site;
 pub use state_machine::Health;
 pub use usable_backends::{Fallback, Usable};

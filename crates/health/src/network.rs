@@ -79,7 +79,13 @@ impl Network for ForwardingPath {
 
     async fn probe_own_address(&self) -> OwnAddress {
         let CheckKey { socket, backend, timeout, .. } = *self.key;
-        failure_diagnosis::probe(SocketAddr::new(backend.ip(), socket.port()), timeout).await
+        failure_diagnosis::probe_path(
+            backend,
+            socket.port(),
+            source(self.member, socket, backend).ok(),
+            timeout,
+        )
+        .await
     }
 
     fn hide_from_firewall(&self) -> Result<Instant, String> {
@@ -140,6 +146,6 @@ pub(crate) fn source(member: IpAddr, service: SocketAddr, backend: BackendId) ->
 }
 
 /// The unspecified address and port of the family of `peer`.
-fn any_address(peer: SocketAddr) -> SocketAddr {
+pub(crate) fn any_address(peer: SocketAddr) -> SocketAddr {
     if peer.is_ipv4() { ([0; 4], 0).into() } else { ([0_u16; 8], 0).into() }
 }

@@ -32,6 +32,6 @@ pub use incompatible_peers::{Incompatibility, IncompatiblePeer};
 pub use item::{
     CatalogSummary, ChangeRequest, MAX_EXCEPTIONS, MAX_VERSION_BYTES, MemberState, Metadata, OfferSummary,
 };
-pub use membership::{Input, JoinWait, Membership};
+pub use membership::{GossipPath, Input, JoinWait, Membership};
 pub use view::{MemberView, View};
 pub use wire::{PushPullError, Refusal};

@@ -30,12 +30,15 @@ mod cross_site_failures;
 mod differing_services;
 mod join;
 mod lease;
+mod path_test;
 mod periodic_tasks;
 mod planned_change;
 mod publish_metadata;
 mod rebuild_view;
 mod receive;
 mod swim;
+
+pub use path_test::GossipPath;
 
 pub use activation::JoinWait;
 use swim::{Io, Ping, Swim};
@@ -148,6 +151,8 @@ pub struct Membership {
     suspected_since: BTreeMap<MemberId, Instant>,
     /// The identity and arrival time of each peer's latest datagram.
     heard: BTreeMap<MemberId, (Identity, Instant)>,
+    /// See [`Self::begin_path_test`].
+    tested_paths: BTreeMap<MemberId, GossipPath>,
     warned_backends: BTreeMap<MemberId, (Digest, Digest)>,
     warned_shared: BTreeMap<MemberId, SharedField>,
 
@@ -283,6 +288,7 @@ impl Membership {
             last_acked_probe: None,
             probes_unanswered: false,
             frozen: None,
+            tested_paths: BTreeMap::new(),
             joining: join::Joining::new(now, config.awaits_health_checks),
             config,
         };

@@ -93,6 +93,26 @@ impl AdminSource for Fake {
         ClusterProblems { problems: vec![problem], missing: Vec::new() }
     }
 
+    async fn doctor(self: Arc<Self>, _: Freshness) -> DoctorReport {
+        let finding = Finding {
+            outcome: Outcome::Failed,
+            seen_by: vec![1],
+            subject: Subject::member(2),
+            detail: "no reply".into(),
+            remedy: Some("open the port".into()),
+        };
+        let (name, description) = ("quic".into(), "replication".into());
+        let check =
+            DoctorCheck { name, description, passed: 0, failed: 1, untested: 1, findings: vec![finding] };
+        DoctorReport {
+            outcome: Outcome::Failed,
+            age_ms: 0,
+            members: vec![1],
+            missing: vec![2],
+            checks: vec![check],
+        }
+    }
+
     async fn events(self: Arc<Self>, _: EventQuery) -> Events {
         let event = Event {
             at_ms: 1_766_192_728_000,

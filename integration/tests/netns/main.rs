@@ -10,6 +10,7 @@ mod chaos;
 mod cluster;
 mod connection_list;
 mod decap;
+mod doctor;
 mod each_change;
 mod health;
 mod hosts;

@@ -22,7 +22,7 @@ const REPLY_V6: u8 = 129;
 
 /// An echo request to a VIP.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ping {
+pub struct Ping {
     source: IpAddr,
     pub(super) vip: IpAddr,
     /// The identification or the flow label. It is random, and never 0, which kernels use.
@@ -30,13 +30,14 @@ pub(super) struct Ping {
 }
 
 impl Ping {
-    pub(super) fn new(source: IpAddr, vip: IpAddr) -> Self {
+    /// Creates a ping with a new mark.
+    pub fn new(source: IpAddr, vip: IpAddr) -> Self {
         let [high, low, ..] = RandomState::new().hash_one(vip).to_be_bytes();
         Self { source, vip, mark: [high | 0x80, low] }
     }
 
     /// Builds the frame, unless the addresses are of different families.
-    pub(super) fn frame(&self, from: Mac, to: Mac) -> Option<Vec<u8>> {
+    pub fn frame(&self, from: Mac, to: Mac) -> Option<Vec<u8>> {
         let [high, low] = self.mark;
         // The identifier repeats the mark, and the sequence number is 0.
         let message = |kind, pseudo_header: u64| {
@@ -63,20 +64,32 @@ impl Ping {
         Some([&to.0[..], &from.0, &packet].concat())
     }
 
-    /// Returns true if `frame`, which carries ICMP or ICMPv6, is a forwarder's reply to this ping.
-    pub(super) fn is_reflected_in(&self, frame: &[u8]) -> bool {
-        let has = |offset: usize, bytes: &[u8]| {
-            frame.get(ETHERNET_BYTES + offset..).is_some_and(|rest| rest.starts_with(bytes))
-        };
-        match self.vip {
-            IpAddr::V4(vip) => {
-                has(4, &self.mark) && has(12, &vip.octets()) && has(20, &[REPLY_V4]) && has(24, &self.mark)
-            }
-            IpAddr::V6(vip) => {
-                has(2, &self.mark) && has(8, &vip.octets()) && has(40, &[REPLY_V6]) && has(44, &self.mark)
-            }
-        }
+    /// Returns the IP source address of a frame.
+    pub fn sender(frame: &[u8]) -> Option<IpAddr> {
+        let packet = frame.get(ETHERNET_BYTES..)?;
+        Some(match packet.first()? >> 4 {
+            4 => IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?),
+            _ => IpAddr::from(*packet.get(8..)?.first_chunk::<16>()?),
+        })
     }
+
+    /// Returns true if `frame`, which carries ICMP or ICMPv6, is any host's reply to this ping.
+    pub fn is_answered_in(&self, frame: &[u8]) -> bool {
+        let (start, reply) = if self.vip.is_ipv4() { (20, REPLY_V4) } else { (40, REPLY_V6) };
+        Self::sender(frame) == Some(self.vip)
+            && has(frame, start, &[reply])
+            && has(frame, start + 4, &self.mark)
+    }
+
+    /// Returns true if `frame`, which carries ICMP or ICMPv6, is a forwarder's reply to this ping.
+    pub fn is_reflected_in(&self, frame: &[u8]) -> bool {
+        self.is_answered_in(frame) && has(frame, if self.vip.is_ipv4() { 4 } else { 2 }, &self.mark)
+    }
+}
+
+/// Returns true if the frame has `bytes` at this offset from its IP header.
+fn has(frame: &[u8], offset: usize, bytes: &[u8]) -> bool {
+    frame.get(ETHERNET_BYTES + offset..).is_some_and(|rest| rest.starts_with(bytes))
 }
 
 #[cfg(test)]

@@ -106,7 +106,7 @@ pub(crate) fn top(top: &TopClients) -> String {
     out
 }
 
-fn members(ids: &[u32], names: &MemberNames) -> String {
+pub(super) fn members(ids: &[u32], names: &MemberNames) -> String {
     let labels: Vec<String> = ids.iter().map(|id| names.label(*id)).collect();
     format!("member{} {}", if ids.len() == 1 { "" } else { "s" }, labels.join(", "))
 }

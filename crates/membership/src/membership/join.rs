@@ -10,7 +10,7 @@ use foca::State;
 use phalanx_flow::MemberId;
 use rand::RngExt;
 
-use super::{Membership, Task};
+use super::{GossipPath, Membership, Task};
 use crate::{
     cluster_signs::{ClusterSigns, Sign},
     config::SharedField,
@@ -107,6 +107,7 @@ impl Membership {
             return;
         }
         self.incompatible_peers.record_reply(from);
+        self.record_path(welcome.identity.id, GossipPath::BothWays);
         self.note_tolerance(welcome);
         if let Some(field) = self.difference(welcome) {
             if !self.is_member(welcome.identity.id) {
@@ -206,11 +207,7 @@ impl Membership {
             self.renew_session(now, 0);
         }
 
-        let nonce = self.rng.random();
-        self.joining.nonces.push_back(nonce);
-        if self.joining.nonces.len() > NONCES_KEPT {
-            self.joining.nonces.pop_front();
-        }
+        let nonce = self.new_nonce();
         for target in targets {
             if self.config.seeds.contains(&target) {
                 self.incompatible_peers.record_hello(now, target);
@@ -229,6 +226,16 @@ impl Membership {
             };
         let next = self.jitter(interval);
         self.schedule(now + next, Task::Hello);
+    }
+
+    /// Returns a nonce for hellos, and accepts the replies that have it.
+    pub(super) fn new_nonce(&mut self) -> u64 {
+        let nonce = self.rng.random();
+        self.joining.nonces.push_back(nonce);
+        if self.joining.nonces.len() > NONCES_KEPT {
+            self.joining.nonces.pop_front();
+        }
+        nonce
     }
 
     pub(super) fn greeting(&self, nonce: u64, to: SocketAddr, id: Option<MemberId>) -> Greeting {

@@ -7,7 +7,7 @@ use phalanx_flow::MemberId;
 use rand::RngExt;
 
 use super::{
-    Membership,
+    GossipPath, Membership,
     swim::{self, UpdateVerdict},
 };
 use crate::{
@@ -112,6 +112,7 @@ impl Membership {
             return;
         }
         self.crypto.accept(&mut decrypted);
+        self.record_path(sender, GossipPath::InboundOnly);
         let is_compatible = self.is_compatible(Digest(u64::from_be_bytes(digest)));
         if is_compatible {
             self.warned_shared.remove(&sender);

@@ -335,6 +335,9 @@ impl ControlDriver {
             Incoming::Failover(request, reply) => {
                 reply.send(&self.source.failover_share(MemberId(request.0)))
             }
+            Incoming::Examine(request, reply) => self.source.answer_examine(request.0, reply),
+            Incoming::DescribeHost(_, reply) => self.source.answer_describe_host(reply),
+            Incoming::WatchProbes(request, reply) => self.source.answer_watch_probes(request.0, reply),
             Incoming::NatReplies(_, reply) => {
                 reply.send(&self.nat_replies.own_list().map(|(digest, list)| (digest, list.to_vec())));
             }
@@ -405,6 +408,7 @@ impl ControlDriver {
                     self.overrides.exchange.set_yielding(now, self.file.member.id, drains);
                 }
             }
+            Request::TestPaths(request) => self.membership.command(Command::TestPaths(request)),
             Request::Explain(key, reply) => {
                 drop(reply.send(FlowFacts::of(
                     &self.core,

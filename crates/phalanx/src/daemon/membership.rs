@@ -30,6 +30,11 @@ use super::compatibility::CompatibilityMonitor;
 use phalanx_status::Notices;
 use phalanx_status::{FORWARDER_DEAD, Lease};
 
+mod path_test;
+
+pub use path_test::PathTestRequest;
+use path_test::{EchoSender, PathTest};
+
 /// The interval at which the thread handles commands, echoes, the forwarder and timers. They share one wake-up, because
 /// wake-ups dominate an idle member's CPU time. Datagrams are handled at once.
 const TICK: Duration = Duration::from_millis(25);
@@ -78,6 +83,8 @@ pub enum Command {
     PushPullReply(Vec<u8>),
     /// The members' slots in the current plan, which echoes are addressed to.
     Slots(HashMap<MemberId, MemberSlot>),
+    /// Tests gossip and hand-offs with every peer. A test that is still running ends without results.
+    TestPaths(PathTestRequest),
     /// Ends the membership thread.
     Stop,
 }
@@ -124,7 +131,7 @@ impl MembershipDriver {
         socket.set_nonblocking(true)?;
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES);
         let echo_period = config.timing.probe_period;
-        let local = config.id;
+        let (local, cookie) = (config.id, config.keys.cookies().next().unwrap_or_default());
         let mut membership = Membership::new(config, random()?, Instant::now())
             .context("cannot start the membership protocol")?;
         membership.set_entropy_source(|| random().unwrap_or_default());
@@ -146,6 +153,8 @@ impl MembershipDriver {
             heard: HashMap::new(),
             compatibility: CompatibilityMonitor::new(local, notices),
             alive: true,
+            cookie,
+            path_test: None,
         };
         let thread = std::thread::Builder::new().name("membership".to_owned()).spawn(move || worker.run())?;
         Ok(Self { commands, thread: Some(thread) })
@@ -186,6 +195,9 @@ struct Worker {
     heard: HashMap<MemberId, Instant>,
     compatibility: CompatibilityMonitor,
     alive: bool,
+    /// The cookie with which this member sends hand-offs.
+    cookie: u64,
+    path_test: Option<PathTest>,
 }
 
 impl Worker {
@@ -268,7 +280,13 @@ impl Worker {
             Command::AwaitsHealthChecks(awaits) => self.membership.set_awaits_health_checks(now, awaits),
             Command::Done(name) => self.membership.report_done(now, name),
             Command::Leave => self.membership.leave(now),
-            Command::Keys(keys) => self.membership.set_keys(&keys),
+            Command::Keys(keys) => {
+                self.cookie = keys.cookies().next().unwrap_or_default();
+                self.membership.set_keys(&keys);
+            }
+            Command::TestPaths(request) => {
+                self.path_test = Some(PathTest::begin(request, &mut self.membership, now))
+            }
             Command::SharedSettings(shared) => self.membership.set_shared(shared),
             Command::PushPull(request, reply) => match self.membership.handle_push_pull(now, &request) {
                 Ok(answer) => drop(reply.send(answer)),
@@ -329,6 +347,9 @@ impl Worker {
         let mut tokens = Vec::new();
         self.forwarder.poll_echoes(&mut tokens);
         for token in tokens {
+            if let Some(test) = &mut self.path_test {
+                test.handle_echo(token);
+            }
             if let Some(peer) = self.echoes.handle_answer(now, token) {
                 self.heard.insert(peer, now);
                 self.membership.handle_echo_result(now, peer, true);
@@ -343,6 +364,14 @@ impl Worker {
             // An echo without a next hop counts as lost, because a hand-off would fail too.
             let _ = self.forwarder.send_echo(self.slots[&peer], token);
         }
+        let echoes = EchoSender {
+            forwarder: &*self.forwarder,
+            slots: &self.slots,
+            socket: &self.socket,
+            cookie: self.cookie,
+        };
+        self.path_test =
+            self.path_test.take().and_then(|test| test.advance(now, &mut self.membership, &echoes));
     }
 
     fn drain(&mut self) {

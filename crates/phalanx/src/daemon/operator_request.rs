@@ -33,6 +33,8 @@ pub enum Request {
     Eject(ServiceKey, BTreeSet<BackendKey>),
     /// Look up a flow's owner, backups and hashed backend, for `phalanx explain`.
     Explain(FlowKey, oneshot::Sender<FlowFacts>),
+    /// Test gossip and hand-offs with every peer, for `phalanx doctor`.
+    TestPaths(super::membership::PathTestRequest),
 }
 
 /// The result of looking a flow up in the control task's row and backend tables.

@@ -92,6 +92,12 @@ requests! {
     TopClients(Vec<u32>, phalanx_status::Selection, phalanx_status::Grouping) -> Option<(phalanx_status::Share, phalanx_status::Tally)>;
     /// Asks for the recent outcomes of the handshakes with these services' backends. Since version 0.4.
     Handshakes(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceBackend, phalanx_status::handshakes::Evidence)>;
+    /// Asks for the results of the receiver's `phalanx doctor` tests, at most this many milliseconds old. Since version 0.4.
+    Examine(u64) -> Json<Option<(u64, Vec<phalanx_admin::DoctorCheck>)>>;
+    /// Asks for the receiver's time and MAC addresses. Since version 0.4.
+    DescribeHost() -> Json<phalanx_doctor::HostInfo>;
+    /// Asks which of the sender's probes of a source address filter arrive. Since version 0.4.
+    WatchProbes(phalanx_doctor::Watch) -> Option<[bool; 2]>;
 }
 
 /// A request to another member.

@@ -26,6 +26,7 @@ use super::state_snapshot::{DaemonState, Status, notes};
 mod catalog;
 mod cluster_totals;
 mod connections;
+mod doctor;
 mod explain;
 mod explain_decision;
 mod forecast;
@@ -68,6 +69,7 @@ pub struct Source {
     problems: problems::ProblemList,
     incidents: incidents::Incidents,
     handshakes: handshakes::HandshakeCounter,
+    doctor: doctor::Doctor,
     scanner: Scanner,
     lister: Lister,
     traffic: traffic::Meter,
@@ -94,6 +96,7 @@ impl Source {
             forwarder_kind: config.forwarder.kind.as_str(),
             scanner: connections::scanner(config.member.id, Arc::clone(&forwarder), Arc::clone(&shared)),
             lister: Lister::default(),
+            doctor: doctor::Doctor::new(config),
             shared,
             forwarder,
             peers,
@@ -197,6 +200,10 @@ impl AdminSource for Source {
 
     async fn events(self: Arc<Self>, query: EventQuery) -> Events {
         self.cluster_events(query).await
+    }
+
+    async fn doctor(self: Arc<Self>, freshness: Freshness) -> phalanx_admin::DoctorReport {
+        self.doctor_report(freshness).await
     }
 
     async fn connections(self: Arc<Self>, query: ConnectionQuery) -> Result<Connections, Refusal> {

@@ -26,7 +26,7 @@ fn backend_without_the_vip_is_told_from_a_dead_one() {
     site.until_health(1, 0, ["unhealthy"; 2]);
     let reason =
         |backend| site.backend_status(1, 0, backend)["reason"].as_str().expect("a reason").to_owned();
-    until("the reason names the VIP", || reason(0).contains("lacks the VIP: run `phalanx backend-setup`"));
+    until("the reason names the VIP", || reason(0).contains("lacks the VIP, run `phalanx backend-setup`"));
     assert!(!reason(1).contains("VIP"), "negative control: {}", reason(1));
     assert!(site.backend_status(1, 0, 0)["down_since_ms"].as_u64() > Some(started_ms));
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_advertise::Advertisements;
 use phalanx_config::Config;
+use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::Counters;
@@ -15,9 +16,6 @@ use phalanx_status::{
 
 use super::events::{about, summarize};
 use super::links::Links;
-
-/// The largest packet expected from a client: the Ethernet MTU.
-const CLIENT_MTU: u16 = 1500;
 
 /// How long a problem in the view must persist before it is reported. Short ones are normal: a dying member first fails
 /// its echoes, and a reload reaches the members one by one.

@@ -1,0 +1,173 @@
+//! Tests whether the network lets this member send with a source address that is not its own, as `l2` and `nat` need.
+//!
+//! A peer on the same LAN is the witness. It gets two datagrams that differ only in their source: this member's own
+//! address, and a documentation address that stands for a client's. Only the loss of the second alone is a fault.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use phalanx_admin::Subject;
+use phalanx_config::source_address::outside;
+use phalanx_flow::{MemberId, Method};
+use phalanx_netlink::{FrameSender, Mac};
+use serde::{Deserialize, Serialize};
+
+use crate::findings::Findings;
+use crate::packets::udp_packet;
+use crate::rounds::MAX_TARGETS;
+use crate::routes::Routes;
+use crate::tap::{Selector, Tap};
+use crate::{Facts, Peer, Quic};
+
+/// How long a witness watches. The datagrams are repeated meanwhile, because its start is not known.
+const WATCH_TIME: Duration = Duration::from_secs(1);
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+const BY_HAND: &str =
+    "send a request to a service from a client, which fails if the network filters source addresses";
+
+/// The means to have a peer run a [`Watch`].
+pub trait Witness: Sync {
+    /// Sends the request. The channel yields the peer's result or `None`, within 2 s.
+    fn watch(&self, peer: MemberId, watch: Watch) -> Receiver<Option<[bool; 2]>>;
+}
+
+/// The datagrams that a witness looks for.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Watch {
+    is_ipv6: bool,
+    port: u16,
+    /// The payloads of the datagram with the sender's own address, and of the one with a foreign address.
+    tokens: [u32; 2],
+}
+
+impl Watch {
+    /// Returns whether each of the two datagrams has arrived. It blocks for up to a second.
+    pub fn run(self) -> io::Result<[bool; 2]> {
+        let open = |token| Tap::before_firewall(&Selector::udp(self.is_ipv6, self.port).carrying(token));
+        let (taps, started) = ([open(self.tokens[0])?, open(self.tokens[1])?], Instant::now());
+        while started.elapsed() < WATCH_TIME && !taps.iter().all(Tap::has_packet) {
+            sleep(POLL_INTERVAL);
+        }
+        Ok(taps.each_ref().map(Tap::has_packet))
+    }
+}
+
+/// A peer that shares a LAN with this member.
+struct Neighbour<'a> {
+    peer: &'a Peer,
+    index: u32,
+    mac: Mac,
+    port: u16,
+}
+
+pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Findings) -> anyhow::Result<()> {
+    let mut routes = Routes::open()?;
+    let neighbours = neighbours(facts, &mut routes);
+    let unchanged =
+        facts.backends().filter(|(service, _)| matches!(service.method, Method::L2 | Method::Nat));
+    let backends: BTreeSet<_> =
+        unchanged.map(|(service, backend)| (backend.address, service.address.is_ipv6())).collect();
+    // Each interface and address family on which clients' packets leave with their own source address.
+    let needed: BTreeSet<(u32, bool)> = (backends.into_iter().take(MAX_TARGETS))
+        .filter_map(|(backend, is_ipv6)| Some((routes.hop(backend)?.index, is_ipv6)))
+        .collect();
+    // Without such packets, the result still tells the operator which methods could be used.
+    let optional =
+        neighbours.first().filter(|_| needed.is_empty()).map(|one| (one.index, one.peer.address().is_ipv6()));
+    let (sender, routes, neighbours) = (&FrameSender::open()?, &routes, &neighbours);
+    let results = std::thread::scope(|scope| {
+        let test = |(index, is_ipv6): (u32, bool)| {
+            let neighbour = neighbours.iter().find(|neighbour| neighbour.index == index);
+            let run = move || probe(facts, neighbour?, is_ipv6, routes, sender, witness);
+            (index, is_ipv6, neighbour.is_some(), scope.spawn(run))
+        };
+        let tests: Vec<_> = needed.iter().copied().chain(optional).map(test).collect();
+        let results = tests.into_iter().map(|(a, b, c, thread)| (a, b, c, thread.join().ok().flatten()));
+        results.collect::<Vec<_>>()
+    });
+    for (index, is_ipv6, has_witness, arrived) in results {
+        let interface = routes.link(index).map_or("", |link| &link.name);
+        let (subject, family) = (Subject::interface(interface), if is_ipv6 { "IPv6" } else { "IPv4" });
+        let packets =
+            format!("{family} packets that this member sends on {interface} with a foreign source address");
+        match (arrived, optional.is_some()) {
+            (Some([_, true]), _) => findings.pass(subject, format!("the network passes {packets}")),
+            (Some([true, false]), true) => findings
+                .pass(subject, format!("the network drops {packets}, which does not matter with gue and ipip")),
+            (Some([true, false]), false) => findings.fail(
+                subject,
+                format!("the network drops {packets}, so clients' packets do not reach l2 and nat backends"),
+                "turn the filter off on the members' ports (port security, IP filter or source/destination check), or use \
+                 method = \"gue\"",
+            ),
+            (_, true) => {}
+            (_, false) if has_witness => {
+                let detail = format!("the peer on {interface} reported no {family} probe, whatever its source address");
+                findings.untested(subject, detail, BY_HAND);
+            }
+            (_, false) => {
+                let detail = format!("no member that replies has its address on the LAN of {interface}, to receive a probe");
+                findings.untested(subject, detail, BY_HAND);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Lists the possible witnesses, starting with the next higher ID, so that members choose different ones.
+fn neighbours<'a>(facts: &'a Facts, routes: &mut Routes) -> Vec<Neighbour<'a>> {
+    let (lower, higher) =
+        facts.peers.split_at(facts.peers.partition_point(|peer| peer.member.id < facts.config.member.id));
+    let able = higher.iter().chain(lower).filter(|peer| matches!(peer.quic, Quic::Replied { .. }));
+    able.filter_map(|peer| {
+        let hop = routes.hop(peer.address()).filter(|hop| hop.gateway.is_none())?;
+        let (mac, port) =
+            (routes.next_mac(&hop, peer.address())?, peer.member.metadata.transfer_address?.port());
+        Some(Neighbour { peer, index: hop.index, mac, port })
+    })
+    .collect()
+}
+
+/// Sends the datagrams until the witness replies. They go to its QUIC port, which firewalls pass and which ignores them.
+fn probe(
+    facts: &Facts,
+    Neighbour { peer, index, mac, port }: &Neighbour<'_>,
+    is_ipv6: bool,
+    routes: &Routes,
+    sender: &FrameSender,
+    witness: &dyn Witness,
+) -> Option<[bool; 2]> {
+    let (own, to) = if is_ipv6 == peer.address().is_ipv6() {
+        (facts.config.member.address, peer.address())
+    } else {
+        // The witness's address in the other family is unknown. The frame still goes to its MAC address alone.
+        let all: IpAddr = if is_ipv6 {
+            Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).into()
+        } else {
+            Ipv4Addr::BROADCAST.into()
+        };
+        (routes.own_address(*index, all)?, all)
+    };
+    let watch = Watch { is_ipv6, port: *port, tokens: [rand::random(), rand::random()] };
+    let ethertype = if is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16;
+    let frame = |from, token| {
+        Some([&mac.0[..], &[0; 6], &ethertype.to_be_bytes(), &udp_packet(from, to, *port, token)?].concat())
+    };
+    // The foreign one is first, so that a witness that ends between the two does not report its loss.
+    let frames = [frame(outside(to), watch.tokens[1])?, frame(own, watch.tokens[0])?];
+    let reply = witness.watch(peer.member.id, watch);
+    loop {
+        match reply.recv_timeout(SEND_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {
+                frames.iter().try_for_each(|frame| sender.send(*index, frame)).ok()?;
+            }
+            result => return result.ok()?,
+        }
+    }
+}

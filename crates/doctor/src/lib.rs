@@ -1,0 +1,74 @@
+//! The tests of `phalanx doctor` (docs/contributing/design/doctor.md).
+//!
+//! Each member runs [`examine`] on the [`Facts`] that its daemon has collected, and the member that was asked [`merge`]s
+//! the results. Each check is a file in `checks/`.
+//!
+//! Invariants: probes go only to the cluster's members, backends and VIPs. No result changes the view, a backend's health
+//! or a flow record. A test without a clear result is untested, never passed.
+
+mod checks;
+mod facts;
+mod findings;
+mod packets;
+mod rounds;
+mod routes;
+mod shared_run;
+mod tap;
+
+use phalanx_admin::DoctorCheck;
+use phalanx_forwarder::Forwarder;
+
+pub use checks::source_filter::{Watch, Witness};
+pub use facts::{Channels, Facts, HandOffPath, HostInfo, Peer, Quic};
+pub use findings::merge;
+pub use shared_run::SharedRun;
+
+use findings::Findings;
+
+/// The size of a client's full-size packet.
+pub const CLIENT_MTU: u16 = 1500;
+
+/// Runs this member's checks in parallel. It blocks for up to 5 s.
+pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) -> Vec<DoctorCheck> {
+    use checks::{backends, channels, clocks, firewall, host, mtu, source_filter, vips};
+    type Check<'a> = &'a (dyn Fn(&Facts, &mut Findings) -> anyhow::Result<()> + Sync);
+
+    let all: [(&str, &str, Check<'_>); 10] = [
+        ("gossip", "gossip between each pair of members, in both directions", &channels::gossip),
+        ("quic", "replication between each pair of members, in both directions", &channels::quic),
+        ("handoffs", "small and full-size hand-offs between each pair of members", &channels::hand_offs),
+        ("mtu", "the path MTU from each member to each member and backend", &mtu::check),
+        ("source_filter", "members may send with a client's source address", &|facts, findings| {
+            source_filter::check(facts, witness, findings)
+        }),
+        ("backends", "each backend receives each member's packets, and replies", &|facts, findings| {
+            backends::check(facts, forwarder, findings)
+        }),
+        ("vips", "members, and no other hosts, answer for each VIP", &vips::check),
+        ("clocks", "the members' clocks agree within a second", &clocks::check),
+        ("firewall", "each member's firewall passes gossip and QUIC", &firewall::check),
+        ("host", "each member's sysctls and interfaces", &host::check),
+    ];
+    std::thread::scope(|scope| {
+        let threads = all.map(|(name, description, check)| {
+            let run = move || {
+                let mut findings = Findings::new(facts.config.member.id, name, description);
+                if let Err(error) = check(facts, &mut findings) {
+                    findings.not_run(&error);
+                }
+                findings
+            };
+            (name, description, std::thread::Builder::new().spawn_scoped(scope, run))
+        });
+        let join =
+            |(name, description, thread): (_, _, std::io::Result<std::thread::ScopedJoinHandle<'_, _>>)| {
+                let findings = thread.ok().and_then(|thread| thread.join().ok()).unwrap_or_else(|| {
+                    let mut findings = Findings::new(facts.config.member.id, name, description);
+                    findings.not_run(&anyhow::anyhow!("its thread did not start or finish"));
+                    findings
+                });
+                findings.into_check()
+            };
+        threads.map(join).into()
+    })
+}

@@ -1,0 +1,129 @@
+//! Sockets that receive copies of selected packets, before or after the host's firewall.
+
+use std::io::{self, Read as _};
+use std::net::IpAddr;
+
+use phalanx_flow::key::{ICMP, ICMPV6, UDP};
+use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+
+use crate::packets::{Label, header_bytes};
+use crate::rounds::PACKETS_AT_ONCE;
+
+/// The captured bytes of a packet, which cover its headers and a [`Label`].
+const CAPTURE_BYTES: usize = 64;
+
+/// The conditions that a packet without IP options must meet.
+#[derive(Clone, Debug)]
+pub(crate) struct Selector {
+    is_ipv6: bool,
+    protocol: u8,
+    /// Each condition has the load instruction, the offset from the IP header, and the value.
+    conditions: Vec<(u16, u32, u32)>,
+}
+
+impl Selector {
+    /// Selects UDP datagrams to a port.
+    pub(crate) fn udp(is_ipv6: bool, port: u16) -> Self {
+        Self::new(is_ipv6, UDP).with(LD_H_ABS, 2, port.into())
+    }
+
+    /// Selects the datagrams whose payload starts with `token`.
+    pub(crate) fn carrying(self, token: u32) -> Self {
+        self.with(LD_W_ABS, 8, token)
+    }
+
+    /// Selects the packets that `source` has sent.
+    pub(crate) fn sent_by(mut self, source: IpAddr) -> Self {
+        let (start, octets) = match source {
+            IpAddr::V4(source) => (12, source.octets().to_vec()),
+            IpAddr::V6(source) => (8, source.octets().to_vec()),
+        };
+        let words = octets.as_chunks::<4>().0.iter().zip((start..).step_by(4));
+        self.conditions.extend(words.map(|(word, offset)| (LD_W_ABS, offset, u32::from_be_bytes(*word))));
+        self
+    }
+
+    fn new(is_ipv6: bool, protocol: u8) -> Self {
+        Self { is_ipv6, protocol, conditions: vec![(LD_B_ABS, if is_ipv6 { 6 } else { 9 }, protocol.into())] }
+    }
+
+    /// Adds a condition at an offset from the transport header.
+    fn with(mut self, load: u16, offset: u32, value: u32) -> Self {
+        self.conditions.push((load, header_bytes(self.is_ipv6) as u32 + offset, value));
+        self
+    }
+
+    fn filter(&self) -> Vec<SockFilter> {
+        let mut filter = Vec::new();
+        for &(load, offset, value) in &self.conditions {
+            // A raw IPv6 socket gets no IP header, but a filter can still address it (include/uapi/linux/filter.h).
+            filter.push(SockFilter::new(load, 0, 0, libc::SKF_NET_OFF.cast_unsigned() + offset));
+            filter.extend([SockFilter::new(JEQ, 1, 0, value), SockFilter::new(RET, 0, 0, 0)]);
+        }
+        filter.push(SockFilter::new(RET, 0, 0, CAPTURE_BYTES as u32));
+        filter
+    }
+}
+
+/// A non-blocking socket that receives the selected packets. The kernel processes them as usual.
+#[derive(Debug)]
+pub(crate) struct Tap(Socket);
+
+impl Tap {
+    /// Receives on all interfaces, before routing and the firewall (packet(7)).
+    pub(crate) fn before_firewall(selector: &Selector) -> io::Result<Self> {
+        let ethertype = if selector.is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16;
+        Self::open(Domain::PACKET, Type::DGRAM, ethertype.to_be().into(), selector)
+    }
+
+    /// Receives what the firewall lets through to local sockets (raw(7)).
+    pub(crate) fn after_firewall(selector: &Selector) -> io::Result<Self> {
+        let domain = if selector.is_ipv6 { Domain::IPV6 } else { Domain::IPV4 };
+        Self::open(domain, Type::RAW, selector.protocol.into(), selector)
+    }
+
+    /// Returns true if a packet is waiting.
+    pub(crate) fn has_packet(&self) -> bool {
+        self.0.peek(&mut [std::mem::MaybeUninit::uninit()]).is_ok()
+    }
+
+    fn open(domain: Domain, kind: Type, protocol: i32, selector: &Selector) -> io::Result<Self> {
+        let socket = Socket::new(domain, kind.nonblocking(), Some(Protocol::from(protocol)))?;
+        // Packets arrive unfiltered until a filter is attached, so they are discarded first.
+        socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
+        while (&socket).read(&mut [0]).is_ok() {}
+        socket.attach_filter(&selector.filter())?;
+        Ok(Self(socket))
+    }
+}
+
+/// Receives the replies to one check's pings, whatever the host's firewall and routes would do with them.
+#[derive(Debug)]
+pub(crate) struct PingReplies {
+    pub(crate) token: u32,
+    taps: [Tap; 2],
+}
+
+impl PingReplies {
+    pub(crate) fn open() -> io::Result<Self> {
+        let token = rand::random();
+        let open = |is_ipv6, protocol| {
+            Tap::before_firewall(&Selector::new(is_ipv6, protocol).with(LD_W_ABS, Label::TOKEN_OFFSET, token))
+        };
+        Ok(Self { token, taps: [open(false, ICMP)?, open(true, ICMPV6)?] })
+    }
+
+    /// Returns the labels of the replies that have arrived.
+    pub(crate) fn receive(&self) -> Vec<Label> {
+        let packets = self.taps.iter().flat_map(|Tap(socket)| {
+            let read = move || {
+                let mut packet = [0; CAPTURE_BYTES];
+                let length = (&*socket).read(&mut packet).ok()?;
+                Some(Label::of_reply(&packet[..length]))
+            };
+            std::iter::from_fn(read).take(PACKETS_AT_ONCE)
+        });
+        packets.flatten().collect()
+    }
+}

@@ -1,0 +1,172 @@
+//! Runs the tests of `phalanx doctor` on every member (docs/contributing/design/doctor.md).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{DoctorCheck, DoctorReport, Freshness};
+use phalanx_config::Config;
+use phalanx_control::peer_replies::NoReply;
+use phalanx_doctor::{Facts, HostInfo, Peer, Quic, SharedRun, Watch, Witness};
+use phalanx_flow::MemberId;
+use phalanx_forwarder::engine::wall_ms;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::Source;
+use crate::daemon::membership::PathTestRequest;
+use crate::daemon::operator_request::Request;
+use crate::daemon::peer_rpc::{self, Json, Limits, Responder};
+
+/// A read-only client gets results up to this age, which bounds the probes that it can cause.
+const READ_ONLY_REUSE: Duration = Duration::from_secs(30);
+
+/// The time that the membership thread has for its test, which takes up to 2 s.
+const PATH_TEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The time that each member has for all its tests, which take up to 7 s.
+const RUN_TIMEOUT: Duration = Duration::from_secs(11);
+
+/// The results of a member's tests and their age in milliseconds, or `None` if they did not end in time.
+pub(in crate::daemon) type Results = Option<(u64, Vec<DoctorCheck>)>;
+
+/// What the doctor keeps between requests.
+pub(super) struct Doctor {
+    /// The configuration at the start. The tests read only settings that need a restart.
+    file: Config,
+    own: SharedRun<Option<Vec<DoctorCheck>>>,
+    cluster: SharedRun<DoctorReport>,
+}
+
+impl Doctor {
+    pub(super) fn new(file: &Config) -> Self {
+        let file = Config { services: Vec::new(), ..file.clone() };
+        Self { file, own: SharedRun::default(), cluster: SharedRun::default() }
+    }
+}
+
+impl Source {
+    /// Returns the results of all members.
+    pub(super) async fn doctor_report(self: Arc<Self>, freshness: Freshness) -> DoctorReport {
+        let max_age = if freshness == Freshness::Recent { READ_ONLY_REUSE } else { Duration::ZERO };
+        let run = Arc::clone(&self).collect_results(max_age);
+        let (age, mut report) = self.doctor.cluster.get(&self.runtime, max_age, run).await;
+        report.age_ms += age.as_millis() as u64;
+        report
+    }
+
+    /// Answers a peer's [`peer_rpc::Examine`] in the background.
+    pub(in crate::daemon) fn answer_examine(
+        self: &Arc<Self>,
+        max_age_ms: u64,
+        reply: Responder<Json<Results>>,
+    ) {
+        let results = Arc::clone(self).own_results(Duration::from_millis(max_age_ms));
+        self.runtime.spawn(async move { reply.send(&Json(results.await)) });
+    }
+
+    /// Answers a peer's [`peer_rpc::DescribeHost`] in the background.
+    pub(in crate::daemon) fn answer_describe_host(&self, reply: Responder<Json<HostInfo>>) {
+        self.runtime.spawn_blocking(move || reply.send(&Json(HostInfo::read())));
+    }
+
+    /// Answers a peer's [`peer_rpc::WatchProbes`] in the background.
+    pub(in crate::daemon) fn answer_watch_probes(&self, watch: Watch, reply: Responder<Option<[bool; 2]>>) {
+        self.runtime.spawn_blocking(move || reply.send(&watch.run().ok()));
+    }
+
+    async fn collect_results(self: Arc<Self>, max_age: Duration) -> DoctorReport {
+        let mut runs = JoinSet::new();
+        for id in self.shared.status.load().view.members.iter().map(|member| member.id) {
+            if id != self.local {
+                let (source, request) = (Arc::clone(&self), peer_rpc::Examine(max_age.as_millis() as u64));
+                runs.spawn(async move {
+                    (id, source.ask_peer(id, request, RUN_TIMEOUT).await.ok().and_then(|reply| reply.0))
+                });
+            }
+        }
+        let mut results = BTreeMap::from([(self.local, Arc::clone(&self).own_results(max_age).await)]);
+        while let Some(Ok((id, result))) = runs.join_next().await {
+            results.insert(id, result);
+        }
+        let (mut report, names) = (phalanx_doctor::merge(results), self.names());
+        for finding in report.checks.iter_mut().flat_map(|check| &mut check.findings) {
+            for text in finding.remedy.iter_mut().chain([&mut finding.detail]) {
+                *text = names.insert_into(text);
+            }
+        }
+        report
+    }
+
+    async fn own_results(self: Arc<Self>, max_age: Duration) -> Results {
+        let run = self.doctor.own.get(&self.runtime, max_age, Arc::clone(&self).examine());
+        let (age, checks) = tokio::time::timeout(RUN_TIMEOUT, run).await.ok()?;
+        Some((age.as_millis() as u64, checks?))
+    }
+
+    /// Runs this member's tests.
+    async fn examine(self: Arc<Self>) -> Option<Vec<DoctorCheck>> {
+        let peers = self.test_channels().await;
+        let (reply, checks) = oneshot::channel();
+        // Unlike the blocking pool, a thread of its own does not delay the daemon's exit.
+        let thread = std::thread::Builder::new().name("doctor".to_owned());
+        thread
+            .spawn(move || reply.send(phalanx_doctor::examine(&self.facts(peers), &*self.forwarder, &*self)))
+            .ok()?;
+        checks.await.ok()
+    }
+
+    /// Tests gossip, hand-offs and QUIC with each peer.
+    async fn test_channels(self: &Arc<Self>) -> Vec<Peer> {
+        let (reply, channels) = oneshot::channel();
+        let handoff_port = self.doctor.file.cluster.handoff_port;
+        let _ = self.requests.send(Request::TestPaths(PathTestRequest { handoff_port, reply }));
+        let (view, mut requests) = (Arc::clone(&self.shared.status.load().view), JoinSet::new());
+        for member in view.members.iter().filter(|member| member.id != self.local) {
+            let (source, member) = (Arc::clone(self), member.clone());
+            requests.spawn(async move { (source.test_quic(member.id).await, member) });
+        }
+        let channels = tokio::time::timeout(PATH_TEST_TIMEOUT, channels).await;
+        let (channels, mut peers) = (channels.ok().and_then(Result::ok).unwrap_or_default(), Vec::new());
+        while let Some(Ok((quic, member))) = requests.join_next().await {
+            let (channels, quic_mtu) = (channels.get(&member.id).copied(), self.peers.path_mtu(member.id));
+            peers.push(Peer { member, channels, quic, quic_mtu });
+        }
+        peers.sort_unstable_by_key(|peer| peer.member.id);
+        peers
+    }
+
+    async fn test_quic(&self, peer: MemberId) -> Quic {
+        let (sent_ms, sent) = (wall_ms(), Instant::now());
+        match self.peers.ask(peer, peer_rpc::DescribeHost(), Limits::DEFAULT).await {
+            Ok(Json(host)) => Quic::Replied { host, sent_ms, round_trip: sent.elapsed() },
+            Err(NoReply::Unsupported) => Quic::OlderVersion,
+            Err(NoReply::Silent(_)) => Quic::Silent,
+        }
+    }
+
+    /// Collects what the daemon knows. Blocks.
+    fn facts(&self, peers: Vec<Peer>) -> Facts {
+        let (status, advertisements) = (self.shared.status.load(), self.shared.advertiser.current());
+        Facts {
+            config: Config { services: status.services.to_vec(), ..self.doctor.file.clone() },
+            peers,
+            lost: status.lost.iter().map(|(id, address, _)| (*id, *address)).collect(),
+            unresolved: status.unresolved.iter().copied().collect(),
+            checks: self.shared.checks.statuses(),
+            vips: advertisements.statuses(),
+            advertises: advertisements.is_enabled(),
+            problems: self.own_problems(),
+        }
+    }
+}
+
+impl Witness for Source {
+    fn watch(&self, peer: MemberId, watch: Watch) -> std::sync::mpsc::Receiver<Option<[bool; 2]>> {
+        let (peers, (reply, result)) = (self.peers.clone(), std::sync::mpsc::channel());
+        self.runtime.spawn(async move {
+            reply.send(peers.ask(peer, peer_rpc::WatchProbes(watch), Limits::DEFAULT).await.ok().flatten())
+        });
+        result
+    }
+}

@@ -20,6 +20,12 @@ tests:
       - { series: 'phalanx_reloads_total{instance="a", result="done"}', values: "0x20 1x20" }
       - { series: 'phalanx_kubernetes_api_up{instance="a"}', values: "1x32 0x7" }
       - { series: 'phalanx_kubernetes_problems{instance="a"}', values: "0x32 1x7" }
+      - { series: 'phalanx_problems{instance="a", code="service_handshakes_fail", severity="critical"}', values: "0x40" }
+      - { series: 'phalanx_problems{instance="a", code="backend_unhealthy", severity="warning"}', values: "1x40" }
+      - { series: 'phalanx_backend_handshakes_total{instance="a", service="web", backend="10.0.2.21", outcome="completed"}', values: "0+1000x40" }
+      - { series: 'phalanx_backend_handshakes_total{instance="a", service="web", backend="10.0.2.21", outcome="retried"}', values: "0+10x40" }
+      - { series: 'phalanx_backend_handshakes_total{instance="a", service="web", backend="10.0.2.21", outcome="abandoned"}', values: "0+90000x40" }
+      - { series: 'phalanx_backend_handshakes_total{instance="a", service="web", backend="10.0.2.22", outcome="retried"}', values: "0 1x39" }
     promql_expr_test:
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 9m, exp_samples: [] }
   - name: each alert fires on its condition
@@ -46,6 +52,20 @@ tests:
       - expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
         eval_time: 9m
         exp_samples: [{ labels: "{}", value: 16 }]
+  - name: a problem raises one alert with its severity, and so do retried handshakes during a flood
+    interval: 15s
+    input_series:
+      - { series: 'phalanx_problems{instance="a", code="service_handshakes_fail", severity="critical"}', values: "1x40" }
+      - { series: 'phalanx_problems{instance="b", code="service_handshakes_fail", severity="critical"}', values: "1x40" }
+      - { series: 'phalanx_backend_handshakes_total{instance="a", service="web", backend="10.0.2.21", outcome="completed"}', values: "0+100x40" }
+      - { series: 'phalanx_backend_handshakes_total{instance="a", service="web", backend="10.0.2.21", outcome="retried"}', values: "0+10x40" }
+      - { series: 'phalanx_backend_handshakes_total{instance="a", service="web", backend="10.0.2.21", outcome="abandoned"}', values: "0+90000x40" }
+    promql_expr_test:
+      - expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{alertname="PhalanxProblem", severity="critical"}', value: 1 }
+          - { labels: '{alertname="PhalanxHandshakesRetried", severity="warning"}', value: 1 }
   - name: the certificate alert fires 14 days before the expiry, and ends with a reload
     interval: 1m
     input_series:

@@ -2,6 +2,25 @@
 groups:
   - name: phalanx
     rules:
+      - alert: PhalanxProblem
+        # The alert has the problem's severity. The excluded codes have alerts of their own below.
+        expr: max by (job, code, severity) (phalanx_problems{code!~"backend_unhealthy|service_fails_open|catalog_lags|catalog_conflict|state_not_stored|certificate_expiring|kubernetes_api_unreachable|kubernetes_service_not_served"}) > 0
+        for: 1m
+        annotations:
+          summary: "Phalanx reports {{ $labels.code }}"
+          description: "`phalanx problems` names the cause and the remedy."
+      - alert: PhalanxHandshakesRetried
+        # It also covers a minority of the clients, which raises no problem.
+        expr: |
+          sum by (service, backend) (increase(phalanx_backend_handshakes_total{outcome="retried"}[5m])) > 10
+          and
+          sum by (service, backend) (rate(phalanx_backend_handshakes_total{outcome="retried"}[5m]))
+          > 0.05 * sum by (service, backend) (rate(phalanx_backend_handshakes_total{outcome!="abandoned"}[5m]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than 5 % of the clients of {{ $labels.service }} get no reply from backend {{ $labels.backend }}"
+          description: "Check the backend's routes to the clients, its firewall and its load."
       - alert: PhalanxMemberLost
         expr: max(phalanx_members{state="down"}) > 0
         for: 1m

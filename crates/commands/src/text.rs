@@ -461,14 +461,16 @@ mod tests {
         let mut answer = source.services(phalanx_admin::Freshness::Current).await;
         let text = services(&answer);
         let lines: Vec<&str> = text.lines().collect();
-        assert!(lines[0].ends_with("active  closing") && lines[1].ends_with("5       81"), "{text}");
+        assert!(lines[0].ends_with("active  closing  half-open  completed  retried  abandoned"), "{text}");
+        assert!(lines[1].ends_with("5       81       2          90         3        4"), "{text}");
         assert!(
             text.contains("web 10.0.2.21: down for ") && text.contains(": status 503 instead of 200"),
             "{text}"
         );
         assert!(text.ends_with("warning: member 2 did not report its counts\n"), "{text}");
         // An older daemon reports only its own number of flow records, not the cluster's.
-        (answer.coverage, answer.services[0].backends[0].usage) = (None, None);
+        (answer.coverage, answer.services[0].usage, answer.services[0].backends[0].usage) =
+            (None, None, None);
         let text = services(&answer);
         assert!(text.contains(" flows\n") && text.contains("UNHEALTHY  7\n"), "{text}");
     }

@@ -13,7 +13,8 @@ pub struct Fake {
 }
 
 fn usage() -> Usage {
-    Usage { active: 5, closing: 81, ..Usage::default() }
+    let handshakes = Some(Handshakes { completed: 90, retried: 3, abandoned: 4 });
+    Usage { active: 5, half_open: 2, closing: 81, handshakes, ..Usage::default() }
 }
 
 /// The result of every reload.

@@ -12,6 +12,7 @@ mod connection_list;
 mod decap;
 mod doctor;
 mod each_change;
+mod handshakes;
 mod health;
 mod hosts;
 mod lab_counters;

@@ -26,7 +26,7 @@ fragment = true
 local_percent = 7
 all_down = "withdraw"
 health = { kind = "https", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset", on_recovery = "manual", retry_interval = "200ms" }
-backend = [{ address = "10.0.2.21", weight = 0, drain = true, spare = true, site = "a", health = { kind = "dns", query_name = "example.org", query_type = "AAAA" } }]
+backend = [{ address = "10.0.2.21", name = "dns1", weight = 0, drain = true, spare = true, site = "a", health = { kind = "dns", query_name = "example.org", query_type = "AAAA" } }]
 [[service]]
 name = "nat"
 address = "192.0.2.1"
@@ -35,6 +35,7 @@ method = "nat"
 gateway = "10.0.2.1"
 direct_clients = ["10.0.9.9", "10.8.0.0/16"]
 all_down = "refuse"
+eject_for = "45s"
 affinity = "client"
 affinity_prefix = 24
 allowed_sources = ["192.0.2.7", "10.0.0.0/8"]

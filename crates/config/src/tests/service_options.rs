@@ -336,3 +336,9 @@ fn digests_without_new_settings_are_those_of_the_last_release() {
         (0xeb11_a3e2_7395_eb28, 0x1abf_cafb_015e_9b3a)
     );
 }
+
+#[test]
+fn eject_for_needs_tcp_and_a_sensible_time() {
+    assert_refused(&["eject_for = \"30s\"\nprotocol = \"udp\""], "eject_for", "UDP has no handshake");
+    assert_refused(&["eject_for = \"1s\""], "eject_for", "5s");
+}

@@ -28,7 +28,7 @@ import * as view from "./view.js";
 const URGENT = { min_ms: 2000, max_ms: 10_000, timeout_ms: 5000 };
 
 /** The pace of responses that grow with the number of services. */
-const LARGE = { min_ms: 2000, max_ms: 60_000, timeout_ms: 15_000 };
+const LARGE = { min_ms: 2000, max_ms: 20_000, timeout_ms: 15_000 };
 
 /** The pace of the events, for which the member asks all others. */
 const ASKS_PEERS = { min_ms: 4000, max_ms: 15_000, timeout_ms: 15_000 };

@@ -159,7 +159,7 @@ export function values(metrics, name) {
 }
 
 /** Older metrics, read before the page was hidden, are not used to compute rates. */
-const RECENT_MS = 90_000;
+const RECENT_MS = 60_000;
 
 /**
  * Returns a counter's increase per second between two readings, for each label. The rate is `null` if there is no recent

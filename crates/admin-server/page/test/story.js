@@ -186,7 +186,7 @@ async function checkLargeCluster(browser, screenshot) {
   await browser.click("[data-page='1']");
   await browser.until("#service-list", /21 to 40 of 1,000/);
   await browser.value("document.getElementById('only').click()");
-  assert.equal(await browser.value("document.querySelectorAll('#member-table tbody tr').length"), 1);
+  assert.equal(await browser.value("document.querySelectorAll('#member-table tbody tr:not(.note)').length"), 1);
   assert.equal(await browser.value("document.querySelectorAll('#service-list a').length"), 2);
   await browser.click("#service-list a");
   await browser.until("#backends", /0 of 60 usable .* 35 more, 35 with problems/);

@@ -160,6 +160,10 @@ codes! {
     PathMtuTooSmall = "path_mtu_too_small" Warning
         "The path between two members is too small for hand-offs of full-size packets"
         "Raise the MTU, or remove `cluster.handoff_fragment`";
+    /// See [MTU](../set-up/mtu.md#path-mtu-discovery).
+    PathMtuBlackHole = "path_mtu_black_hole" Critical
+        "The path to a member or a backend drops full-size packets without an ICMP error, so uploads hang"
+        "Raise the MTU of every switch port on the path, or lower it on the members' interfaces or routes";
     PeerSlow = "peer_slow" Warning
         "A member answers probes so late that it may be taken for dead"
         "Give both daemons more CPU time, or set `profile = \"wan\"` if the latency is normal";

@@ -1,10 +1,13 @@
 //! Path MTU discovery (RFC 1191, RFC 8201).
 //!
 //! [`probe`] lets the kernel discover a path's MTU. The kernel does not track the packets that the forwarder sends, so
-//! [`icmp_error`] parses the ICMP errors about those, and [`cache`] stores the results.
+//! [`icmp_error`] parses the ICMP errors about those, and [`cache`] stores the results. [`black_holes`] finds the paths
+//! that send no errors.
 
+pub mod black_holes;
 pub mod cache;
 pub mod icmp_error;
+mod ping;
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -20,8 +23,8 @@ const WAIT: Duration = Duration::from_millis(300);
 /// Returns the path MTU from `source` to `destination` in bytes, probed with a packet of `size` bytes that must not be
 /// fragmented.
 ///
-/// This cannot detect a router that silently drops oversized packets. The running daemon detects those with QUIC's own
-/// probes (RFC 8899).
+/// This cannot detect a router that silently drops oversized packets. The running daemon detects those: see
+/// [`black_holes`].
 pub fn probe(source: IpAddr, destination: IpAddr, size: u16) -> io::Result<u32> {
     let socket = UdpSocket::bind((source, 0))?;
     let (level, discover, mtu, headers) = if destination.is_ipv4() {
@@ -48,7 +51,7 @@ pub fn set_option(socket: &impl AsRawFd, level: i32, name: i32, value: &[u32]) -
     if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-fn option(socket: &UdpSocket, level: i32, name: i32) -> io::Result<i32> {
+fn option(socket: &impl AsRawFd, level: i32, name: i32) -> io::Result<i32> {
     let mut value = 0_i32;
     let mut length = size_of::<i32>() as u32;
     // SAFETY: the descriptor is open for as long as `socket` is borrowed, and the kernel writes at most `length` bytes to `value`.

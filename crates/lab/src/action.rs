@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::environment::Fault;
 use super::services::ServiceChange;
 
 /// A change or fault that the lab applies.
@@ -71,6 +72,8 @@ pub enum Action {
     ChangeServices(ServiceChange),
     /// Makes this many random changes to the services and backends in the catalog, each through another member.
     ChangeCatalog(u32),
+    /// Applies a fault of the environment for the given time.
+    Environment(Fault, Duration),
 }
 
 /// An operator's mistake that keeps a starting member from its cluster.
@@ -156,6 +159,9 @@ impl fmt::Display for Action {
             }
             Self::ChangeServices(change) => f.write_str(change.as_str()),
             Self::ChangeCatalog(count) => write!(f, "change catalog {count} times"),
+            Self::Environment(fault, length) => {
+                write!(f, "{fault} for {}", humantime::format_duration(*length))
+            }
         }
     }
 }
@@ -192,6 +198,7 @@ impl Action {
             Self::CutClientLink(..) => "cut client link",
             Self::ChangeServices(change) => change.as_str(),
             Self::ChangeCatalog(_) => "change catalog",
+            Self::Environment(fault, _) => fault.name(),
         }
     }
 
@@ -234,7 +241,8 @@ impl Action {
             "mend all backends" => return Some("mend backend"),
             _ => {}
         }
-        KINDS.into_iter().chain(ServiceChange::ALL.map(ServiceChange::as_str)).find(|kind| {
+        let faults = Fault::all(1, 1).map(Fault::name);
+        KINDS.into_iter().chain(ServiceChange::ALL.map(ServiceChange::as_str)).chain(faults).find(|kind| {
             words.strip_prefix(kind).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
         })
     }
@@ -269,6 +277,7 @@ impl Action {
             | Self::CutClientLink(..)
             | Self::ChangeServices(_)
             | Self::ChangeCatalog(_)
+            | Self::Environment(..)
             | Self::Reroute(..) => false,
         }
     }
@@ -318,6 +327,7 @@ mod tests {
         ]
         .into_iter()
         .chain(ServiceChange::ALL.map(Action::ChangeServices))
+        .chain(Fault::all(1, 1).map(|fault| Action::Environment(fault, length)))
         {
             assert_eq!(Action::kind_of(&action.to_string()), Some(action.kind()), "{action}");
         }

@@ -115,6 +115,13 @@ pub struct LabArgs {
     /// Apply random changes from this seed, one or two at a time, within the limits that Phalanx guarantees to survive.
     #[arg(long, value_name = "SEED", conflicts_with_all = ["scenario", "no_events", "direct", "upgrade_from", "ScenarioArgs"])]
     chaos: Option<u64>,
+    /// Apply random faults of the environment from this seed, one at a time. Implies --check-problems.
+    #[arg(long, value_name = "SEED", conflicts_with_all = ["chaos", "scenario", "no_events", "direct", "upgrade_from", "ScenarioArgs"])]
+    environment: Option<u64>,
+    /// Fail if clients fail for 30 s while no problem names the cause, or if a problem outlasts its cause by 90 s. Without
+    /// faults of the environment, fail on any problem.
+    #[arg(long, conflicts_with_all = ["chaos", "direct"])]
+    check_problems: bool,
     /// Write an SVG chart of connections and stalls over time to this file. Needs --chaos.
     #[arg(long, value_name = "FILE", requires = "chaos")]
     picture: Option<PathBuf>,
@@ -186,7 +193,8 @@ impl LabArgs {
                     && self.duration.is_none()
                     && !self.no_events
                     && !self.direct
-                    && self.chaos.is_none() =>
+                    && !self.check_problems
+                    && self.chaos.or(self.environment).is_none() =>
                 {
                     match self.upgrade_from {
                         Some(_) => scenario::upgrade_scenario(self.backends),
@@ -238,6 +246,8 @@ impl LabArgs {
             udp: false,
             log_level: self.log_level.clone(),
             chaos: None,
+            environment: self.environment,
+            checks_problems: false,
             health_checks: self.health_checks || needs_initial_check(&events),
             events,
             catalog: self.catalog,
@@ -249,8 +259,12 @@ impl LabArgs {
             keep: self.keep.clone(),
             interrupt: Arc::default(),
         };
+        let has_faults = options.events.iter().any(|event| matches!(event.action, Action::Environment(..)));
         Ok(match self.chaos {
             Some(seed) => options.with_chaos(seed),
+            None if self.check_problems || self.environment.is_some() || has_faults => {
+                options.with_problem_check()
+            }
             None => options,
         })
     }
@@ -272,7 +286,7 @@ fn needs_initial_check(events: &[Event]) -> bool {
 pub struct Outcome {
     /// The lab's report, as it is printed.
     pub text: String,
-    /// True if no connection broke, no other problem occurred, and the run was not interrupted.
+    /// True if no problem occurred, the run was not interrupted, and no connection broke except by a fault of the environment.
     pub is_good: bool,
 }
 
@@ -291,7 +305,8 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
     } else {
         report.to_string()
     };
-    let is_good = report.broken == 0 && report.problems.is_empty() && !report.interrupted;
+    let may_break = report.problem_check.as_ref().is_some_and(|check| !check.faults.is_empty());
+    let is_good = (report.broken == 0 || may_break) && report.problems.is_empty() && !report.interrupted;
     Ok(Outcome { text: text + "\n", is_good })
 }
 
@@ -395,9 +410,21 @@ mod tests {
     }
 
     #[test]
+    fn each_fault_of_the_environment_has_a_flag() {
+        for fault in crate::environment::Fault::all(2, 2) {
+            let when = if fault.target().is_some() { "2@1s+3s" } else { "1s+3s" };
+            let options = options(&[&format!("--{}", fault.name()), when]).unwrap();
+            assert_eq!(options.events[0].action, Action::Environment(fault, Duration::from_secs(3)));
+            assert!(options.checks_problems);
+        }
+        assert!(options(&["--check-problems"]).unwrap().events.is_empty());
+    }
+
+    #[test]
     fn invalid_arguments_are_rejected() {
         for words in [
             &["--kill", "5s"][..],
+            &["--backend-arp", "5s"],
             &["--members", "0"],
             &["--mtu", "1400"],
             &["--method", "gre"],
@@ -421,6 +448,7 @@ mod tests {
             ),
             (&["--method", "nat", "--direct"], "method nat needs members to translate"),
             (&["--method", "l2", "--topology", "routed"], "method l2 needs"),
+            (&["--filter-sources", "1s", "--kill", "1@1s"], "only with faults of the environment"),
             (&["--affinity", "--sites", "2"], "affinity with one site only"),
         ] {
             let error = crate::Lab::new(options(words).unwrap()).unwrap_err().to_string();

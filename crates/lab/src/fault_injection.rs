@@ -10,8 +10,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
 use phalanx_flow::key::UDP;
-use phalanx_netlink::classic_bpf::{JEQ, JGE, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
+use phalanx_netlink::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
 use phalanx_netlink::{BpfFilter, BpfInstruction, Netlink};
+
+use super::environment::Direction;
 
 /// A fault on a link. Different kinds can be active together, but two of the same kind on one link do not add up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +26,10 @@ pub enum LinkFault {
     Split(Vec<Ipv4Addr>),
     /// Drops all UDP packets.
     NoUdp,
+    /// Drops the IPv4 packets to this UDP port in one direction.
+    Port(u16, Direction),
+    /// Drops the host's IP packets, unless their source is one of these addresses or is link-local.
+    OwnSources([IpAddr; 2]),
     /// Takes the router's end of the link down, so that the host loses its carrier.
     NoCarrier,
     /// Emulates the loss of the client-side link for a host that has only one link. Packets from the host still pass.
@@ -49,6 +55,9 @@ const IPV4_PROTOCOL: u32 = 23;
 const IPV6_NEXT_HEADER: u32 = 20;
 const IPV4_SOURCE: u32 = 26;
 const IPV4_DESTINATION: u32 = 30;
+const IPV4_FRAGMENT: u32 = 20;
+/// The members send no IPv4 options.
+const IPV4_DESTINATION_PORT: u32 = 36;
 const IPV6_SOURCE: u32 = 22;
 const IPV6_DESTINATION: u32 = 38;
 
@@ -64,6 +73,8 @@ impl LinkFault {
             Self::Split(_) => 3,
             Self::NoCarrier | Self::NoClients { .. } => 4,
             Self::NoUdp => 5,
+            Self::OwnSources(_) => 6,
+            Self::Port(port, direction) => 2 * *port + *direction as u16,
         }
     }
 
@@ -119,12 +130,43 @@ impl LinkFault {
                 })
                 .chain([op(RET, 0, 0, PASS)])
                 .collect(),
+            Self::Port(_, direction) if (*direction == Direction::Out) != (other == IPV4_DESTINATION) => {
+                vec![op(RET, 0, 0, PASS)]
+            }
+            Self::Port(port, _) => vec![
+                op(LD_H_ABS, 0, 0, ETHER_TYPE),
+                op(JEQ, 0, 7, 0x0800),
+                op(LD_B_ABS, 0, 0, IPV4_PROTOCOL),
+                op(JEQ, 0, 5, UDP.into()),
+                // Only the first fragment has the ports.
+                op(LD_H_ABS, 0, 0, IPV4_FRAGMENT),
+                op(JSET, 3, 0, 0x1fff),
+                op(LD_H_ABS, 0, 0, IPV4_DESTINATION_PORT),
+                op(JEQ, 0, 1, (*port).into()),
+                op(RET, 0, 0, DROP),
+                op(RET, 0, 0, PASS),
+            ],
+            Self::OwnSources(_) if other == IPV4_SOURCE => vec![op(RET, 0, 0, PASS)],
+            Self::OwnSources(own) => own
+                .iter()
+                .flat_map(|address| match_address(*address, IPV4_SOURCE, IPV6_SOURCE, PASS))
+                .chain([
+                    op(LD_H_ABS, 0, 0, ETHER_TYPE),
+                    op(JEQ, 3, 0, 0x0800),
+                    op(JEQ, 0, 3, 0x86dd),
+                    op(LD_H_ABS, 0, 0, IPV6_SOURCE),
+                    op(JEQ, 1, 0, 0xfe80),
+                    op(RET, 0, 0, DROP),
+                    op(RET, 0, 0, PASS),
+                ])
+                .collect(),
             // With method `l2`, the member's packets to backends are addressed to the VIP too.
             Self::NoClients { .. } if other == IPV4_DESTINATION => vec![op(RET, 0, 0, PASS)],
             Self::NoClients { vip, bgp_peer } => {
-                let mut program = drop_address(*vip, IPV4_DESTINATION, IPV6_DESTINATION);
-                program
-                    .extend(bgp_peer.iter().flat_map(|peer| drop_address(*peer, IPV4_SOURCE, IPV6_SOURCE)));
+                let mut program = match_address(*vip, IPV4_DESTINATION, IPV6_DESTINATION, DROP);
+                program.extend(
+                    bgp_peer.iter().flat_map(|peer| match_address(*peer, IPV4_SOURCE, IPV6_SOURCE, DROP)),
+                );
                 program.push(op(RET, 0, 0, PASS));
                 program
             }
@@ -146,8 +188,8 @@ impl LinkFault {
     }
 }
 
-/// Returns instructions that drop a frame with `address` at its family's offset, and otherwise fall through.
-fn drop_address(address: IpAddr, v4_offset: u32, v6_offset: u32) -> Vec<BpfInstruction> {
+/// Returns instructions that return `verdict` for a frame with `address` at its family's offset, and otherwise fall through.
+fn match_address(address: IpAddr, v4_offset: u32, v6_offset: u32, verdict: u32) -> Vec<BpfInstruction> {
     let (ether_type, offset, words) = match address {
         IpAddr::V4(address) => (0x0800, v4_offset, vec![address.to_bits()]),
         IpAddr::V6(address) => {
@@ -160,7 +202,7 @@ fn drop_address(address: IpAddr, v4_offset: u32, v6_offset: u32) -> Vec<BpfInstr
     for (at, word) in words.iter().enumerate() {
         program.extend([op(LD_W_ABS, 0, 0, offset + 4 * at as u32), op(JEQ, 0, skip(at + 1), *word)]);
     }
-    program.push(op(RET, 0, 0, DROP));
+    program.push(op(RET, 0, 0, verdict));
     program
 }
 
@@ -196,6 +238,8 @@ mod tests {
                     let bytes = &frame[k as usize..][..2];
                     accumulator = u16::from_be_bytes(bytes.try_into().unwrap()).into();
                 }
+                LD_B_ABS => accumulator = frame[k as usize].into(),
+                JSET => at += jump(accumulator & k != 0),
                 JEQ => at += jump(accumulator == k),
                 JGE => at += jump(accumulator >= k),
                 RET => return k,
@@ -246,6 +290,25 @@ mod tests {
             let mut other = frame.clone();
             other[at] ^= 1;
             assert_eq!(verdict(&fault, IPV4_SOURCE, &other, 0), PASS, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn blocked_port_drops_one_direction_and_source_filter_only_foreign_sources() {
+        let [own, other] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 1, last));
+        let mut datagram = frame(0x0800, own, other);
+        datagram[23] = UDP;
+        datagram[36..38].copy_from_slice(&7946u16.to_be_bytes());
+        let both_ways = |fault: LinkFault, frame: &[u8]| {
+            [IPV4_SOURCE, IPV4_DESTINATION].map(|other| verdict(&fault, other, frame, 0))
+        };
+        assert_eq!(both_ways(LinkFault::Port(7946, Direction::In), &datagram), [DROP, PASS]);
+        assert_eq!(both_ways(LinkFault::Port(7946, Direction::Out), &datagram), [PASS, DROP]);
+        assert_eq!(both_ways(LinkFault::Port(7947, Direction::Out), &datagram), [PASS, PASS]);
+        let filter = || LinkFault::OwnSources([own.into(), "fd00::1".parse().unwrap()]);
+        assert_eq!(both_ways(filter(), &datagram), [PASS, PASS]);
+        for (ether_type, from_host) in [(0x0800, DROP), (0x86dd, DROP), (0x0806, PASS)] {
+            assert_eq!(both_ways(filter(), &frame(ether_type, other, own)), [PASS, from_host]);
         }
     }
 

@@ -7,6 +7,7 @@
 //!               ├─► Birds      or BIRD, which installs that route     (bird)
 //!               ├─► Scraper    admin API, on a thread of its own      (metrics)
 //!               ├─► Traffic    clients and servers, a thread each     (traffic)
+//!               ├─► Observer   the members' problems, a thread each   (environment)
 //!               └─► Report                                            (report)
 //! ```
 //! Namespaces are held only by file descriptors, child processes die with the thread that started them, and all files
@@ -21,7 +22,9 @@ pub mod chaos;
 pub mod chaos_report;
 pub mod chart;
 mod command;
+pub mod environment;
 mod event_report;
+mod failover_report;
 pub mod fault_injection;
 pub mod hashed_backend;
 pub mod member;

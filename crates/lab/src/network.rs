@@ -37,6 +37,7 @@ mod nat_gateway;
 pub use super::topology::{
     CLIENT_MTU, INNER_MTU, INTERFACE, MAX_HOSTS, MAX_SITES, SERVICE_PORT, Topology, client_address,
 };
+pub(crate) use client_lan::CLIENT_BRIDGE;
 pub use client_lan::CLIENT_INTERFACE;
 
 /// The servers' listen backlog.

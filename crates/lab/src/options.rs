@@ -97,6 +97,10 @@ pub struct LabOptions {
     pub events: Vec<Event>,
     /// The seed of a chaos schedule, which replaces `events`.
     pub chaos: Option<u64>,
+    /// The seed of a random sequence of faults of the environment, which replaces `events`.
+    pub environment: Option<u64>,
+    /// Compares the members' problems with the faults and with the clients' failures. See [`Self::with_problem_check`].
+    pub checks_problems: bool,
     /// Enable health checks of the backends.
     pub health_checks: bool,
     /// Apply the services through the API, instead of writing them into the members' files.
@@ -155,6 +159,8 @@ impl Default for LabOptions {
             log_level: "info".to_owned(),
             events: Vec::new(),
             chaos: None,
+            environment: None,
+            checks_problems: false,
             health_checks: false,
             catalog: false,
             direct: false,
@@ -195,6 +201,13 @@ impl LabOptions {
             !self.affinity || self.sites == 1,
             "the lab verifies affinity with one site only: with several, members prefer the backends of the site \
              where a client enters"
+        );
+        ensure!(
+            !self.checks_problems
+                || !self.direct
+                    && self.chaos.is_none()
+                    && self.events.iter().all(|event| matches!(event.action, Action::Environment(..))),
+            "the lab checks the members' problems only with faults of the environment, or without any event"
         );
         Ok(())
     }
@@ -284,12 +297,24 @@ impl LabOptions {
         }
     }
 
+    /// Makes the run check the members' problems. It gets health checks, which most faults of the environment pass, and
+    /// uploads without segmentation offload, whose packets an MTU limits.
+    pub fn with_problem_check(self) -> Self {
+        const UPLOADS: u32 = 2;
+        let uploads = self.uploads.max(UPLOADS);
+        Self { checks_problems: true, health_checks: true, uploads, client_offloads: false, ..self }
+    }
+
     /// Length of the run after all long-lived connections are open.
     pub fn duration(&self) -> Duration {
         /// Long enough to see the effect of an event: more than three times the confirmation time on a LAN.
         const AFTER_LAST: Duration = Duration::from_secs(10);
-        const CHAOS: Duration = Duration::from_secs(60);
+        const RANDOM: Duration = Duration::from_secs(60);
         let last = self.events.iter().map(|event| event.at).max().unwrap_or_default();
-        self.duration.unwrap_or(if self.chaos.is_some() { CHAOS } else { last + AFTER_LAST })
+        self.duration.unwrap_or(if self.chaos.or(self.environment).is_some() {
+            RANDOM
+        } else {
+            last + AFTER_LAST
+        })
     }
 }

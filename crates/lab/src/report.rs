@@ -7,8 +7,10 @@ use serde::Serialize;
 
 use super::affinity::AffinityReport;
 use super::chaos_report::ChaosReport;
+use super::environment::ProblemCheck;
 pub use super::event_report::EventReport;
 use super::event_report::{millis, share};
+pub use super::failover_report::FailoverReport;
 use super::topology::Topology;
 
 /// The result of a run. Serialized it is the output of `--json`.
@@ -77,6 +79,11 @@ pub struct Report {
     /// Results by kind of change, for a chaos run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chaos: Option<ChaosReport>,
+    /// The members' own summaries of their failovers, except those of the last 7 s.
+    pub failovers: Vec<FailoverReport>,
+    /// What followed each fault of the environment, for a run that checks the members' problems.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem_check: Option<ProblemCheck>,
 }
 
 impl Report {
@@ -137,6 +144,9 @@ impl fmt::Display for Report {
         if let Some(chaos) = &self.chaos {
             writeln!(f, "{chaos}")?;
         }
+        if let Some(check) = &self.problem_check {
+            writeln!(f, "{check}")?;
+        }
         let list = |counts: &BTreeMap<String, u64>| {
             if counts.is_empty() {
                 return "none".to_owned();
@@ -164,6 +174,11 @@ impl fmt::Display for Report {
             writeln!(f, "problem:              {problem}")?;
         }
         writeln!(f)?;
+        // Random runs have too many failovers to list.
+        for failover in self.failovers.iter().filter(|_| self.chaos.is_none() && self.problem_check.is_none())
+        {
+            writeln!(f, "the members report:    {failover}")?;
+        }
         writeln!(f, "connections opened:    {} of {} tried", self.opened, self.attempted)?;
         writeln!(f, "connections completed: {}", self.completed)?;
         for (cause, count) in &self.broken_causes {

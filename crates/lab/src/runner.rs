@@ -38,6 +38,7 @@ mod config_rollout;
 mod configuration;
 mod decapsulator;
 mod deviating_connections;
+mod environment;
 mod mistakes;
 mod progress;
 mod run;
@@ -98,6 +99,7 @@ pub struct Lab {
     unhealthy: BTreeSet<String>,
     backend_changes: BackendChanges,
     chaos: chaos::State,
+    environment: environment::State,
     problems: Vec<String>,
     windows: Vec<EventReport>,
     deviating: Option<f64>,
@@ -210,6 +212,7 @@ impl Lab {
             unhealthy: BTreeSet::new(),
             backend_changes: BackendChanges::default(),
             chaos: chaos::State::default(),
+            environment: environment::State::default(),
             problems: Vec::new(),
             windows: Vec::new(),
             deviating: None,
@@ -411,6 +414,7 @@ impl Lab {
         self.end_mistakes(now)?;
         self.end_link_faults(now)?;
         self.end_site_faults(now);
+        self.poll_environment(now)?;
         self.returning.retain(|(at, _)| *at > now);
         let mut ended = Vec::new();
         for (index, member) in self.members.iter_mut().enumerate() {

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use serde::Deserialize;
 
 use super::action::{Action, Event, Mistake};
+use super::environment::{FAULT_LENGTH, Fault};
 use super::services::ServiceChange;
 
 /// The default length of a temporary fault.
@@ -201,12 +202,46 @@ pub struct ScenarioArgs {
     /// --catalog.
     #[arg(long, value_name = "COUNT@TIME")]
     pub change_catalog: Vec<When>,
+    /// Drop the packets of one member, or of all, whose source address is not the member's. Like the other faults of the
+    /// environment, this lasts 40 s by default, and implies --check-problems.
+    #[arg(long, value_name = "[ID@]TIME[+LENGTH]")]
+    pub filter_sources: Vec<When>,
+    /// Remove a backend's route to the clients.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub drop_reply_route: Vec<When>,
+    /// Drop the gossip that a member should receive.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub block_gossip_in: Vec<When>,
+    /// Drop the gossip that a member sends.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub block_gossip_out: Vec<When>,
+    /// Drop the QUIC packets that a member should receive.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub block_quic_in: Vec<When>,
+    /// Drop the QUIC packets that a member sends.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub block_quic_out: Vec<When>,
+    /// Drop the hand-offs that a member should receive.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub block_handoffs_in: Vec<When>,
+    /// Drop the hand-offs that a member sends.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub block_handoffs_out: Vec<When>,
+    /// Lower the MTU of a member's switch port, so that it silently drops hand-offs of full-size packets.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub small_member_mtu: Vec<When>,
+    /// Lower the MTU of a backend's switch port, so that it silently drops full-size packets.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub small_backend_mtu: Vec<When>,
+    /// Make a backend answer ARP for the VIP. Needs --topology arp.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub backend_arp: Vec<When>,
 }
 
 impl ScenarioArgs {
     /// Returns the events in chronological order.
     pub fn events(&self) -> Result<Vec<Event>> {
-        let lists: [(&str, &[When]); 36] = [
+        let lists: [(&str, &[When]); 47] = [
             ("kill", &self.kill),
             ("crash", &self.crash),
             ("pause", &self.pause),
@@ -243,6 +278,17 @@ impl ScenarioArgs {
             ("change-check", &self.change_check),
             ("remove-check", &self.remove_check),
             ("change-catalog", &self.change_catalog),
+            ("filter-sources", &self.filter_sources),
+            ("drop-reply-route", &self.drop_reply_route),
+            ("block-gossip-in", &self.block_gossip_in),
+            ("block-gossip-out", &self.block_gossip_out),
+            ("block-quic-in", &self.block_quic_in),
+            ("block-quic-out", &self.block_quic_out),
+            ("block-handoffs-in", &self.block_handoffs_in),
+            ("block-handoffs-out", &self.block_handoffs_out),
+            ("small-member-mtu", &self.small_member_mtu),
+            ("small-backend-mtu", &self.small_backend_mtu),
+            ("backend-arp", &self.backend_arp),
         ];
         let mut events = Vec::new();
         for (name, whens) in lists {
@@ -270,8 +316,25 @@ const TEMPORARY_EVENTS: [&str; 10] = [
 ];
 
 fn event(name: &str, when: When) -> Result<Event> {
+    let target = when
+        .target
+        .with_context(|| format!("{name} needs a target: write its number before the time, as in 2@5s"));
+    let faults = Fault::all(when.target.unwrap_or_default(), when.target.unwrap_or_default());
+    if let Some(fault) = faults.into_iter().find(|fault| fault.name() == name) {
+        let fault = match fault {
+            Fault::FilterSources(_) => Fault::FilterSources(when.target),
+            other => target.map(|_| other)?,
+        };
+        return Ok(Event {
+            at: when.at,
+            action: Action::Environment(fault, when.length.unwrap_or(FAULT_LENGTH)),
+        });
+    }
     if when.length.is_some() && !TEMPORARY_EVENTS.contains(&name) {
-        bail!("{name} takes no duration; the events that do are: {}", TEMPORARY_EVENTS.join(", "));
+        bail!(
+            "{name} takes no duration; the events that do are the faults of the environment and: {}",
+            TEMPORARY_EVENTS.join(", ")
+        );
     }
     if let Some(change) = ServiceChange::ALL.into_iter().find(|it| it.as_str().replace(' ', "-") == name) {
         if when.target.is_some() {
@@ -280,9 +343,6 @@ fn event(name: &str, when: When) -> Result<Event> {
         return Ok(Event { at: when.at, action: Action::ChangeServices(change) });
     }
     let length = when.length.unwrap_or(DEFAULT_LENGTH);
-    let target = when
-        .target
-        .with_context(|| format!("{name} needs a target: write its number before the time, as in 2@5s"));
     let action = match name {
         "kill" => Action::Kill(target?),
         "crash" => Action::Crash(target?),
@@ -320,7 +380,8 @@ fn event(name: &str, when: When) -> Result<Event> {
              upgrade, downgrade, add-backend, \
              drain-backend, crash-backend, fail-backend, mend-backend, reload, enter, partition, split, loss, drain, undrain, \
              cut-sites, mute-site, crash-site, reroute, cut-client-link, add-vip, add-port, remove-services, \
-             rename-service, add-check, add-reset-check, change-check, remove-check or change-catalog"
+             rename-service, add-check, add-reset-check, change-check, remove-check, change-catalog, or a fault of the \
+             environment such as filter-sources"
         ),
     };
     Ok(Event { at: when.at, action })

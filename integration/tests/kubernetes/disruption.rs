@@ -151,6 +151,7 @@ pub(crate) fn start_traffic(cluster: &Cluster, vip: IpAddr, connections: u32, sh
         interval: Duration::from_secs(1),
         ramp: 250,
         addresses: 0,
+        reopens: false,
     };
     traffic.start_clients(&cluster.network.client.netns, options).unwrap();
     eventually("the connections are open", || {

@@ -12,6 +12,8 @@ mod connection_list;
 mod decap;
 mod doctor;
 mod each_change;
+mod environment;
+mod failover_report;
 mod handshakes;
 mod health;
 mod hosts;

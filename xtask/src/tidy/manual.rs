@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use phalanx::lab::report::{EventReport, Report};
+use phalanx::lab::report::{EventReport, FailoverReport, Report};
 
 use super::{Problems, Source, links};
 
@@ -91,6 +91,7 @@ fn report() -> String {
         replication: true,
         deviating_share: Some(0.5),
         events: ["start", "add a backend", "drain backend 1", "kill 2"].map(measured).into(),
+        failovers: vec![FailoverReport { resumed_after_ms: Some(1), ..FailoverReport::default() }],
         ..Report::default()
     };
     run.to_string()

@@ -16,7 +16,7 @@ use crate::topology::vip_subnet;
 /// A member's interface on the client-side LAN.
 pub const CLIENT_INTERFACE: &str = "eth1";
 /// The bridge, which is also the router's interface on the client-side LAN.
-const BRIDGE: &str = "client-lan";
+pub(crate) const CLIENT_BRIDGE: &str = "client-lan";
 /// The last byte of the router's addresses.
 const ROUTER: u8 = 254;
 /// The last byte of a member's addresses is its number plus this. Lower ones are VIPs.
@@ -28,8 +28,8 @@ impl Builder<'_> {
         if self.options.topology != Topology::Arp {
             return Ok(());
         }
-        self.netlink.create_bridge(BRIDGE)?;
-        let bridge = self.netlink.link(BRIDGE)?.index;
+        self.netlink.create_bridge(CLIENT_BRIDGE)?;
+        let bridge = self.netlink.link(CLIENT_BRIDGE)?.index;
         self.netlink.set_mtu(bridge, self.options.mtu)?;
         self.netlink.set_up(bridge)?;
         self.add_addresses(bridge, vip_subnet(false, ROUTER), 24, vip_subnet(true, ROUTER))?;
@@ -63,6 +63,6 @@ impl World {
     /// Returns the member to which the router's neighbour table maps a VIP. If the table has no usable entry, makes the
     /// router resolve the VIP and returns `None`.
     pub fn answering_member(&self, vip: IpAddr) -> Result<Option<u32>> {
-        self.resolve_member((&self.router, BRIDGE), vip, CLIENT_INTERFACE)
+        self.resolve_member((&self.router, CLIENT_BRIDGE), vip, CLIENT_INTERFACE)
     }
 }

@@ -133,6 +133,7 @@ impl Lab {
             Action::CutClientLink(id, length) => self.cut_client_link(id, length)?,
             Action::ChangeServices(change) => self.roll_out(change)?,
             Action::ChangeCatalog(count) => self.change_catalog(count)?,
+            Action::Environment(fault, length) => self.begin_fault(fault, length)?,
         }
         self.note_backend_edit(action, begun);
         // Update the routers now rather than at the next tick.

@@ -29,6 +29,7 @@ impl Lab {
             interval: self.options.interval,
             ramp: self.options.ramp,
             addresses: self.options.client_addresses(),
+            reopens: self.options.checks_problems,
         };
         if let Some(traffic) = &mut self.traffic {
             let sites = self.options.sites;
@@ -57,13 +58,18 @@ impl Lab {
             first.at_s = -opened_after.as_secs_f64();
         }
         self.open_window("start");
-        match self.options.chaos {
-            Some(seed) => {
+        if self.options.checks_problems {
+            self.watch_problems()?;
+        }
+        match (self.options.chaos, self.options.environment) {
+            (Some(seed), _) => {
                 self.use_fast_scraping();
                 self.chaos(seed)?;
             }
-            None => self.events()?,
+            (None, Some(seed)) => self.random_faults(seed)?,
+            (None, None) => self.events()?,
         }
+        self.wait_for_problems(|observer| observer.current().is_empty())?;
         self.finish()
     }
 

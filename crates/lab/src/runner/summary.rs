@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::super::affinity::AffinityReport;
 use super::super::metrics;
-use super::super::report::Report;
+use super::super::report::{FailoverReport, Report};
 use super::super::wan::Wan;
 use super::{Lab, method_name};
 
@@ -28,7 +28,14 @@ impl Lab {
             counts
         };
         let handoffs = by_label("phalanx_handoffs_total", "direction");
+        let ledger = self.traffic.as_ref().map(|traffic| traffic.ledger().clone());
+        let problem_check = ledger.and_then(|ledger| self.check_problems(duration, &ledger));
+        let mut running =
+            self.members.iter().zip(&self.world.members).filter(|(member, _)| member.is_running());
+        let failovers = running.find_map(|(_, host)| FailoverReport::fetch(&host.netns)).unwrap_or_default();
         let mut report = Report {
+            problem_check,
+            failovers,
             topology: self.options.topology,
             sites: self.options.sites,
             crossed: self.world.wan.as_ref().map(Wan::crossed),

@@ -64,8 +64,11 @@ pub(super) fn run(
                     let id = ids.fetch_add(1, Ordering::Relaxed);
                     connection(id, kind, options, ledger.clone(), stop.clone()).await;
                     // Each half-closed connection is replaced when it ends, which keeps their number constant.
-                    if kind != Kind::HalfClosed || *stop.borrow() {
+                    if kind != Kind::HalfClosed && !options.reopens || *stop.borrow() {
                         break;
+                    }
+                    if options.reopens {
+                        sleep(options.interval).await;
                     }
                 }
             });
@@ -218,7 +221,8 @@ async fn converse(
         received += u64::from(request.reply);
         ledger.note_bytes(u64::from(request.length) + u64::from(request.reply));
 
-        if kind == Kind::Short && number + 1 == SHORT_REQUESTS || *stop.borrow() {
+        let is_short = kind == Kind::Short || kind == Kind::Upload && options.reopens;
+        if is_short && number + 1 == SHORT_REQUESTS || *stop.borrow() {
             break;
         }
         // Pause for 0.5 to 1.5 times the interval, so that connections do not synchronize.

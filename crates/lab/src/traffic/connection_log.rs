@@ -133,6 +133,9 @@ pub struct Second {
 /// A gap of at least this length is a stall. It is Linux's minimum retransmission timeout (RTO_MIN, include/net/tcp.h).
 const STALL: Duration = Duration::from_millis(200);
 
+/// A client that waits this long has failed. It has retransmitted a SYN twice, or data three times.
+const FAILURE: Duration = Duration::from_secs(2);
+
 /// The record of all connections. Clients and servers write it, and the lab reads it.
 ///
 /// A gap belongs to the window that contains its midpoint, because a request sent just before a member fails does most
@@ -160,6 +163,7 @@ struct State {
     connects: Vec<Vec<Duration>>,
     /// The gaps in connections' traffic, for each second since recording began.
     seconds: Vec<Second>,
+    failures: Vec<Range<Instant>>,
 }
 
 impl Ledger {
@@ -180,6 +184,7 @@ impl Ledger {
                 gaps: vec![HashMap::new()],
                 connects: vec![Vec::new()],
                 seconds: Vec::new(),
+                failures: Vec::new(),
             }),
         }
     }
@@ -219,6 +224,7 @@ impl Ledger {
     ) {
         let mut state = self.state();
         state.opened += 1;
+        state.failures.extend((took >= FAILURE).then(|| start..start + took));
         state.live.insert(id, Live { kind, source, backend: None });
         let window = state.window_of(start, took);
         if let Some(connects) = state.connects.get_mut(window) {
@@ -242,6 +248,7 @@ impl Ledger {
 
     pub(super) fn note_gap(&self, id: u64, start: Instant, gap: Duration) {
         let mut state = self.state();
+        state.failures.extend((gap >= FAILURE).then(|| start..start + gap));
         let window = state.window_of(start, gap);
         if let Some(gaps) = state.gaps.get_mut(window) {
             let longest = gaps.entry(id).or_default();
@@ -267,6 +274,7 @@ impl Ledger {
         /// start of that wait, and one that is reset promptly broke about when the reset came.
         const MAX_ATTRIBUTED_WAIT: Duration = Duration::from_secs(2);
         let mut state = self.state();
+        state.failures.extend(broken.since.map(|since| since..Instant::now()));
         broken.live = state.live.get(&broken.id).copied();
         if !broken.by_server {
             state.end(broken.id);
@@ -323,6 +331,11 @@ impl Ledger {
     /// The connections that broke, each with the index of its measurement window.
     pub fn broken_by_window(&self) -> Vec<(usize, Broken)> {
         self.state().broken.values().cloned().collect()
+    }
+
+    /// Returns the clients' waits that lasted 2 s or longer, or ended with a broken connection.
+    pub fn failures(&self) -> Vec<Range<Instant>> {
+        self.state().failures.clone()
     }
 
     /// Returns the gaps of each second since the ledger was created.

@@ -53,6 +53,8 @@ pub struct TrafficOptions {
     /// Connections take turns to use this many [client addresses](super::network::client_address), numbered from 1.
     /// With 0, they use the host's address.
     pub addresses: u16,
+    /// Replaces a long-lived connection that breaks, and an upload after a few requests, so that every fault meets both.
+    pub reopens: bool,
 }
 
 impl TrafficOptions {

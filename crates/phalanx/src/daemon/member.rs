@@ -15,6 +15,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{Forwarder, SendError};
 use phalanx_health::{HealthDriver, HealthStatusHandle, ProbeSender};
+use phalanx_host::path_mtu::black_holes::BlackHoleDriver;
 use phalanx_host::pool_blackhole::PoolBlackhole;
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, tc_ingress_monitor};
 use phalanx_membership::{Digest, KeyRing, Metadata};
@@ -123,6 +124,12 @@ impl Member {
             catalog.clone(),
         ));
         Source::spawn_meter(&source);
+        let published = Arc::clone(&shared);
+        let member_at = move |address| {
+            let status = published.status.load();
+            status.view.members.iter().find(|member| member.address.ip() == address).map(|member| member.id)
+        };
+        let _black_holes = BlackHoleDriver::start(&next_hops, member_at, notices.clone());
         Source::spawn_watcher(&source);
         tokio::spawn(catalog_driver.run(Arc::clone(&source)));
         let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;

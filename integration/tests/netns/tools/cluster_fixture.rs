@@ -42,6 +42,7 @@ pub(super) fn start(admin_lines: impl Fn(&Site) -> String) -> (Site, Traffic) {
         interval: Duration::from_millis(200),
         ramp: 1000,
         addresses: 0,
+        reopens: false,
     };
     traffic.start_clients(site.client(), options).expect("clients");
     until("all connections are open", || traffic.ledger().counts().long_live >= u64::from(CONNECTIONS));

@@ -1,0 +1,96 @@
+//! Tests with ICMP echo requests (RFC 792, RFC 4443 §4) whether a path silently drops full-size packets.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use phalanx_flow::checksum;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+
+use super::{option, set_option};
+
+/// The time to wait for each reply. It exceeds the round-trip time of any path between sites.
+const TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The length of an echo message without data.
+const HEADER_BYTES: usize = 8;
+
+/// What one test has shown about a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The large request was answered, or a router has reported the path's MTU.
+    Passed,
+    /// A request of this size in bytes got no reply, but a small one did.
+    Dropped(u16),
+    /// The host is down, or does not answer ICMP.
+    Unknown,
+}
+
+/// Tests the path with a packet of `size` bytes, or of the path MTU that the kernel knows if that is smaller.
+pub(crate) async fn test(source: IpAddr, destination: IpAddr, size: u16) -> Outcome {
+    let outcome = async {
+        let (socket, mtu) = open(source, destination)?;
+        let (size, is_v4) = (size.min(mtu), destination.is_ipv4());
+        let length = usize::from(size).saturating_sub(if is_v4 { 20 } else { 40 });
+        // The large request goes first, so that a host's rate limit cannot drop it in favour of the small one.
+        Ok::<_, io::Error>(if is_answered(&socket, is_v4, length).await? {
+            Outcome::Passed
+        } else if is_answered(&socket, is_v4, HEADER_BYTES).await? {
+            Outcome::Dropped(size)
+        } else {
+            Outcome::Unknown
+        })
+    };
+    match outcome.await {
+        Ok(outcome) => outcome,
+        Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => Outcome::Passed,
+        Err(_) => Outcome::Unknown,
+    }
+}
+
+/// Opens a connected raw socket that does not fragment, and returns it with the path MTU that the kernel knows.
+fn open(source: IpAddr, destination: IpAddr) -> io::Result<(UdpSocket, u16)> {
+    let (domain, protocol, level, discover, mtu) = if destination.is_ipv4() {
+        (Domain::IPV4, Protocol::ICMPV4, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_MTU)
+    } else {
+        (Domain::IPV6, Protocol::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_MTU)
+    };
+    let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
+    set_option(&socket, level, discover, &[libc::IP_PMTUDISC_DO.cast_unsigned()])?;
+    socket.bind(&SocketAddr::new(source, 0).into())?;
+    socket.connect(&SocketAddr::new(destination, 0).into())?;
+    socket.set_nonblocking(true)?;
+    let mtu = u16::try_from(option(&socket, level, mtu)?).unwrap_or(u16::MAX);
+    // Tokio has no raw socket type. `UdpSocket` works, because only readiness, `send` and `recv` are needed.
+    Ok((UdpSocket::from_std(socket.into())?, mtu))
+}
+
+/// Sends an echo request of `length` bytes, and waits for its reply.
+async fn is_answered(socket: &UdpSocket, is_v4: bool, length: usize) -> io::Result<bool> {
+    let (request, reply) = if is_v4 { (8, 0) } else { (128, 129) };
+    // The identifier and the sequence number are random.
+    let [a, b, c, d, ..] = RandomState::new().hash_one(length).to_be_bytes();
+    let mut message = vec![0; length.max(HEADER_BYTES)];
+    let header = [request, 0, 0, 0, a, b, c, d];
+    message[..HEADER_BYTES].copy_from_slice(&header);
+    // The kernel computes the checksum of ICMPv6 (RFC 3542 §3.1).
+    if is_v4 {
+        message[2..4].copy_from_slice(&checksum::finish(checksum::of(&header)).to_be_bytes());
+    }
+    socket.send(&message).await?;
+    let answered = async {
+        let mut buffer = [0; 128];
+        loop {
+            let received = socket.recv(&mut buffer).await?;
+            // Only IPv4 delivers the IP header to a raw socket.
+            let start = if is_v4 { usize::from(buffer[0] & 0xf) * 4 } else { 0 };
+            let header = buffer[..received].get(start..start + HEADER_BYTES);
+            if header.is_some_and(|header| header[0] == reply && header[4..] == [a, b, c, d]) {
+                return Ok(true);
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, answered).await.unwrap_or(Ok(false))
+}

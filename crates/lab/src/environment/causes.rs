@@ -1,0 +1,61 @@
+//! Decides by code and subject whether a problem names a fault, or follows from it.
+
+use std::net::IpAddr;
+
+use phalanx_admin::{ClusterProblem, Code};
+use phalanx_forwarder::BackendKey;
+
+use super::{Channel, Fault};
+
+/// A fault, with the names that the API has for what it affects.
+#[derive(Clone, Debug)]
+pub(crate) struct Cause {
+    pub(crate) fault: Fault,
+    pub(crate) service: String,
+    pub(crate) vip: IpAddr,
+    /// The backend that has the fault, if any.
+    pub(crate) backend: Option<BackendKey>,
+}
+
+impl Cause {
+    /// Returns true if the problem leads an operator to the fault.
+    pub(crate) fn is_named_by(&self, problem: &ClusterProblem) -> bool {
+        let is = |code: Code| problem.code == code.name();
+        let is_about_service = problem.subject.service.as_ref() == Some(&self.service);
+        match self.fault {
+            Fault::FilterSources(_) => problem.code == "service_handshakes_fail" && is_about_service,
+            Fault::DropReplyRoute(_) => {
+                problem.code == "backend_handshakes_fail" && self.is_about_host(problem)
+            }
+            Fault::Block(Channel::Gossip, ..) => {
+                (is(Code::MemberIsolated) || is(Code::MemberDown)) && self.is_about_host(problem)
+            }
+            Fault::Block(Channel::Quic, ..) => is(Code::TransferPortBlocked) && self.is_about_host(problem),
+            Fault::Block(Channel::HandOffs, ..) => is(Code::HandOffsBlocked) && self.is_about_host(problem),
+            Fault::SmallMemberMtu(_) | Fault::SmallBackendMtu(_) => {
+                is(Code::PathMtuBlackHole) && self.is_about_host(problem)
+            }
+            Fault::BackendArp(_) => is(Code::VipConflict) && problem.subject.vip == Some(self.vip),
+        }
+    }
+
+    /// Returns true if the problem names the fault or a consequence of it. Any other problem would mislead an operator.
+    pub(crate) fn explains(&self, problem: &ClusterProblem) -> bool {
+        let consequences: &[Code] = match self.fault {
+            Fault::Block(Channel::Gossip, ..) => &[Code::SplitBrain],
+            _ => &[],
+        };
+        self.is_named_by(problem) || consequences.iter().any(|code| problem.code == code.name())
+    }
+
+    /// Returns true if the problem is about the faulty backend, or about a path that has the faulty member at either end.
+    fn is_about_host(&self, problem: &ClusterProblem) -> bool {
+        match (self.backend, self.fault.target()) {
+            (Some(backend), _) => [backend.to_string(), backend.address.to_string()]
+                .iter()
+                .any(|name| problem.subject.backend.as_ref() == Some(name)),
+            (None, Some(id)) => problem.subject.member == Some(id) || problem.seen_by.contains(&id),
+            (None, None) => false,
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The members' summary of a failover agrees with what the lab's clients saw.
+
+use phalanx::lab::report::FailoverReport;
+use phalanx::lab::{Action, LabOptions};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
+
+const CONNECTIONS: u32 = 450;
+
+/// Crashes one of three members, and returns the members' summary and the number of connections that broke.
+fn crash(forwarder: ForwarderKind, replication: bool) -> (FailoverReport, u64) {
+    let options = site(CONNECTIONS, &deviating(&[at(2.0, Action::Crash(2))]));
+    // The summary is written 7 s after the failover.
+    let duration = Some(std::time::Duration::from_secs(11));
+    let options = LabOptions { forwarder, duration, short_rate: 0, ..options };
+    let report = if replication {
+        lossless_with_a_third_deviating(options)
+    } else {
+        lossy(without_replication(options))
+    };
+    let [failover @ FailoverReport { member: 2, .. }] = report.failovers[..] else {
+        panic!("expected one failover of member 2: {:?}", report.failovers);
+    };
+
+    // The member owned a third of the connections, within four standard deviations.
+    assert!((failover.continued + failover.hashed).abs_diff(u64::from(CONNECTIONS) / 3) <= 40, "{failover}");
+
+    // The outage counts from the last echo reply, up to 100 ms before the crash. A client waits for it and for the router's
+    // 300 ms, and then for a retransmission timer that starts at 200 ms and doubles.
+    let outage_ms = failover.resumed_after_ms.expect("a duration") as f64;
+    let stall_ms = report.events.iter().find(|event| event.what == "crash 2").and_then(|it| it.stall_max_ms);
+    let expected = outage_ms - 150.0..=2.0 * outage_ms.max(300.0) + 300.0;
+    assert!(outage_ms >= 100.0 && expected.contains(&stall_ms.expect("a stall")), "{failover}; {stall_ms:?}");
+    (failover, report.broken)
+}
+
+fn summary_agrees_with_the_clients(forwarder: ForwarderKind) {
+    let (failover, _) = crash(forwarder, true);
+    assert_eq!((failover.hashed, failover.may_have_broken), (0, 0), "{failover}");
+
+    let (failover, broken) = crash(forwarder, false);
+    assert_eq!(failover.continued, 0, "{failover}");
+    assert!(
+        failover.may_have_broken.abs_diff(broken) <= broken / 20,
+        "more than 5 % from {broken}: {failover}"
+    );
+}
+
+#[test]
+fn summary_agrees_with_the_clients_with_raw_sockets() {
+    summary_agrees_with_the_clients(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn summary_agrees_with_the_clients_with_xdp() {
+    summary_agrees_with_the_clients(ForwarderKind::Xdp);
+}

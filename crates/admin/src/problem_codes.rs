@@ -112,7 +112,7 @@ codes! {
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     SplitBrain = "split_brain" Critical
         "Two members that do not see each other advertise the same VIP"
-        "Let gossip pass between them in both directions, and give them the same key";
+        "Let gossip and hand-offs pass between them in both directions, and give them the same key";
     VipNotAdvertised = "vip_not_advertised" Critical
         "No member advertises a VIP, although some are configured to"
         "Remove the cause that the problem names; `phalanx status` shows it for each member";
@@ -132,7 +132,7 @@ codes! {
     /// It ends when the member returns, or after 24 hours.
     MemberDown = "member_down" Warning
         "A member has failed, and its connections have failed over"
-        "Restart it, and change no other member until the rest are safe to lose";
+        "Restart it, or let its gossip pass if it is running, and change no other member until the rest are safe to lose";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     MemberCannotJoin = "member_cannot_join" Critical
         "A member has not joined its cluster, and takes no traffic"

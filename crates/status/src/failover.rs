@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{ChangeLevel, Event, EventKind, EventSummary, Subject, rough_duration};
 use phalanx_flow::entry::TIMESTAMP_MS_BITS;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{FlowFlags, FlowState, MemberId, Record};
+use phalanx_flow::{FlowFlags, FlowSeed, FlowState, MemberId, Record, flow_hash};
 use phalanx_membership::{MemberState, View};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,12 @@ pub const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// A client that still sends this long after a guess has not received a RST from a nearby backend. It is below the 0.1 s
 /// after which the member where packets enter caches the flow, and the holder sees no more of them.
 const CONFIRMED_AFTER_MS: u64 = 80;
+
+/// The most guesses that a member lists, in about 500 kB. It only counts further ones.
+const MAX_LISTED: usize = 50_000;
+
+/// The seed of the hash by which members list their guesses. It is part of the wire format.
+const LISTING_SEED: FlowSeed = FlowSeed([0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344]);
 
 /// A member whose rows have just passed to other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,15 +58,18 @@ pub struct Departures {
 }
 
 /// What one member has counted. The order of the fields is the wire format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverShare {
     /// The time since the departed member last answered this one, if it ever did.
     pub heard_ago_ms: Option<u64>,
     /// The time since this member began to serve the departed member's rows.
     pub resumed_ago_ms: u64,
     continued: u64,
-    hashed: u64,
-    may_have_broken: u64,
+    /// The hash of each guessed flow, and whether its client fell silent. Any member on a packet's route may guess, and
+    /// only the one that forwards the flow sees its later packets, so the members' lists overlap and may differ.
+    guesses: Vec<(u64, bool)>,
+    /// The guesses that were not listed, and the silent ones among them.
+    unlisted: (u64, u64),
 }
 
 impl Departures {
@@ -102,18 +111,22 @@ impl Departures {
 }
 
 impl FailoverShare {
-    /// Counts a record from a row of the departed member. `resumed` and `now` are creation timestamps.
-    pub fn add(&mut self, record: &Record, resumed: u64, now: u64) {
+    /// Counts a record from a row of the departed member. `resumed` and `now` are creation timestamps. Of the members
+    /// that may have the record, exactly one `is_responsible`.
+    pub fn add(&mut self, record: &Record, is_responsible: bool, resumed: u64, now: u64) {
         let [created_ms, resumed_ms, now_ms] =
             [record.created_at, resumed, now].map(|at| at >> TIMESTAMP_MS_BITS);
         let last_packet_ms = now_ms.saturating_sub(record.idle_ms.into());
         // Another member may have noticed the failure a moment earlier.
         let is_new_guess = record.flags.has(FlowFlags::RECOVERED) && created_ms + 1000 >= resumed_ms;
         if is_new_guess {
-            let is_silent = last_packet_ms < created_ms + CONFIRMED_AFTER_MS;
-            self.hashed += 1;
-            self.may_have_broken += u64::from(record.state.is_live() && is_silent);
-        } else if created_ms < resumed_ms {
+            let is_silent = record.state.is_live() && last_packet_ms < created_ms + CONFIRMED_AFTER_MS;
+            if self.guesses.len() < MAX_LISTED {
+                self.guesses.push((flow_hash(LISTING_SEED, &record.key), is_silent));
+            } else if is_responsible {
+                self.unlisted = (self.unlisted.0 + 1, self.unlisted.1 + u64::from(is_silent));
+            }
+        } else if is_responsible && created_ms < resumed_ms {
             let has_ended_since = !record.state.is_live() && last_packet_ms >= resumed_ms;
             self.continued += u64::from(record.state == FlowState::Established || has_ended_since);
         }
@@ -124,8 +137,14 @@ impl Departure {
     /// Creates the summary event from the members' shares. The members in `missing` sent none.
     pub fn summary(self, shares: &[FailoverShare], missing: Vec<u32>) -> Event {
         let sum = |count: fn(&FailoverShare) -> u64| shares.iter().map(count).fold(0, u64::saturating_add);
-        let (continued, hashed, broken) =
-            (sum(|share| share.continued), sum(|share| share.hashed), sum(|share| share.may_have_broken));
+        let mut guesses: BTreeMap<u64, bool> = BTreeMap::new();
+        for (flow, is_silent) in shares.iter().flat_map(|share| &share.guesses) {
+            *guesses.entry(*flow).or_insert(true) &= is_silent;
+        }
+        let silent = guesses.values().filter(|is_silent| **is_silent).count();
+        let continued = sum(|share| share.continued);
+        let hashed = sum(|share| share.unlisted.0).saturating_add(guesses.len() as u64);
+        let broken = sum(|share| share.unlisted.1).saturating_add(silent as u64);
         let resumed_ago_ms = shares.iter().map(|share| share.resumed_ago_ms).min().unwrap_or_default();
         let heard_ago_ms =
             shares.iter().filter_map(|share| share.heard_ago_ms).min().filter(|_| !self.is_graceful);

@@ -164,7 +164,7 @@ impl Conflict {
                 "another member advertises the same VIP",
                 format!(
                     "{host} also advertises {vip}, so the members are partitioned (split brain); check that gossip \
-                     passes between them in both directions, and that they have the same cluster key"
+                     and hand-offs pass between them in both directions, and that they have the same cluster key"
                 ),
             ),
             _ if is_gateway => (

@@ -23,12 +23,11 @@ impl Cause {
         let is = |code: Code| problem.code == code.name();
         let is_about_service = problem.subject.service.as_ref() == Some(&self.service);
         match self.fault {
-            Fault::FilterSources(_) => problem.code == "service_handshakes_fail" && is_about_service,
-            Fault::DropReplyRoute(_) => {
-                problem.code == "backend_handshakes_fail" && self.is_about_host(problem)
-            }
+            Fault::FilterSources(_) => is(Code::ServiceHandshakesFail) && is_about_service,
+            Fault::DropReplyRoute(_) => is(Code::BackendHandshakesFail) && self.is_about_host(problem),
             Fault::Block(Channel::Gossip, ..) => {
-                (is(Code::MemberIsolated) || is(Code::MemberDown)) && self.is_about_host(problem)
+                [Code::MemberIsolated, Code::MemberDown, Code::PeerIncompatible].into_iter().any(is)
+                    && self.is_about_host(problem)
             }
             Fault::Block(Channel::Quic, ..) => is(Code::TransferPortBlocked) && self.is_about_host(problem),
             Fault::Block(Channel::HandOffs, ..) => is(Code::HandOffsBlocked) && self.is_about_host(problem),
@@ -42,7 +41,10 @@ impl Cause {
     /// Returns true if the problem names the fault or a consequence of it. Any other problem would mislead an operator.
     pub(crate) fn explains(&self, problem: &ClusterProblem) -> bool {
         let consequences: &[Code] = match self.fault {
-            Fault::Block(Channel::Gossip, ..) => &[Code::SplitBrain],
+            Fault::Block(Channel::Gossip, ..) => &[Code::SplitBrain, Code::PeerIncompatible],
+            Fault::Block(Channel::HandOffs, ..) => {
+                &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
+            }
             _ => &[],
         };
         self.is_named_by(problem) || consequences.iter().any(|code| problem.code == code.name())

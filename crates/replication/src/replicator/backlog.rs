@@ -21,6 +21,13 @@ impl Replicator {
         self.peers.get(&peer).map_or((0, 0), |peer| (peer.outbox.len(), peer.inflight.len()))
     }
 
+    /// The time since which `peer` has had batches in flight, and has acknowledged none.
+    pub fn unacknowledged_since(&self, peer: MemberId) -> Option<Instant> {
+        let peer = self.peers.get(&peer)?;
+        let (sent, _) = peer.inflight.values().next()?;
+        peer.acknowledged_at.max(Some(*sent))
+    }
+
     /// The number of records that are queued for a peer or await its acknowledgement. [`Self::transfers`] counts those
     /// of transfer tables.
     pub fn pending(&self) -> usize {

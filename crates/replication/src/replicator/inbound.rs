@@ -320,9 +320,9 @@ impl Replicator {
     }
 
     fn handle_ack(&mut self, flows: &mut dyn Flows, from: MemberId, seq: u64, refused: Refused) {
-        let Some((_, items)) = self.peers.get_mut(&from).and_then(|peer| peer.inflight.remove(&seq)) else {
-            return;
-        };
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let Some((_, items)) = peer.inflight.remove(&seq) else { return };
+        peer.acknowledged_at = Some(self.now);
         let refused: BTreeSet<u16> = refused.into_iter().map(|(index, _)| index).collect();
         for (index, item) in (0u16..).zip(items) {
             if let Item::Associate { record, cache: false } = item

@@ -19,6 +19,8 @@ pub(super) struct Peer {
     pub(super) overflowed: bool,
     pub(super) next_seq: u64,
     pub(super) inflight: BTreeMap<u64, (Instant, Vec<Item>)>,
+    /// When the peer last acknowledged a batch.
+    pub(super) acknowledged_at: Option<Instant>,
     pub(super) transfer: Option<Transfer>,
 }
 
@@ -33,6 +35,7 @@ impl Peer {
             overflowed: false,
             next_seq: 1,
             inflight: BTreeMap::new(),
+            acknowledged_at: None,
             transfer: None,
         }
     }

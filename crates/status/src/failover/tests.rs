@@ -77,8 +77,10 @@ fn count(state: FlowState, is_guess: bool, created_ms: i64, last_packet_ms: i64)
         idle_ms: (5000 - last_packet_ms) as u32,
     };
     let mut share = FailoverShare::default();
-    share.add(&record, timestamp(0), timestamp(5000));
-    [share.continued, share.hashed, share.may_have_broken]
+    share.add(&record, true, timestamp(0), timestamp(5000));
+    let summary =
+        Departure { member: MemberId(2), is_graceful: false }.summary(&[share], Vec::new()).summary.unwrap();
+    [summary.continued, summary.hashed, summary.may_have_broken].map(Option::unwrap)
 }
 
 #[test]
@@ -101,8 +103,9 @@ fn outage_lasts_from_the_last_reply_until_the_last_member_has_taken_over() {
         heard_ago_ms: Some(heard),
         resumed_ago_ms,
         continued: 10,
-        hashed: 2,
-        may_have_broken: 1,
+        // Both members have guessed flows 1 and 2, and one has seen further packets of flow 2.
+        guesses: vec![(1, true), (2, heard == 7500)],
+        unlisted: (1, u64::from(heard == 7500)),
     };
     let departure = Departure { member: MemberId(3), is_graceful: false };
     let event = departure.summary(&[share(7500, 7100), share(7600, 7000)], vec![4]);

@@ -12,15 +12,15 @@ use crate::daemon::peers::{Link, Peer, Peers};
 /// Frames for a peer are sent without waiting for the rest of the flush once they have this size.
 const JOINED_BYTES: usize = 16 << 10;
 
-/// A peer that has sent no frame for this long, although it has records to acknowledge, is silent. An overloaded one sends
-/// frames all the time.
+/// A peer that has acknowledged none of its records for this long is silent. An overloaded one acknowledges all the time,
+/// only late. Its other frames prove nothing, because a firewall may block one direction.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 
 /// The current link to each connected peer. Late events of earlier links are ignored.
 pub(crate) struct Links {
     peers: Peers,
     open: HashMap<MemberId, Link>,
-    /// The peers of the view, each with the time of its last frame, or at which its link last opened or closed.
+    /// The peers of the view, each with the time at which its link last opened or closed.
     active_at: HashMap<MemberId, Instant>,
 }
 
@@ -49,10 +49,10 @@ impl Links {
 
     /// Returns true if a peer has no link, or does not acknowledge anything on it.
     pub(super) fn is_any_silent(&self, now: Instant, core: &Control) -> bool {
-        self.active_at.iter().any(|(peer, at)| {
-            let (_, in_flight) = core.replicator().backlog(*peer);
+        self.active_at.keys().any(|peer| {
+            let since = core.replicator().unacknowledged_since(*peer);
             !self.open.contains_key(peer)
-                || in_flight > 0 && now.saturating_duration_since(*at) >= SILENT_AFTER
+                || since.is_some_and(|at| now.saturating_duration_since(at) >= SILENT_AFTER)
         })
     }
 
@@ -95,7 +95,6 @@ impl Links {
         bytes: &[u8],
         core: &mut Control,
     ) {
-        self.touch(from, now);
         if self.open.get(&from) == Some(&link)
             && let Err(error) = core.handle_data(now, from, bytes)
         {

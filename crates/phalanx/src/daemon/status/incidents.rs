@@ -40,7 +40,7 @@ pub(super) struct Incidents {
     backends: Mutex<BTreeMap<(ServiceKey, BackendKey), (FailedBackend, Option<u64>)>>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct OwnShare {
     heard: Option<Instant>,
     resumed: Instant,
@@ -100,8 +100,8 @@ impl Source {
         self.report(departure.summary(&shares, missing));
     }
 
-    /// Counts the flows of `member`'s rows in `table`. Of the members that have a flow's record, its first remaining
-    /// holder counts it, or its new owner if none remains. Blocks.
+    /// Counts the flows of `member`'s rows in `table`. A flow's first remaining holder is responsible for
+    /// it, or its new owner if none remains. Blocks.
     fn count(&self, member: MemberId, table: &TableRanking, resumed: u64) -> FailoverShare {
         let (status, mut share) = (self.shared.status.load(), FailoverShare::default());
         let remains = |id: &MemberId| {
@@ -111,8 +111,8 @@ impl Source {
         self.forwarder.visit(&RowSet::All, &mut |record: &Record| {
             let holders = table.holders(table.row_of(&record.key, record.created_at));
             let counter = || holders.into_iter().chain(status.holders(record)).flatten().find(remains);
-            if holders[0] == Some(member) && counter() == Some(self.local) {
-                share.add(record, resumed, now);
+            if holders[0] == Some(member) {
+                share.add(record, counter() == Some(self.local), resumed, now);
             }
         });
         share
@@ -122,7 +122,7 @@ impl Source {
     pub(in crate::daemon) fn failover_share(&self, member: MemberId) -> Option<FailoverShare> {
         let own = lock(&self.incidents.shares)
             .get(&member)
-            .copied()
+            .cloned()
             .filter(|own| own.resumed.elapsed() < SHARE_KEPT)?;
         let (mut share, ago) = (own.counts?, |at: Instant| at.elapsed().as_millis() as u64);
         (share.heard_ago_ms, share.resumed_ago_ms) = (own.heard.map(ago), ago(own.resumed));

@@ -56,7 +56,7 @@ fn blocked_ports_and_a_backend_that_answers_arp_are_named() {
         Fault::Block(Channel::HandOffs, Direction::Out, 2),
         Fault::Block(Channel::Gossip, Direction::In, 3),
     ];
-    assert_named(LabOptions { topology: Topology::Arp, ..options(&faults, Duration::from_secs(33)) });
+    assert_named(LabOptions { topology: Topology::Arp, ..options(&faults, FAULT_LENGTH) });
 }
 
 #[test]

@@ -7,7 +7,7 @@ use phalanx_admin::Handshakes;
 use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
 
-use super::verdict::{Evidence, SPANS};
+use super::verdict::{Evidence, SPANS, Span};
 use super::watcher::Failure;
 use crate::ServiceBackend;
 
@@ -22,6 +22,8 @@ pub struct Tally {
     pub(super) abandoned: u64,
     /// The [`Failure::AbandonedAgain`] among the abandoned ones.
     pub(super) again: u64,
+    /// The [`Failure::CompletedLate`] among the completed ones.
+    pub(super) late: u64,
 }
 
 /// The outcomes by service and backend. Times are whole seconds since any fixed moment.
@@ -48,12 +50,16 @@ impl Tally {
 
     /// One failed handshake.
     pub fn failed(failure: Failure) -> Self {
+        if failure == Failure::CompletedLate {
+            return Self { late: 1, ..Self::default() };
+        }
         let (is_retried, is_again) = (failure == Failure::Retried, failure == Failure::AbandonedAgain);
         Self {
             completed: 0,
             retried: is_retried.into(),
             abandoned: (!is_retried).into(),
             again: is_again.into(),
+            late: 0,
         }
     }
 
@@ -68,6 +74,7 @@ impl Tally {
             retried: self.retried.saturating_add(other.retried),
             abandoned: self.abandoned.saturating_add(other.abandoned),
             again: self.again.saturating_add(other.again),
+            late: self.late.saturating_add(other.late),
         }
     }
 
@@ -151,6 +158,7 @@ impl Account {
                 span.add(age, *tally);
             }
         }
+        evidence.0.iter_mut().for_each(Span::discount_late);
         evidence
     }
 }

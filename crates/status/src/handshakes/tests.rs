@@ -190,6 +190,21 @@ fn a_few_served_clients_do_not_hide_an_outage_and_a_few_failures_are_none() {
 }
 
 #[test]
+fn handshakes_that_complete_only_after_they_have_failed_are_an_outage() {
+    let mut member = Member::new();
+    let verdict = (0..25).find_map(|_| {
+        let late = member.table.iter().filter(|(_, (_, began, _))| began + 6 == member.second);
+        let late: Vec<FlowKey> = late.map(|(key, _)| *key).collect();
+        let completed = std::iter::once(((WEB, backend(1)), Tally::completed(late.len() as u64)));
+        member.ledger.update(member.second, completed, |_| Some(true));
+        member.established.extend(late);
+        // The verdict must last beyond the first seconds, in which nothing completes.
+        member.step(&[(1, Patient, 20)]).filter(|_| member.second > 20)
+    });
+    assert_eq!(verdict, Some(Verdict::Service));
+}
+
+#[test]
 fn short_interruption_is_no_problem() {
     let mut member = Member::new();
     assert_eq!(member.run(4, 1, &[(1, Patient, 50)]).or_else(|| member.run(60, 1, &[])), None);

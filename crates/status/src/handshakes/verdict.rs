@@ -102,6 +102,11 @@ impl Span {
             self.plus(Self { tally, failed_at: bit(tally.failures()), credible_at: bit(tally.credible()) });
     }
 
+    /// A SYN that is retransmitted after some seconds passes the backup, and so gets past an owner whose own packets are lost.
+    pub(super) const fn discount_late(&mut self) {
+        self.tally.completed = self.tally.completed.saturating_sub(self.tally.late);
+    }
+
     const fn plus(self, other: Self) -> Self {
         Self {
             tally: self.tally.plus(other.tally),

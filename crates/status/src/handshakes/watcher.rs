@@ -33,6 +33,8 @@ pub enum Failure {
     /// Like `Abandoned`, and the client has recently abandoned another handshake with the same port. Clients with a
     /// short timeout do that, but a port scan or a flood from random addresses does not.
     AbandonedAgain,
+    /// The handshake has completed after it was reported as failed, so its completion is no sign of a working path.
+    CompletedLate,
 }
 
 /// Tracks the handshakes that are open.
@@ -79,7 +81,7 @@ impl Watcher {
                 self.open.insert(record.key, new);
             }
         }
-        let (mut failed, mut lookups) = (Vec::new(), 0..MAX_LOOKUPS);
+        let (mut failed, mut late, mut lookups) = (Vec::new(), Vec::new(), 0..MAX_LOOKUPS);
         self.open.retain(|key, handshake| {
             let is_open = handshake.scanned == now;
             // A record that has left no established one behind has expired or was evicted.
@@ -92,6 +94,8 @@ impl Watcher {
             if has_failed {
                 handshake.is_reported = true;
                 failed.push((handshake.record, handshake.is_retried));
+            } else if handshake.is_reported && !is_open && lookups.next().is_some() && has_record(key) {
+                late.push((handshake.record, Failure::CompletedLate));
             }
             is_open
         });
@@ -99,7 +103,7 @@ impl Watcher {
         let classify = |(record, is_retried): (Record, bool)| {
             (record, if is_retried { Failure::Retried } else { self.abandon(now, &record.key) })
         };
-        failed.into_iter().map(classify).collect()
+        failed.into_iter().map(classify).chain(late).collect()
     }
 
     fn abandon(&mut self, now: Instant, key: &FlowKey) -> Failure {

@@ -77,7 +77,7 @@ fn lower_backend_mtu(world: &World) {
 
 #[test]
 fn checker_fails_when_a_problem_outlasts_its_cause() {
-    let report = run_in(options(&[Fault::SmallBackendMtu(1)], Duration::from_secs(1)), lower_backend_mtu);
+    let report = run_in(options(&[Fault::SmallBackendMtu(1)], Duration::from_secs(25)), lower_backend_mtu);
     assert!(matches!(&report.problems[..], [only] if only.contains("outlasted small-backend-mtu 1")));
 }
 

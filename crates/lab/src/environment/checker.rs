@@ -72,7 +72,8 @@ impl Timeline<'_> {
         let outages = self.outages();
         let mut violations = Vec::new();
         for (member, samples) in (1..).zip(self.samples) {
-            if let Some(silence) = long_gaps(&self.run, samples.iter().map(|sample| sample.at)).next() {
+            let silence = long_gaps(&self.run, samples.iter().map(|sample| sample.at)).next();
+            if let Some(silence) = silence.or_else(|| samples.is_empty().then(|| self.run.clone())) {
                 violations
                     .push(format!("member {member} did not list its problems {}", self.describe(&silence)));
             }

@@ -145,8 +145,12 @@ codes! {
         "Half or more of a member's peers do not respond to it"
         "Check that member's links, and that its firewall passes gossip and hand-offs (UDP ports 7946 and 6081 by default)";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
+    SeedSilent = "seed_silent" Warning
+        "No member answers at one of `member.seeds`"
+        "Start that member and let gossip pass (UDP port 7946 by default), or remove the seed if it is gone for good";
+    /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     PeerIncompatible = "peer_incompatible" Warning
-        "A seed or a peer does not answer, or has another key, cluster name or cluster-wide setting"
+        "A seed or a peer has another key, cluster name or cluster-wide setting, or receives none of a member's gossip"
         "Give all members the same `[cluster]` section and key, and let gossip pass (UDP port 7946 by default)";
     /// See [the ports](../set-up/hosts.md#requirements).
     TransferPortBlocked = "transfer_port_blocked" Critical

@@ -1,7 +1,8 @@
 //! Reports what prevents members from forming one cluster: incompatible peers, a join that does not end, and wrong
 //! clocks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_flow::MemberId;
@@ -24,6 +25,8 @@ pub(super) struct CompatibilityMonitor {
     notices: Notices,
     /// The topics of the active operator warnings about incompatible peers and wrong clocks.
     active_topics: BTreeSet<String>,
+    /// The last member that was seen at each gossip address.
+    members: HashMap<SocketAddr, MemberId>,
     clock: WallClock,
     started: Instant,
 }
@@ -31,7 +34,14 @@ pub(super) struct CompatibilityMonitor {
 impl CompatibilityMonitor {
     pub(super) fn new(local: MemberId, notices: Notices) -> Self {
         let clock = WallClock::new(Instant::now(), SystemTime::now());
-        Self { local, notices, active_topics: BTreeSet::new(), clock, started: Instant::now() }
+        Self {
+            local,
+            notices,
+            active_topics: BTreeSet::new(),
+            members: HashMap::new(),
+            clock,
+            started: Instant::now(),
+        }
     }
 
     /// Returns the clock step since the previous call, if there was one.
@@ -71,6 +81,7 @@ impl CompatibilityMonitor {
 
     /// Sets a notice for each current problem, and clears those that no longer apply.
     pub(super) fn update(&mut self, membership: &Membership, now: Instant) {
+        self.members.extend(membership.view().members.iter().map(|member| (member.address, member.id)));
         let joins = membership.state() == MemberState::Joining;
         let (notices, mut topics) = (&self.notices, BTreeSet::new());
         for peer in membership.incompatible_peers(now) {
@@ -78,7 +89,13 @@ impl CompatibilityMonitor {
             let cannot_join = joins && matches!(peer.why, Incompatibility::Differs(_));
             let severity = if cannot_join { Severity::NotReady } else { Severity::Warning };
             let (topic, detail) = (format!("gossip with {}", peer.address), peer.to_string());
-            notice!(notices, &topic, Code::PeerIncompatible, severity, "cannot form a cluster with peer", &detail, address = %peer.address);
+            let code =
+                if peer.why == Incompatibility::Silent { Code::SeedSilent } else { Code::PeerIncompatible };
+            let about = (
+                code,
+                Subject { member: self.members.get(&peer.address).map(|id| id.0), ..Subject::default() },
+            );
+            notice!(notices, &topic, about, severity, "cannot form a cluster with peer", &detail, address = %peer.address);
             topics.insert(topic);
         }
         for warning in membership.differing() {

@@ -85,7 +85,8 @@ impl Monitors {
             };
             let detail = format!(
                 "gossip reaches member {peer}, but QUIC to {address} does not, so connections have no backup there; let UDP \
-                 port {} (cluster.transfer_port) pass every firewall between the two members, in both directions",
+                 port {} (cluster.transfer_port) pass every firewall between the two members, in both directions; an \
+                 overloaded host or a path MTU that has just shrunk has the same effect",
                 address.port()
             );
             let (topic, about) =

@@ -99,6 +99,12 @@ impl Source {
     /// Returns this member's problems. Blocks.
     pub(super) fn own_problems(&self) -> Vec<ClusterProblem> {
         let mut problems = self.shared.notices.problems(self.local);
+        let status = self.shared.status.load();
+        let is_lost = |problem: &ClusterProblem| {
+            status.lost.iter().any(|(id, ..)| problem.subject.member == Some(id.0))
+        };
+        // A failed member is one problem, also if it is a seed.
+        problems.retain(|problem| problem.code != Code::SeedSilent.name() || !is_lost(problem));
         let now_ms = wall_ms();
         for ((code, subject, detail), since_ms) in &*lock(&self.problems.findings) {
             let is_at_once =

@@ -7,7 +7,7 @@ use crate::findings::Findings;
 use crate::{Facts, HandOffPath, Quic};
 
 /// The problems that mean that gossip fails with a process that is not in the view.
-pub(crate) const NOT_JOINED: &[Code] = &[Code::PeerIncompatible, Code::MemberCannotJoin];
+pub(crate) const NOT_JOINED: &[Code] = &[Code::PeerIncompatible, Code::SeedSilent, Code::MemberCannotJoin];
 
 const REPEAT: &str = "run the command again once `phalanx members` shows it as active";
 

@@ -198,6 +198,7 @@ enum Task {
 
 /// An input to a [`Membership`] as a value, so that a caller can record it and a test can replay it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "metadata changes a few times per second at most")]
 pub enum Input {
     /// A received gossip datagram, for [`Membership::handle_datagram`].
     Datagram {

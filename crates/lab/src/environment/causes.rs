@@ -26,7 +26,9 @@ impl Cause {
             Fault::FilterSources(_) => is(Code::ServiceHandshakesFail) && is_about_service,
             Fault::DropReplyRoute(_) => is(Code::BackendHandshakesFail) && self.is_about_host(problem),
             Fault::Block(Channel::Gossip, ..) => {
-                [Code::MemberIsolated, Code::MemberDown, Code::PeerIncompatible].into_iter().any(is)
+                [Code::MemberIsolated, Code::MemberDown, Code::PeerIncompatible, Code::SeedSilent]
+                    .into_iter()
+                    .any(is)
                     && self.is_about_host(problem)
             }
             Fault::Block(Channel::Quic, ..) => is(Code::TransferPortBlocked) && self.is_about_host(problem),
@@ -41,7 +43,9 @@ impl Cause {
     /// Returns true if the problem names the fault or a consequence of it. Any other problem would mislead an operator.
     pub(crate) fn explains(&self, problem: &ClusterProblem) -> bool {
         let consequences: &[Code] = match self.fault {
-            Fault::Block(Channel::Gossip, ..) => &[Code::SplitBrain, Code::PeerIncompatible],
+            Fault::Block(Channel::Gossip, ..) => {
+                &[Code::SplitBrain, Code::PeerIncompatible, Code::SeedSilent]
+            }
             Fault::Block(Channel::HandOffs, ..) => {
                 &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
             }

@@ -60,6 +60,7 @@ const DATAGRAMS_AT_ONCE: usize = 256;
 
 /// A command from the control task to the membership thread.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "metadata changes a few times per second at most")]
 pub enum Command {
     /// Updates this member's gossiped metadata. See [`Membership::update_metadata`].
     Metadata(Metadata),

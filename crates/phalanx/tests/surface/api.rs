@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use phalanx_admin::metrics;
 use phalanx_admin::{
-    Action, AdminSource, CatalogSource, Changes, ConnectionQuery, Connections, Done, Edit, EditRefusal,
-    EditRequest, EditResult, Explain, FlowQuery, Freshness, Health, History, Members, Overview, Refusal,
-    Reload, Sample, ServiceSource, Services, Tagged,
+    Action, AdminSource, CatalogSource, Changes, ClusterProblems, ConnectionQuery, Connections, DoctorReport,
+    Done, Edit, EditRefusal, EditRequest, EditResult, EventQuery, Events, Explain, FlowQuery, Freshness,
+    Health, History, Members, Overview, Refusal, Reload, Sample, ServiceSource, Services, Tagged, TopClients,
+    TopQuery,
 };
 use phalanx_admin_server::exposition::{self, Format};
 use phalanx_admin_server::{AccessLevel, Tokens, local_names_only, router};
@@ -219,6 +220,23 @@ impl AdminSource for Stub {
         Ok(released(json!({"connections": [], "matched": 0, "coverage": coverage})))
     }
 
+    async fn top(self: Arc<Self>, _: TopQuery) -> Result<TopClients, Refusal> {
+        let coverage = json!({"age_ms": 0, "complete": true, "missing": [], "warnings": []});
+        Ok(released(json!({"clients": [], "connections": 0, "approximate": false, "coverage": coverage})))
+    }
+
+    async fn problems(self: Arc<Self>, _: Freshness) -> ClusterProblems {
+        released(json!({"problems": [], "missing": []}))
+    }
+
+    async fn events(self: Arc<Self>, _: EventQuery) -> Events {
+        released(json!({"events": [], "missing": []}))
+    }
+
+    async fn doctor(self: Arc<Self>, freshness: Freshness) -> DoctorReport {
+        Arc::new(phalanx_testkit::admin::Fake { ready: self.ready }).doctor(freshness).await
+    }
+
     async fn reload(self: Arc<Self>) -> Result<Reload, Refusal> {
         Ok(released(json!({
             "applied": self.ready, "file": "", "at_ms": 0, "trigger": "api", "errors": [], "warnings": [],
@@ -265,7 +283,7 @@ impl AdminSource for Stub {
 }
 
 impl CatalogSource for Stub {
-    async fn edit(&self, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
+    async fn edit(self: Arc<Self>, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
         match request.edit {
             _ if !self.ready => Err(EditRefusal::Other(Refusal::Conflict(String::new()))),
             _ if request.if_match.is_some() => Err(EditRefusal::Precondition(String::new())),

@@ -11,8 +11,8 @@ use phalanx_config::counted;
 use phalanx_control::TableRanking;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Record};
+use phalanx_forwarder::RowSet;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_forwarder::{BackendKey, RowSet, ServiceKey};
 use phalanx_membership::View;
 use phalanx_replication::Ranking as _;
 use phalanx_status::failover::{
@@ -37,7 +37,7 @@ pub(super) struct Incidents {
     /// This member's counts of the latest departure of each member.
     shares: Mutex<HashMap<MemberId, OwnShare>>,
     /// The failed backends, each with the number of connections that it had at first, if that is known.
-    backends: Mutex<BTreeMap<(ServiceKey, BackendKey), (FailedBackend, Option<u64>)>>,
+    backends: Mutex<BTreeMap<phalanx_status::ServiceBackend, (FailedBackend, Option<u64>)>>,
 }
 
 #[derive(Clone)]

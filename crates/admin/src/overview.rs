@@ -164,4 +164,6 @@ pub enum ReloadTrigger {
     Signal,
     /// `POST /v1/reload`, which `phalanx reload` sends.
     Api,
+    /// A change of the ConfigMap that `phalanx run --config-map` names.
+    Kubernetes,
 }

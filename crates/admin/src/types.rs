@@ -479,6 +479,10 @@ pub struct Health {
     pub ready: bool,
     /// True if no connection would break if this member failed now.
     pub safe_to_lose: bool,
+    /// True if the member has joined, and its flows have all the backups that the cluster can give them. Unlike
+    /// `safe_to_lose`, it also holds for the only member, and for the only one that advertises a VIP.
+    #[serde(default)]
+    pub replicated: bool,
     /// The reasons why the member is not ready, followed by those why it is not safe to lose. Each is one sentence.
     pub reasons: Vec<String>,
     /// True if one of the reasons is that backups have not acknowledged some flows yet.

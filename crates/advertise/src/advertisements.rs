@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use phalanx_admin::VipStatus;
+use phalanx_config::Placement;
 use phalanx_flow::MemberId;
 
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Reason;
+use crate::{Placements, Standing};
 
 /// The state of all VIPs at one time. ARP and NDP, routes, the admin API and `leave` all read this value.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -16,6 +18,7 @@ pub struct Advertisements {
     /// `member.advertise` is false.
     pub(crate) disabled: bool,
     pub(crate) offer: Arc<Offer>,
+    pub(crate) placements: Arc<Placements>,
     /// The members of the membership view, sorted by ID.
     pub(crate) members: Vec<Member>,
     pub(crate) vips: BTreeMap<IpAddr, Advertisement>,
@@ -42,6 +45,30 @@ impl Advertisements {
     /// This member's offer: the list of VIPs that it can advertise.
     pub const fn offer(&self) -> &Arc<Offer> {
         &self.offer
+    }
+
+    /// This member's standing, if it has a Kubernetes controller.
+    pub fn own_standing(&self) -> Option<Standing> {
+        self.offer.standing
+    }
+
+    /// The standing of a member that is active and not suspected.
+    pub fn standing(&self, member: MemberId) -> Option<Standing> {
+        self.member(member).filter(|member| member.eligible)?.offer.as_ref()?.standing
+    }
+
+    /// Returns true if the peers of member `local` have a VIP that none of them advertises, and that `local` would if
+    /// it were ready.
+    pub fn is_needed(&self, local: MemberId) -> bool {
+        let peers = || self.members.iter().filter(|member| member.id != local && member.eligible);
+        self.vips.iter().any(|(&address, vip)| {
+            let is_placed = !matches!(self.placements.get(&address), Some(Placement::Barred(_)));
+            let has_link = vip.route.is_some() || self.offer.on_link.contains(&address) || vip.advertised;
+            is_placed
+                && has_link
+                && peers().any(|peer| peer.vip(address).is_some_and(|vip| vip.agreed))
+                && !peers().any(|peer| peer.can_answer(address) || peer.routes(address) == Some(true))
+        })
     }
 
     /// Returns false while `member.advertise` is false.

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::{Config, Placement, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::HealthTable;
@@ -22,6 +22,7 @@ use phalanx_membership::{Digest, View};
 use phalanx_netlink::Waker;
 use phalanx_status::Readiness;
 
+use crate::Standing;
 use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
@@ -37,6 +38,9 @@ const UNREADY_GRACE: Duration = Duration::from_millis(750);
 
 /// The withdrawal reason of a VIP that a reload has removed.
 pub(crate) const UNUSED_VIP: &str = "no service uses it any more";
+
+/// The VIPs that only Kubernetes Services have, each with where this member may advertise it.
+pub type Placements = BTreeMap<IpAddr, Placement>;
 
 /// The source of this member's [`Advertisements`].
 pub struct Advertiser {
@@ -142,6 +146,16 @@ impl Advertiser {
     /// Applies `member.advertise`. While it is false, all VIPs and gateways are withdrawn.
     pub fn set_enabled(&self, enabled: bool) {
         self.change(|state| replace(&mut state.inputs.disabled, !enabled));
+    }
+
+    /// Sets the placements. Call it before a new VIP is passed to [`Self::set_services`].
+    pub fn set_placements(&self, placements: Placements) {
+        self.change(|state| replace(&mut state.inputs.placements, Arc::new(placements)));
+    }
+
+    /// Sets the standing that peers fetch with this member's offer.
+    pub fn set_standing(&self, standing: Standing) {
+        self.change(|state| replace(&mut state.inputs.standing, Some(standing)));
     }
 
     /// Returns true if the member is configured to answer ARP or NDP for VIPs, or has a gateway.

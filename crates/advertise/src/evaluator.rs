@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_config::ServiceSpec;
+use phalanx_config::{Placement, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;
@@ -15,6 +15,7 @@ use crate::backend_monitor::Backends;
 use crate::gateway_groups::Groups;
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Reason, VipEvent, VipState, can_advertise};
+use crate::{DeferenceCause, Placements, Standing};
 
 /// Everything that determines which VIPs this member advertises.
 #[derive(Debug, Default)]
@@ -30,6 +31,8 @@ pub(crate) struct Inputs {
     pub(crate) services: BTreeMap<IpAddr, Digest>,
     pub(crate) gateways: Gateways,
     pub(crate) lacks_default_route: bool,
+    pub(crate) placements: Arc<Placements>,
+    pub(crate) standing: Option<Standing>,
     /// The gossiped digest of the services in `services` and their backends.
     pub(crate) backends_digest: Digest,
     /// The VIPs whose backends are not [`Backends::Up`].
@@ -50,6 +53,28 @@ impl Inputs {
         let gateways = self.gateways.keys().filter(|gateway| !self.services.contains_key(gateway));
         let vips = self.services.iter().map(|(vip, services)| (*vip, Some(*services)));
         vips.chain(gateways.map(|gateway| (*gateway, None)))
+    }
+
+    /// Returns why this member's node must not advertise `address`.
+    fn bar(&self, address: IpAddr) -> Option<&str> {
+        let cause = self.standing.and_then(|standing| Some(standing.deference?.cause));
+        match self.placements.get(&address)? {
+            Placement::Barred(why) => Some(why),
+            _ if cause == Some(DeferenceCause::OffSegment) => {
+                Some("the node is not on the segment of the other nodes; set kubernetes.method = \"gue\"")
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns this member's link to the LAN of `address`. It guesses that LAN only if no member knows it.
+    fn link(&self, address: IpAddr, local: MemberId) -> &Link {
+        let is_known =
+            || self.members.iter().any(|member| member.id != local && member.knows_lan_of(address));
+        match self.links.get(&address) {
+            Some(Link::Guessed { .. }) if is_known() => &Link::OffSubnet,
+            link => link.unwrap_or(&Link::OffSubnet),
+        }
     }
 
     /// Returns whether this member or a peer has an open connection of a service, or `None` before the first count.
@@ -83,6 +108,9 @@ impl Evaluator {
         });
         self.initial.retain(|address, _| inputs.services.contains_key(address));
         let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
+        let is_on_link = |address: &&IpAddr| {
+            matches!(inputs.links.get(address), Some(Link::Up { .. } | Link::Down { .. }))
+        };
         let mut offer = Offer {
             serial: self.offer.serial,
             drained: inputs.drained,
@@ -90,11 +118,13 @@ impl Evaluator {
             open,
             gateways: Some(inputs.gateways.clone()),
             lacks_default_route: inputs.lacks_default_route,
+            on_link: inputs.placements.keys().filter(is_on_link).copied().collect(),
+            standing: inputs.standing,
         };
         let mut verdicts = Vec::with_capacity(inputs.services.len());
         for (address, services) in inputs.addresses() {
             let facts = self.advance(inputs, address, services);
-            let of_vip = judge(inputs, address, &facts);
+            let of_vip = judge(inputs, address, inputs.link(address, self.local), &facts);
             let [l2, route] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
             let services = services.unwrap_or(Digest(0));
             offer
@@ -110,7 +140,13 @@ impl Evaluator {
         let combine =
             |(address, verdicts)| (address, self.combine(inputs, &members, &groups, address, verdicts));
         let vips = verdicts.into_iter().map(combine).collect();
-        Advertisements { disabled: inputs.disabled, offer: Arc::clone(&self.offer), members, vips }
+        Advertisements {
+            disabled: inputs.disabled,
+            offer: Arc::clone(&self.offer),
+            placements: Arc::clone(&inputs.placements),
+            members,
+            vips,
+        }
     }
 
     /// Returns true if a VIP is [`VipState::New`]. Only then does the result depend on the members' backend digests.
@@ -134,6 +170,7 @@ impl Evaluator {
             leaving: inputs.leaving,
             ready: inputs.ready,
             disabled: inputs.disabled,
+            barred: inputs.bar(address),
             state: *state,
             awaited,
             backends,
@@ -175,7 +212,7 @@ impl Evaluator {
     ) -> Advertisement {
         let [l2, route] = verdicts;
         let unheard = match inputs.links.get(&address) {
-            Some(Link::Up { unheard }) => unheard,
+            Some(Link::Up { unheard } | Link::Guessed { unheard }) => unheard,
             _ => &BTreeSet::new(),
         };
         // Members that do not hear each other serve different neighbours, so each elects among those that it hears.
@@ -207,8 +244,13 @@ impl Evaluator {
 
 /// Applies [`can_advertise`] to each advertising method (ARP and NDP, or routes) that this member is configured for.
 /// A gateway always uses the first, and never the second.
-fn judge(inputs: &Inputs, address: IpAddr, facts: &Facts<'_>) -> Verdicts {
-    let l2 = || can_advertise(facts, Method::L2(inputs.links.get(&address).unwrap_or(&Link::OffSubnet)));
+fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Verdicts {
+    let l2 = || match (can_advertise(facts, Method::L2(link)), inputs.placements.get(&address)) {
+        (Err(Reason::OffSubnet), Some(Placement::Interfaces(names))) => {
+            Err(Reason::NoInterface(names.clone()))
+        }
+        (verdict, _) => verdict,
+    };
     let route = |refused: &BTreeMap<IpAddr, String>| {
         can_advertise(facts, Method::Route)?;
         refused.get(&address).map_or(Ok(()), |error| Err(Reason::RouteRefused(error.clone())))

@@ -15,14 +15,16 @@ mod gateway_groups;
 mod l2_announcer;
 mod open_connections;
 mod routes;
+mod standing;
 mod vip_offer;
 mod vip_state;
 
 pub use advertisements::Advertisements;
-pub use advertiser::{Advertiser, Fetch};
+pub use advertiser::{Advertiser, Fetch, Placements};
 pub use cluster_probe::{ClusterProbe, Ping};
 pub use l2_announcer::{L2Announcer, VipQuery, obstacles};
 pub use open_connections::watch_connections;
 pub use routes::{Routes, WITHDRAWN_FOR};
+pub use standing::{Deference, DeferenceCause, Standing};
 pub use vip_offer::Offer;
 pub use vip_state::Link;

@@ -13,6 +13,8 @@ use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferSummary};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::Standing;
+
 /// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
@@ -29,6 +31,12 @@ pub struct Offer {
     /// The member can deliver NAT replies only to nearby clients, so it has a gateway only if no other member can.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) lacks_default_route: bool,
+    /// The addresses of Kubernetes Services whose LAN the member knows, even if it cannot advertise them there now.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) on_link: BTreeSet<IpAddr>,
+    /// `None` without a Kubernetes controller.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) standing: Option<Standing>,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.
@@ -124,6 +132,14 @@ impl Member {
 
     pub(crate) fn vip(&self, address: IpAddr) -> Option<&VipOffer> {
         self.offer.as_ref()?.vips.get(&address)
+    }
+
+    /// Returns true if the member knows the VIP's LAN. Version 0.3 offers ARP and NDP only if it does.
+    pub(crate) fn knows_lan_of(&self, address: IpAddr) -> bool {
+        self.offer.as_ref().is_some_and(|offer| match offer.gateways {
+            Some(_) => offer.on_link.contains(&address),
+            None => offer.vips.get(&address).is_some_and(|vip| vip.l2),
+        })
     }
 
     /// Returns true if version 0.2 takes the member for a candidate.

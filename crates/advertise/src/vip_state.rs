@@ -61,6 +61,12 @@ pub enum Link {
         /// The peers that are known not to be heard on that LAN.
         unheard: BTreeSet<MemberId>,
     },
+    /// The address is a Kubernetes Service's and in none of the host's subnets, so the member would answer on all
+    /// interfaces.
+    Guessed {
+        /// The peers that are known not to be heard on the first of them.
+        unheard: BTreeSet<MemberId>,
+    },
     /// The interface on the VIP's subnet is down or has no carrier.
     Down {
         /// The name of the interface on the VIP's LAN.
@@ -91,6 +97,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) ready: bool,
     /// `member.advertise` is false.
     pub(crate) disabled: bool,
+    /// Why this member's node must not advertise the address of a Kubernetes Service.
+    pub(crate) barred: Option<&'a str>,
     pub(crate) state: VipState,
     /// The member that a [`VipState::New`] VIP waits for.
     pub(crate) awaited: Option<MemberId>,
@@ -103,7 +111,10 @@ pub(crate) enum Reason {
     Leaving,
     NotReady,
     Disabled,
+    Barred(String),
     OffSubnet,
+    /// The member has none of these interfaces of the VIP's pool.
+    NoInterface(Vec<String>),
     LinkDown(String),
     NoReplyPath(String),
     Awaits(MemberId),
@@ -123,11 +134,14 @@ pub(crate) fn can_advertise(facts: &Facts<'_>, method: Method<'_>) -> Result<(),
     if facts.disabled {
         return Err(Reason::Disabled);
     }
+    if let Some(why) = facts.barred {
+        return Err(Reason::Barred(why.to_owned()));
+    }
     match method {
         Method::L2(Link::OffSubnet) => return Err(Reason::OffSubnet),
         Method::L2(Link::Down { interface }) => return Err(Reason::LinkDown(interface.clone())),
         Method::L2(Link::NoReplyPath { why }) => return Err(Reason::NoReplyPath(why.clone())),
-        Method::L2(Link::Up { .. }) | Method::Route => {}
+        Method::L2(Link::Up { .. } | Link::Guessed { .. }) | Method::Route => {}
     }
     match facts.state {
         VipState::New => Err(facts.awaited.map_or(Reason::NotReady, Reason::Awaits)),
@@ -143,6 +157,10 @@ impl fmt::Display for Reason {
             Self::NotReady => f.write_str("this member is not ready"),
             Self::Disabled => f.write_str("member.advertise is false; set it to true and reload"),
             Self::OffSubnet => f.write_str("the address is in no subnet of forwarder.interfaces"),
+            Self::Barred(why) => f.write_str(why),
+            Self::NoInterface(names) => {
+                write!(f, "forwarder.interfaces has none of the pool's interfaces ({})", names.join(", "))
+            }
             Self::LinkDown(interface) => write!(f, "interface {interface} is down or has no carrier"),
             Self::NoReplyPath(why) => write!(f, "replies would not reach the clients, because {why}"),
             Self::Awaits(member) => write!(
@@ -184,6 +202,7 @@ mod tests {
             leaving: false,
             ready: true,
             disabled: false,
+            barred: None,
             state: InUse,
             awaited: None,
             backends: &Backends::Up,
@@ -196,6 +215,7 @@ mod tests {
             assert_eq!(check(Facts { leaving: true, ready: false, ..good }), Err(Reason::Leaving));
             assert_eq!(check(Facts { ready: false, ..good }), Err(Reason::NotReady));
             assert_eq!(check(Facts { disabled: true, ..good }), Err(Reason::Disabled));
+            assert_eq!(check(Facts { barred: Some("why"), ..good }), Err(Reason::Barred("why".to_owned())));
             let new = Facts { state: New, awaited: Some(MemberId(2)), ..good };
             assert_eq!(check(new), Err(Reason::Awaits(MemberId(2))));
             let withheld = Facts { state: Withheld, backends: &down, ..good };

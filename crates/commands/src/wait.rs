@@ -30,6 +30,10 @@ pub struct Wait {
     /// With --safe: also succeed if the member is ready and has no peer, because waiting cannot make it safe.
     #[arg(long, requires = "safe")]
     or_alone: bool,
+    /// Instead, wait until the member has joined and its flows have backups, as far as it has peers. A rolling restart
+    /// can go on then, even if no other member advertises one of its VIPs yet.
+    #[arg(long, conflicts_with = "safe")]
+    replicated: bool,
     /// Give up after this time, with exit status 1.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -40,12 +44,19 @@ pub struct Wait {
 /// Polls the member until it has the requested state. Progress goes to stderr.
 pub(crate) async fn wait(args: &Wait) -> anyhow::Result<ExitCode> {
     let client = args.connection.for_query()?;
-    let goal = if args.safe { "ready and safe to lose" } else { "ready" };
+    let goal = match (args.replicated, args.safe) {
+        (true, _) => "active and replicated",
+        (false, true) => "ready and safe to lose",
+        (false, false) => "ready",
+    };
+    let is_reached = |health: &Health| {
+        if args.replicated { health.replicated } else { health.ready && (health.safe_to_lose || !args.safe) }
+    };
     let started = Instant::now();
     let (mut reported, mut reported_at) = (String::new(), started);
     loop {
         let obstacle = match health(&client).await {
-            Ok(health) if health.ready && (health.safe_to_lose || !args.safe) => {
+            Ok(health) if is_reached(&health) => {
                 return Ok(print(&format!("the member is {goal}\n")));
             }
             Ok(health) if health.ready && args.or_alone && is_alone(&client).await => {

@@ -5,3 +5,4 @@ pub(crate) mod environment;
 pub(crate) mod member_identity;
 pub(crate) mod reserved_addresses;
 pub mod source_address;
+pub(crate) mod uplinks;

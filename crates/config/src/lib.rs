@@ -54,6 +54,7 @@ pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
 pub use model::kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
 pub use model::old_members::{ignores_blocks, unsupported_setting};
+pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;
 pub use model::server_name::server_name;
 pub use model::service_spec::{
@@ -141,14 +142,24 @@ impl Config {
         Self::load_for(&self.file, Purpose::Reload(self))
     }
 
+    /// Like [`Self::reload`], with `text` in place of the file's contents.
+    pub fn reload_from(&self, text: &str) -> Result<Self, Vec<ConfigError>> {
+        from_toml::build(&self.file, text, &System::default(), Purpose::Reload(self))
+    }
+
     /// Returns the Node whose settings this configuration still lacks. [`Self::on_node`] adds them.
     pub fn awaited_node(&self) -> Option<&str> {
-        self.kubernetes.as_ref()?.node.as_deref().filter(|_| self.node == NodeRole::Awaited)
+        self.node_name().filter(|_| self.node == NodeRole::Awaited)
     }
 
     /// Reads the file again, with the settings of the member's Node.
     pub fn on_node(&self, defaults: &NodeDefaults) -> Result<Self, Vec<ConfigError>> {
         Self::load_for(&self.file, Purpose::OnNode(defaults))
+    }
+
+    /// Like [`Self::on_node`], with `text` in place of the file's contents.
+    pub fn on_node_from(&self, text: &str, defaults: &NodeDefaults) -> Result<Self, Vec<ConfigError>> {
+        from_toml::build(&self.file, text, &System::default(), Purpose::OnNode(defaults))
     }
 
     /// Returns the settings that the member's Node has supplied.

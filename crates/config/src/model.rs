@@ -10,6 +10,7 @@ pub(crate) mod forwarder_limits;
 pub(crate) mod kubernetes;
 pub(crate) mod notation;
 pub(crate) mod old_members;
+pub(crate) mod placement;
 pub(crate) mod restart_required;
 pub(crate) mod server_name;
 pub(crate) mod service_spec;

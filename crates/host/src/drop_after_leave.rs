@@ -7,6 +7,9 @@
 //! A host that is an `l2` backend must go on receiving from members, including those that join later. Their frames look
 //! like a router's, and their addresses are unknown. The routers' addresses are known, however: a router has resolved
 //! this host's address, which put it into the neighbour table. Such a host therefore drops by sender.
+//!
+//! On a Kubernetes node, kube-proxy can serve these packets, and nobody is left to remove the filter when Phalanx is
+//! uninstalled. There it lasts seconds, and the process waits to remove it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -25,6 +28,35 @@ const DROP_DURATION: Duration = Duration::from_secs(300);
 /// The time for which an `l2` backend also drops frames from unknown senders. Those are clients on the LAN, which
 /// follow the next member's gratuitous ARP.
 const UNKNOWN_SENDER_DURATION: Duration = Duration::from_secs(3);
+
+/// The time for which a Kubernetes node drops packets to VIPs that it has advertised by a route.
+const NODE_ROUTE_DURATION: Duration = Duration::from_secs(10);
+
+/// Installs the filter of a Kubernetes node, and returns the time after which to call [`remove_drop_filter`].
+pub fn install_brief_drop_filter(
+    config: &Config,
+    plan: &Plan,
+    l2_peers: Option<BTreeSet<[u8; 6]>>,
+) -> Duration {
+    let duration =
+        if config.member.route_table.is_some() { NODE_ROUTE_DURATION } else { UNKNOWN_SENDER_DURATION };
+    let (hand_off, peers) =
+        ((config.member.address, config.cluster.handoff_port), l2_peers.into_iter().flatten());
+    match drop_after_leaving(
+        &config.forwarder.interfaces,
+        plan.addresses(),
+        None,
+        hand_off,
+        peers.collect(),
+        duration,
+    ) {
+        Ok(()) => duration,
+        Err(error) => {
+            warn_of_missing_filter(&error);
+            Duration::ZERO
+        }
+    }
+}
 
 /// Installs a filter that drops VIP traffic and expires by itself. If this host is an `l2` backend, `l2_peers` has the
 /// MAC addresses of the members that are known to send to it.
@@ -64,15 +96,19 @@ pub fn install_drop_filter(config: &Config, plan: &Plan, l2_peers: Option<BTreeS
             duration = %humantime::format_duration(DROP_DURATION),
             "left the cluster; temporarily dropping VIP traffic that routers still send here, so that the kernel resets no connections (undo with `phalanx detach`)"
         ),
-        Err(error) => tracing::warn!(
-            %error,
-            "cannot install the temporary drop filter, which needs CAP_BPF; this host may reset connections while \
-             routers still send it VIP traffic"
-        ),
+        Err(error) => warn_of_missing_filter(&error),
     }
 }
 
-/// Removes the filter when the member starts again.
+fn warn_of_missing_filter(error: &std::io::Error) {
+    tracing::warn!(
+        %error,
+        "cannot install the temporary drop filter, which needs CAP_BPF; this host may reset connections while \
+         routers still send it VIP traffic"
+    );
+}
+
+/// Removes the filter, as the member does when it starts again.
 pub fn remove_drop_filter(config: &Config) {
     if let Err(error) = phalanx_forwarder_rawsock::cancel_drop_after_leaving((
         config.member.address,

@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use phalanx_config::Config;
 use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
 use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
@@ -38,21 +39,19 @@ pub struct InterfaceDriver {
 }
 
 impl InterfaceDriver {
-    /// Starts monitoring the forwarder's interfaces and the member's `address`. `interfaces` is the number configured.
-    pub fn start(
-        forwarder: Arc<dyn Forwarder>,
-        interfaces: usize,
-        address: IpAddr,
-        notices: Notices,
-    ) -> anyhow::Result<Self> {
+    /// Starts monitoring the forwarder's interfaces and the member's address.
+    pub fn start(forwarder: Arc<dyn Forwarder>, config: &Config, notices: Notices) -> anyhow::Result<Self> {
+        let (interfaces, address) = (config.forwarder.interfaces.len(), config.member.address);
         let mut monitor = Monitor::open_for_links().context("cannot subscribe to interface events")?;
         let mut netlink = Netlink::open().context("cannot open a netlink socket for interfaces")?;
         let waker = monitor.waker();
+        let essential = config.node_name().and_then(|_| interface_with(&mut netlink, address));
+        let essential = essential.filter(|name| config.forwarder.interfaces.contains(name));
         let stop = Arc::<AtomicBool>::default();
         let thread = std::thread::Builder::new().name("interfaces".to_owned()).spawn({
             let stop = Arc::clone(&stop);
             move || {
-                let mut reported = InterfaceNotices::default();
+                let mut reported = InterfaceNotices { essential, ..InterfaceNotices::default() };
                 while !stop.load(Ordering::Relaxed) {
                     let faults = forwarder.follow_interfaces();
                     let is_local = has_address(&mut netlink, address);
@@ -90,6 +89,9 @@ impl Drop for InterfaceDriver {
 /// The operator warnings about interfaces that are currently active.
 #[derive(Default)]
 struct InterfaceNotices {
+    /// On a Kubernetes node, the interface with the member's address. The others may have been chosen by default, so
+    /// the member stays ready without them.
+    essential: Option<String>,
     /// The interfaces that have a notice about a fault, or about rejoining after one.
     faulty: BTreeSet<String>,
     /// The interfaces that have an active operator warning about slow forwarding.
@@ -114,8 +116,11 @@ impl InterfaceNotices {
         let mut unavailable = BTreeMap::new();
         for fault in faults {
             let interface = &fault.interface;
-            // A link without carrier is only a warning while another interface works.
-            let is_redundant = fault.why == FaultCause::NoCarrier && faults.len() < interfaces;
+            let is_redundant = match &self.essential {
+                Some(essential) => essential != interface,
+                // A link without carrier is only a warning while another interface works.
+                None => fault.why == FaultCause::NoCarrier && faults.len() < interfaces,
+            };
             let severity = if is_redundant { Severity::Warning } else { Severity::NotReady };
             let detail = fault.to_string();
             notice!(notices, &fault_topic(interface), (Code::InterfaceUnavailable, Subject::interface(interface)), severity, "interface unavailable", &detail, %interface);
@@ -172,6 +177,11 @@ fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
         );
         notice!(notices, ADDRESS_TOPIC, Code::MemberAddressMissing, Severity::NotReady, "member address missing", &detail, %address);
     }
+}
+
+fn interface_with(netlink: &mut Netlink, address: IpAddr) -> Option<String> {
+    let own = netlink.addresses().ok()?.into_iter().find(|own| own.address == address)?;
+    Some(netlink.link_by_index(own.index).ok()?.name)
 }
 
 /// Returns true if the address is local to this host, either on an interface or through a local route.
@@ -231,6 +241,19 @@ mod tests {
         let both = [fault("eth0", FaultCause::NoCarrier), fault("eth1", FaultCause::NoCarrier)];
         reported.update(&notices, &both, &[], 2, now);
         assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (2, 0));
+    }
+
+    #[test]
+    fn node_needs_only_the_interface_with_its_address() {
+        let mut reported =
+            InterfaceNotices { essential: Some("eth0".to_owned()), ..InterfaceNotices::default() };
+        for (fault, expected) in
+            [(fault("eth1", FaultCause::Gone), 0), (fault("eth0", FaultCause::NoCarrier), 1)]
+        {
+            let notices = Notices::default();
+            reported.update(&notices, &[fault], &[], 2, Instant::now());
+            assert_eq!(notices.of(Severity::NotReady).len(), expected);
+        }
     }
 
     #[test]

@@ -15,7 +15,6 @@
 //! IPv4 settings are changed through netlink, which also works where `/proc/sys` is read-only.
 
 pub mod own_backend;
-mod poller;
 mod replies;
 pub(crate) mod second_mac;
 
@@ -27,8 +26,8 @@ use std::os::fd::OwnedFd;
 use anyhow::Context as _;
 use phalanx_netlink::{Address, Netlink};
 
-use self::poller::{Event, Poller};
 use self::replies::ReplyRouter;
+use crate::poller::{Event, Poller};
 
 /// An address for a device that receives clients' IPv4 packets. It has host scope, so it never appears on the wire.
 ///
@@ -37,7 +36,10 @@ use self::replies::ReplyRouter;
 pub const PLACEHOLDER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 80, 1);
 
 /// The usual interfaces through which a server on this host receives clients' packets, besides the NICs.
-pub(crate) const DELIVERY_INTERFACES: [&str; 4] = [own_backend::IN, "phx-decap", "tunl0", "ip6tnl0"];
+pub(crate) const DELIVERY_INTERFACES: [&str; 4] = [own_backend::IN, DECAP, "tunl0", "ip6tnl0"];
+
+/// The device of `phalanx decap`, and of a member that ends tunnels itself.
+pub(crate) const DECAP: &str = "phx-decap";
 
 /// The MTU of a delivery device: the largest possible, so that every packet fits and no reply is fragmented.
 const MTU: u16 = u16::MAX;
@@ -104,7 +106,7 @@ impl DeliveryDevice {
 
 /// Makes the device's reverse path filter loose if it is strict, and returns true if it did. A filter that is off stays
 /// off, because loose mode also drops packets from clients to which the host has no route.
-fn loosen_reverse_path(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<bool> {
+pub(crate) fn loosen_reverse_path(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<bool> {
     let all = read_sysctl("/proc/sys/net/ipv4/conf/all/rp_filter").unwrap_or(STRICT);
     let is_strict = all.max(netlink.source_validation(index)?.rp_filter) == STRICT;
     if is_strict {

@@ -6,6 +6,7 @@
 //! A blackhole route would also stop this host's own connections to a VIP, which are routed before they are translated.
 //! The rules therefore match only packets that have arrived on certain interfaces.
 
+use ipnet::IpNet;
 use phalanx_config::{AddressRange, Config};
 use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
 use phalanx_status::{Code, Notices, Severity, notice};
@@ -17,15 +18,33 @@ const TAG: RuleTag = RuleTag { priority: 1080, protocol: 80 };
 
 /// Owns the rules, and removes them on drop.
 #[derive(Debug)]
-pub struct PoolBlackhole(());
+pub struct PoolBlackhole {
+    /// The prefixes of the pools, or `None` while the rules may be those of a killed daemon, or incomplete.
+    prefixes: Option<Vec<IpNet>>,
+    notices: Notices,
+}
 
 impl PoolBlackhole {
     /// Adds the rules, in place of those of a killed daemon. Returns `None` without `[kubernetes]`.
     pub fn install(config: &Config, notices: &Notices) -> Option<Self> {
-        let pools = &config.kubernetes.as_ref()?.pools;
+        let mut this =
+            config.kubernetes.as_ref().map(|_| Self { prefixes: None, notices: notices.clone() })?;
+        this.update(config);
+        Some(this)
+    }
+
+    /// Replaces the rules if the pools have changed.
+    pub fn update(&mut self, config: &Config) {
+        const TOPIC: &str = "address pools";
+        let pools = config.kubernetes.iter().flat_map(|kubernetes| &kubernetes.pools);
+        let prefixes: Vec<IpNet> =
+            pools.flat_map(|pool| &pool.addresses).flat_map(AddressRange::prefixes).collect();
+        if self.prefixes.as_ref() == Some(&prefixes) {
+            return;
+        }
         remove();
         let add = |mut netlink: Netlink| {
-            for prefix in pools.iter().flat_map(|pool| &pool.addresses).flat_map(AddressRange::prefixes) {
+            for prefix in &prefixes {
                 for interface in
                     config.forwarder.interfaces.iter().map(String::as_str).chain(DELIVERY_INTERFACES)
                 {
@@ -45,16 +64,12 @@ impl PoolBlackhole {
                 "the Kubernetes address pools are not blackholed, so a connection that arrives before kube-proxy has its \
                  Service can fail: {error}"
             );
-            notice!(
-                notices,
-                "address pools",
-                Code::HostSetup,
-                Severity::Warning,
-                "cannot add blackhole rules",
-                &detail
-            );
+            notice!(self.notices, TOPIC, Code::HostSetup, Severity::Warning, "cannot add blackhole rules", &detail);
+            self.prefixes = None;
+        } else {
+            self.notices.clear(TOPIC);
+            self.prefixes = Some(prefixes);
         }
-        Some(Self(()))
     }
 }
 

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use phalanx_config::{AddressPool, shown};
 
 use crate::cluster::Cluster;
-use crate::objects::{Family, Key, Port, Request, Service};
+use crate::objects::{Family, Key, Request, Service};
 use crate::report::{Reason, Report};
+use crate::status::StatusWrite;
 use crate::{Reserved, pools};
 
 mod ledger;
@@ -16,18 +17,6 @@ mod tests;
 
 use ledger::Ledger;
 
-/// A new status for one version of a Service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StatusWrite {
-    pub(crate) service: Key,
-    pub(crate) uid: String,
-    pub(crate) version: String,
-    pub(crate) addresses: Vec<IpAddr>,
-    pub(crate) ports: Vec<Port>,
-    /// True if the Service receives an address that it did not have.
-    pub(crate) is_assignment: bool,
-}
-
 /// The writes that were requested but are not yet visible in the cluster. Each may or may not have happened.
 pub(crate) type Pending = BTreeMap<Key, StatusWrite>;
 
@@ -35,8 +24,8 @@ pub(crate) type Pending = BTreeMap<Key, StatusWrite>;
 pub(crate) struct Allocation<'a> {
     /// The VIPs to serve: the addresses in each status, without those that the Service has lost in a conflict.
     pub(crate) vips: BTreeMap<&'a Key, Vec<IpAddr>>,
-    /// The writes are independent of each other: any subset of them is safe, in any order.
-    pub(crate) writes: Vec<StatusWrite>,
+    /// The addresses that each Service without a pending write should have. Writing any subset is safe, in any order.
+    pub(crate) targets: Vec<(&'a Service, Vec<IpAddr>)>,
     pub(crate) problems: Vec<Report>,
 }
 
@@ -66,7 +55,7 @@ pub(crate) fn allocate<'a>(
     services.sort_by_key(|&service| service.seniority());
     for service in services.into_iter().filter(|service| !pending.contains_key(&service.key)) {
         let addresses = service.families.iter().filter_map(|family| targets.get(&(&service.key, *family)));
-        allocator.result.writes.extend(status_write(service, addresses.copied().collect()));
+        allocator.result.targets.push((service, addresses.copied().collect()));
     }
     allocator.result
 }
@@ -97,10 +86,10 @@ impl<'a> Allocator<'a> {
                     format!("{address} is kept, although {obstacle}"),
                 );
             }
-            if !self.pools.iter().any(|pool| pools::contains(pool, address)) {
+            if !self.pools.iter().any(|pool| pool.contains(address) && pool.admits(&service.key.namespace)) {
                 let message = format!(
-                    "{address} is kept, although it is in no pool: add it to one, or annotate the Service with \
-                     phalanx/pool to move it"
+                    "{address} is kept, although it is in no pool that this namespace may use: add it to one, or \
+                     annotate the Service with phalanx/pool to move it"
                 );
                 self.report(service, Reason::AddressOutsidePools, message);
             }
@@ -163,27 +152,32 @@ impl<'a> Allocator<'a> {
         family: Family,
         held: Option<IpAddr>,
     ) -> Result<IpAddr, String> {
-        let named = request.pool.as_deref().map(|name| self.pool(name)).transpose()?;
+        let namespace = &service.key.namespace;
+        let named = request.pool.as_deref().map(|name| self.pool(name, namespace)).transpose()?;
         if let Some(address) = family.first_in(&request.addresses) {
             return if held == Some(address) { Ok(address) } else { self.requested(service, address, named) };
         }
-        if let Some(address) = held.filter(|held| named.is_none_or(|pool| pools::contains(pool, *held))) {
+        if let Some(address) = held.filter(|held| named.is_none_or(|pool| pool.contains(*held))) {
             return Ok(address);
         }
-        let usable = || {
-            self.pools.iter().filter(|pool| named.map_or(pool.auto_assign, |named| named.name == pool.name))
+        let is_usable = |pool: &&AddressPool| {
+            named.map_or(pool.auto_assign && pool.admits(namespace), |named| named.name == pool.name)
         };
+        let mut usable: Vec<&AddressPool> = self.pools.iter().filter(is_usable).collect();
+        usable.sort_by_key(|pool| pool.namespaces.is_empty());
         let shared =
             service.sharing_key.iter().flat_map(|key| self.ledger.shared_under(key)).filter(|address| {
                 Family::of(*address) == family
-                    && usable().any(|pool| pools::contains(pool, *address))
+                    && usable.iter().any(|pool| pool.contains(*address))
                     && self.ledger.obstacle_to_receiving(*address, service).is_none()
             });
-        let unused = usable().flat_map(|pool| pools::assignable(pool, family));
+        let unused = usable.iter().flat_map(|pool| pools::assignable(pool, family));
         let unused = unused.filter(|address| self.ledger.is_unused(*address));
         shared.chain(unused).next().ok_or_else(|| {
-            let place =
-                named.map_or("any pool with auto_assign".to_owned(), |pool| format!("pool {}", pool.name));
+            let place = named
+                .map_or("any pool with auto_assign that this namespace may use".to_owned(), |pool| {
+                    format!("pool {}", pool.name)
+                });
             format!("no {family} address is free in {place}: add addresses to [[kubernetes.pool]]")
         })
     }
@@ -194,10 +188,13 @@ impl<'a> Allocator<'a> {
         address: IpAddr,
         named: Option<&AddressPool>,
     ) -> Result<IpAddr, String> {
-        let obstacle = match (self.pools.iter().find(|pool| pools::contains(pool, address)), named) {
+        let obstacle = match (self.pools.iter().find(|pool| pool.contains(address)), named) {
             (None, _) => Some("it is in no pool".to_owned()),
             (Some(pool), Some(named)) if pool.name != named.name => {
                 Some(format!("it is not in pool {}", named.name))
+            }
+            (Some(pool), _) if !pool.admits(&service.key.namespace) => {
+                Some(format!("its pool {} is limited to other namespaces", pool.name))
             }
             _ => self.ledger.obstacle_to_receiving(address, service),
         };
@@ -205,35 +202,19 @@ impl<'a> Allocator<'a> {
             .map_or(Ok(address), |obstacle| Err(format!("{address} cannot be assigned, because {obstacle}")))
     }
 
-    fn pool(&self, name: &str) -> Result<&'a AddressPool, String> {
-        let pool = self.pools.iter().find(|pool| pool.name == name);
-        pool.ok_or_else(|| {
-            format!("no pool is named \"{}\": correct the annotation, or add the pool", shown(name))
-        })
+    fn pool(&self, name: &str, namespace: &str) -> Result<&'a AddressPool, String> {
+        match self.pools.iter().find(|pool| pool.name == name) {
+            Some(pool) if pool.admits(namespace) => Ok(pool),
+            Some(_) => Err(format!(
+                "pool {name} is limited to other namespaces: add {namespace} to them, or use another"
+            )),
+            None => {
+                Err(format!("no pool is named \"{}\": correct the annotation, or add the pool", shown(name)))
+            }
+        }
     }
 
     fn report(&mut self, service: &Service, reason: Reason, message: String) {
         self.result.problems.push(Report::new(service, reason, message));
     }
-}
-
-/// Returns the write that gives `service` these addresses, or `None` if its status is right.
-fn status_write(service: &Service, addresses: Vec<IpAddr>) -> Option<StatusWrite> {
-    let status = &service.status;
-    let ports: Vec<Port> = service.port_numbers().cloned().collect();
-    let is_assignment = addresses.iter().any(|address| !status.addresses.contains(address));
-    // A status without ports stays as it is. During a migration, its author would otherwise undo each of our writes.
-    let has_other_ports = !status.ports.is_empty() && status.ports != ports;
-    let is_needed = is_assignment
-        || addresses.len() != status.addresses.len()
-        || status.has_proxy_mode
-        || has_other_ports;
-    is_needed.then(|| StatusWrite {
-        service: service.key.clone(),
-        uid: service.uid.clone(),
-        version: service.version.clone(),
-        addresses,
-        ports,
-        is_assignment,
-    })
 }

@@ -1,38 +1,84 @@
 //! Chooses the nodes that are the backends of one port of a Service, and their weights.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use phalanx_config::{BackendSpec, DEFAULT_WEIGHT, MAX_WEIGHT, Protocol};
+use phalanx_config::{BackendSpec, DEFAULT_WEIGHT, KubernetesConfig, MAX_WEIGHT, Protocol};
 use phalanx_flow::Method;
 
-use crate::objects::{EndpointSlice, EndpointState, Family, Node, NodeState};
+use crate::Observations;
+use crate::cluster::Cluster;
+use crate::objects::{EndpointSlice, EndpointState, Family, Key, Node, NodeState};
+
+/// A node, with all that is known of its fitness.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) name: &'a str,
+    node: &'a Node,
+    state: NodeState,
+    is_excluded: bool,
+}
+
+impl<'a> Target<'a> {
+    /// Returns all nodes, by name.
+    pub(crate) fn all(
+        cluster: &'a Cluster,
+        config: &KubernetesConfig,
+        observed: &Observations,
+    ) -> HashMap<&'a str, Self> {
+        let target = |(key, node): (&'a Key, &'a Node)| {
+            let is_among =
+                |members: &BTreeSet<IpAddr>| node.addresses.iter().any(|own| members.contains(own));
+            let lacks_tunnel_end = observed.tunnel_ends.as_ref().is_some_and(|members| !is_among(members));
+            let checked = node.addresses.first().and_then(|address| cluster.failing.get(address).copied());
+            let impaired =
+                (lacks_tunnel_end || is_among(&observed.stale_members)).then_some(NodeState::Impaired);
+            let state = checked.into_iter().chain(impaired).fold(node.state, NodeState::max);
+            let (name, is_excluded) = (key.name.as_str(), config.excludes(&node.labels));
+            (name, Self { name, node, state, is_excluded })
+        };
+        cluster.nodes.objects.iter().map(target).collect()
+    }
+
+    /// Returns the address at which the node receives the packets of a VIP in `family`. Only a tunnel can cross families.
+    fn address(&self, family: Family, method: Method) -> Option<IpAddr> {
+        let (addresses, is_tunnel) = (&self.node.addresses, matches!(method, Method::IpIp | Method::Gue));
+        family.first_in(addresses).or_else(|| addresses.first().copied().filter(|_| is_tunnel))
+    }
+
+    /// Returns true if `l2` cannot take the packets of a VIP in `family` to the node.
+    pub(crate) fn is_behind_router(&self, family: Family, observed: &Observations) -> bool {
+        self.address(family, Method::L2).is_some_and(|address| observed.behind_router.contains(&address))
+    }
+}
 
 /// A node that can receive a Service's packets.
 pub(crate) struct Candidate<'a> {
-    pub(crate) node: &'a Node,
+    pub(crate) target: Target<'a>,
     /// The best state among the node's endpoints.
     pub(crate) state: EndpointState,
     pub(crate) weight: u32,
 }
 
 impl<'a> Candidate<'a> {
-    /// With policy `Cluster`, every node reaches every endpoint.
-    pub(crate) const fn for_any_endpoint(node: &'a Node) -> Self {
-        Self { node, state: EndpointState::Ready, weight: DEFAULT_WEIGHT }
+    /// With policy `Cluster`, every node reaches every endpoint. But a node without a ready one ranks like one whose
+    /// pods terminate, so that its faults do not affect the Service.
+    pub(crate) const fn for_any_endpoint(target: Target<'a>, has_ready_endpoint: bool) -> Self {
+        let state = if has_ready_endpoint { EndpointState::Ready } else { EndpointState::Terminating };
+        Self { target, state, weight: DEFAULT_WEIGHT }
     }
 
     /// Only the candidates of the lowest rank take new connections, and one without a rank never does. Nodes that are
     /// not ready come last instead of never, because a fault of the control plane can mark all nodes so.
-    fn rank(&self) -> Option<(bool, EndpointState)> {
-        let is_usable = !self.node.is_excluded && self.state != EndpointState::NotServing;
-        is_usable.then_some((self.node.state != NodeState::Ready, self.state))
+    fn rank(&self) -> Option<(NodeState, EndpointState)> {
+        let is_usable = !self.target.is_excluded && self.state != EndpointState::NotServing;
+        is_usable.then_some((self.target.state, self.state))
     }
 
     /// Returns true if the node can still deliver the datagrams of existing flows. kube-proxy forgets the UDP flows of
     /// an endpoint that stops serving.
     fn delivers_datagrams(&self) -> bool {
-        self.state != EndpointState::NotServing && self.node.state != NodeState::NotReady
+        self.state != EndpointState::NotServing && self.target.state != NodeState::NotReady
     }
 }
 
@@ -69,7 +115,7 @@ pub(crate) fn select(
     protocol: Protocol,
     method: Method,
 ) -> Vec<BackendSpec> {
-    let reachable = || candidates.iter().filter_map(|one| Some((one, address(one.node, family, method)?)));
+    let reachable = || candidates.iter().filter_map(|one| Some((one, one.target.address(family, method)?)));
     let best = reachable().filter_map(|(candidate, _)| candidate.rank()).min();
     let backends = reachable().filter_map(|(candidate, address)| {
         let drain = best.is_none() || candidate.rank() != best;
@@ -80,7 +126,7 @@ pub(crate) fn select(
             weight: candidate.weight.min(MAX_WEIGHT),
             drain,
             spare: false,
-            site: candidate.node.zone.clone(),
+            site: candidate.target.node.zone.clone(),
             health: None,
         })
     });
@@ -91,10 +137,4 @@ pub(crate) fn select(
     });
     backends.dedup_by_key(|backend| backend.address);
     backends
-}
-
-/// Returns the address at which a node receives the packets of a VIP in `family`. Only a tunnel can cross families.
-fn address(node: &Node, family: Family, method: Method) -> Option<IpAddr> {
-    let is_tunnel = matches!(method, Method::IpIp | Method::Gue);
-    family.first_in(&node.addresses).or_else(|| node.addresses.first().copied().filter(|_| is_tunnel))
 }

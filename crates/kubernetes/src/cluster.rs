@@ -1,7 +1,9 @@
 //! This member's copy of the cluster's Services, EndpointSlices and Nodes.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use crate::node_health::Failing;
 use crate::objects::{EndpointSlice, Key, Node, Service};
 
 /// A change of the objects of one kind.
@@ -24,6 +26,8 @@ pub(crate) struct Cluster {
     pub(crate) services: Store<Service>,
     pub(crate) slices: Store<EndpointSlice>,
     pub(crate) nodes: Store<Node>,
+    /// The result of this member's checks of the nodes.
+    pub(crate) failing: Failing,
     /// This member's term as the allocator when the last list of Services was requested.
     pub(crate) listed_in_term: u64,
 }
@@ -64,9 +68,7 @@ impl Cluster {
 
     pub(crate) fn update_slices(&mut self, update: Update<EndpointSlice>) -> bool {
         let services = &self.services.objects;
-        self.slices.apply(update, |slice| {
-            services.get(&slice.service).is_some_and(|service| service.is_ours && service.is_local)
-        })
+        self.slices.apply(update, |slice| services.get(&slice.service).is_some_and(|service| service.is_ours))
     }
 
     pub(crate) fn update_nodes(&mut self, update: Update<Node>) -> bool {
@@ -81,6 +83,12 @@ impl Cluster {
     /// Returns the Services that this controller serves.
     pub(crate) fn own_services(&self) -> impl Iterator<Item = &Service> {
         self.services.objects.values().filter(|service| service.is_ours)
+    }
+
+    /// Returns the name of the node that has `address`.
+    pub(crate) fn node_with(&self, address: IpAddr) -> Option<&str> {
+        let mut nodes = self.nodes.objects.iter();
+        nodes.find(|(_, node)| node.addresses.contains(&address)).map(|(key, _)| key.name.as_str())
     }
 
     /// Returns true if this is the latest known version of the Service.
@@ -112,7 +120,7 @@ mod tests {
 
         assert!(!site.put(with(service("internal"), json!({"spec": {"type": "ClusterIP"}}))));
         assert!(site.put(service("cluster")) && site.put(local("web")));
-        for (name, is_relevant) in [("internal", false), ("cluster", false), ("web", true)] {
+        for (name, is_relevant) in [("internal", false), ("cluster", true), ("web", true)] {
             assert_eq!(site.put(slice(name, "a", &[(1, 1, "ready")])), is_relevant, "{name}");
         }
         assert!(!site.put(slice("web", "a", &[(1, 1, "ready")])));

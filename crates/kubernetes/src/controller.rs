@@ -1,13 +1,15 @@
 //! The daemon's handle on the controller, and what the controller publishes.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_config::{KubernetesConfig, ServiceSpec};
+use phalanx_config::{KubernetesConfig, Labels, ServiceSpec};
 use tokio::sync::watch;
 
-use crate::{Error, Reserved};
+use crate::reconciler::Inputs;
+use crate::{Error, Observations, Reserved};
 
 mod driver;
 #[cfg(test)]
@@ -25,10 +27,18 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Desired {
     /// False until Services, EndpointSlices and Nodes have all been listed once. Until then, the lists below are empty.
     pub is_synced: bool,
+    /// True while the API server answers, and everything has been listed since it last did not.
+    pub is_current: bool,
     /// The services, sorted by name and without conflicts among themselves. The `Arc` changes only with its content.
     pub services: Arc<Vec<ServiceSpec>>,
     /// The nodes, sorted by name.
     pub nodes: Arc<Vec<NodeAddresses>>,
+    /// The labels of this member's node.
+    pub labels: Arc<Labels>,
+    /// The TCP services with policy `Local` whose pods on this member's node are all terminating or unready.
+    pub terminating_here: Arc<BTreeSet<SocketAddr>>,
+    /// The configuration file in the ConfigMap, once that has been read. It is empty if the ConfigMap lacks the key.
+    pub config_text: Option<Arc<str>>,
     /// The present value of [`NodeIdentity::seeds`](crate::NodeIdentity::seeds). It is empty outside the cluster.
     pub seeds: Vec<IpAddr>,
     /// The reason why the API server cannot be used at present.
@@ -48,11 +58,20 @@ pub struct NodeAddresses {
     pub addresses: Vec<IpAddr>,
 }
 
+/// The place of the configuration file in a ConfigMap of the controller's namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigMapKey {
+    /// The ConfigMap's name.
+    pub name: String,
+    /// The key in its `data`.
+    pub key: String,
+}
+
 /// The controller, which runs on a thread of its own until this handle is dropped.
 #[derive(Debug)]
 pub struct Controller {
     desired: watch::Receiver<Arc<Desired>>,
-    reserved: watch::Sender<Reserved>,
+    inputs: watch::Sender<Inputs>,
     candidacy: watch::Sender<Candidacy>,
 }
 
@@ -67,15 +86,21 @@ enum Candidacy {
 impl Controller {
     /// Starts the controller, without waiting for the API server. `identity` names this member in the Lease, and must
     /// differ between members.
-    pub fn spawn(config: KubernetesConfig, identity: String, reserved: Reserved) -> Result<Self, Error> {
+    pub fn spawn(
+        config: KubernetesConfig,
+        identity: String,
+        reserved: Reserved,
+        config_map: Option<ConfigMapKey>,
+    ) -> Result<Self, Error> {
         let (publisher, desired) = watch::channel(Arc::default());
-        let (reserved, candidacy) = (watch::Sender::new(reserved), watch::Sender::new(Candidacy::Standing));
-        let driver = Driver::new(config, identity, publisher, reserved.subscribe(), candidacy.clone());
+        let inputs = watch::Sender::new(Inputs { config, reserved, observed: Observations::default() });
+        let candidacy = watch::Sender::new(Candidacy::Standing);
+        let driver = Driver::new(identity, config_map, publisher, inputs.subscribe(), candidacy.clone());
         let failed = |error: std::io::Error| Error::Thread(error.to_string());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let thread = std::thread::Builder::new().name("kubernetes".to_owned());
         thread.spawn(move || runtime.block_on(driver.run())).map_err(failed)?;
-        Ok(Self { desired, reserved, candidacy })
+        Ok(Self { desired, inputs, candidacy })
     }
 
     /// Returns a receiver of the desired state.
@@ -85,7 +110,17 @@ impl Controller {
 
     /// Replaces what the allocator must not hand out.
     pub fn set_reserved(&self, reserved: Reserved) {
-        self.reserved.send_if_modified(|current| replace_if_changed(current, reserved));
+        self.inputs.send_if_modified(|inputs| replace_if_changed(&mut inputs.reserved, reserved));
+    }
+
+    /// Applies a reload, which may have changed the pools and `ignore_exclusion_label`.
+    pub fn set_config(&self, config: KubernetesConfig) {
+        self.inputs.send_if_modified(|inputs| replace_if_changed(&mut inputs.config, config));
+    }
+
+    /// Replaces what the daemon has observed.
+    pub fn set_observations(&self, observed: Observations) {
+        self.inputs.send_if_modified(|inputs| replace_if_changed(&mut inputs.observed, observed));
     }
 
     /// Gives the Lease up for good, which takes at most 2 s. The desired state is still kept current.

@@ -1,4 +1,4 @@
-//! Records Events on Services.
+//! Records Events.
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::events::v1::Event;
@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 
 use crate::Error;
 use crate::client::{backoff, request};
-use crate::report::{Reason, Report};
+use crate::report::Report;
 
-/// The most Events that wait for the API server: two for each of the most VIPs that a member can have.
-const QUEUE: usize = 4096;
+/// The most Events that wait for the API server: three for each of the most VIPs that a member can have.
+const QUEUE: usize = 6144;
 /// The attempts for one Event while the API server is unavailable. They take about 20 s.
 const ATTEMPTS: u32 = 8;
 /// The API's limits for `note` and `reportingInstance`, in bytes.
@@ -31,7 +31,7 @@ impl EventQueue {
         let send_all = async move {
             while let Some(report) = receiver.recv().await {
                 if let Err(error) = send(&client, &report, identity).await {
-                    tracing::warn!(service = %report.service, %error, "cannot record Kubernetes Event");
+                    tracing::warn!(service = %report.object, %error, "cannot record Kubernetes Event");
                 }
             }
         };
@@ -46,7 +46,8 @@ impl EventQueue {
 }
 
 async fn send(client: &Client, report: &Report, identity: &str) -> Result<(), Error> {
-    let api: Api<Event> = Api::namespaced(client.clone(), &report.service.namespace);
+    // The Events of a Node are in the default namespace.
+    let api: Api<Event> = Api::namespaced(client.clone(), namespace(report).unwrap_or("default"));
     let (event, mut failures) = (event(report, identity, Timestamp::now()), 0);
     loop {
         match request(api.create(&PostParams::default(), &event)).await {
@@ -63,21 +64,25 @@ async fn send(client: &Client, report: &Report, identity: &str) -> Result<(), Er
     }
 }
 
+fn namespace(report: &Report) -> Option<&str> {
+    Some(report.object.namespace.as_str()).filter(|namespace| !namespace.is_empty())
+}
+
 fn event(report: &Report, identity: &str, now: Timestamp) -> Event {
     let cut = |text: &str, limit| Some(text[..text.floor_char_boundary(limit)].to_owned());
-    let name = format!("{}.{:x}", report.service.name, now.as_nanosecond());
+    let name = format!("{}.{:x}", report.object.name, now.as_nanosecond());
     Event {
         metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
         event_time: Some(MicroTime(now)),
-        type_: Some(if report.reason == Reason::AddressAssigned { "Normal" } else { "Warning" }.to_owned()),
+        type_: Some(if report.reason.is_warning() { "Warning" } else { "Normal" }.to_owned()),
         reason: Some(format!("{:?}", report.reason)),
         action: Some("Reconcile".to_owned()),
         note: cut(&report.message, MAX_NOTE),
         regarding: Some(ObjectReference {
             api_version: Some("v1".to_owned()),
-            kind: Some("Service".to_owned()),
-            namespace: Some(report.service.namespace.clone()),
-            name: Some(report.service.name.clone()),
+            kind: Some(report.reason.kind().to_owned()),
+            namespace: namespace(report).map(str::to_owned),
+            name: Some(report.object.name.clone()),
             uid: Some(report.uid.clone()),
             ..ObjectReference::default()
         }),

@@ -7,19 +7,20 @@ use phalanx_config::{AddressPool, AddressRange, KubernetesConfig};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::Reserved;
-use crate::allocation::StatusWrite;
 use crate::cluster::{Cluster, Update};
-use crate::objects::{EndpointSlice, Key, Node, Service};
-use crate::reconciler::{Outcome, Reconciler};
+use crate::objects::{EndpointSlice, Key, Node, Service, Status};
+use crate::reconciler::{Inputs, Outcome, Reconciler};
 use crate::report::Reason;
+use crate::status::StatusWrite;
 use crate::status_writer::patch;
+use crate::{Observations, Reserved};
 
 /// A cluster that was listed in term 1, and has the nodes 1 to 3.
 pub(crate) struct Site {
     pub(crate) config: KubernetesConfig,
     pub(crate) cluster: Cluster,
     pub(crate) reserved: Reserved,
+    pub(crate) observed: Observations,
     pub(crate) reconciler: Reconciler,
     services: BTreeMap<Key, Value>,
     version: u64,
@@ -32,6 +33,7 @@ impl Site {
             config: KubernetesConfig { pools: vec![pool("lan", ranges)], ..KubernetesConfig::default() },
             cluster: Cluster::default(),
             reserved: Reserved::default(),
+            observed: Observations::default(),
             reconciler: Reconciler::default(),
             services: BTreeMap::new(),
             version: 0,
@@ -74,7 +76,12 @@ impl Site {
     }
 
     pub(crate) fn reconcile(&mut self, term: Option<u64>) -> Outcome {
-        self.reconciler.reconcile(&self.config, &self.cluster, &self.reserved, term).unwrap()
+        let inputs = Inputs {
+            config: self.config.clone(),
+            reserved: self.reserved.clone(),
+            observed: self.observed.clone(),
+        };
+        self.reconciler.reconcile(&inputs, &self.cluster, term).unwrap()
     }
 
     /// Performs a write as the API server does: only if the Service still has the write's version.
@@ -96,16 +103,20 @@ impl Site {
         panic!("the allocator does not converge");
     }
 
+    pub(crate) fn status(&self, name: &str) -> &Status {
+        &self.cluster.services.objects[&key(name)].status
+    }
+
     /// Returns the addresses in a Service's status, separated by spaces.
     pub(crate) fn addresses(&self, name: &str) -> String {
-        let addresses = &self.cluster.services.objects[&key(name)].status.addresses;
+        let addresses = &self.status(name).addresses;
         addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     }
 }
 
 /// Returns the name of the Service and the reason of each problem.
 pub(crate) fn problems(outcome: &Outcome) -> Vec<(&str, Reason)> {
-    outcome.problems.iter().map(|report| (report.service.name.as_str(), report.reason)).collect()
+    outcome.problems.iter().map(|report| (report.object.name.as_str(), report.reason)).collect()
 }
 
 pub(crate) fn ip(text: &str) -> IpAddr {
@@ -117,7 +128,12 @@ pub(crate) fn pool(name: &str, ranges: &[&str]) -> AddressPool {
         Some((first, last)) => AddressRange::Span(ip(first), ip(last)),
         None => AddressRange::Prefix(range.parse().unwrap()),
     });
-    AddressPool { name: name.to_owned(), addresses: addresses.collect(), auto_assign: true }
+    AddressPool {
+        name: name.to_owned(),
+        addresses: addresses.collect(),
+        auto_assign: true,
+        ..AddressPool::default()
+    }
 }
 
 /// Applies a JSON merge patch (RFC 7386).

@@ -19,16 +19,20 @@ mod events;
 #[cfg(test)]
 mod fixtures;
 mod lease;
+mod node_health;
 mod objects;
+mod observations;
 mod pools;
 mod reconciler;
 mod report;
 mod reserved;
+mod status;
 mod status_writer;
 mod translation;
 mod watch;
 
 pub use client::Error;
-pub use controller::{Controller, Desired, NodeAddresses};
+pub use controller::{ConfigMapKey, Controller, Desired, NodeAddresses};
 pub use discovery::{NodeIdentity, discover};
+pub use observations::{Advertisement, Observations};
 pub use reserved::Reserved;

@@ -13,7 +13,9 @@ mod service;
 pub(crate) use annotations::Request;
 pub(crate) use endpoint_slice::{EndpointSlice, EndpointState, SLICE_SELECTOR};
 pub(crate) use node::{Node, NodeState};
-pub(crate) use service::{Port, Service};
+#[cfg(test)]
+pub(crate) use service::Status;
+pub(crate) use service::{CONDITION, Condition, NamedPort, Port, PortErrors, Service};
 
 /// Identifies an object of one kind. A Node's namespace is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -6,10 +6,6 @@ use phalanx_config::{AddressPool, AddressRange};
 
 use crate::objects::Family;
 
-pub(crate) fn contains(pool: &AddressPool, address: IpAddr) -> bool {
-    pool.addresses.iter().any(|range| range.contains(address))
-}
-
 /// Returns the addresses that a Service may receive without requesting them, in the pool's order.
 pub(crate) fn assignable(pool: &AddressPool, family: Family) -> impl Iterator<Item = IpAddr> {
     pool.addresses.iter().filter(move |range| Family::of(range.bounds().0) == family).flat_map(move |range| {

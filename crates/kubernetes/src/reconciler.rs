@@ -1,28 +1,40 @@
 //! Derives the services, the writes and the Events from the cluster. It remembers only what it has already requested.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use phalanx_config::{KubernetesConfig, ServiceSpec};
 
-use crate::Reserved;
-use crate::allocation::{Pending, StatusWrite, allocate};
+use crate::allocation::{Pending, allocate};
 use crate::cluster::Cluster;
 use crate::report::Report;
-use crate::translation::translate;
+use crate::status::{self, StatusWrite};
+use crate::translation::{Translation, translate};
+use crate::{Observations, Reserved};
+
+/// What a reconciliation depends on, besides the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Inputs {
+    pub(crate) config: KubernetesConfig,
+    pub(crate) reserved: Reserved,
+    pub(crate) observed: Observations,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Reconciler {
     /// The term to which the other fields belong.
     term: Option<u64>,
     pending: Pending,
-    /// The present problems for which an Event was requested.
+    /// The present reports for which an Event was requested.
     reported: BTreeSet<Report>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) services: Vec<ServiceSpec>,
-    pub(crate) problems: BTreeSet<Report>,
+    pub(crate) terminating_here: BTreeSet<SocketAddr>,
+    /// The reports that are warnings.
+    pub(crate) problems: Vec<Report>,
     /// The caller repeats each write until it succeeds, its Service changes or the term ends.
     pub(crate) writes: Vec<StatusWrite>,
     pub(crate) events: Vec<Report>,
@@ -32,9 +44,8 @@ impl Reconciler {
     /// `term` is `Some` while this member holds the Lease. Returns `None` while the cluster is incomplete.
     pub(crate) fn reconcile(
         &mut self,
-        config: &KubernetesConfig,
+        Inputs { config, reserved, observed }: &Inputs,
         cluster: &Cluster,
-        reserved: &Reserved,
         term: Option<u64>,
     ) -> Option<Outcome> {
         if !cluster.is_complete() {
@@ -49,19 +60,37 @@ impl Reconciler {
         self.pending.retain(|key, write| cluster.has_version(key, &write.version));
 
         let allocation = allocate(cluster, &config.pools, reserved, &self.pending);
-        let (services, problems) = translate(cluster, &allocation.vips, config.method);
-        let problems: BTreeSet<Report> = problems.into_iter().chain(allocation.problems).collect();
-        let mut outcome = Outcome { services, problems, writes: Vec::new(), events: Vec::new() };
+        let Translation { services, reports, mut port_errors, terminating_here } =
+            translate(cluster, &allocation.vips, config, observed);
+        let advertising = allocation.vips.iter().filter_map(|(key, vips)| {
+            status::advertising(
+                cluster.services.objects.get(key)?,
+                vips,
+                cluster,
+                observed,
+                config.node.as_deref(),
+            )
+        });
+        let reports: BTreeSet<Report> =
+            reports.into_iter().chain(allocation.problems).chain(advertising).collect();
+        let problems =
+            reports.iter().filter(|report| report.reason.is_warning() && observed.off_segment.is_none());
+        let problems = problems.cloned().collect();
+        let mut outcome =
+            Outcome { services, terminating_here, problems, writes: Vec::new(), events: Vec::new() };
         if term.is_some() {
-            outcome.writes = allocation.writes;
+            for (service, addresses) in allocation.targets {
+                let errors = port_errors.remove(&service.key).unwrap_or_default();
+                outcome.writes.extend(status::write(service, addresses, errors, &reports));
+            }
             self.pending.extend(outcome.writes.iter().map(|write| (write.service.clone(), write.clone())));
-            outcome.events = outcome.problems.difference(&self.reported).cloned().collect();
-            self.reported.clone_from(&outcome.problems);
+            outcome.events = reports.difference(&self.reported).cloned().collect();
+            self.reported = reports;
         }
         Some(outcome)
     }
 
-    /// Makes the next reconciliation request an Event for every present problem.
+    /// Makes the next reconciliation request an Event for every present report.
     pub(crate) fn repeat_events(&mut self) {
         self.reported.clear();
     }
@@ -80,8 +109,7 @@ mod tests {
 
     #[test]
     fn incomplete_cluster_has_no_outcome() {
-        let (config, cluster) = (KubernetesConfig::default(), Cluster::default());
-        assert!(Reconciler::default().reconcile(&config, &cluster, &Reserved::default(), None).is_none());
+        assert!(Reconciler::default().reconcile(&Inputs::default(), &Cluster::default(), None).is_none());
     }
 
     #[test]
@@ -89,9 +117,9 @@ mod tests {
         let mut site = Site::new(&["192.0.2.0/28"]);
         site.put(service("web"));
         site.put(annotated("bad", "addresses", "x"));
-        for (term, expected) in [(None, 0), (Some(2), 0), (Some(1), 1)] {
+        for (term, expected) in [(None, (0, 0)), (Some(2), (0, 0)), (Some(1), (2, 1))] {
             let outcome = site.reconcile(term);
-            assert_eq!((outcome.writes.len(), outcome.events.len()), (expected, expected), "{term:?}");
+            assert_eq!((outcome.writes.len(), outcome.events.len()), expected, "{term:?}");
             assert_eq!(outcome.problems.len(), 1);
         }
     }

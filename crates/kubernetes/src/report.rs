@@ -1,27 +1,58 @@
-//! What the controller reports about a Service.
+//! What the controller reports about a Service, about this member's Node, and about the ConfigMap.
 
 use std::fmt;
 
 use crate::objects::{Key, Service};
 
-/// The `reason` of an Event, which is the variant's name.
+/// The `reason` of an Event, which is the variant's name. Of a Service's problems, its condition names the first in
+/// this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reason {
-    /// The only reason that is no warning.
-    AddressAssigned,
     AddressConflict,
-    AddressOutsidePools,
-    AllocationFailed,
     InvalidAnnotation,
-    InvalidSourceRange,
+    AllocationFailed,
+    NotInForce,
+    NotAdvertised,
+    NodeUnreachable,
     NoEligibleNode,
+    InvalidSourceRange,
+    NoSourceRange,
     UnsupportedProtocol,
+    NoEndpoints,
+    Advertised,
+    AddressAssigned,
+    AddressOutsidePools,
+    // The reasons of other objects.
+    NodeOffSegment,
+    InvalidConfiguration,
+    RestartRequired,
 }
 
-/// A statement about one Service, which becomes an Event. Its message stays the same while its cause does.
+impl Reason {
+    /// Returns false for what is normal. That includes a Service without pods.
+    pub(crate) const fn is_warning(self) -> bool {
+        !matches!(self, Self::AddressAssigned | Self::Advertised | Self::NoEndpoints)
+    }
+
+    /// Returns the kind of the object that has this reason.
+    pub(crate) const fn kind(self) -> &'static str {
+        match self {
+            Self::NodeOffSegment => "Node",
+            Self::InvalidConfiguration | Self::RestartRequired => "ConfigMap",
+            _ => "Service",
+        }
+    }
+
+    /// Returns the `error` in the status of a port. The API asks for a prefix in values that are not its own.
+    pub(crate) fn port_error(self) -> String {
+        format!("phalanx/{self:?}")
+    }
+}
+
+/// A statement about one object, which becomes an Event. Its message stays the same while its cause does.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Report {
-    pub(crate) service: Key,
+    pub(crate) object: Key,
     pub(crate) uid: String,
     pub(crate) reason: Reason,
     pub(crate) message: String,
@@ -29,12 +60,12 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn new(service: &Service, reason: Reason, message: String) -> Self {
-        Self { service: service.key.clone(), uid: service.uid.clone(), reason, message }
+        Self { object: service.key.clone(), uid: service.uid.clone(), reason, message }
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Service {}: {}", self.service, self.message)
+        write!(formatter, "{} {}: {}", self.reason.kind(), self.object, self.message)
     }
 }

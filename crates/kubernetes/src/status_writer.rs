@@ -1,20 +1,24 @@
-//! Writes allocations to the status of Services.
+//! Writes the status of Services.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 
 use crate::Error;
-use crate::allocation::StatusWrite;
 use crate::client::{backoff, request};
 use crate::cluster::Cluster;
 use crate::election::Tenure;
 use crate::events::EventQueue;
+use crate::objects::CONDITION;
 use crate::report::{Reason, Report};
+use crate::status::StatusWrite;
 
 /// The most requests in flight. It bounds the load on the API server when hundreds of Services arrive together.
 const CONCURRENCY: u32 = 8;
@@ -80,30 +84,51 @@ impl StatusWriter {
     async fn send(&self, write: &StatusWrite) -> Result<(), Error> {
         let api: Api<Service> = Api::namespaced(self.client.clone(), &write.service.namespace);
         let params = PatchParams { field_manager: Some("phalanx".to_owned()), ..PatchParams::default() };
-        request(api.patch_status(&write.service.name, &params, &Patch::Merge(patch(write)))).await.map(drop)
+        request(api.patch_status(&write.service.name, &params, &Patch::Strategic(patch(write))))
+            .await
+            .map(drop)
     }
 
     fn report_success(&self, write: &StatusWrite) {
         let addresses = write.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
-        tracing::info!(service = %write.service, %addresses, "Service status written");
+        if write.ports.is_some() {
+            tracing::info!(service = %write.service, %addresses, "Service status written");
+        }
         if write.is_assignment {
             self.report(write, Reason::AddressAssigned, format!("assigned {addresses}"));
         }
     }
 
     fn report(&self, write: &StatusWrite, reason: Reason, message: String) {
-        self.events.push(Report { service: write.service.clone(), uid: write.uid.clone(), reason, message });
+        self.events.push(Report { object: write.service.clone(), uid: write.uid.clone(), reason, message });
     }
 }
 
-/// Returns the merge patch for a write. The API server refuses it with status 409 if the Service has another version.
+/// Returns the strategic merge patch for a write, which keeps the conditions of other types. The API server refuses it
+/// with status 409 if the Service has another version.
 pub(crate) fn patch(write: &StatusWrite) -> Value {
-    let ports: Vec<Value> =
-        write.ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
-    let ingress: Vec<Value> = write
-        .addresses
-        .iter()
-        .map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}))
-        .collect();
-    json!({"metadata": {"resourceVersion": write.version}, "status": {"loadBalancer": {"ingress": ingress}}})
+    let mut status = json!({});
+    if let Some(ports) = &write.ports {
+        let entry = |address: &IpAddr| {
+            let ports = ports.iter().map(|port| {
+                let mut entry = json!({"port": port.number, "protocol": port.protocol});
+                if let Some(error) = write.port_errors.get(&(*address, port.clone())) {
+                    entry["error"] = json!(error);
+                }
+                entry
+            });
+            json!({"ip": address, "ipMode": "VIP", "ports": ports.collect::<Value>()})
+        };
+        status["loadBalancer"] = json!({"ingress": write.addresses.iter().map(entry).collect::<Value>()});
+    }
+    if let Some(condition) = &write.condition {
+        status["conditions"] = json!([{
+            "type": CONDITION,
+            "status": if condition.is_true { "True" } else { "False" },
+            "reason": condition.reason,
+            "message": condition.message,
+            "lastTransitionTime": condition.since.clone().unwrap_or_else(|| Time(Timestamp::now())),
+        }]);
+    }
+    json!({"metadata": {"resourceVersion": write.version}, "status": status})
 }

@@ -1,17 +1,17 @@
 //! Turns each address and port of a Service into a `ServiceSpec`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hasher;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
-use phalanx_config::{Protocol, ServiceSpec};
-use phalanx_flow::Method;
+use phalanx_config::{KubernetesConfig, Protocol, ServiceSpec};
 use siphasher::sip::SipHasher24;
 
-use crate::backends::{self, Candidate};
+use crate::Observations;
+use crate::backends::{self, Candidate, Target};
 use crate::cluster::Cluster;
-use crate::objects::{EndpointSlice, EndpointState, Family, Key, Node, Service};
+use crate::objects::{EndpointSlice, EndpointState, Family, Key, NamedPort, PortErrors, Service};
 use crate::report::{Reason, Report};
 
 #[cfg(test)]
@@ -20,101 +20,169 @@ mod tests;
 /// The longest name that a service may have.
 const MAX_NAME: usize = 64;
 
-/// Returns the services in the order of their names, and what cannot be served.
-pub(crate) fn translate(
-    cluster: &Cluster,
+#[derive(Debug, Default)]
+pub(crate) struct Translation<'a> {
+    /// The services, in the order of their names.
+    pub(crate) services: Vec<ServiceSpec>,
+    /// What cannot be served.
+    pub(crate) reports: Vec<Report>,
+    pub(crate) port_errors: HashMap<&'a Key, PortErrors>,
+    /// The TCP services with policy `Local` whose pods on this member's node are all terminating or unready.
+    pub(crate) terminating_here: BTreeSet<SocketAddr>,
+}
+
+pub(crate) fn translate<'a>(
+    cluster: &'a Cluster,
     vips: &BTreeMap<&Key, Vec<IpAddr>>,
-    method: Method,
-) -> (Vec<ServiceSpec>, Vec<Report>) {
-    let nodes = cluster.nodes.objects.iter().map(|(key, node)| (key.name.as_str(), node)).collect();
-    let mut translator = Translator { method, nodes, slices: HashMap::new(), problems: Vec::new() };
+    config: &KubernetesConfig,
+    observed: &Observations,
+) -> Translation<'a> {
+    let nodes = Target::all(cluster, config, observed);
+    let mut translator =
+        Translator { config, observed, nodes, slices: HashMap::new(), result: Translation::default() };
     for slice in cluster.slices.objects.values() {
         translator.slices.entry(&slice.service).or_default().push(slice);
     }
-    let mut specs = Vec::new();
     for service in cluster.own_services() {
         if let Some(message) = &service.source_range_error {
-            translator.problems.push(Report::new(service, Reason::InvalidSourceRange, message.clone()));
+            translator.report(service, Reason::InvalidSourceRange, message.clone());
         }
         for named in &service.ports {
             let (number, protocol_name) = (named.port.number, &named.port.protocol);
-            let Some(protocol) = named.port.supported_protocol() else {
+            if named.port.supported_protocol().is_none() {
                 let message =
                     format!("port {number}/{protocol_name} is not served: only TCP and UDP are supported");
-                translator.problems.push(Report::new(service, Reason::UnsupportedProtocol, message));
-                continue;
-            };
+                translator.report(service, Reason::UnsupportedProtocol, message);
+            }
             for vip in vips.get(&service.key).into_iter().flatten() {
-                specs.push(translator.spec(service, SocketAddr::new(*vip, number), protocol, &named.name));
+                if let Some(reason) = translator.add(service, *vip, named) {
+                    let errors = translator.result.port_errors.entry(&service.key).or_default();
+                    errors.insert((*vip, named.port.clone()), reason.port_error());
+                }
             }
         }
     }
-    specs.sort_by(|a, b| a.name.cmp(&b.name));
-    (specs, translator.problems)
+    translator.result.services.sort_by(|a, b| a.name.cmp(&b.name));
+    translator.result
 }
 
-struct Translator<'a> {
-    method: Method,
-    nodes: HashMap<&'a str, &'a Node>,
+/// The best state of each node's endpoints, and their number.
+type Endpoints<'a> = HashMap<&'a str, (EndpointState, u32)>;
+
+struct Translator<'a, 'b> {
+    config: &'b KubernetesConfig,
+    observed: &'b Observations,
+    nodes: HashMap<&'a str, Target<'a>>,
     /// The slices of each Service.
     slices: HashMap<&'a Key, Vec<&'a EndpointSlice>>,
-    problems: Vec<Report>,
+    result: Translation<'a>,
 }
 
-impl<'a> Translator<'a> {
-    fn spec(
+impl<'a> Translator<'a, '_> {
+    /// Adds the service of one port on one address. Returns the reason if that answers no client.
+    fn add(&mut self, service: &Service, vip: IpAddr, named: &NamedPort) -> Option<Reason> {
+        let Some(protocol) = named.port.supported_protocol() else {
+            return Some(Reason::UnsupportedProtocol);
+        };
+        let (socket, family, method) =
+            (SocketAddr::new(vip, named.port.number), Family::of(vip), self.config.method);
+        let slices = self.slices.get(&service.key).map_or(&[][..], Vec::as_slice);
+        let endpoints = backends::local_endpoints(slices, family, &named.name);
+        let own = self.config.node.as_deref().and_then(|node| endpoints.get(node));
+        if service.is_local
+            && protocol == Protocol::Tcp
+            && own.is_some_and(|(state, _)| *state != EndpointState::Ready)
+        {
+            self.result.terminating_here.insert(socket);
+        }
+        let candidates = self.candidates(service, family, &endpoints);
+        let sources = allowed_sources(service, family);
+        let spec = ServiceSpec {
+            affinity: service.has_affinity.then(|| IpNet::from(vip).max_prefix_len()),
+            allowed_sources: sources.clone().unwrap_or_else(|| vec![nobody(family)]),
+            backends: backends::select(&candidates, family, protocol, method),
+            ..ServiceSpec::new(name(&service.key, socket, protocol), socket, protocol, method)
+        };
+        let fault = if let Some(why) = self.observed.left_out.get(&spec.name) {
+            Some((Reason::NotInForce, why.clone()))
+        } else if service.source_range_error.is_some() && sources.is_none() {
+            self.result.services.push(spec);
+            return Some(Reason::InvalidSourceRange);
+        } else if sources.is_none() {
+            let all = if family == Family::V4 { "0.0.0.0/0" } else { "::/0" };
+            let message = format!(
+                "{vip} admits no client, because loadBalancerSourceRanges has no {family} range: add one, or {all} to admit all"
+            );
+            Some((Reason::NoSourceRange, message))
+        } else if endpoints.values().all(|(state, _)| *state == EndpointState::NotServing) {
+            let message = format!("port {}/{} has no ready pod", named.port.number, named.port.protocol);
+            Some((Reason::NoEndpoints, message))
+        } else if spec.backends.iter().all(|backend| backend.drain) {
+            let message = format!(
+                "no node takes new connections to {vip}: each one that could has no {family} address on the members' \
+                 segment, or has the label {}",
+                KubernetesConfig::EXCLUSION_LABEL
+            );
+            Some((Reason::NoEligibleNode, message))
+        } else {
+            None
+        };
+        self.result.services.push(spec);
+        let (reason, message) = fault?;
+        self.report(service, reason, message);
+        Some(reason)
+    }
+
+    fn candidates(
         &mut self,
         service: &Service,
-        socket: SocketAddr,
-        protocol: Protocol,
-        port_name: &str,
-    ) -> ServiceSpec {
-        let family = Family::of(socket.ip());
-        let candidates = self.candidates(service, family, port_name);
-        let backends = backends::select(&candidates, family, protocol, self.method);
-        // A Service without pods is normal. One whose pods cannot be reached is not.
-        if backends.iter().all(|backend| backend.drain)
-            && candidates.iter().any(|candidate| candidate.state != EndpointState::NotServing)
+        family: Family,
+        endpoints: &Endpoints<'_>,
+    ) -> Vec<Candidate<'a>> {
+        let mut candidates: Vec<Candidate<'a>> = if service.is_local {
+            let local =
+                |(node, &(state, weight))| Some(Candidate { target: *self.nodes.get(node)?, state, weight });
+            endpoints.iter().map(|(node, endpoints)| (*node, endpoints)).filter_map(local).collect()
+        } else {
+            let is_ready =
+                |node| endpoints.get(node).is_some_and(|(state, _)| *state == EndpointState::Ready);
+            self.nodes.values().map(|node| Candidate::for_any_endpoint(*node, is_ready(node.name))).collect()
+        };
+        let observed = self.observed;
+        let unreachable =
+            candidates.extract_if(.., |candidate| candidate.target.is_behind_router(family, observed));
+        // With policy `Cluster`, the other nodes forward to its pods.
+        for lost in
+            unreachable.filter(|candidate| service.is_local && candidate.state == EndpointState::Ready)
         {
             let message = format!(
-                "no node takes new connections to {}: each one that could has no {family} address, or has the label \
-                 node.kubernetes.io/exclude-from-external-load-balancers",
-                socket.ip()
+                "the pods on node {} get no traffic, because that node is behind a router: set kubernetes.method = \"gue\"",
+                lost.target.name
             );
-            self.problems.push(Report::new(service, Reason::NoEligibleNode, message));
+            self.report(service, Reason::NodeUnreachable, message);
         }
-        ServiceSpec {
-            affinity: service.has_affinity.then(|| IpNet::from(socket.ip()).max_prefix_len()),
-            allowed_sources: allowed_sources(service, family),
-            backends,
-            ..ServiceSpec::new(name(&service.key, socket, protocol), socket, protocol, self.method)
-        }
+        candidates
     }
 
-    fn candidates(&self, service: &Service, family: Family, port_name: &str) -> Vec<Candidate<'a>> {
-        if !service.is_local {
-            return self.nodes.values().map(|node| Candidate::for_any_endpoint(node)).collect();
-        }
-        let slices = self.slices.get(&service.key).map_or(&[][..], Vec::as_slice);
-        let endpoints = backends::local_endpoints(slices, family, port_name).into_iter();
-        endpoints
-            .filter_map(|(node, (state, weight))| {
-                Some(Candidate { node: self.nodes.get(node)?, state, weight })
-            })
-            .collect()
+    fn report(&mut self, service: &Service, reason: Reason, message: String) {
+        self.result.reports.push(Report::new(service, reason, message));
     }
 }
 
-fn allowed_sources(service: &Service, family: Family) -> Vec<IpNet> {
-    let Some(ranges) = &service.source_ranges else { return Vec::new() };
-    let ranges: Vec<IpNet> =
-        ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect();
-    // An empty list would admit everyone. No client has the unspecified address.
-    let nobody: IpAddr = match family {
-        Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
-        Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    if ranges.is_empty() { vec![nobody.into()] } else { ranges }
+/// Returns the value of `allowed_sources`, or `None` if the ranges admit no client of this family. kube-proxy would admit
+/// all of a family without ranges, which is hardly meant unless the other family is open too.
+fn allowed_sources(service: &Service, family: Family) -> Option<Vec<IpNet>> {
+    let Some(ranges) = &service.source_ranges else { return Some(Vec::new()) };
+    let own: Vec<IpNet> = ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect();
+    (!own.is_empty() || ranges.iter().any(|range| range.prefix_len() == 0)).then_some(own)
+}
+
+/// Returns a range without clients. An empty list would admit everyone.
+fn nobody(family: Family) -> IpNet {
+    match family {
+        Family::V4 => IpAddr::from(Ipv4Addr::UNSPECIFIED).into(),
+        Family::V6 => IpAddr::from(Ipv6Addr::UNSPECIFIED).into(),
+    }
 }
 
 /// Returns `NAMESPACE.NAME.PORT[.udp][.v6]`. It is unique because namespaces and Services have neither dots nor

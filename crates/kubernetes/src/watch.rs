@@ -35,12 +35,12 @@ impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + '
 /// Passes every change to `update`, for ever. `read` reduces an object, and `report` receives the present error.
 pub(crate) async fn follow<K: Kind, T>(
     api: Api<K>,
-    labels: Option<&str>,
+    selection: watcher::Config,
     read: impl Fn(K) -> Option<T>,
     update: impl Fn(Update<T>),
     report: impl Fn(Option<Error>),
 ) {
-    let start = || watcher::watcher(api.clone(), config(labels)).boxed();
+    let start = || watcher::watcher(api.clone(), config(selection.clone())).boxed();
     let (mut events, mut list, mut failures) = (start(), BTreeMap::new(), 0);
     loop {
         match timeout(RECOVERY, events.next()).await {
@@ -90,7 +90,8 @@ pub(crate) async fn follow<K: Kind, T>(
 
 /// Returns all objects, as of the time of the call or later.
 pub(crate) async fn list<K: Kind, T>(api: Api<K>, read: impl Fn(K) -> T) -> Result<BTreeMap<Key, T>, Error> {
-    let (mut events, mut list) = (pin!(watcher::watcher(api, config(None))), BTreeMap::new());
+    let (mut events, mut list) =
+        (pin!(watcher::watcher(api, config(watcher::Config::default()))), BTreeMap::new());
     loop {
         match events.try_next().await.map_err(convert)? {
             Some(Event::InitApply(object)) => drop(list.insert(Key::of(object.meta()), read(object))),
@@ -101,9 +102,8 @@ pub(crate) async fn list<K: Kind, T>(api: Api<K>, read: impl Fn(K) -> T) -> Resu
 }
 
 /// The default list semantic is a consistent read, so a new list is never older than what this member has seen.
-fn config(labels: Option<&str>) -> watcher::Config {
-    let config = watcher::Config { label_selector: labels.map(str::to_owned), ..watcher::Config::default() };
-    config.timeout(WATCH_SECONDS).page_size(PAGE_SIZE)
+fn config(selection: watcher::Config) -> watcher::Config {
+    selection.timeout(WATCH_SECONDS).page_size(PAGE_SIZE)
 }
 
 /// Returns true if the watch's resource version is too old (410), or is too new because etcd was restored (504). The

@@ -42,7 +42,7 @@ pub use link::{Link, Mac, Veth, XdpProgram};
 pub use link_settings::SourceValidation;
 pub use neighbour::{Neighbour, Reachability};
 pub use nic_offloads::{has_gro, has_lro, merge_received, prepare_xdp_peer, switch_offloads_off};
-pub use packet_socket::{EthernetSocket, capture_ipv4};
+pub use packet_socket::{EthernetSocket, capture_ipv4, capture_sent_resets};
 pub use route::{Family, Hop, Lookup, MAIN_TABLE, NextHop, Route, RouteKind, STATIC};
 pub use routed_sender::RoutedSender;
 pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use crate::Family;
-use crate::classic_bpf::{JEQ, LD_B_ABS, RET};
+use crate::classic_bpf::{JEQ, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_W_ABS, LDX_IMM, LDX_MSH, RET};
 
 const ADDRESS_BYTES: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
 
@@ -79,7 +79,49 @@ pub fn capture_ipv4(interface: u32) -> io::Result<OwnedFd> {
     // With protocol 0 the socket receives nothing until it is bound.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
     socket.set_recv_buffer_size(BUFFER_BYTES)?;
-    let to = address(interface, libc::ETH_P_IP as u16);
+    bind(socket, interface, libc::ETH_P_IP as u16)
+}
+
+/// Opens a non-blocking socket from which each read returns one TCP reset that this host sends through `interface`,
+/// from its IP header on. While it is open, the kernel clones every packet of the interface.
+pub fn capture_sent_resets(interface: u32) -> io::Result<OwnedFd> {
+    /// The ancillary loads of include/uapi/linux/filter.h.
+    const ETHERTYPE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PROTOCOL).cast_unsigned();
+    const PACKET_TYPE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
+    const TCP: u32 = libc::IPPROTO_TCP as u32;
+    /// Room for the resets of a server that exits with thousands of connections.
+    const BUFFER_BYTES: usize = 4 << 20;
+    let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
+    socket.set_recv_buffer_size(BUFFER_BYTES)?;
+    socket.attach_filter(&[
+        SockFilter::new(LD_W_ABS, 0, 0, PACKET_TYPE),
+        SockFilter::new(JEQ, 0, 15, libc::PACKET_OUTGOING.into()),
+        SockFilter::new(LD_W_ABS, 0, 0, ETHERTYPE),
+        SockFilter::new(JEQ, 0, 4, libc::ETH_P_IPV6 as u32),
+        // IPv6 without extension headers.
+        SockFilter::new(LDX_IMM, 0, 0, 40),
+        SockFilter::new(LD_B_ABS, 0, 0, 6),
+        SockFilter::new(JEQ, 0, 10, TCP),
+        SockFilter::new(JUMP, 0, 0, 6),
+        // IPv4, unless it is a later fragment.
+        SockFilter::new(JEQ, 0, 8, libc::ETH_P_IP as u32),
+        SockFilter::new(LD_H_ABS, 0, 0, 6),
+        SockFilter::new(JSET, 6, 0, 0x1fff),
+        SockFilter::new(LDX_MSH, 0, 0, 0),
+        SockFilter::new(LD_B_ABS, 0, 0, 9),
+        SockFilter::new(JEQ, 0, 3, TCP),
+        // The flag RST.
+        SockFilter::new(LD_B_IND, 0, 0, 13),
+        SockFilter::new(JSET, 0, 1, 0x04),
+        SockFilter::new(RET, 0, 0, u32::MAX),
+        SockFilter::new(RET, 0, 0, 0),
+    ])?;
+    // Only a socket for all ethertypes receives outgoing packets.
+    bind(socket, interface, libc::ETH_P_ALL as u16)
+}
+
+fn bind(socket: Socket, interface: u32, ethertype: u16) -> io::Result<OwnedFd> {
+    let to = address(interface, ethertype);
     // SAFETY: `to` outlives the call, and the length passed is its size.
     if unsafe { libc::bind(socket.as_raw_fd(), (&raw const to).cast(), ADDRESS_BYTES) } < 0 {
         return Err(io::Error::last_os_error());

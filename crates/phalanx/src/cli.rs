@@ -36,6 +36,10 @@ pub enum Command {
         /// For the XDP forwarder: load this BPF object, overriding forwarder.bpf_object.
         #[arg(long, value_name = "PATH")]
         bpf_object: Option<PathBuf>,
+        /// On Kubernetes: the ConfigMap from which the file is mounted. The member reloads when that changes. It keeps
+        /// the last good version in $STATE_DIRECTORY, and starts with that if the file is invalid.
+        #[arg(long, value_name = "NAME")]
+        config_map: Option<String>,
     },
     /// Remove the kernel state that a dead daemon left behind.
     ///
@@ -117,7 +121,7 @@ pub fn main() -> ExitCode {
         Err(error) => error.exit(),
     };
     match cli.command {
-        Command::Run { config, bpf_object } => run(&config, bpf_object),
+        Command::Run { config, bpf_object, config_map } => run(&config, bpf_object, config_map),
         Command::Detach { config, pin_dir } => detach::command(&config, pin_dir),
         Command::Check { file, config, show, json } => check::check(
             file.as_deref().unwrap_or(&config),
@@ -158,13 +162,20 @@ pub fn completions(shell: Shell) -> String {
 }
 
 /// Runs the daemon. Exits at once with status 2 if the configuration is invalid or the forwarder lacks its privileges.
-fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
+fn run(file: &Path, bpf_object: Option<PathBuf>, config_map: Option<String>) -> ExitCode {
     daemon::hold_reloads();
     crate::malloc_arenas::share_if_limited();
-    let mut config = match Config::load(file).and_then(check::credentials) {
-        Ok(config) => config,
-        Err(errors) => return report_config_errors(&errors),
+    let loaded = match config_map {
+        Some(name) => {
+            daemon::ConfigMap::load(name, file).map(|(config, config_map)| (config, Some(config_map)))
+        }
+        None => Config::load(file).map(|config| (config, None)),
     };
+    let (mut config, config_map) =
+        match loaded.and_then(|(config, config_map)| Ok((check::credentials(config)?, config_map))) {
+            Ok(loaded) => loaded,
+            Err(errors) => return report_config_errors(&errors),
+        };
     if let Err(reason) = check::permission(&config) {
         print_error(&format!("{}: forwarder.kind: {reason}", printable(&file.to_string_lossy())));
         return ExitCode::from(EXIT_USAGE);
@@ -174,8 +185,8 @@ fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
     }
     let _logging = logging::start(&config.log);
     config.log_warnings();
-    match daemon::run(config) {
-        Ok(daemon::Ended::Left) => ExitCode::SUCCESS,
+    match daemon::run(config, config_map) {
+        Ok(daemon::Ended::Left { .. }) => ExitCode::SUCCESS,
         Ok(daemon::Ended::Refused(reason)) => {
             tracing::error!(%reason, "cluster refused this member");
             ExitCode::from(EXIT_USAGE)

@@ -182,7 +182,7 @@ mod tests {
     fn with_kubernetes(services: Vec<ServiceSpec>, nodes: Vec<Vec<IpAddr>>) -> Configured {
         let file = small("");
         let applied = ServiceSpec { name: "applied".to_owned(), ..file.services[0].clone().with_port(81) };
-        let kubernetes = KubernetesServices { services: Arc::new(services), nodes, is_provisional: false };
+        let kubernetes = KubernetesServices { services: Arc::new(services), nodes, ..Default::default() };
         Configured::new(&file, Arc::new(vec![applied]), Arc::new(kubernetes))
     }
 

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_config::{BackendSpec, DocumentFormat, NodeDefaults, Protocol, ServiceSpec, Validator};
+use phalanx_config::{BackendSpec, DocumentFormat, Labels, NodeDefaults, Protocol, ServiceSpec, Validator};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,8 @@ pub struct KubernetesServices {
     pub services: Arc<Vec<ServiceSpec>>,
     /// The addresses of each node.
     pub nodes: Vec<Vec<IpAddr>>,
+    /// The labels of this member's node.
+    pub labels: Labels,
     /// The API server may have other services, so the member must not join a cluster yet.
     pub is_provisional: bool,
 }
@@ -32,6 +34,9 @@ struct Stored {
     /// Each service's name and definition.
     services: Vec<(String, serde_json::Value)>,
     nodes: Vec<Vec<IpAddr>>,
+    /// Version 0.3 stored none.
+    #[serde(default)]
+    labels: Labels,
 }
 
 impl KubernetesServices {
@@ -70,7 +75,7 @@ impl KubernetesServices {
 impl StateDirectory {
     /// Loads the last services from Kubernetes, as provisional ones.
     pub fn kubernetes_services(&self) -> Option<KubernetesServices> {
-        let Stored { services, nodes } = self.load(SERVICES_FILE).into_iter().next()?;
+        let Stored { services, nodes, labels } = self.load(SERVICES_FILE).into_iter().next()?;
         let parse = |(service, definition): (String, serde_json::Value)| {
             let valid = Validator::default().service(&service, &definition.to_string(), DocumentFormat::Json);
             let warn = |errors: Vec<_>| {
@@ -80,7 +85,7 @@ impl StateDirectory {
             valid.map(|valid| valid.value).map_err(warn).ok()
         };
         let services = Arc::new(services.into_iter().filter_map(parse).collect());
-        Some(KubernetesServices { services, nodes, is_provisional: true })
+        Some(KubernetesServices { services, nodes, labels, is_provisional: true })
     }
 
     /// Stores the services from Kubernetes. A failure is also reported as a notice.
@@ -89,7 +94,10 @@ impl StateDirectory {
             |service: &ServiceSpec| Ok((service.name.clone(), serde_json::to_value(service.definition())?));
         let services = kubernetes.services.iter().map(entry).collect::<serde_json::Result<_>>();
         let services = services.map_err(|error| format!("cannot encode the services ({error})"))?;
-        self.save(SERVICES_FILE, &Stored { services, nodes: kubernetes.nodes.clone() })
+        self.save(
+            SERVICES_FILE,
+            &Stored { services, nodes: kubernetes.nodes.clone(), labels: kubernetes.labels.clone() },
+        )
     }
 
     /// Loads the settings that the Node `name` last supplied.
@@ -128,7 +136,8 @@ mod tests {
 
     fn on_two_nodes(services: Vec<ServiceSpec>) -> KubernetesServices {
         let nodes = vec![vec![ip("10.0.1.1"), ip("fd00::1")], vec![ip("10.0.1.2"), ip("fd00::2")]];
-        KubernetesServices { services: Arc::new(services), nodes, is_provisional: true }
+        let labels = [("edge".to_owned(), String::new())].into();
+        KubernetesServices { services: Arc::new(services), nodes, labels, is_provisional: true }
     }
 
     #[test]

@@ -342,6 +342,7 @@ impl AdminSource for Fake {
             ready: self.ready,
             safe_to_lose: false,
             reasons,
+            replicated: false,
             awaits_acknowledgements: false,
             notes: Vec::new(),
         }

@@ -77,7 +77,7 @@ function snapshot({ members, services, status, actions, problems = [], missing =
       cluster: "lab", local: 1, view_digest: "aa", pending_view: null, warnings: [], members: listed, lost: [], sites: [], ...members,
     },
     status: {
-      cluster: "lab", local: 1, version: "0.3.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, reasons: [], awaits_acknowledgements: false, notes: [] },
+      cluster: "lab", local: 1, version: "0.3.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, replicated: true, reasons: [], awaits_acknowledgements: false, notes: [] },
       warnings: [], members: listed.map((member) => ({ ...member, uptime_ms: 3 * 86_400_000, usage: usage(member.flows) })), lost: [], vips: [],
       services: 1, backends: 2, unhealthy: [], overrides: [], last_reload: null, usage: null, coverage: null, history: [], blocks: [],
       problems: { problems, missing }, ...status,

@@ -295,3 +295,33 @@ fn service_digest_depends_only_on_protocols_and_ports() {
     let [high, low] = web.port.to_be_bytes();
     assert_eq!(single[&web.address], Digest::of(&[6, high, low]), "as earlier versions compute it");
 }
+
+#[test]
+fn lan_is_guessed_only_if_no_member_knows_it() {
+    let mut cluster = Cluster::new(3);
+    for id in 1..=3 {
+        let inputs = cluster.inputs(id);
+        inputs.placements = Arc::new([(address(0), Placement::Anywhere)].into());
+        inputs.links.insert(address(0), Link::Guessed { unheard: BTreeSet::new() });
+    }
+    assert_eq!(cluster.advertisers(0).0, 1);
+    for id in 1..=3 {
+        let guessed = cluster.inputs(id).links.insert(address(0), heard_except(&[])).unwrap();
+        assert!(cluster.settle().iter().all(|own| own.elected(address(0)) == Some(MemberId(id as u32))));
+        cluster.inputs(id).links.insert(address(0), Link::Down { interface: "eth1".to_owned() });
+        assert_eq!(cluster.advertisers(0).0, 0);
+        cluster.inputs(id).links.insert(address(0), guessed);
+    }
+}
+
+#[test]
+fn barred_member_advertises_by_no_method() {
+    let mut cluster = Cluster::new(2);
+    cluster.inputs(1).placements = Arc::new([(address(0), Placement::Barred("why".to_owned()))].into());
+    assert_eq!(cluster.advertisers(0), (1, 1));
+    assert_eq!(cluster.settle()[0].elected(address(0)), Some(MemberId(2)));
+    assert_eq!(
+        [0, 1].map(|index| cluster.settle()[index].is_needed(MemberId(index as u32 + 1))),
+        [false, true]
+    );
+}

@@ -20,7 +20,8 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
         return Ok(Vec::new());
     }
     let mut netlink = Netlink::open()?;
-    let found = vip_interfaces::find(&mut netlink, &config.forwarder.interfaces, &addresses)?;
+    let found =
+        vip_interfaces::find(&mut netlink, &config.forwarder.interfaces, &addresses, &BTreeMap::new())?;
     let own = netlink.addresses()?;
     let assigned = |is_gateway: bool| {
         own.iter().map(|own| own.address).filter(|own| addresses.get(own) == Some(&is_gateway)).min()
@@ -78,17 +79,7 @@ mod tests {
     #[test]
     fn off_link_vips_share_one_warning() {
         let address = |last: u8| IpAddr::from([192, 0, 2, last]);
-        let name = "eth0".to_owned();
-        let segment = Segment {
-            index: 1,
-            name,
-            mac: [0; 6],
-            own: None,
-            is_assigned: false,
-            is_running: true,
-            is_gateway: false,
-        };
-        let segments = BTreeMap::from([(address(1), segment)]);
+        let segments = BTreeMap::from([(address(1), Segment::default())]);
         let warning = |list: &[u8]| {
             off_link_warning(
                 &list.iter().map(|last| (address(*last), *last == 9)).collect(),

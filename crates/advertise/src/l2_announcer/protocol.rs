@@ -81,6 +81,8 @@ impl Speaker {
     pub(super) fn link(&self, vip: IpAddr) -> Link {
         let Some(segment) = self.segments.get(&vip) else { return Link::OffSubnet };
         match self.lans.get(&segment.index) {
+            Some(lan) if segment.is_guessed => Link::Guessed { unheard: lan.adjacencies.unheard() },
+            None if segment.is_guessed => Link::OffSubnet,
             Some(lan) => Link::Up { unheard: lan.adjacencies.unheard() },
             None => Link::Down { interface: segment.name.clone() },
         }
@@ -180,17 +182,23 @@ impl Speaker {
             Family::V4 => packets::parse_arp(packet),
             Family::V6 => packets::parse_ndp(packet, from),
         };
-        let lan = self.lans.get_mut(&index).filter(|lan| lan.segment.mac != from);
-        let (Some(parsed), Some(lan)) = (parsed, lan) else { return };
+        let Some(parsed) = parsed else { return };
         if let Some(hello) = Hello::parse(packet).filter(|hello| hello.cluster == self.cluster) {
-            let changes = lan.adjacencies.handle_hello(now, from, &hello);
-            return self.apply(now, index, changes);
+            if let Some(lan) = self.lans.get_mut(&index).filter(|lan| lan.segment.mac != from) {
+                let changes = lan.adjacencies.handle_hello(now, from, &hello);
+                self.apply(now, index, changes);
+            }
+            return;
         }
-        let member = lan.adjacencies.member_at(from);
-        let mac = lan.segment.mac;
-        let is_here = |vip| self.segments.get(&vip).is_some_and(|segment| segment.index == index);
-        let query = parsed.query.filter(|query| is_here(query.address));
-        if let Some((vip, kind)) = parsed.claim.filter(|(vip, _)| is_here(*vip)) {
+        let member = self.lans.get(&index).and_then(|lan| lan.adjacencies.member_at(from));
+        // Two of the VIP's interfaces may be on one LAN, and receive each other's frames.
+        let mac_for = |vip| {
+            let is_foreign = |segment: &&Segment| segment.interfaces().all(|(_, mac)| mac != from);
+            let segment = self.segments.get(&vip).filter(|segment| segment.is_running).filter(is_foreign)?;
+            segment.interfaces().find_map(|(own, mac)| (own == index).then_some(mac))
+        };
+        let query = parsed.query.and_then(|query| Some((mac_for(query.address)?, query)));
+        if let Some((vip, kind)) = parsed.claim.filter(|(vip, _)| mac_for(*vip).is_some()) {
             let is_proxy_reply =
                 member.is_some() && kind == ClaimKind::Reply && received.is_unicast && !parsed.is_probe_reply;
             if !is_proxy_reply {
@@ -202,7 +210,7 @@ impl Speaker {
                 self.conflicts.handle_claim(now, vip, received.from, kind, member);
             }
         }
-        if let Some(query) = query
+        if let Some((mac, query)) = query
             && self.should_reply(now, &query, member, elections)
         {
             let is_router = self.segments.get(&query.address).is_some_and(|segment| segment.is_gateway);
@@ -247,6 +255,9 @@ impl Speaker {
                 let probe = packets::probe(due.address, segment.mac, segment.own);
                 self.outgoing.extend(probe.map(|frame| (segment.index, frame)));
             }
+            let elsewhere =
+                |&(index, mac)| (index, packets::announcement(due.address, mac, segment.is_gateway));
+            self.outgoing.extend(segment.others.iter().map(elsewhere));
             return Some((
                 segment.index,
                 packets::announcement(due.address, segment.mac, segment.is_gateway),
@@ -317,9 +328,8 @@ mod tests {
             name: "eth0".to_owned(),
             mac: [id; 6],
             own,
-            is_assigned: false,
             is_running: true,
-            is_gateway: false,
+            ..Segment::default()
         }
     }
 

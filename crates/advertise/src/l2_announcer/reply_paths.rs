@@ -61,7 +61,7 @@ impl ReplyPaths {
         if !gateways.is_empty() {
             let addresses =
                 gateways.keys().chain(gateways.values().flatten()).map(|address| (*address, false));
-            let segments = vip_interfaces::find(netlink, interfaces, &addresses.collect())?;
+            let segments = vip_interfaces::find(netlink, interfaces, &addresses.collect(), &BTreeMap::new())?;
             let mut links = netlink.links()?;
             links.retain(|link| interfaces.contains(&link.name));
             let silent = std::mem::take(&mut self.silent);
@@ -170,7 +170,7 @@ mod tests {
 
     fn segment(is_running: bool) -> Segment {
         let name = "eth0".to_owned();
-        Segment { index: 1, name, mac: [0; 6], own: None, is_assigned: false, is_running, is_gateway: false }
+        Segment { index: 1, name, is_running, ..Segment::default() }
     }
 
     fn uplink(index: u32, works: bool) -> Uplink {

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use phalanx_config::Placement;
 use phalanx_netlink::{Address, Link, Lookup, Netlink, RouteKind};
 
 use super::packets::Mac;
+use crate::Placements;
 
 /// The interface on which a VIP is on-link.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) index: u32,
     pub(super) name: String,
@@ -21,26 +23,53 @@ pub(super) struct Segment {
     pub(super) is_running: bool,
     /// The address is the floating gateway of NAT backends.
     pub(super) is_gateway: bool,
+    /// Neither a subnet nor a pool has named the interface.
+    pub(super) is_guessed: bool,
+    /// The index and MAC address of further interfaces on which to answer, for an address without a subnet.
+    pub(super) others: Vec<(u32, Mac)>,
+}
+
+impl Segment {
+    /// Returns the index and MAC address of each interface on which to answer.
+    pub(super) fn interfaces(&self) -> impl Iterator<Item = (u32, Mac)> {
+        std::iter::once((self.index, self.mac)).chain(self.others.iter().copied())
+    }
 }
 
 /// Returns the segment of each address that is on-link on one of `interfaces`. `addresses` says whether each is a
-/// gateway.
+/// gateway. An address in `placements` that is on-link nowhere is answered for on all interfaces that it may use.
 pub(super) fn find(
     netlink: &mut Netlink,
     interfaces: &[String],
     addresses: &BTreeMap<IpAddr, bool>,
+    placements: &Placements,
 ) -> phalanx_netlink::Result<BTreeMap<IpAddr, Segment>> {
-    let mut links = netlink.links()?;
-    links.retain(|link| interfaces.contains(&link.name));
+    let all = netlink.links()?;
+    let links: Vec<Link> =
+        interfaces.iter().filter_map(|name| all.iter().find(|link| link.name == *name)).cloned().collect();
     let mut own = netlink.addresses()?;
     let assigned: BTreeSet<IpAddr> = own.iter().map(|own| own.address).collect();
     own.retain(|own| links.iter().any(|link| link.index == own.index));
     let mut found = BTreeMap::new();
     for (address, &is_gateway) in addresses {
-        let subnet = by_subnet(&own, &links, *address);
-        let index = subnet.map(|own| own.index).or_else(|| by_route(netlink, *address));
-        let link = links.iter().find(|link| Some(link.index) == index);
-        if let Some(link @ Link { mac: Some(mac), .. }) = link {
+        let placement = placements.get(address);
+        let named: Option<Vec<Link>> = match placement {
+            Some(Placement::Interfaces(names)) => {
+                Some(links.iter().filter(|link| names.contains(&link.name)).cloned().collect())
+            }
+            _ => None,
+        };
+        let links = named.as_ref().unwrap_or(&links);
+        let subnet = by_subnet(&own, links, *address);
+        let index =
+            subnet.map(|own| own.index).or_else(|| named.is_none().then(|| by_route(netlink, *address))?);
+        let mut chosen: Vec<&Link> = links
+            .iter()
+            .filter(|link| index.map_or(placement.is_some(), |index| link.index == index))
+            .collect();
+        chosen.sort_by_key(|link| !is_running(link));
+        if let [link @ Link { mac: Some(mac), .. }, others @ ..] = &chosen[..] {
+            let others = others.iter().filter(|link| is_running(link));
             let segment = Segment {
                 index: link.index,
                 name: link.name.clone(),
@@ -49,6 +78,8 @@ pub(super) fn find(
                 is_assigned: assigned.contains(address),
                 is_running: is_running(link),
                 is_gateway,
+                is_guessed: index.is_none() && named.is_none(),
+                others: others.filter_map(|link| Some((link.index, link.mac?.0))).collect(),
             };
             found.insert(*address, segment);
         }

@@ -7,6 +7,7 @@ use phalanx_netlink::{DiscoveryPacket, Family, Netlink};
 
 use super::packets::{self, ClaimKind};
 use super::vip_interfaces;
+use crate::Placements;
 
 /// The request for one on-link address.
 #[derive(Debug)]
@@ -25,7 +26,7 @@ impl VipQuery {
         addresses: impl Iterator<Item = IpAddr>,
     ) -> phalanx_netlink::Result<BTreeMap<IpAddr, Self>> {
         let addresses = addresses.map(|address| (address, false)).collect();
-        let queries = vip_interfaces::find(netlink, interfaces, &addresses)?
+        let queries = vip_interfaces::find(netlink, interfaces, &addresses, &Placements::new())?
             .into_iter()
             .map(|(vip, lan)| (vip, Self { index: lan.index, frame: packets::probe(vip, lan.mac, lan.own) }));
         Ok(queries.collect())

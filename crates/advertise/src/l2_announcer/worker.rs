@@ -23,7 +23,7 @@ use super::warnings::Warnings;
 use super::{hello_frame, vip_interfaces};
 use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
-use crate::{Advertisements, Advertiser, Link};
+use crate::{Advertisements, Advertiser, Link, Placements};
 
 /// The interval at which warnings and the host's own access to the VIPs are updated.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,6 +66,7 @@ pub(super) struct Worker {
     monitor: Monitor,
     /// The addresses to answer for, each with whether it is a gateway.
     vips: BTreeMap<IpAddr, bool>,
+    placements: Arc<Placements>,
     view: Arc<View>,
     advertisements: Arc<Advertisements>,
     speaker: Speaker,
@@ -104,6 +105,7 @@ impl Worker {
             netlink: Netlink::open()?,
             monitor: Monitor::open_for_links()?,
             vips: BTreeMap::new(),
+            placements: Arc::default(),
             view: Arc::default(),
             speaker: Speaker::new(config.member.id, &config.cluster.name),
             warnings: Warnings::default(),
@@ -180,19 +182,20 @@ impl Worker {
         let interval =
             if std::mem::take(&mut self.has_link_event) { POLL_INTERVAL } else { SEGMENTS_INTERVAL };
         (self.segments_read, self.segments_at) = (now, now + interval);
-        let found = match vip_interfaces::find(&mut self.netlink, &self.interfaces, &self.vips) {
-            Ok(found) => found,
-            Err(error) => {
-                tracing::warn!(%error, "cannot read interfaces and their addresses");
-                self.segments_at = now + HOUSEKEEPING_INTERVAL;
-                return;
-            }
-        };
+        let found =
+            match vip_interfaces::find(&mut self.netlink, &self.interfaces, &self.vips, &self.placements) {
+                Ok(found) => found,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read interfaces and their addresses");
+                    self.segments_at = now + HOUSEKEEPING_INTERVAL;
+                    return;
+                }
+            };
         let ipv6 = found.iter().filter_map(|(address, segment)| match address {
             IpAddr::V4(_) => None,
-            IpAddr::V6(address) => Some((segment.index, *address)),
+            IpAddr::V6(address) => Some(segment.interfaces().map(|(index, _)| (index, *address))),
         });
-        match self.socket.set_groups(ipv6) {
+        match self.socket.set_groups(ipv6.flatten()) {
             Ok(()) => self.notices.clear(GROUPS_TOPIC),
             Err(error) => {
                 let detail = format!(
@@ -201,7 +204,10 @@ impl Worker {
                 notice!(self.notices, GROUPS_TOPIC, Code::AdvertisingFails, Severity::Warning, "cannot join multicast groups", &detail, %error);
             }
         }
-        match off_link_warning(&self.vips, &found, false) {
+        // Only some nodes may have the LAN of a pool. The controller reports an address that no member advertises.
+        let mut unplaced = self.vips.clone();
+        unplaced.retain(|vip, _| !self.placements.contains_key(vip));
+        match off_link_warning(&unplaced, &found, false) {
             Some(detail) => {
                 notice!(
                     self.notices,
@@ -291,7 +297,8 @@ impl Worker {
     fn follow_vips(&mut self, now: Instant) {
         let before = std::mem::replace(&mut self.vips, self.advertisements.l2_addresses());
         let addresses: BTreeSet<IpAddr> = self.vips.keys().copied().collect();
-        if before != self.vips {
+        let placed = std::mem::replace(&mut self.placements, Arc::clone(&self.advertisements.placements));
+        if before != self.vips || placed != self.placements {
             if let Err(error) = self.socket.select(&addresses, hello_frame::MAGIC) {
                 tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
             }

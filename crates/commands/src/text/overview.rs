@@ -113,7 +113,11 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         Some(last) => {
             let result = if last.applied { "applied" } else { "REFUSED" };
             let ago = rough_duration(now_ms.saturating_sub(last.at_ms));
-            let by = if last.trigger == ReloadTrigger::Signal { "SIGHUP" } else { "admin API" };
+            let by = match last.trigger {
+                ReloadTrigger::Signal => "SIGHUP",
+                ReloadTrigger::Api => "admin API",
+                ReloadTrigger::Kubernetes => "ConfigMap",
+            };
             let _ = write!(out, "last reload: {result} {ago} ago ({by})\n{}", indented(&reload(last).1));
         }
     }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use phalanx_netlink::{Lookup, Netlink, RouteKind};
 use rustix::fs::Access;
 
+use crate::host::uplinks;
 use crate::keys::{self, ClusterKey, KeyFileError};
 
 /// The host on which a configuration is validated.
@@ -57,6 +58,10 @@ pub trait Network {
     fn addresses(&self) -> Vec<(IpAddr, u8)>;
     /// Returns the name of the interface that has `address`.
     fn interface_with(&self, address: IpAddr) -> Option<String>;
+    /// Returns the names of the interfaces that lead to other hosts, and not to pods or into overlays.
+    fn uplinks(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// The result of a route lookup.
@@ -186,6 +191,11 @@ impl Network for Kernel {
     fn interface_with(&self, address: IpAddr) -> Option<String> {
         let holders = self.addresses.iter().filter(|(own, ..)| *own == address);
         holders.filter_map(|(.., index)| self.links.get(index)).min_by_key(|name| *name == "lo").cloned()
+    }
+
+    fn uplinks(&self) -> Vec<String> {
+        let mut netlink = self.netlink.borrow_mut();
+        uplinks::usable(&netlink.links().unwrap_or_default(), &netlink.addresses().unwrap_or_default())
     }
 }
 

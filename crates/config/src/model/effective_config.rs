@@ -113,6 +113,8 @@ struct Kubernetes<'a> {
     namespace: Option<&'a str>,
     node: &'a str,
     method: &'static str,
+    node_health_port: u16,
+    ignore_exclusion_label: bool,
     pool: Vec<Pool<'a>>,
 }
 
@@ -121,6 +123,14 @@ struct Pool<'a> {
     name: &'a str,
     addresses: Vec<String>,
     auto_assign: bool,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    namespaces: &'a [String],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    nodes: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    node_selector: Vec<String>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    interfaces: &'a [String],
 }
 
 impl<'a> Kubernetes<'a> {
@@ -129,6 +139,10 @@ impl<'a> Kubernetes<'a> {
             name: &pool.name,
             addresses: pool.addresses.iter().map(ToString::to_string).collect(),
             auto_assign: pool.auto_assign,
+            namespaces: &pool.namespaces,
+            nodes: &pool.nodes,
+            node_selector: pool.node_selector.iter().map(ToString::to_string).collect(),
+            interfaces: &pool.interfaces,
         });
         Self {
             class: &config.class,
@@ -137,6 +151,8 @@ impl<'a> Kubernetes<'a> {
             namespace: config.namespace.as_deref(),
             node: config.node.as_deref().unwrap_or_default(),
             method: crate::method_name(config.method),
+            node_health_port: config.node_health_port,
+            ignore_exclusion_label: config.ignore_exclusion_label,
             pool: pools.collect(),
         }
     }

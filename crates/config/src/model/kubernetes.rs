@@ -8,6 +8,8 @@ use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 
+use crate::{LabelRequirement, Labels};
+
 /// `[kubernetes]`: serves Services of type LoadBalancer. Its presence switches the controller on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubernetesConfig {
@@ -31,10 +33,21 @@ pub struct KubernetesConfig {
     ///
     /// Value: a Node's name, or `""` outside the cluster. Default: `$NODE_NAME`.
     pub node: Option<String>,
-    /// How packets reach the nodes. Tunnels need a decapsulator on each node.
+    /// How packets reach the nodes. `"l2"` reaches those on one segment. `"gue"` reaches any, and the member on each
+    /// node ends the tunnel, unless another program has the port. `"ipip"` needs a decapsulator on each node.
     ///
     /// Default: `"l2"`.
     pub method: Method,
+    /// The port of kube-proxy's `/healthz`. A node gets no new connections while that fails, if it has ever answered.
+    /// With 0, nodes are not checked.
+    ///
+    /// Default: `10256`.
+    pub node_health_port: u16,
+    /// If true, nodes with the label `node.kubernetes.io/exclude-from-external-load-balancers` advertise addresses and
+    /// take connections like any other.
+    ///
+    /// Default: `false`.
+    pub ignore_exclusion_label: bool,
     /// The address pools, in the order in which they are used.
     #[doc(alias = "pool")]
     pub pools: Vec<AddressPool>,
@@ -43,6 +56,20 @@ pub struct KubernetesConfig {
 impl KubernetesConfig {
     /// The default of `kubernetes.class`.
     pub const DEFAULT_CLASS: &str = "phalanx";
+    /// The default of `kubernetes.node_health_port`, and of kube-proxy's `--healthz-bind-address`.
+    pub const DEFAULT_HEALTH_PORT: u16 = 10256;
+    /// The label that keeps a node out of load balancers. As in Kubernetes, its value is ignored.
+    pub const EXCLUSION_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+    /// Returns true if a node with these labels neither advertises addresses nor takes new connections.
+    pub fn excludes(&self, labels: &Labels) -> bool {
+        !self.ignore_exclusion_label && labels.contains_key(Self::EXCLUSION_LABEL)
+    }
+
+    /// Returns the pool that has `address`.
+    pub fn pool_of(&self, address: IpAddr) -> Option<&AddressPool> {
+        self.pools.iter().find(|pool| pool.contains(address))
+    }
 }
 
 impl Default for KubernetesConfig {
@@ -54,6 +81,8 @@ impl Default for KubernetesConfig {
             namespace: None,
             node: None,
             method: Method::L2,
+            node_health_port: Self::DEFAULT_HEALTH_PORT,
+            ignore_exclusion_label: false,
             pools: Vec::new(),
         }
     }
@@ -91,7 +120,7 @@ impl NodeRole {
 }
 
 /// `[[kubernetes.pool]]`: addresses that Services receive as their VIPs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressPool {
     /// The unique name by which a Service selects the pool.
     ///
@@ -106,6 +135,35 @@ pub struct AddressPool {
     ///
     /// Default: `true`.
     pub auto_assign: bool,
+    /// The namespaces whose Services may use the pool. They prefer it to pools without this field.
+    ///
+    /// Value: a list of namespaces. Default: all.
+    pub namespaces: Vec<String>,
+    /// The nodes that advertise the addresses. Pods on other nodes still get connections.
+    ///
+    /// Value: a list of Node names. Default: all.
+    pub nodes: Vec<String>,
+    /// The labels of the nodes that advertise the addresses. A node must match every entry, and `nodes` too.
+    ///
+    /// Value: a list of `"KEY=VALUE"`, `"KEY!=VALUE"`, `"KEY"` and `"!KEY"`. Default: any labels.
+    pub node_selector: Vec<LabelRequirement>,
+    /// The interfaces on which members answer ARP and NDP for the addresses. A member that has none of them does not.
+    ///
+    /// Value: a list of interface names. Default: the interface on the address's subnet, or all of
+    /// `forwarder.interfaces` if no member has one.
+    pub interfaces: Vec<String>,
+}
+
+impl AddressPool {
+    /// Returns true if the pool has `address`.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.addresses.iter().any(|range| range.contains(address))
+    }
+
+    /// Returns true if the Services of `namespace` may use the pool.
+    pub fn admits(&self, namespace: &str) -> bool {
+        self.namespaces.is_empty() || self.namespaces.iter().any(|own| own == namespace)
+    }
 }
 
 /// One of `kubernetes.pool.addresses`.

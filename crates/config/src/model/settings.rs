@@ -302,7 +302,8 @@ pub struct ForwarderConfig {
     /// The interfaces on which packets arrive. They must exist at start. If one is removed later, `/healthz` returns
     /// 503 until it is recreated under the same name.
     ///
-    /// Value: a list of interface names. Default: the interface that has the member's address, unless that is `lo`.
+    /// Value: a list of interface names. Default: the interface that has the member's address, unless that is `lo`. A
+    /// Kubernetes node adds those that its pools name, and with raw sockets its other NICs, bonds and VLANs.
     pub interfaces: Vec<String>,
     /// Raw sockets only: the number of forwarding threads. More threads than free CPUs slow it down.
     ///

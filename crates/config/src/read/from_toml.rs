@@ -24,8 +24,9 @@ use crate::syntax::toml_reader::{At, Findings, Section, Source};
 use crate::syntax::values;
 use crate::syntax::values::{MINUTE, MS, SECOND};
 use crate::{
-    BackupSite, ClusterConfig, Config, ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT, LogConfig,
-    LogFormat, OwnerSite, PinDir, Profile, Replicate, ScoringKind, TRANSFER_PORT,
+    BackupSite, ClusterConfig, Config, ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT,
+    KubernetesConfig, LogConfig, LogFormat, Network, OwnerSite, PinDir, Profile, Replicate, ScoringKind,
+    TRANSFER_PORT,
 };
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
@@ -96,7 +97,12 @@ fn config(
         member(&mut member_section, file, (cluster.gossip_port, &node), environment, purpose);
     member_section.finish();
     let mut forwarder_section = root.section_or_empty("forwarder");
-    let forwarder = forwarder(&mut forwarder_section, &host, environment, purpose);
+    let mut forwarder = forwarder(&mut forwarder_section, &host, environment, purpose);
+    if let Some(kubernetes) = kubernetes.as_ref().filter(|_| is_on_node && !forwarder.interfaces.is_empty())
+        && forwarder_section.skip("interfaces").is_none()
+    {
+        add_node_interfaces(&mut forwarder, kubernetes, environment, purpose);
+    }
     forwarder_section.finish();
     let mut admin_section = root.section_or_empty("admin");
     let admin = admin(&mut admin_section, file);
@@ -354,6 +360,27 @@ fn default_interfaces(section: &Section<'_, '_>, host: &HostChecks<'_>, purpose:
         format!("this field has no default, because {problem}: add it, for example interfaces = [\"eth0\"]");
     section.fail(section.line(), "interfaces", Kind::Missing, message);
     Vec::new()
+}
+
+/// Adds the other interfaces on which a node receives by default. A reload may add a pool, but not an interface.
+fn add_node_interfaces(
+    forwarder: &mut ForwarderConfig,
+    kubernetes: &KubernetesConfig,
+    environment: &dyn Environment,
+    purpose: Purpose<'_>,
+) {
+    let uplinks = match (purpose, forwarder.kind) {
+        (Purpose::Reload(running), _) => running.forwarder.interfaces.clone(),
+        (_, ForwarderKind::Rawsock) => environment.network().map(Network::uplinks).unwrap_or_default(),
+        // Attaching a program resets some NICs.
+        (_, ForwarderKind::Xdp) => Vec::new(),
+    };
+    let of_pools = kubernetes.pools.iter().flat_map(|pool| &pool.interfaces);
+    for name in uplinks.iter().chain(of_pools.filter(|name| environment.interface_exists(name))) {
+        if !forwarder.interfaces.contains(name) {
+            forwarder.interfaces.push(name.clone());
+        }
+    }
 }
 
 fn path(section: &mut Section<'_, '_>, field: &'static str) -> Option<PathBuf> {

@@ -12,12 +12,14 @@ use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
 use crate::syntax::toml_reader::{At, MAX_SHORT_LIST, Section};
 use crate::syntax::values::{self, Read};
-use crate::{AddressPool, AddressRange, KubernetesConfig};
+use crate::{AddressPool, AddressRange, KubernetesConfig, LabelRequirement};
 
 /// The longest name of a namespace, which is a DNS label (RFC 1123 §2.1).
 const MAX_LABEL: usize = 63;
 /// The longest name of a Node or a Lease, which is a DNS subdomain.
 const MAX_SUBDOMAIN: usize = 253;
+/// The longest name of an interface (`IFNAMSIZ` in include/uapi/linux/if.h).
+const MAX_INTERFACE: usize = 15;
 
 /// Reads `[kubernetes]`, if the file has it.
 pub(crate) fn kubernetes(
@@ -38,9 +40,7 @@ pub(crate) fn kubernetes(
         )),
         path => Ok(crate::syntax::file::beside(file, Path::new(path))),
     });
-    let namespace = section.take("namespace", |value| {
-        name(value, "a namespace", |text| text.len() <= MAX_LABEL && is_label(text))
-    });
+    let namespace = section.take("namespace", |value| name(value, "a namespace", is_namespace));
     let node = section.take("node", |value| {
         name(value, "the name of a Node", |text| text.is_empty() || is_subdomain(text))
     });
@@ -56,6 +56,12 @@ pub(crate) fn kubernetes(
         method: section
             .take("method", |value| values::choice(value, &methods))
             .map_or(Method::L2, |at| at.value),
+        node_health_port: section.integer(
+            "node_health_port",
+            0..=65_535,
+            KubernetesConfig::DEFAULT_HEALTH_PORT.into(),
+        ) as u16,
+        ignore_exclusion_label: section.boolean("ignore_exclusion_label", false),
         pools: pools(&mut section),
     };
     section.finish();
@@ -75,6 +81,16 @@ fn name(value: &DeValue<'_>, what: &str, is_valid: impl Fn(&str) -> bool) -> Rea
     text.ok_or_else(|| {
         values::wrong(format!("{what}, in lower-case letters, digits and inner hyphens"), value)
     })
+}
+
+fn is_namespace(text: &str) -> bool {
+    text.len() <= MAX_LABEL && is_label(text)
+}
+
+/// Follows `dev_valid_name` in net/core/dev.c. Commas and asterisks are signs of a list or a pattern.
+fn is_interface(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"/:,*".contains(&byte);
+    (1..=MAX_INTERFACE).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 fn is_subdomain(text: &str) -> bool {
@@ -123,6 +139,10 @@ fn pools(kubernetes: &mut Section<'_, '_>) -> Vec<AddressPool> {
             name: name.map(|at| at.value).unwrap_or_default(),
             addresses: ranges.into_iter().map(|at| at.value).collect(),
             auto_assign: section.boolean("auto_assign", true),
+            namespaces: names(&mut section, "namespaces", "a namespace", is_namespace),
+            nodes: names(&mut section, "nodes", "the name of a Node", is_subdomain),
+            node_selector: values_of(section.short_list("node_selector", label_requirement)),
+            interfaces: names(&mut section, "interfaces", "the name of an interface", is_interface),
         });
         section.finish();
     }
@@ -131,6 +151,39 @@ fn pools(kubernetes: &mut Section<'_, '_>) -> Vec<AddressPool> {
         kubernetes.warn(kubernetes.line(), "pool", message);
     }
     pools
+}
+
+fn names(
+    section: &mut Section<'_, '_>,
+    key: &'static str,
+    what: &str,
+    is_valid: fn(&str) -> bool,
+) -> Vec<String> {
+    values_of(section.short_list(key, |text| {
+        is_valid(text)
+            .then(|| text.to_owned())
+            .ok_or_else(|| format!("expected {what}, not \"{}\"", shown(text)))
+    }))
+}
+
+fn values_of<T>(list: Option<Vec<At<T>>>) -> Vec<T> {
+    list.into_iter().flatten().map(|at| at.value).collect()
+}
+
+fn label_requirement(text: &str) -> Result<LabelRequirement, String> {
+    let (key, value, is_negated) = match text.split_once('=') {
+        Some((key, value)) => (key.strip_suffix('!').unwrap_or(key), Some(value), key.ends_with('!')),
+        None => (text.strip_prefix('!').unwrap_or(text), None, text.starts_with('!')),
+    };
+    let is_word =
+        |word: &str| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
+    if key.is_empty() || !is_word(key) || !value.is_none_or(is_word) {
+        return Err(format!(
+            "expected a label as \"KEY=VALUE\", \"KEY!=VALUE\", \"KEY\" or \"!KEY\", not \"{}\"",
+            shown(text)
+        ));
+    }
+    Ok(LabelRequirement { key: key.to_owned(), value: value.map(str::to_owned), is_negated })
 }
 
 /// Parses a prefix, a single address or `FIRST-LAST`.

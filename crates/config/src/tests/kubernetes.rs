@@ -24,7 +24,7 @@ struct Pod {
 
 impl Environment for Pod {
     fn interface_exists(&self, name: &str) -> bool {
-        FakeHost.interface_exists(name)
+        name.starts_with("eth")
     }
 
     fn read_keys(&self, path: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
@@ -56,6 +56,10 @@ impl Network for Pod {
     fn interface_with(&self, _: std::net::IpAddr) -> Option<String> {
         Some("eth0".to_owned())
     }
+
+    fn uplinks(&self) -> Vec<String> {
+        vec!["bond0".to_owned(), "eth0".to_owned()]
+    }
 }
 
 fn in_pod(text: &str, purpose: Purpose<'_>) -> Result<Config, Vec<ConfigError>> {
@@ -76,13 +80,51 @@ fn node_supplies_the_identity_also_in_a_reload() {
     assert_eq!((config.awaited_node(), config.member.id), (None, MemberId(0x0a00_010b)));
     assert_eq!(
         (config.member.site.as_str(), &config.forwarder.interfaces[..]),
-        ("east", &["eth0".to_owned()][..])
+        ("east", &["eth0".to_owned(), "bond0".to_owned()][..])
     );
     assert_eq!(config.member.seeds[1].address, "10.0.1.12:7946".parse().unwrap());
     assert_eq!(in_pod(SHARED, Purpose::Reload(&config)).unwrap(), config);
 
     let changed = in_pod(&SHARED.replace("/28", "/29"), Purpose::Reload(&config)).unwrap();
-    assert_eq!(config.settings_that_need_restart(&changed), ["kubernetes.pool"]);
+    assert_eq!(config.settings_that_need_restart(&changed), [""; 0]);
+    assert_eq!(config.reloaded(changed.clone()).kubernetes, changed.kubernetes);
+}
+
+#[test]
+fn interface_of_a_pool_is_added_by_a_restart() {
+    let config = in_pod(SHARED, Purpose::OnNode(&node())).unwrap();
+    let text = format!("{SHARED}interfaces = [\"eth1\", \"absent0\"]");
+    let changed = in_pod(&text, Purpose::Reload(&config)).unwrap();
+    assert_eq!(changed.forwarder.interfaces, ["eth0", "bond0", "eth1"]);
+    assert_eq!(config.settings_that_need_restart(&changed), ["forwarder.interfaces"]);
+    let listed = in_pod(&format!("{text}\n[forwarder]\ninterfaces = [\"eth0\"]"), Purpose::OnNode(&node()));
+    assert_eq!(listed.unwrap().forwarder.interfaces, ["eth0"]);
+}
+
+#[test]
+fn placement_follows_the_pool_and_the_labels() {
+    const EXCLUDED: &str = crate::KubernetesConfig::EXCLUSION_LABEL;
+    let is_placed = |text: &str, label: &str| {
+        let labels = [(label.to_owned(), "a".to_owned())].into();
+        in_pod(text, Purpose::Start).unwrap().placement([192, 0, 2, 1].into(), &labels)
+            == crate::Placement::Anywhere
+    };
+    for (limit, label, expected) in [
+        ("", "edge", true),
+        ("", EXCLUDED, false),
+        ("nodes = ['node1']", "edge", true),
+        ("nodes = ['node2']", "edge", false),
+        ("node_selector = ['edge=a', 'edge', '!core', 'core!=a', 'edge!=b']", "edge", true),
+        ("node_selector = ['edge', 'edge=b']", "edge", false),
+        ("node_selector = ['!edge']", "edge", false),
+        ("node_selector = ['edge!=a']", "edge", false),
+    ] {
+        assert_eq!(is_placed(&format!("{SHARED}{limit}"), label), expected, "{limit} {label}");
+    }
+    assert!(is_placed(
+        &SHARED.replace("[kubernetes]", "[kubernetes]\nignore_exclusion_label = true"),
+        EXCLUDED
+    ));
 }
 
 #[test]
@@ -106,7 +148,9 @@ fn file_wins_over_the_node() {
 fn shown_section_round_trips() {
     let fields = "[kubernetes]\nclass = \"example.org/lb\"\ndefault_class = true\nkubeconfig = \"admin.conf\"\n\
                   namespace = \"lb\"\nmethod = \"gue\"";
-    let config = in_pod(&SHARED.replace("[kubernetes]", fields), Purpose::OnNode(&node())).unwrap();
+    let limits = "nodes = ['a']\nnamespaces = ['b']\ninterfaces = ['c']\nnode_selector = ['d!=e', '!f']";
+    let config =
+        in_pod(&(SHARED.replace("[kubernetes]", fields) + limits), Purpose::OnNode(&node())).unwrap();
     let kubernetes = config.kubernetes.as_ref().unwrap();
     assert_eq!(kubernetes.kubeconfig.as_deref(), Some(Path::new("/etc/phalanx/admin.conf")));
     assert_eq!(kubernetes.pools[0].addresses[1].to_string(), "192.0.2.100-192.0.2.120");
@@ -129,6 +173,9 @@ fn mistakes_are_reported_with_their_line() {
         ("192.0.2.0/28", "ff02::/120", 9, "cannot be VIPs"),
         ("addresses = [", "addresses = [] # ", 9, "the list is empty"),
         ("addresses = [", "# ", 7, "lacks this required field"),
+        ("::1\"]", "::1\"]\nnode_selector = ['a == b']", 10, "expected a label"),
+        ("::1\"]", "::1\"]\nnamespaces = ['Shop']", 10, "expected a namespace"),
+        ("::1\"]", "::1\"]\ninterfaces = ['eth*']", 10, "name of an interface"),
         ("::1\"]", second_pool, 11, "two pools are named lan"),
         ("[kubernetes]", "[kubernetes]\nmethod = \"nat\"", 7, "kubernetes.method"),
         ("[kubernetes]", "[kubernetes]\nclass = \"a/b/c\"", 7, "kubernetes.class"),

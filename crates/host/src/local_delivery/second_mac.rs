@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use phalanx_netlink::{EthernetSocket, LoadedProgram, Mac, Netlink, Waker};
 
-use super::poller::{Event, Poller};
+use crate::poller::{Event, Poller};
 
 /// The second of the two ethertypes for local use (IEEE 802 §9.2.3).
 const ETHERTYPE: u16 = 0x88b6;

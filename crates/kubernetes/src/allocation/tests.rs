@@ -248,3 +248,25 @@ fn no_history_gives_an_address_twice() {
     assert_eq!((0..200).find(|seed| random_history_has_a_duplicate(*seed, false)), None);
     assert!((0..200).any(|seed| random_history_has_a_duplicate(seed, true)));
 }
+
+#[test]
+fn pool_serves_only_its_namespaces_which_prefer_it() {
+    let limited = |name, range, namespace: &str| AddressPool {
+        namespaces: vec![namespace.to_owned()],
+        ..pool(name, &[range])
+    };
+    let mut site = Site::new(LAN);
+    site.config.pools.insert(0, limited("theirs", "198.51.100.1/32", "bank"));
+    site.config.pools.push(limited("ours", "203.0.113.1/32", "shop"));
+    for service in [
+        service("a"),
+        service("b"),
+        annotated("by-address", "addresses", "198.51.100.1"),
+        annotated("by-name", "pool", "theirs"),
+    ] {
+        site.put(service);
+    }
+    let refused = [("by-address", Reason::AllocationFailed), ("by-name", Reason::AllocationFailed)];
+    assert_eq!(problems(&site.settle()), refused);
+    assert_eq!(addresses(&site, ["a", "b", "by-address", "by-name"]), ["203.0.113.1", "192.0.2.1", "", ""]);
+}

@@ -81,6 +81,8 @@ impl FakeApiServer {
     pub(super) fn config(&self) -> KubernetesConfig {
         KubernetesConfig {
             kubeconfig: Some(self.kubeconfig.path().to_owned()),
+            // The nodes' addresses are not this host's.
+            node_health_port: 0,
             pools: vec![pool("lan", &["198.18.0.0/16"])],
             ..KubernetesConfig::default()
         }

@@ -8,7 +8,7 @@ use crate::discover;
 use crate::fixtures::{annotated, ip, local, service, slice};
 
 fn spawn(server: &FakeApiServer, identity: &str) -> Controller {
-    Controller::spawn(server.config(), identity.to_owned(), Reserved::default()).unwrap()
+    Controller::spawn(server.config(), identity.to_owned(), Reserved::default(), None).unwrap()
 }
 
 async fn wait_until(controller: &Controller, condition: impl Fn(&Desired) -> bool) -> Arc<Desired> {
@@ -31,6 +31,7 @@ fn names(desired: &Desired) -> Vec<&str> {
 async fn serving() -> (FakeApiServer, Controller) {
     let server = FakeApiServer::start().await;
     server.put(service("web"));
+    server.put(slice("web", "a", &[(1, 1, "ready")]));
     let controller = spawn(&server, "one");
     wait_until(&controller, |desired| names(desired) == ["shop.web.80"]).await;
     server
@@ -127,6 +128,8 @@ async fn outage_keeps_the_services_and_is_reported() {
     let before = current(&controller);
     server.set_fault(Fault::Down);
     let during = wait_until(&controller, |desired| desired.api_error.is_some()).await;
+    assert!(before.is_current);
+    wait_until(&controller, |desired| !desired.is_current).await;
     assert!(during.is_synced && Arc::ptr_eq(&during.services, &before.services));
 
     server.change(|store| {
@@ -149,8 +152,37 @@ async fn stalled_server_keeps_the_services_and_stops_the_allocator() {
     let during =
         wait_until(&controller, |desired| desired.api_error.is_some() && !desired.is_allocator).await;
     assert!(Arc::ptr_eq(&during.services, &before.services));
+    assert!(!during.is_current, "the silent watches have not failed yet");
+    let lists = server.read().count("list nodes");
     server.set_fault(Fault::None);
-    wait_until(&controller, |desired| desired.services.len() == 2 && desired.api_error.is_none()).await;
+    wait_until(&controller, |desired| desired.services.len() == 2 && desired.is_current).await;
+    assert!(server.read().count("list nodes") > lists);
+}
+
+#[tokio::test]
+async fn config_map_is_followed_and_gets_the_events_of_its_errors() {
+    let server = FakeApiServer::start().await;
+    let key = ConfigMapKey { name: "phalanx".to_owned(), key: "phalanx.toml".to_owned() };
+    let controller =
+        Controller::spawn(server.config(), "one".to_owned(), Reserved::default(), Some(key)).unwrap();
+    for (data, expected) in [(json!({"phalanx.toml": "a"}), "a"), (json!({"other": "b"}), "")] {
+        let metadata = json!({"name": "phalanx", "namespace": "default"});
+        server.put(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}));
+        wait_until(&controller, |desired| desired.config_text.as_deref() == Some(expected)).await;
+    }
+    controller
+        .set_observations(Observations { config_error: Some("why".to_owned()), ..Observations::default() });
+    server
+        .wait_until(|store| store.all("events").any(|event| event["regarding"]["kind"] == "ConfigMap"))
+        .await;
+}
+
+#[tokio::test]
+async fn member_on_another_segment_gives_the_lease_up() {
+    let (_server, controller) = serving().await;
+    controller
+        .set_observations(Observations { off_segment: Some("why".to_owned()), ..Observations::default() });
+    wait_until(&controller, |desired| !desired.is_allocator).await;
 }
 
 #[tokio::test]

@@ -23,6 +23,7 @@ pub(crate) struct EndpointSlice {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
+    /// Empty for an endpoint outside the cluster.
     pub(crate) node: Box<str>,
     pub(crate) state: EndpointState,
 }
@@ -54,7 +55,6 @@ impl EndpointSlice {
 }
 
 impl Endpoint {
-    /// Returns `None` for an endpoint outside the cluster, which no node counts as local.
     fn read(endpoint: api::Endpoint) -> Option<Self> {
         // The API defines the meaning of absent conditions: ready, serving and not terminating.
         let conditions = endpoint.conditions.unwrap_or_default();
@@ -67,7 +67,7 @@ impl Endpoint {
         };
         Some(Self {
             address: parse_address(endpoint.addresses.first()?)?,
-            node: endpoint.node_name?.into(),
+            node: endpoint.node_name.unwrap_or_default().into(),
             state,
         })
     }

@@ -1,12 +1,20 @@
 //! A Service of type LoadBalancer.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as api;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_config::{KubernetesConfig, Protocol};
 
 use super::{Family, Key, Request, annotations, created, parse_address};
+
+/// The type of the condition that says whether a Service is served as written.
+pub(crate) const CONDITION: &str = "LoadBalancerReady";
+
+/// The `error` of each port that is not served on an address.
+pub(crate) type PortErrors = BTreeMap<(IpAddr, Port), String>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Service {
@@ -46,7 +54,7 @@ pub(crate) struct Port {
     pub(crate) protocol: String,
 }
 
-/// `status.loadBalancer.ingress`.
+/// `status.loadBalancer.ingress`, and our condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Status {
     pub(crate) addresses: Vec<IpAddr>,
@@ -54,6 +62,18 @@ pub(crate) struct Status {
     pub(crate) ports: Vec<Port>,
     /// True if an address has `ipMode: Proxy`, for which kube-proxy installs no rule.
     pub(crate) has_proxy_mode: bool,
+    pub(crate) port_errors: PortErrors,
+    pub(crate) condition: Option<Condition>,
+}
+
+/// The condition of type [`CONDITION`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Condition {
+    pub(crate) is_true: bool,
+    pub(crate) reason: String,
+    pub(crate) message: String,
+    /// The last change of `is_true`. `None` in a write that changes it.
+    pub(crate) since: Option<Time>,
 }
 
 impl Service {
@@ -72,7 +92,6 @@ impl Service {
                 port: Port::read(port.port, port.protocol)?,
             })
         });
-        let ingress = service.status.and_then(|status| status.load_balancer?.ingress).unwrap_or_default();
         Some(Self {
             key,
             uid: service.metadata.uid.unwrap_or_default(),
@@ -88,7 +107,7 @@ impl Service {
             request: annotations::request(&annotations, spec.load_balancer_ip.as_deref(), &families),
             families,
             sharing_key: annotations::sharing_key(&annotations),
-            status: Status::read(&ingress),
+            status: Status::read(service.status.unwrap_or_default()),
         })
     }
 
@@ -126,12 +145,31 @@ impl Port {
 }
 
 impl Status {
-    fn read(ingress: &[api::LoadBalancerIngress]) -> Self {
+    fn read(status: api::ServiceStatus) -> Self {
+        let ingress = status.load_balancer.and_then(|status| status.ingress).unwrap_or_default();
+        let errors = ingress.iter().flat_map(|entry| {
+            entry.ports.iter().flatten().filter_map(|port| {
+                let key = (
+                    parse_address(entry.ip.as_deref()?)?,
+                    Port::read(port.port, Some(port.protocol.clone()))?,
+                );
+                Some((key, port.error.clone()?))
+            })
+        });
+        let condition =
+            status.conditions.into_iter().flatten().find(|condition| condition.type_ == CONDITION);
         let ports = ingress.first().into_iter().flat_map(|entry| entry.ports.iter().flatten());
         Self {
             addresses: ingress.iter().filter_map(|entry| parse_address(entry.ip.as_deref()?)).collect(),
             ports: ports.filter_map(|port| Port::read(port.port, Some(port.protocol.clone()))).collect(),
             has_proxy_mode: ingress.iter().any(|entry| entry.ip_mode.as_deref() == Some("Proxy")),
+            port_errors: errors.collect(),
+            condition: condition.map(|condition| Condition {
+                is_true: condition.status == "True",
+                reason: condition.reason,
+                message: condition.message,
+                since: Some(condition.last_transition_time),
+            }),
         }
     }
 }

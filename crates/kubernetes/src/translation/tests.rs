@@ -1,7 +1,9 @@
+use phalanx_flow::Method;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::fixtures::{Site, dual_stack, local, node, ports, problems, service, slice, with};
+use crate::fixtures::{Site, dual_stack, ip, local, node, ports, problems, service, slice, with};
+use crate::objects::NodeState;
 
 fn site_with(objects: impl IntoIterator<Item = Value>) -> Site {
     let mut site = Site::new(&["192.0.2.0/28", "2001:db8::/120"]);
@@ -131,18 +133,27 @@ fn udp_flows_leave_a_node_that_cannot_deliver_them() {
 #[test]
 fn unfit_node_drains_with_either_policy() {
     let taint = json!({"key": "ToBeDeletedByClusterAutoscaler", "effect": "NoSchedule"});
+    let holds = |kind| json!({"type": kind, "status": "True"});
     for (third, cluster, local_policy) in [
         (excluded(3), "drain", "drain"),
         (not_ready(3), "drain", "drain"),
+        (
+            with(node(3), json!({"status": {"conditions": [holds("Ready"), holds("NetworkUnavailable")]}})),
+            "drain",
+            "drain",
+        ),
         (with(node(3), json!({"spec": {"taints": [taint]}})), "drain", "drain"),
         (with(node(3), json!({"spec": {"unschedulable": true}})), "100", "1"),
     ] {
-        let pods = slice("web", "a", &[(1, 1, "ready"), (3, 3, "ready")]);
+        let pods = |name| slice(name, "a", &[(1, 1, "ready"), (3, 3, "ready")]);
         let expected = [
-            format!("10.0.0.1=100 10.0.0.2=100 10.0.0.3={cluster}"),
+            format!("10.0.0.1=100 10.0.0.2=drain 10.0.0.3={cluster}"),
             format!("10.0.0.1=1 10.0.0.3={local_policy}"),
         ];
-        assert_eq!(backends(&mut site_with([service("any"), local("web"), pods, third])), expected);
+        assert_eq!(
+            backends(&mut site_with([service("any"), local("web"), pods("any"), pods("web"), third])),
+            expected
+        );
     }
 }
 
@@ -151,9 +162,59 @@ fn unready_nodes_are_a_last_resort_but_excluded_ones_are_not() {
     let mut site = site_with([service("web"), not_ready(1), not_ready(2), excluded(3)]);
     assert_eq!(backends(&mut site), ["10.0.0.1=100 10.0.0.2=100 10.0.0.3=drain"]);
     assert_eq!(problems(&site.settle()), []);
-    let mut site = site_with([service("web"), excluded(1), excluded(2), excluded(3)]);
+    let mut site = site_with([
+        service("web"),
+        slice("web", "a", &[(1, 1, "ready")]),
+        excluded(1),
+        excluded(2),
+        excluded(3),
+    ]);
     assert_eq!(backends(&mut site), ["10.0.0.1=drain 10.0.0.2=drain 10.0.0.3=drain"]);
     assert_eq!(problems(&site.settle()), [("web", Reason::NoEligibleNode)]);
+    site.config.ignore_exclusion_label = true;
+    assert_eq!(backends(&mut site), ["10.0.0.1=100 10.0.0.2=drain 10.0.0.3=drain"]);
+}
+
+#[test]
+fn cluster_policy_uses_other_nodes_only_if_none_with_a_ready_pod_is_fit() {
+    const OWN: &str = "10.0.0.1=100 10.0.0.2=drain 10.0.0.3=drain";
+    const OTHERS: &str = "10.0.0.1=drain 10.0.0.2=100 10.0.0.3=100";
+    type Fault = fn(&mut Site);
+    let faults: [(Fault, _); 6] = [
+        (|_| (), OWN),
+        (
+            |site| _ = site.put(slice("web", "a", &[(1, 1, "terminating")])),
+            "10.0.0.1=100 10.0.0.2=100 10.0.0.3=100",
+        ),
+        (|site| _ = site.cluster.failing.insert(ip("10.0.0.1"), NodeState::Impaired), OTHERS),
+        (|site| _ = site.observed.stale_members.insert(ip("fd00::1")), OTHERS),
+        (|site| site.observed.tunnel_ends = Some([ip("10.0.0.2"), ip("10.0.0.3")].into()), OTHERS),
+        (|site| _ = site.observed.behind_router.insert(ip("10.0.0.1")), "10.0.0.2=100 10.0.0.3=100"),
+    ];
+    for (fault, expected) in faults {
+        let mut site = site_with([service("web"), slice("web", "a", &[(1, 1, "ready"), (2, 2, "unready")])]);
+        fault(&mut site);
+        assert_eq!(backends(&mut site), [expected]);
+        assert_eq!(problems(&site.settle()), []);
+    }
+}
+
+#[test]
+fn pods_behind_a_router_get_no_traffic_but_a_report() {
+    let mut site = site_with([local("web"), slice("web", "a", &[(1, 1, "ready"), (3, 3, "ready")])]);
+    site.observed.behind_router.insert(ip("10.0.0.3"));
+    assert_eq!(backends(&mut site), ["10.0.0.1=1"]);
+    assert_eq!(problems(&site.settle()), [("web", Reason::NodeUnreachable)]);
+}
+
+#[test]
+fn resets_are_relayed_only_while_the_own_node_has_no_ready_pod() {
+    for (state, expected) in [("ready", 0), ("terminating", 1)] {
+        let pods = |name| slice(name, "a", &[(1, 1, state), (2, 2, "terminating")]);
+        let mut site = site_with([local("web"), service("any"), pods("web"), pods("any")]);
+        site.config.node = Some("node1".to_owned());
+        assert_eq!(site.settle().terminating_here.len(), expected);
+    }
 }
 
 #[test]
@@ -185,12 +246,13 @@ fn session_affinity_hashes_the_whole_client_address() {
 }
 
 #[test]
-fn family_without_a_source_range_admits_nobody() {
+fn family_without_a_source_range_is_open_only_if_the_other_is() {
     let mut site = site_with([with(service("web"), dual_stack("RequireDualStack"))]);
     for (ranges, expected, problem) in [
         (json!([]), "[[], []]", None),
         (json!(["10.1.0.0/16", "2001:db8:1::/48"]), "[[10.1.0.0/16], [2001:db8:1::/48]]", None),
-        (json!(["10.1.0.0/16"]), "[[10.1.0.0/16], [::/128]]", None),
+        (json!(["10.1.0.0/16"]), "[[10.1.0.0/16], [::/128]]", Some(("web", Reason::NoSourceRange))),
+        (json!(["0.0.0.0/0"]), "[[0.0.0.0/0], []]", None),
         (json!(["office"]), "[[0.0.0.0/32], [::/128]]", Some(("web", Reason::InvalidSourceRange))),
     ] {
         site.edit("web", json!({"spec": {"loadBalancerSourceRanges": ranges}}));

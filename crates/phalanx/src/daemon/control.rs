@@ -25,7 +25,8 @@ use phalanx_control::{Control, Event as ControlEvent};
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::Forwarder;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_host::NextHopDriver;
+use phalanx_host::pool_blackhole::PoolBlackhole;
+use phalanx_host::{NextHopDriver, drop_after_leave};
 use phalanx_membership::{Digest, Event as MemberEvent, MemberState, Metadata, View};
 use phalanx_services::{CatalogHandle, Effective};
 use tokio::runtime::Handle;
@@ -82,7 +83,10 @@ const PEER_EVENT_BATCH: usize = 256;
 #[derive(Debug)]
 pub enum Ended {
     /// The member left the cluster on request.
-    Left,
+    Left {
+        /// On a Kubernetes node, the time after which the filter that drops VIP traffic must be removed.
+        dropping_for: Option<Duration>,
+    },
     /// The cluster refused the member. The message gives the cause and the remedy. The exit status is 2.
     Refused(String),
 }
@@ -95,6 +99,7 @@ pub(super) struct ControlDriver {
     pub(super) core: Control,
     pub(super) forwarder: Arc<dyn Forwarder>,
     pub(super) next_hops: NextHopDriver,
+    pub(super) blackhole: Option<PoolBlackhole>,
     pub(super) links: Links,
     pub(super) membership: MembershipDriver,
     /// The metadata that this member gossips about itself.
@@ -208,14 +213,19 @@ impl ControlDriver {
         self.update_advertising(now);
     }
 
-    async fn end(self, ended: Ended) -> Ended {
+    async fn end(self, mut ended: Ended) -> Ended {
         let broken = self.leave.count_broken(&self.file, &self.core, &*self.forwarder);
         self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
-        if matches!(ended, Ended::Left) {
+        if let Ended::Left { dropping_for } = &mut ended {
             let (plan, local) = (self.core.planner().plan(), self.file.member.id);
-            phalanx_host::drop_after_leave::install_drop_filter(&self.file, &plan, self.next_hops.l2_peers());
+            let peers = self.next_hops.l2_peers();
+            if self.file.node_name().is_none() {
+                drop_after_leave::install_drop_filter(&self.file, &plan, peers);
+            } else if leave::has_successor(self.core.view(), local) {
+                *dropping_for = Some(drop_after_leave::install_brief_drop_filter(&self.file, &plan, peers));
+            }
             self.leave.notify_waiters(
                 &self.log.name_of(local),
                 leave::has_successor(self.core.view(), local),
@@ -248,7 +258,7 @@ impl ControlDriver {
             MembershipEvent::Event(MemberEvent::Refused { by, reason }) => {
                 return Some(Ended::Refused(reason.message(by)));
             }
-            MembershipEvent::Event(MemberEvent::Left) => return Some(Ended::Left),
+            MembershipEvent::Event(MemberEvent::Left) => return Some(Ended::Left { dropping_for: None }),
             MembershipEvent::Event(event) => {
                 if matches!(event, MemberEvent::ProbesUnanswered) {
                     self.core.handle_isolation(Instant::now());
@@ -571,6 +581,10 @@ impl ControlDriver {
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
         self.metadata.backends = Digest(self.effective.configured.backends_digest);
+        // A member that defers owns no flows, and its own backends must not count as a disagreement.
+        if let Some(fitter) = self.advertising.deferred_to(self.core.view()) {
+            (self.metadata.weight, self.metadata.backends) = (0, fitter.metadata.backends);
+        }
         self.metadata.catalog = Some(self.catalog.summary_with(&self.effective.configured));
         self.membership.command(Command::Metadata(self.metadata.clone()));
     }
@@ -737,6 +751,9 @@ impl ControlDriver {
         self.exchange_nat_replies(now);
         self.membership.command(Command::SharedSettings(self.file.shared_settings(&new.services)));
         if reload.is_of_file {
+            if let Some(blackhole) = &mut self.blackhole {
+                blackhole.update(&self.file);
+            }
             if old_file.forwarder.syn_flood_rate != self.file.forwarder.syn_flood_rate {
                 self.forwarder.set_syn_flood_rate(self.file.forwarder.syn_flood_rate);
             }

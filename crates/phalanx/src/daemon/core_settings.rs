@@ -116,6 +116,8 @@ pub(super) fn membership(
         shared: config.shared_settings(&effective.services),
         bootstrap_wait: match resumed {
             Some(Resumed { alone: true, .. }) => Duration::ZERO,
+            // The only Node has nobody to wait for, and the forwarder drops its packets meanwhile.
+            _ if config.node_defaults().is_some_and(|node| node.seeds == [node.address]) => Duration::ZERO,
             _ => config.cluster.bootstrap_wait,
         },
         waits_for_table_memory: true,

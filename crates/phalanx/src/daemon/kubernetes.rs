@@ -3,34 +3,45 @@
 //! ```text
 //!   Controller ─► Desired ─► Driver ─► Request::Kubernetes ─► control task
 //!       ▲                      │
-//!       └────── Reserved ──────┴─► notices, metrics, state directory
+//!       └──── Observations ────┴─► reloads, standing, the node's plumbing, notices, metrics, state directory
 //! ```
 //! A member must not own flows of services that it lacks. If it has nothing to serve, it therefore waits for the API
 //! server before it starts. Otherwise it starts at once, because it may be what leads to that server, and only its join
 //! waits.
 
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_config::{Config, first};
-use phalanx_kubernetes::{Controller, Desired, Reserved};
-use phalanx_services::{KubernetesServices, StateDirectory};
+use phalanx_config::{Config, ServiceSpec, first};
+use phalanx_kubernetes::{ConfigMapKey, Controller, Desired, Observations, Reserved};
+use phalanx_services::{Configured, KubernetesServices, StateDirectory};
 use phalanx_status::{Code, Notices, Severity, notice};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::follower::Outcome;
+use self::node::Node;
+use self::standing::Comparison;
+use self::vips::VipWatch;
+use super::ConfigMap;
 use super::operator_request::Request;
-use super::state_snapshot::{DaemonState, KubernetesStatus};
+use super::reloader::Reloader;
+use super::state_snapshot::{DaemonState, KubernetesStatus, Status};
 use super::stored_state::StoredState;
 
+mod follower;
 mod identity;
+mod node;
+mod standing;
 mod store;
+mod vips;
 
 pub(super) use identity::complete;
 
 /// The longest that a member with stored services delays its join for an API server that reports no error.
 const SYNC_WAIT: Duration = Duration::from_secs(5);
 
-/// The interval at which the reserved addresses are updated.
+/// The interval at which the controller's inputs are updated.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The interval at which services that the forwarder has refused are offered again.
@@ -42,6 +53,7 @@ pub(super) struct Kubernetes {
     /// The member has services from the API server, now or from an earlier run.
     has_services: bool,
     directory: Option<Arc<StateDirectory>>,
+    config_map: Option<ConfigMap>,
 }
 
 impl Kubernetes {
@@ -50,11 +62,16 @@ impl Kubernetes {
         file: &Config,
         stored: &mut StoredState,
         directory: Option<Arc<StateDirectory>>,
+        config_map: Option<ConfigMap>,
     ) -> anyhow::Result<Option<Self>> {
         let Some(settings) = file.kubernetes.clone() else { return Ok(None) };
         let others = [&file.services[..], &stored.catalog_driver.services()].concat();
         let identity = settings.node.clone().unwrap_or_else(|| file.gossip_address().to_string());
-        let controller = Controller::spawn(settings, identity, Reserved::new(&others, addresses_in(file)))?;
+        let key = file.file.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let followed =
+            config_map.as_ref().map(|config_map| ConfigMapKey { name: config_map.name.clone(), key });
+        let controller =
+            Controller::spawn(settings, identity, Reserved::new(&others, addresses_in(file)), followed)?;
         let mut services = directory.as_ref().and_then(|directory| directory.kubernetes_services());
         if services.is_none() && others.is_empty() {
             tracing::info!("waiting for the Kubernetes Services");
@@ -68,16 +85,25 @@ impl Kubernetes {
         let has_services = services.is_some();
         stored.kubernetes =
             Arc::new(services.unwrap_or(KubernetesServices { is_provisional: true, ..Default::default() }));
-        Ok(Some(Self { controller: Arc::new(controller), has_services, directory }))
+        Ok(Some(Self { controller: Arc::new(controller), has_services, directory, config_map }))
     }
 
     /// Spawns the tasks that put each change in force and store it. They end with the runtime.
     pub(super) fn spawn(
         &self,
-        config: &Config,
+        reloader: &Arc<Reloader>,
         shared: Arc<DaemonState>,
         requests: mpsc::UnboundedSender<Request>,
-    ) {
+    ) -> anyhow::Result<()> {
+        let config = &reloader.in_force();
+        let followed = self.config_map.clone().map(|config_map| {
+            follower::spawn(
+                config_map,
+                Arc::clone(reloader),
+                self.controller.desired(),
+                shared.notices.clone(),
+            )
+        });
         if let Some(directory) = &self.directory {
             store::spawn(Arc::clone(directory), config, self.controller.desired());
         }
@@ -87,10 +113,16 @@ impl Kubernetes {
             has_services: self.has_services,
             started: Instant::now(),
             refused: None,
+            reloader: Arc::clone(reloader),
+            followed,
+            node: Node::start(config, shared.notices.clone())?,
+            comparison: Comparison::default(),
+            vips: VipWatch::default(),
             shared,
             requests,
         };
         tokio::spawn(driver.run(self.controller.desired()));
+        Ok(())
     }
 
     /// Lets another member become the allocator at once.
@@ -107,6 +139,12 @@ struct Driver {
     started: Instant,
     /// The services that the control task last refused, and when.
     refused: Option<(KubernetesServices, Instant)>,
+    reloader: Arc<Reloader>,
+    /// What became of the ConfigMap's latest version.
+    followed: Option<watch::Receiver<Outcome>>,
+    node: Node,
+    comparison: Comparison,
+    vips: VipWatch,
     shared: Arc<DaemonState>,
     requests: mpsc::UnboundedSender<Request>,
 }
@@ -127,6 +165,7 @@ impl Driver {
                 self.controller.set_reserved(Reserved::new(status.configured.outside_kubernetes(), members));
                 reserved_for = Some(inputs);
             }
+            self.observe(&desired, &status);
             let may_use_stored =
                 self.has_services && (desired.api_error.is_some() || self.started.elapsed() >= SYNC_WAIT);
             if let Some(services) = next_services(&status.configured.kubernetes, &desired, may_use_stored) {
@@ -140,6 +179,33 @@ impl Driver {
                 return;
             }
         }
+    }
+
+    /// Passes the reloaded settings and the daemon's observations to the controller, and publishes the standing.
+    fn observe(&mut self, desired: &Desired, status: &Status) {
+        let (now, file) = (Instant::now(), self.reloader.in_force());
+        if let Some(settings) = &file.kubernetes {
+            self.controller.set_config(settings.clone());
+        }
+        self.node.update(now, &file, desired, status);
+        let (local, advertisements) = (file.member.id, self.shared.advertiser.current());
+        let peers = standing::peers(local, &status.view, &advertisements);
+        let standing = self.comparison.update(now, desired.is_current, self.node.segment(), &peers);
+        self.shared.advertiser.set_standing(standing);
+        let off_segment =
+            standing::report(&self.shared.notices, standing, || advertisements.is_needed(local));
+        let Outcome { error, needs_restart } =
+            self.followed.as_ref().map(|followed| followed.borrow().clone()).unwrap_or_default();
+        self.controller.set_observations(Observations {
+            behind_router: self.node.segment().behind_router.clone(),
+            stale_members: standing::stale_members(standing, file.member.address, &peers),
+            tunnel_ends: self.node.tunnel_ends(&status.view),
+            vips: self.vips.update(now, local, &status.view, &advertisements),
+            left_out: left_out(&status.configured),
+            off_segment,
+            config_error: error,
+            needs_restart,
+        });
     }
 
     async fn install(&mut self, services: KubernetesServices) {
@@ -201,6 +267,23 @@ impl Driver {
 
 const INSTALL_TOPIC: &str = "installation of Kubernetes services";
 
+/// Returns the Kubernetes services that conflict with others or exceed a limit, each with the reason.
+fn left_out(configured: &Configured) -> BTreeMap<String, String> {
+    if configured.kubernetes_services().len() == configured.kubernetes.services.len() {
+        return BTreeMap::new();
+    }
+    let in_force: HashSet<_> = configured.kubernetes_services().iter().map(ServiceSpec::key).collect();
+    let missing = configured.kubernetes.services.iter().filter(|service| !in_force.contains(&service.key()));
+    let why = |service: &ServiceSpec| {
+        format!(
+            "{} is not served, because another service has that port or the members' limits are reached: \
+             `phalanx services` has the details",
+            service.socket()
+        )
+    };
+    missing.map(|service| (service.name.clone(), why(service))).collect()
+}
+
 /// Returns the services that must replace those in force, if any.
 fn next_services(
     in_force: &KubernetesServices,
@@ -214,13 +297,19 @@ fn next_services(
     // The controller keeps the `Arc` while the services are unchanged.
     let is_same = !in_force.is_provisional
         && (Arc::ptr_eq(&in_force.services, &desired.services) || in_force.services == desired.services)
+        && *desired.labels == in_force.labels
         && desired.nodes.iter().map(|node| &node.addresses).eq(&in_force.nodes);
     (!is_same).then(|| services_of(desired))
 }
 
 fn services_of(desired: &Desired) -> KubernetesServices {
     let nodes = desired.nodes.iter().map(|node| node.addresses.clone()).collect();
-    KubernetesServices { services: Arc::clone(&desired.services), nodes, is_provisional: false }
+    KubernetesServices {
+        services: Arc::clone(&desired.services),
+        nodes,
+        labels: (*desired.labels).clone(),
+        is_provisional: false,
+    }
 }
 
 fn addresses_in(config: &Config) -> impl Iterator<Item = std::net::IpAddr> {
@@ -256,8 +345,8 @@ mod tests {
     fn stored_services_stay_until_the_api_server_has_answered() {
         let stored = KubernetesServices {
             services: Arc::new(small("").services),
-            nodes: Vec::new(),
             is_provisional: true,
+            ..KubernetesServices::default()
         };
         let confirmed = KubernetesServices { is_provisional: false, ..stored.clone() };
         let unsynced = Desired::default();

@@ -80,12 +80,10 @@ impl Member {
             event_store: _event_store,
             ..
         } = stored;
-        let _blackhole = PoolBlackhole::install(file, &notices);
+        let blackhole = PoolBlackhole::install(file, &notices);
         let routes = Routes::open(file, notices.clone()).context("member.route_table")?;
         tc_ingress_monitor::watch(forwarder, notices.clone());
-        let interfaces = file.forwarder.interfaces.len();
-        let _interfaces =
-            InterfaceDriver::start(Arc::clone(forwarder), interfaces, file.member.address, notices.clone())?;
+        let _interfaces = InterfaceDriver::start(Arc::clone(forwarder), file, notices.clone())?;
         forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
         let path_mtus = Arc::default();
         let next_hops =
@@ -134,7 +132,7 @@ impl Member {
         tokio::spawn(catalog_driver.run(Arc::clone(&source)));
         let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;
         if let Some(kubernetes) = requesters.kubernetes {
-            kubernetes.spawn(file, Arc::clone(&shared), requests.clone());
+            kubernetes.spawn(&reloader, Arc::clone(&shared), requests.clone())?;
         }
         signals::spawn(reloader, requesters.termination, requests)?;
         if let Some(routes) = &routes {
@@ -142,8 +140,14 @@ impl Member {
         }
         let l2_announcer =
             L2Announcer::start(file, &advertiser, &notices).context("cannot answer ARP and NDP")?;
-        let advertising =
-            Advertising { advertiser, routes, l2_announcer, peers: peers.clone(), notices: notices.clone() };
+        let advertising = Advertising {
+            advertiser,
+            routes,
+            l2_announcer,
+            peers: peers.clone(),
+            notices: notices.clone(),
+            placed: None,
+        };
         advertising.set_keys(keys);
         supervisor::spawn(Arc::clone(&shared.readiness));
         tracing::info!(
@@ -161,6 +165,7 @@ impl Member {
             core,
             forwarder: self.forwarder,
             next_hops,
+            blackhole,
             links: Links::new(peers),
             membership,
             metadata,

@@ -5,6 +5,7 @@
 
 mod clock_steps;
 mod compatibility;
+mod config_map;
 mod control;
 mod core_settings;
 mod forwarder;
@@ -37,6 +38,7 @@ use phalanx_services::{KubernetesServices, StateDirectory};
 use phalanx_status::Notices;
 use tokio::runtime::Handle;
 
+pub use self::config_map::ConfigMap;
 pub use self::control::Ended;
 pub use self::forwarder::{detach, pin_directory};
 use self::kubernetes::Kubernetes;
@@ -48,7 +50,7 @@ use self::stored_state::StoredState;
 use crate::limits;
 
 /// Runs a member until it is told to leave (SIGTERM or SIGINT). SIGHUP reloads the configuration from its file.
-pub fn run(config: Config) -> anyhow::Result<Ended> {
+pub fn run(config: Config, config_map: Option<ConfigMap>) -> anyhow::Result<Ended> {
     if let Err(error) = limits::raise_open_files() {
         tracing::warn!(%error, "cannot raise the open file limit");
     }
@@ -64,34 +66,46 @@ pub fn run(config: Config) -> anyhow::Result<Ended> {
     let clock = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let ended = clock.block_on(async {
         let _tasks = runtime.enter();
-        run_in_runtime(config, clock.handle()).await
+        run_in_runtime(config, config_map, clock.handle()).await
     });
     runtime.shutdown_timeout(Duration::from_millis(200));
     ended
 }
 
-async fn run_in_runtime(file: Config, clock: &Handle) -> anyhow::Result<Ended> {
+async fn run_in_runtime(
+    file: Config,
+    config_map: Option<ConfigMap>,
+    clock: &Handle,
+) -> anyhow::Result<Ended> {
     let mut termination = Termination::listen()?;
     let (file, stored, kubernetes) = tokio::select! {
-        loaded = load(file) => loaded?,
-        () = termination.recv() => return Ok(Ended::Left),
+        loaded = load(file, config_map) => loaded?,
+        () = termination.recv() => return Ok(Ended::Left { dropping_for: None }),
     };
     let requesters = Requesters { termination, kubernetes: kubernetes.as_ref() };
-    let ended = run_forwarder(Arc::new(file), stored, requesters, clock).await;
+    let file = Arc::new(file);
+    let ended = run_forwarder(Arc::clone(&file), stored, requesters, clock).await;
     if let Some(kubernetes) = kubernetes {
         kubernetes.shutdown().await;
+    }
+    if let Ok(Ended::Left { dropping_for: Some(duration) }) = ended {
+        tokio::time::sleep(duration).await;
+        drop_after_leave::remove_drop_filter(&file);
     }
     ended
 }
 
 /// Collects what the first forwarding plan needs. With Kubernetes, this may wait for the API server.
-async fn load(file: Config) -> anyhow::Result<(Config, StoredState, Option<Kubernetes>)> {
+async fn load(
+    file: Config,
+    mut config_map: Option<ConfigMap>,
+) -> anyhow::Result<(Config, StoredState, Option<Kubernetes>)> {
     let notices = Notices::default();
     crate::logging::use_names_of(notices.history());
     let directory = StateDirectory::open(&file, &notices);
-    let file = kubernetes::complete(file, directory.as_deref()).await?;
+    let file = kubernetes::complete(file, directory.as_deref(), config_map.as_mut()).await?;
     let mut stored = StoredState::load(&file, directory.clone(), notices).context("cannot store events")?;
-    let kubernetes = Kubernetes::start(&file, &mut stored, directory).await?;
+    let kubernetes = Kubernetes::start(&file, &mut stored, directory, config_map).await?;
     Ok((file, stored, kubernetes))
 }
 
@@ -139,7 +153,7 @@ async fn run_forwarder(
     let ended = member.run(planner, stored, requesters, clock).await;
     // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
     // running as they did before this start.
-    (started.end)(adopted && !matches!(ended, Ok(Ended::Left)));
+    (started.end)(adopted && !matches!(ended, Ok(Ended::Left { .. })));
     ended
 }
 

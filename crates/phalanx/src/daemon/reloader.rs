@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_admin::{Reload, ReloadTrigger};
 use phalanx_admin_server::Credentials;
-use phalanx_config::{Config, ConfigError, first};
+use phalanx_config::{Config, ConfigError, first, read_text_from};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
@@ -21,6 +21,10 @@ pub struct Reloader {
     /// Held during a reload, so that an earlier read of the file is never applied after a later one.
     turn: Mutex<()>,
     latest: ArcSwapOption<Reload>,
+    /// The file, as far as reloads have put it in force.
+    in_force: ArcSwap<Config>,
+    /// The text that replaces the file's, which lags behind its ConfigMap.
+    text: ArcSwapOption<Arc<str>>,
 }
 
 impl Reloader {
@@ -31,8 +35,20 @@ impl Reloader {
         let credentials = Credentials::of(&running.admin).map_err(|errors| {
             anyhow::anyhow!(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
         })?;
-        let (turn, latest) = Default::default();
-        Ok(Arc::new(Self { running, credentials, requests, turn, latest }))
+        let ((turn, latest, text), in_force) = (Default::default(), ArcSwap::new(Arc::clone(&running)));
+        Ok(Arc::new(Self { running, credentials, requests, turn, latest, in_force, text }))
+    }
+
+    /// The configuration file, as far as reloads have put it in force.
+    #[cfg(feature = "kubernetes")]
+    pub(super) fn in_force(&self) -> Arc<Config> {
+        self.in_force.load_full()
+    }
+
+    /// Has later reloads read `text` in place of the file.
+    #[cfg(feature = "kubernetes")]
+    pub(super) fn set_text(&self, text: Arc<str>) {
+        self.text.store(Some(Arc::new(text)));
     }
 
     /// The admin API's credentials, which each reload updates.
@@ -68,6 +84,7 @@ impl Reloader {
                 config.log_warnings();
                 result.warnings = first(config.warnings.iter().map(ToString::to_string));
                 let needs_restart = self.running.settings_that_need_restart(&config);
+                let reloaded = self.in_force.load().reloaded(config.clone());
                 let (reply, outcome) = oneshot::channel();
                 self.requests.send(Request::Reload(Box::new(config), reply)).ok()?;
                 match outcome.await.ok()? {
@@ -75,6 +92,7 @@ impl Reloader {
                         if let Some((current, new)) = self.credentials.as_ref().zip(credentials) {
                             current.replace(&new);
                         }
+                        self.in_force.store(Arc::new(reloaded));
                         (result.applied, result.needs_restart) = (true, needs_restart);
                     }
                     Err(error) => result.errors.push(error),
@@ -95,6 +113,14 @@ impl Reloader {
 
     /// Reads the credentials from the paths that the daemon started with, because `[admin]` needs a restart.
     fn read_files(&self) -> Result<(Config, Option<Credentials>), Vec<ConfigError>> {
-        Ok((self.running.reload()?, Credentials::of(&self.running.admin)?))
+        let config = match self.text.load().as_deref() {
+            Some(text) => {
+                let text =
+                    read_text_from(&self.running.file, text.as_bytes()).map_err(|error| vec![error])?;
+                self.running.reload_from(&text)?
+            }
+            None => self.running.reload()?,
+        };
+        Ok((config, Credentials::of(&self.running.admin)?))
     }
 }

@@ -186,6 +186,13 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     if owners.iter().all(|owner| owner.id == local) {
         reasons.push("no other member is available as a backup".to_owned());
     }
+    reasons.extend(replication_risks(status));
+    reasons
+}
+
+/// Lists the [`loss_risks`] that end without a change of the cluster.
+pub(super) fn replication_risks(status: &Status) -> Vec<String> {
+    let mut reasons = Vec::new();
     if status.counters.is_behind {
         reasons.push("replication is behind, so new connections may have no backup".to_owned());
     }

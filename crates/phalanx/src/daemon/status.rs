@@ -233,6 +233,8 @@ impl AdminSource for Source {
                 .chain(&condition.loss_risks)
                 .map(|reason| names.insert_into(reason))
                 .collect(),
+            replicated: condition.active
+                && super::state_snapshot::replication_risks(&self.shared.status.load()).is_empty(),
             awaits_acknowledgements: self.shared.status.load().lacks_backups,
             notes: notes(&self.shared.status.load())
                 .into_iter()

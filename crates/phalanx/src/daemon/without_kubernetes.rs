@@ -7,7 +7,9 @@ use phalanx_config::Config;
 use phalanx_services::StateDirectory;
 use tokio::sync::mpsc;
 
+use super::ConfigMap;
 use super::operator_request::Request;
+use super::reloader::Reloader;
 use super::state_snapshot::DaemonState;
 use super::stored_state::StoredState;
 
@@ -19,11 +21,17 @@ impl Kubernetes {
         _: &Config,
         _: &mut StoredState,
         _: Option<Arc<StateDirectory>>,
+        _: Option<ConfigMap>,
     ) -> Ready<anyhow::Result<Option<Self>>> {
         ready(Ok(None))
     }
 
-    pub(super) fn spawn(&self, _: &Config, _: Arc<DaemonState>, _: mpsc::UnboundedSender<Request>) {
+    pub(super) fn spawn(
+        &self,
+        _: &Arc<Reloader>,
+        _: Arc<DaemonState>,
+        _: mpsc::UnboundedSender<Request>,
+    ) -> anyhow::Result<()> {
         match *self {}
     }
 
@@ -32,6 +40,10 @@ impl Kubernetes {
     }
 }
 
-pub(super) fn complete(file: Config, _: Option<&StateDirectory>) -> Ready<anyhow::Result<Config>> {
+pub(super) fn complete(
+    file: Config,
+    _: Option<&StateDirectory>,
+    _: Option<&mut ConfigMap>,
+) -> Ready<anyhow::Result<Config>> {
     ready(Ok(file))
 }

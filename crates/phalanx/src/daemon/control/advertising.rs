@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_advertise::{Advertisements, Advertiser, L2Announcer, Routes};
+use phalanx_advertise::{Advertisements, Advertiser, L2Announcer, Placements, Routes};
 use phalanx_config::Config;
 use phalanx_control::overrides::Overrides;
+use phalanx_flow::MemberId;
 use phalanx_health::HealthTable;
-use phalanx_membership::{Digest, KeyRing, Metadata, View};
-use phalanx_services::Effective;
+use phalanx_membership::{Digest, KeyRing, MemberView, Metadata, View};
+use phalanx_services::{Configured, Effective};
 use phalanx_status::{Code, Notices, Severity, notice};
 
 use crate::daemon::peer_rpc::{self, Limits};
@@ -25,6 +26,8 @@ pub(crate) struct Advertising {
     pub(crate) l2_announcer: Option<L2Announcer>,
     pub(crate) peers: Peers,
     pub(crate) notices: Notices,
+    /// The services from which the advertiser's placements were computed. Each reload replaces them.
+    pub(crate) placed: Option<Arc<Configured>>,
 }
 
 impl Advertising {
@@ -52,6 +55,10 @@ impl Advertising {
         health: &HealthTable,
         view: &Arc<View>,
     ) {
+        if self.placed.as_ref().is_none_or(|placed| !Arc::ptr_eq(placed, &effective.configured)) {
+            self.advertiser
+                .set_placements(placements(file, self.placed.insert(Arc::clone(&effective.configured))));
+        }
         self.advertiser.set_services(
             now,
             &effective.services,
@@ -77,6 +84,11 @@ impl Advertising {
             metadata.answers = offer.exceptions();
         }
         has_changed
+    }
+
+    /// Returns the peer to which this member leaves its flows, because that one has the better view of Kubernetes.
+    pub(super) fn deferred_to<'a>(&self, view: &'a View) -> Option<&'a MemberView> {
+        view.get(MemberId(self.advertiser.current().own_standing()?.deference?.to))
     }
 
     /// Withdraws all VIPs permanently. Returns what the member advertised until now.
@@ -123,4 +135,14 @@ impl Advertising {
             });
         }
     }
+}
+
+fn placements(file: &Config, configured: &Configured) -> Placements {
+    let vips = configured.kubernetes_services().iter().map(|service| service.address);
+    let mut placements: Placements =
+        vips.map(|vip| (vip, file.placement(vip, &configured.kubernetes.labels))).collect();
+    for service in configured.outside_kubernetes() {
+        placements.remove(&service.address);
+    }
+    placements
 }

@@ -6,6 +6,8 @@ use phalanx_config::{Config, KubernetesConfig, NodeDefaults};
 use phalanx_kubernetes::{NodeIdentity, discover};
 use phalanx_services::StateDirectory;
 
+use crate::daemon::ConfigMap;
+
 /// The time that the API server gets if the Node's settings are stored. The member may be what leads to that server.
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -16,6 +18,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 pub(in crate::daemon) async fn complete(
     file: Config,
     directory: Option<&StateDirectory>,
+    config_map: Option<&mut ConfigMap>,
 ) -> anyhow::Result<Config> {
     let Some((node, settings)) = file.awaited_node().zip(file.kubernetes.as_ref()) else { return Ok(file) };
     let defaults = match directory.and_then(|directory| directory.node_defaults(node)) {
@@ -29,7 +32,9 @@ pub(in crate::daemon) async fn complete(
         },
         None => wait_for_node(settings, node).await?,
     };
-    let mut config = file.on_node(&defaults).map_err(|errors| {
+    let config =
+        config_map.map_or_else(|| file.on_node(&defaults), |config_map| config_map.on_node(&file, &defaults));
+    let mut config = config.map_err(|errors| {
         anyhow::anyhow!(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
     })?;
     // A notice reports the failure.

@@ -13,21 +13,21 @@ const TICK: Duration = Duration::from_millis(250);
 
 /// The reason for a call of the handler.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Event {
+pub(crate) enum Event {
     Readable,
     Tick,
 }
 
 /// Ends the thread when dropped. It does not wait for it, because closing a packet socket can take long.
 #[derive(Debug)]
-pub(super) struct Poller {
+pub(crate) struct Poller {
     _stop: UnixStream,
 }
 
 impl Poller {
     /// Starts the thread. After the handler has failed, `source` is ignored until the next tick, so a broken descriptor
     /// does not cause a busy loop.
-    pub(super) fn spawn<S: AsFd + Send + 'static>(
+    pub(crate) fn spawn<S: AsFd + Send + 'static>(
         name: &str,
         source: S,
         mut handle: impl FnMut(&S, Event) -> io::Result<()> + Send + 'static,

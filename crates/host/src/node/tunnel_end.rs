@@ -1,0 +1,104 @@
+//! Ends the GUE tunnels to this node, so that it needs no setup.
+//!
+//! ```text
+//!   member ─► UDP socket ─► phx-decap ─► kube-proxy's rules ─► pod
+//! ```
+//! A node is a router, so only packets from nodes to VIPs are let in.
+
+use std::collections::HashSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::AsFd as _;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use anyhow::Context as _;
+use phalanx_config::GUE_PORT;
+use phalanx_netlink::{Tun, tunnel_socket};
+
+use crate::local_delivery::own_backend::OWN_TUNNEL_SOURCE;
+use crate::local_delivery::{DECAP, DeliveryDevice};
+use crate::poller::Poller;
+
+/// The most packets that are read between two looks at the stop signal.
+const BURST: usize = 256;
+
+/// Decapsulates packets until it is dropped.
+#[derive(Debug)]
+pub struct TunnelEnd {
+    accepted: Arc<RwLock<Accepted>>,
+    _thread: Poller,
+    _device: DeliveryDevice,
+}
+
+#[derive(Debug, Default)]
+struct Accepted {
+    senders: HashSet<IpAddr>,
+    vips: HashSet<IpAddr>,
+}
+
+impl TunnelEnd {
+    /// Returns `None` if the kernel or another program has the port, and so ends the tunnels.
+    pub fn start() -> anyhow::Result<Option<Self>> {
+        // An IPv6 socket receives IPv4 too.
+        let socket =
+            tunnel_socket(Ipv6Addr::UNSPECIFIED.into(), GUE_PORT).or_else(|error| match error.kind() {
+                ErrorKind::AddrInUse => Err(error),
+                _ => tunnel_socket(Ipv4Addr::UNSPECIFIED.into(), GUE_PORT),
+            });
+        let socket = match socket {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => return Ok(None),
+            socket => socket.with_context(|| format!("cannot open UDP port {GUE_PORT}"))?,
+        };
+        let tun = Tun::open(DECAP)?;
+        let device = DeliveryDevice::start(DECAP, tun.as_fd().try_clone_to_owned()?)?;
+        let accepted = Arc::<RwLock<Accepted>>::default();
+        let (shared, mut buffer) = (Arc::clone(&accepted), vec![0; u16::MAX.into()]);
+        let thread = Poller::spawn("tunnel-end", socket, move |socket, _| {
+            let accepted = shared.read().unwrap_or_else(PoisonError::into_inner);
+            for _ in 0..BURST {
+                let Ok((length, sender)) = socket.recv_from(&mut buffer) else { break };
+                if accepted.admits(sender.ip(), &buffer[..length]) {
+                    // A packet that the kernel refuses is lost, as on any link.
+                    let _ = tun.send(&buffer[..length]);
+                }
+            }
+            Ok(())
+        })?;
+        Ok(Some(Self { accepted, _thread: thread, _device: device }))
+    }
+
+    /// Sets the outer sources and the inner destinations that are accepted.
+    pub fn accept(&self, mut senders: HashSet<IpAddr>, vips: HashSet<IpAddr>) {
+        senders.insert(OWN_TUNNEL_SOURCE);
+        *self.accepted.write().unwrap_or_else(PoisonError::into_inner) = Accepted { senders, vips };
+    }
+}
+
+impl Accepted {
+    /// GUE version 1 has no header of its own (draft-ietf-intarea-gue-09 §3.2).
+    fn admits(&self, sender: IpAddr, packet: &[u8]) -> bool {
+        let destination = || match packet.first()? >> 4 {
+            4 => Some(IpAddr::from(*packet.get(16..)?.first_chunk::<4>()?)),
+            6 => Some(IpAddr::from(*packet.get(24..)?.first_chunk::<16>()?)),
+            _ => None,
+        };
+        self.senders.contains(&sender.to_canonical())
+            && destination().is_some_and(|vip| self.vips.contains(&vip))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_packets_from_nodes_to_vips_are_let_in() {
+        let node = Ipv4Addr::new(10, 0, 0, 1);
+        let accepted = Accepted { senders: [node.into()].into(), vips: [[192, 0, 2, 1].into()].into() };
+        let to = |host| [&[0x45; 16][..], &[192, 0, 2, host]].concat();
+        assert!(accepted.admits(node.to_ipv6_mapped().into(), &to(1)));
+        assert!(!accepted.admits([10, 0, 0, 2].into(), &to(1)));
+        assert!(!accepted.admits(node.into(), &to(2)));
+        assert!(!accepted.admits(node.into(), &to(1)[..19]) && !accepted.admits(node.into(), &[]));
+    }
+}

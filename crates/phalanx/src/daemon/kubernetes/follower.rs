@@ -1,0 +1,77 @@
+//! Reloads the configuration whenever its ConfigMap changes.
+
+use std::sync::Arc;
+
+use phalanx_admin::ReloadTrigger;
+use phalanx_kubernetes::Desired;
+use phalanx_status::{Notices, Severity, notice};
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+
+use crate::daemon::ConfigMap;
+use crate::daemon::reloader::Reloader;
+
+/// What became of the ConfigMap's latest version on this member.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Outcome {
+    /// Why it was refused.
+    pub(super) error: Option<String>,
+    /// Its settings that wait for a restart.
+    pub(super) needs_restart: Vec<String>,
+}
+
+/// Spawns the task, which ends with the runtime.
+pub(super) fn spawn(
+    mut config_map: ConfigMap,
+    reloader: Arc<Reloader>,
+    mut desired: watch::Receiver<Arc<Desired>>,
+    notices: Notices,
+) -> watch::Receiver<Outcome> {
+    let (outcomes, receiver) = watch::channel(Outcome::default());
+    tokio::spawn(async move {
+        let (mut tried, mounted) = (Arc::clone(&config_map.in_force), Arc::clone(&config_map.mounted));
+        keep(&mut config_map, Arc::clone(&tried));
+        loop {
+            // If the member has started with the copy, this reports the errors of the mounted file.
+            let latest =
+                desired.borrow_and_update().config_text.clone().unwrap_or_else(|| Arc::clone(&mounted));
+            if latest != tried {
+                tried = latest;
+                reloader.set_text(Arc::clone(&tried));
+                let Some(reload) = reloader.reload(ReloadTrigger::Kubernetes).await else { return };
+                if reload.applied {
+                    keep(&mut config_map, Arc::clone(&tried));
+                }
+                let outcome =
+                    Outcome { error: reload.errors.into_iter().next(), needs_restart: reload.needs_restart };
+                report(&notices, &config_map.name, &outcome);
+                outcomes.send_replace(outcome);
+            }
+            if desired.changed().await.is_err() {
+                return;
+            }
+        }
+    });
+    receiver
+}
+
+fn keep(config_map: &mut ConfigMap, text: Arc<str>) {
+    if let Err(error) = block_in_place(|| config_map.keep(text)) {
+        tracing::warn!(%error, "cannot store the last good configuration");
+    }
+}
+
+fn report(notices: &Notices, name: &str, outcome: &Outcome) {
+    const TOPIC: &str = "ConfigMap";
+    if let Some(error) = &outcome.error {
+        let detail =
+            format!("ConfigMap {name} is refused, so the last good configuration stays in force: {error}");
+        notice!(notices, TOPIC, Severity::Warning, "ConfigMap refused", &detail);
+    } else if !outcome.needs_restart.is_empty() {
+        let settings = outcome.needs_restart.join(", ");
+        let detail = format!("ConfigMap {name} has changed {settings}: restart the members to apply that");
+        notice!(notices, TOPIC, Severity::Warning, "ConfigMap needs a restart", &detail);
+    } else {
+        notices.clear(TOPIC);
+    }
+}

@@ -1,0 +1,193 @@
+//! Decides whether this member leaves its flows to a peer that has the better view of Kubernetes.
+//!
+//! | cause | begins when | ends when |
+//! |---|---|---|
+//! | stale | a peer has been current for [`STALE_GRACE`] while this member has not | it is current, or no peer owns flows |
+//! | off the segment | a peer behind a router is on a better segment | no such peer owns flows |
+//!
+//! A member defers only to one that owns flows and does not defer, so some member always serves.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use phalanx_advertise::{Advertisements, Deference, DeferenceCause, Standing};
+use phalanx_flow::MemberId;
+use phalanx_membership::View;
+use phalanx_status::{Notices, Severity, notice};
+
+/// Members notice an outage of the API server, and its end, within this time of each other.
+const STALE_GRACE: Duration = Duration::from_secs(5);
+
+/// What this member reaches with `l2`. With a tunnel it is the default, by which no node is out of reach.
+#[derive(Debug, Default)]
+pub(super) struct Segment {
+    pub(super) own: Option<IpAddr>,
+    pub(super) behind_router: BTreeSet<IpAddr>,
+    pub(super) has_pool_subnet: bool,
+    pub(super) reach: u32,
+}
+
+/// An active peer that is not suspected.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Peer {
+    id: MemberId,
+    address: IpAddr,
+    has_weight: bool,
+    standing: Standing,
+}
+
+impl Peer {
+    const fn owns_flows(&self) -> bool {
+        self.has_weight && self.standing.deference.is_none()
+    }
+}
+
+/// Returns the peers that have published a standing, in the order of their IDs. Version 0.3 has none.
+pub(super) fn peers(local: MemberId, view: &View, advertisements: &Advertisements) -> Vec<Peer> {
+    let others = view.members.iter().filter(|member| member.id != local);
+    others
+        .filter_map(|member| {
+            let (id, has_weight) = (member.id, member.metadata.weight > 0);
+            Some(Peer {
+                id,
+                address: member.address.ip(),
+                has_weight,
+                standing: advertisements.standing(id)?,
+            })
+        })
+        .collect()
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// Since when a peer has been current while this member has not.
+    behind_since: Option<Instant>,
+    is_stale: bool,
+}
+
+impl Comparison {
+    /// Returns this member's standing.
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        is_current: bool,
+        segment: &Segment,
+        peers: &[Peer],
+    ) -> Standing {
+        let owners = || peers.iter().filter(|peer| peer.owns_flows());
+        let is_behind = !is_current && owners().any(|peer| peer.standing.is_current);
+        self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
+        // If the peer then loses the API server too, its view is still the later one.
+        self.is_stale |= self.behind_since.is_some_and(|since| now - since >= STALE_GRACE);
+        let later =
+            owners().min_by_key(|peer| !peer.standing.is_current).filter(|_| self.is_stale && !is_current);
+        self.is_stale = later.is_some();
+
+        let Segment { has_pool_subnet, reach, .. } = *segment;
+        let standing = Standing { is_current, has_pool_subnet, reach, deference: None };
+        let defer = |cause| move |peer: &Peer| Deference { to: peer.id.0, cause };
+        let off_segment = on_better_segment(standing, segment, peers).map(defer(DeferenceCause::OffSegment));
+        Standing { deference: off_segment.or(later.map(defer(DeferenceCause::Stale))), ..standing }
+    }
+}
+
+/// Returns an owner behind a router that ranks above all members on this side of it. The best segment has a pool's
+/// subnet, and then the most nodes.
+fn on_better_segment<'a>(own: Standing, segment: &Segment, peers: &'a [Peer]) -> Option<&'a Peer> {
+    let rank = |standing: Standing, address| (standing.has_pool_subnet, standing.reach, Reverse(address));
+    let (far, near): (Vec<&Peer>, Vec<&Peer>) =
+        peers.iter().partition(|peer| segment.behind_router.contains(&peer.address));
+    let best_here =
+        near.iter().map(|peer| rank(peer.standing, peer.address)).fold(rank(own, segment.own?), Ord::max);
+    far.into_iter().find(|peer| peer.owns_flows() && rank(peer.standing, peer.address) > best_here)
+}
+
+/// Returns the addresses of the members that defer because they are stale. `own` is this member's.
+pub(super) fn stale_members(standing: Standing, own: IpAddr, peers: &[Peer]) -> BTreeSet<IpAddr> {
+    let all = peers.iter().map(|peer| (peer.address, peer.standing)).chain([(own, standing)]);
+    let is_stale = |standing: Standing| {
+        standing.deference.is_some_and(|deference| deference.cause == DeferenceCause::Stale)
+    };
+    all.filter_map(|(address, standing)| is_stale(standing).then_some(address)).collect()
+}
+
+/// Keeps a notice while the member defers, and returns its text if the member is off the segment. A stale member stays
+/// ready if it `is_needed` to advertise a VIP. One off the segment always does, because it would hold up rolling updates.
+pub(super) fn report(notices: &Notices, standing: Standing, is_needed: impl Fn() -> bool) -> Option<String> {
+    const TOPIC: &str = "view of Kubernetes";
+    match standing.deference.map(|deference| deference.cause) {
+        None => notices.clear(TOPIC),
+        Some(DeferenceCause::Stale) => {
+            let severity = if is_needed() { Severity::Warning } else { Severity::NotReady };
+            let detail = "this member has lost the Kubernetes API server while others have not, so it leaves its \
+                          connections to them; check this host's path to the API server";
+            notice!(notices, TOPIC, severity, "view of Kubernetes is stale", detail);
+        }
+        Some(DeferenceCause::OffSegment) => {
+            let detail = "this member's host is behind a router, so it gets no traffic of Kubernetes Services with method \
+                          l2; set kubernetes.method = \"gue\"";
+            notice!(notices, TOPIC, Severity::Warning, "node is on another segment", detail);
+            return Some(detail.to_owned());
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn peer(number: u8, standing: Standing) -> Peer {
+        Peer { id: MemberId(number.into()), address: [10, 0, 0, number].into(), has_weight: true, standing }
+    }
+
+    #[test]
+    fn stale_member_defers_only_to_an_owner_that_was_current() {
+        let (start, mut comparison) = (Instant::now(), Comparison::default());
+        let [stale, current] =
+            [false, true].map(|is_current| peer(2, Standing { is_current, ..Standing::default() }));
+        let director = Peer { has_weight: false, ..current };
+        for (seconds, is_current, peer, expected) in [
+            (0, false, stale, false),
+            (10, false, director, false),
+            (20, false, director, false),
+            (30, false, current, false),
+            (35, false, current, true),
+            (36, false, stale, true),
+            (37, false, director, false),
+            (40, false, current, false),
+            (45, false, current, true),
+            (46, true, current, false),
+        ] {
+            let standing = comparison.update(
+                start + Duration::from_secs(seconds),
+                is_current,
+                &Segment::default(),
+                &[peer],
+            );
+            assert_eq!(standing.deference.is_some(), expected, "after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn exactly_one_of_two_segments_defers() {
+        let standing =
+            |(has_pool_subnet, reach)| Standing { is_current: true, has_pool_subnet, reach, deference: None };
+        let defers = |(own, ours): (u8, Standing), peers: &[Peer]| {
+            let (own, behind_router) = (Some([10, 0, 0, own].into()), [peers[0].address].into());
+            let segment =
+                Segment { own, behind_router, has_pool_subnet: ours.has_pool_subnet, reach: ours.reach };
+            Comparison::default().update(Instant::now(), true, &segment, peers).deference.is_some()
+        };
+        for pair in [[(true, 1), (false, 5)], [(false, 3), (false, 2)], [(true, 2), (true, 2)]] {
+            let [better, worse] = pair.map(standing);
+            assert!(
+                !defers((1, better), &[peer(2, worse)]) && defers((2, worse), &[peer(1, better)]),
+                "{pair:?}"
+            );
+            assert!(!defers((3, worse), &[peer(2, worse), peer(1, better)]), "its neighbour ranks first");
+        }
+    }
+}

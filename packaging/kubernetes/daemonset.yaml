@@ -30,17 +30,17 @@ spec:
         - name: phalanx
           image: phalanx
           imagePullPolicy: IfNotPresent
-          args: [run, --config, /etc/phalanx/phalanx.toml]
+          args: [run, --config, /etc/phalanx/phalanx.toml, --config-map, phalanx]
           env:
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
-          # A rolling update goes on only when the new member is safe to lose. This must not be the readiness probe: all
-          # members are briefly unsafe during each leave, and a DaemonSet replaces all unready pods at once.
+          # A rolling update goes on only when the new member has joined, and flows have backups. This must not be the
+          # readiness probe: each leave interrupts that, and a DaemonSet replaces all unready pods at once.
           startupProbe:
             exec:
-              command: [phalanx, wait, --safe, --or-alone, --timeout, 4s]
+              command: [phalanx, wait, --replicated, --timeout, 4s]
             periodSeconds: 1
             timeoutSeconds: 10
             failureThreshold: 600
@@ -90,9 +90,9 @@ spec:
             defaultMode: 0400
         - name: socket
           emptyDir: {}
-        # Lets a member restart while the API server is unreachable.
+        # Lets a member restart while the API server is unreachable, or the ConfigMap is invalid.
         - name: state
           hostPath: {path: /var/lib/phalanx, type: DirectoryOrCreate}
-        # The routes of member.route_table point to a TUN device.
+        # member.route_table and kubernetes.method = "gue" need a TUN device.
         - name: tun
           hostPath: {path: /dev/net/tun, type: CharDevice}

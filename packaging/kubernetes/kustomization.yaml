@@ -10,11 +10,13 @@ resources:
   - namespace.yaml
   - rbac.yaml
   - daemonset.yaml
-# The ConfigMap's name includes a hash of the file, so applying a change restarts the members one at a time.
+# The members watch the ConfigMap and reload, so its name stays the same.
 configMapGenerator:
   - name: phalanx
     files:
       - phalanx.toml
+    options:
+      disableNameSuffixHash: true
 images:
   - name: phalanx
     # Replace these with the image's name and tag in your registry.

@@ -33,12 +33,16 @@ subjects:
   - kind: ServiceAccount
     name: phalanx
 ---
-# The Lease that elects the member that allocates addresses.
+# The configuration, and the Lease that elects the member that allocates addresses.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: phalanx
 rules:
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [phalanx]
+    verbs: [list, watch]
   # RBAC cannot restrict `create` to a name.
   - apiGroups: [coordination.k8s.io]
     resources: [leases]

@@ -1,0 +1,56 @@
+{{/* A node has room for one member, so the objects have fixed names. */}}
+{{- define "phalanx.labels" -}}
+app.kubernetes.io/name: phalanx
+app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+{{- end }}
+
+{{/* The sections of the configuration file, as JSON. */}}
+{{- define "phalanx.sections" -}}
+{{- $own := dict "member" (dict "state_dir" "/var/lib/phalanx") }}
+{{- $_ := set $own "cluster" (dict "key_file" "/etc/phalanx-secret/cluster.key" "hash_seed_file" "/etc/phalanx-secret/hash-seed") }}
+{{- if .Values.podMonitor.enabled }}
+{{- $_ := set $own "admin" (dict "listen" "0.0.0.0:7980" "allow_remote" true) }}
+{{- end }}
+{{- mergeOverwrite $own (deepCopy .Values.config) | toJson }}
+{{- end }}
+
+{{/* The fields of one section. These JSON values are TOML too, whereas toToml would write numbers as fractions. */}}
+{{- define "phalanx.fields" -}}
+{{- range $key, $value := . }}
+{{- if not (kindIs "invalid" $value) }}
+{{ $key }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "phalanx.file" -}}
+{{- range $name, $fields := include "phalanx.sections" . | fromJson }}
+{{- if $fields }}
+[{{ $name }}]
+{{- include "phalanx.fields" $fields }}
+{{ end }}
+{{- end }}
+{{- range $index, $pool := .Values.pools }}
+{{- if and $index (not $pool.name) }}
+{{- fail (printf "pools[%d] has no name: only the first pool may lack one" $index) }}
+{{- end }}
+[[kubernetes.pool]]
+{{- include "phalanx.fields" (mergeOverwrite (dict "name" "default") $pool) }}
+{{ end }}
+{{ .Values.extraConfig }}
+{{- end }}
+
+{{/* A digest of the settings that a reload does not apply. */}}
+{{- define "phalanx.restartDigest" -}}
+{{- $sections := include "phalanx.sections" . | fromJson }}
+{{- $_ := set $sections "member" (omit $sections.member "weight" "advertise") }}
+{{- $_ := set $sections "forwarder" (omit ($sections.forwarder | default dict) "syn_flood_rate") }}
+{{- $_ := set $sections "kubernetes" (omit $sections.kubernetes "ignore_exclusion_label") }}
+{{- toJson $sections | sha256sum }}
+{{- end }}
+
+{{- define "phalanx.adminPort" -}}
+{{- dig "admin" "listen" ":7980" (include "phalanx.sections" . | fromJson) | splitList ":" | last }}
+{{- end }}

@@ -233,6 +233,12 @@ fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
         let features = if matches!(which, Bench::Kubernetes) { &release::FEATURES[..] } else { &[] };
         execute(cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features))?;
     }
+    if matches!(which, Bench::Kubernetes) {
+        execute(&mut cargo(
+            root,
+            &["build", "--release", "-p", "phalanx-integration", "--bin", "kubernetes-pod"],
+        ))?;
+    }
     let program = target(root).join("release/phalanx");
     let mut run = cargo(root, &["run", "--release", "-p", "phalanx-bench", "--example", example, "--"]);
     if matches!(which, Bench::Transfer) {

@@ -119,6 +119,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     archive::man_pages(&release)?;
     archive::completions(&release)?;
     archive::kubernetes(&release)?;
+    archive::chart(&release)?;
     write_checksums(&release.folder())?;
     release.move_to(&output)
 }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::api::PROXY_PORT;
-use super::network::POD_NETWORKS;
 use super::{Api, Host, eventually, output, spawn};
 use crate::KillOnDrop;
 
@@ -21,17 +20,9 @@ const SERVICE_NETWORKS: &str = "10.96.0.0/16,fd00:96::/108";
 const ADMIN_TOKEN: &str = "administrator";
 /// The API server creates this self-signed certificate.
 const CERTIFICATE: &str = "certificates/apiserver.crt";
+/// Without the controller of the nodes' life cycle, no Node becomes unready. Tests thus see only what Phalanx notices.
 const CONTROLLERS: &str =
-    "daemonset,deployment,endpointslice,replicaset,root-ca-cert-publisher,serviceaccount";
-
-/// How kube-proxy programs its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProxyMode {
-    /// `--proxy-mode nftables`
-    Nftables,
-    /// `--proxy-mode iptables`
-    Iptables,
-}
+    "daemonset,deployment,endpointslice,garbagecollector,replicaset,root-ca-cert-publisher,serviceaccount";
 
 /// The processes of Kubernetes.
 #[derive(Debug)]
@@ -44,7 +35,7 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Starts all but kube-proxy, with logs and credentials in `directory`, and etcd's data in `scratch`.
+    /// Starts the processes, with logs and credentials in `directory`, and etcd's data in `scratch`.
     pub(super) fn start(host: &Arc<Host>, api: &Api, directory: &Path, scratch: &Path) -> Self {
         let (host, api) = (host.clone(), api.clone());
         let mut plane =
@@ -61,7 +52,7 @@ impl ControlPlane {
         eventually("the API server listens", || {
             plane.host.netns.connect((plane.host.v4, API_PORT).into(), crate::SOON).is_ok()
         });
-        let mut proxy = kubectl(directory, &format!("proxy --port {PROXY_PORT}"));
+        let mut proxy = client("kubectl", directory, &format!("proxy --port {PROXY_PORT}"));
         plane.others.push(spawn(&plane.host.netns, &mut proxy, &directory.join("kubectl-proxy.out")));
         plane.await_api_server();
         // With leader election, these would exit while the API server is down.
@@ -101,21 +92,6 @@ impl ControlPlane {
         fs::write(self.directory.join(file), kubeconfig.to_string()).unwrap();
     }
 
-    /// Starts a node's kube-proxy, and waits until the node reaches the API server through it.
-    pub(super) fn start_proxy(&mut self, node: &Host, mode: ProxyMode) {
-        let mode = if mode == ProxyMode::Nftables { "nftables" } else { "iptables" };
-        // Without the zeros, kube-proxy would change settings of the whole machine.
-        let command = format!(
-            "kube-proxy --kubeconfig admin.kubeconfig --hostname-override {} --proxy-mode {mode} \
-             --cluster-cidr {POD_NETWORKS} --oom-score-adj 0 --conntrack-max-per-core 0",
-            node.name
-        );
-        self.others.push(self.run(node, &command));
-        eventually(&format!("kube-proxy works on {}", node.name), || {
-            node.netns.connect(SERVICE_ADDRESS, std::time::Duration::from_millis(200)).is_ok()
-        });
-    }
-
     fn spawn_api_server(&mut self) {
         // No controller would remove the taint that TaintNodesByCondition gives each new Node.
         let command = format!(
@@ -148,9 +124,9 @@ impl ControlPlane {
     }
 }
 
-/// Returns a kubectl command that acts as the administrator.
-pub(super) fn kubectl(directory: &Path, arguments: &str) -> Command {
-    let mut command = Command::new("kubectl");
+/// Returns a command of kubectl or Helm that acts as the administrator.
+pub(super) fn client(program: &str, directory: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(program);
     command.args(arguments.split(' ')).current_dir(directory);
     // Only the test's kubeconfig counts, and the cache stays with it.
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());

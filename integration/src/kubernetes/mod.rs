@@ -1,18 +1,17 @@
-//! A Kubernetes cluster in network namespaces, with Phalanx installed from `packaging/kubernetes`.
+//! A Kubernetes cluster in network namespaces, with Phalanx installed from `packaging`.
 //!
-//! etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kube-proxy and kubectl are the real programs, and must
-//! be on `PATH`. The kubelets are stand-ins, and so are the routing daemons. Every function panics if it fails.
+//! The control plane, the kubelets, containerd, kube-proxy, kubectl and Helm are the real programs, and must be on `PATH`.
+//! Only the routing daemons are stand-ins. Every function panics if it fails.
 
 mod api;
-mod application;
-mod container;
 mod control_plane;
-mod kubelet;
+mod images;
+mod install;
 mod network;
+mod node;
 mod outside;
-mod pod;
+mod pods;
 mod routing;
-mod volumes;
 mod worker;
 
 use std::fs::{self, File};
@@ -22,24 +21,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx::lab::netns::Netns;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tempfile::TempDir;
 
 pub use self::api::{Api, items, text};
-pub use self::application::{ECHO_PORT, TRAFFIC_PORT};
-pub use self::control_plane::{API_PORT, ControlPlane, ProxyMode};
-use self::kubelet::Kubelet;
-pub use self::kubelet::Pods;
-pub use self::network::{Host, Network};
-pub use self::pod::{Pod, State};
+pub use self::control_plane::{API_PORT, ControlPlane};
+pub use self::images::POD_IMAGE;
+pub use self::network::{Host, Network, REMOTE_NODE};
+use self::node::Node;
+pub use self::node::ProxyMode;
+pub use self::pods::{ECHO_PORT, Pod, Pods, State, TRAFFIC_PORT, pod_number};
 pub use self::routing::{Routes, Routing};
-use crate::{KillOnDrop, PrintLogsOnPanic, kept_directory, within};
+use self::worker::Worker;
+use crate::{KillOnDrop, PrintLogsOnPanic, ip, kept_directory, within};
 
 /// The namespace of the manifests.
 pub const NAMESPACE: &str = "phalanx-system";
 /// The label that the manifests give the members' pods.
 pub const APP_LABEL: &str = "app.kubernetes.io/name";
-/// The number of nodes with which a cluster starts. The network has one more.
+/// The number of nodes with which a cluster starts. The LAN has one more.
 pub const INITIAL_NODES: usize = 3;
 
 /// How the members advertise their VIPs.
@@ -67,9 +67,10 @@ pub struct Cluster {
     // The fields are dropped in this order.
     _logs: PrintLogsOnPanic,
     routing: Option<Routing>,
-    kubelet: Kubelet,
-    /// `None` if the nodes run no kube-proxy.
-    proxy_mode: Option<ProxyMode>,
+    _follower: Worker,
+    pods: Pods,
+    nodes: Vec<Node>,
+    proxy_mode: ProxyMode,
     /// The processes of Kubernetes.
     pub control_plane: ControlPlane,
     /// An administrator's client.
@@ -77,46 +78,40 @@ pub struct Cluster {
     /// The hosts.
     pub network: Arc<Network>,
     directory: PathBuf,
-    _temporary: TempDir,
+    scratch: TempDir,
 }
 
 impl Cluster {
-    /// Starts a cluster without Phalanx.
+    /// Starts a cluster of [`INITIAL_NODES`] nodes, without Phalanx.
     pub fn start(mode: ProxyMode) -> Self {
-        Self::new(Some(mode))
+        Self::with_nodes(mode, 0..INITIAL_NODES)
     }
 
-    /// Starts a cluster whose nodes deliver no packets to pods, for measurements of the controller.
-    pub fn without_proxies() -> Self {
-        Self::new(None)
-    }
-
-    fn new(proxy_mode: Option<ProxyMode>) -> Self {
-        let temporary = crate::directory();
-        let directory = kept_directory().unwrap_or_else(|| temporary.path().to_owned());
+    /// Starts a cluster without Phalanx, whose nodes have these indexes in [`Network::nodes`].
+    pub fn with_nodes(proxy_mode: ProxyMode, nodes: impl IntoIterator<Item = usize>) -> Self {
+        let scratch = crate::directory();
+        let directory = kept_directory().unwrap_or_else(|| scratch.path().to_owned());
         fs::create_dir_all(&directory).unwrap();
         let _logs = PrintLogsOnPanic(directory.clone());
-        let network = Arc::new(Network::build());
+        let (network, pods) = (Arc::new(Network::build()), Pods::default());
         let api = Api::new(network.control.clone());
-        let control_plane = ControlPlane::start(&network.control, &api, &directory, temporary.path());
-        // Without kube-proxy, the Service `kubernetes` does not work.
-        let api_address = match proxy_mode {
-            Some(_) => control_plane::SERVICE_ADDRESS,
-            None => (network.control.v4, API_PORT).into(),
-        };
-        let kubelet = Kubelet::start(&api, &network, api_address, &directory, temporary.path());
+        images::build(&scratch.path().join("images"));
+        let control_plane = ControlPlane::start(&network.control, &api, &directory, scratch.path());
+        let _follower = pods.follow(&api, &network, &directory, scratch.path());
         let mut cluster = Self {
             _logs,
             routing: None,
-            kubelet,
+            _follower,
+            pods,
+            nodes: Vec::new(),
             proxy_mode,
             control_plane,
             api,
             network,
             directory,
-            _temporary: temporary,
+            scratch,
         };
-        (0..INITIAL_NODES).for_each(|index| cluster.add_node(index));
+        cluster.add_nodes(nodes);
         cluster
     }
 
@@ -126,59 +121,44 @@ impl Cluster {
     }
 
     /// The pods that the kubelets have started.
-    pub fn pods(&self) -> &Pods {
-        &self.kubelet.pods
+    pub const fn pods(&self) -> &Pods {
+        &self.pods
     }
 
-    /// Registers the host with this index in [`Network::nodes`] as a Node. It becomes ready once its kube-proxy works,
-    /// as with a CNI plugin that reaches the API server through its Service.
-    pub fn add_node(&mut self, index: usize) {
-        let node = &self.network.nodes[index];
-        let resources = json!({"cpu": "8", "memory": "16Gi", "pods": "110"});
-        let labels = json!({"kubernetes.io/os": "linux", "kubernetes.io/hostname": node.name});
-        let status = json!({
-            "addresses": node.addresses().map(|address| json!({"type": "InternalIP", "address": address})),
-            "capacity": resources,
-            "allocatable": resources,
-        });
-        let metadata = json!({"name": node.name, "labels": labels});
-        self.api.create("/api/v1/nodes", &json!({"metadata": metadata, "status": status}));
-        if let Some(mode) = self.proxy_mode {
-            self.control_plane.start_proxy(node, mode);
-        }
-        let ready = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
-        self.api.patch(&format!("/api/v1/nodes/{}/status", node.name), &ready);
-    }
-
-    /// Installs Phalanx as the manual does, and waits until all members are available. `more` is appended to their
-    /// configuration.
-    pub fn install(&mut self, advertising: Advertising, more: &str) {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/kubernetes");
-        let copy = self.directory.join("manifests");
-        fs::create_dir_all(&copy).unwrap();
-        for file in fs::read_dir(source).unwrap().flatten() {
-            fs::copy(file.path(), copy.join(file.file_name())).unwrap();
-        }
-        let mut configuration = fs::read_to_string(copy.join("phalanx.toml")).unwrap();
-        let mut replace = |from: &str, to: &str| {
-            assert!(configuration.contains(from), "the manifests' configuration lacks {from}");
-            configuration = configuration.replace(from, to);
+    /// Starts the hosts with these indexes in [`Network::nodes`] as nodes, and waits until they are ready.
+    pub fn add_nodes(&mut self, indexes: impl IntoIterator<Item = usize>) {
+        let start = |index| {
+            Node::start(
+                &self.network.nodes[index],
+                index,
+                self.proxy_mode,
+                &self.directory,
+                self.scratch.path(),
+            )
         };
-        replace(Advertising::Arp.pool()[0], &advertising.pool().join("\", \""));
-        if advertising == Advertising::Routes {
-            replace("answer_arp = true", &format!("route_table = {}", routing::TABLE));
-            self.routing.get_or_insert_with(|| Routing::of_members(&self.network));
+        let nodes: Vec<Node> = indexes.into_iter().map(start).collect();
+        for Host { name, netns, .. } in nodes.iter().map(|node| &*node.host) {
+            eventually(&format!("{name} is ready, and its kube-proxy works"), || {
+                let node = self.api.find(&format!("/api/v1/nodes/{name}")).unwrap_or_default();
+                items(&node["status"]["conditions"])
+                    .iter()
+                    .any(|one| one["type"] == "Ready" && one["status"] == "True")
+                    && netns.connect(control_plane::SERVICE_ADDRESS, Duration::from_millis(200)).is_ok()
+            });
         }
-        fs::write(copy.join("phalanx.toml"), configuration + more).unwrap();
+        self.nodes.extend(nodes);
+    }
 
-        self.kubectl("apply -k manifests --validate=strict --warnings-as-errors");
-        if self.api.find(&format!("/api/v1/namespaces/{NAMESPACE}/secrets/phalanx")).is_none() {
-            let [key, seed] = ["-base64 32", "-hex 16"]
-                .map(|form| output(Command::new("openssl").arg("rand").args(form.split(' '))));
-            let literals = format!("--from-literal=cluster.key={key} --from-literal=hash-seed={seed}");
-            self.kubectl(&format!("-n {NAMESPACE} create secret generic phalanx {literals}"));
-        }
-        self.await_rollout(&format!("-n {NAMESPACE} daemonset/phalanx"));
+    /// Shuts a node down: its member leaves, and then it loses its power. Kubernetes goes on to report it as ready.
+    pub fn shut_down(&mut self, name: &str) {
+        let node = self.nodes.remove(self.nodes.iter().position(|node| node.host.name == name).unwrap());
+        // The kubelet would restart the member.
+        node.processes("kubelet").into_iter().for_each(|kubelet| pods::signal(kubelet, libc::SIGKILL));
+        let member = self.member(name);
+        member.signal(libc::SIGTERM);
+        eventually("the member has left", || member.pid().is_none());
+        ip(&self.network.router.netns, &format!("link set {name} down"));
+        self.pods.all().iter().filter(|pod| pod.node.name == name).for_each(|pod| pod.end());
     }
 
     /// Runs kubectl as the administrator in [`Cluster::directory`], and returns its output.
@@ -188,7 +168,7 @@ impl Cluster {
 
     /// Like [`Cluster::kubectl`], on another host.
     pub fn kubectl_on(&self, host: &Host, arguments: &str) -> String {
-        let mut command = control_plane::kubectl(&self.directory, arguments);
+        let mut command = control_plane::client("kubectl", &self.directory, arguments);
         host.netns.enter(|| output(&mut command)).unwrap()
     }
 
@@ -199,6 +179,7 @@ impl Cluster {
             let is_terminating = |pod: &Value| pod["metadata"]["deletionTimestamp"].is_string();
             !items(&self.api.get("/api/v1/pods")["items"]).iter().any(is_terminating)
         });
+        self.pods.refresh(&self.api, &self.network);
     }
 
     /// Returns the pod of the member on a node.
@@ -209,7 +190,7 @@ impl Cluster {
 
     /// Returns the process ID of the member on a node.
     pub fn member_pid(&self, node: &str) -> u32 {
-        self.member(node).state().pid.expect("the member is running")
+        self.member(node).pid().expect("the member is running")
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!          203.0.113.0/24         192.0.2.0/24
-//!   client ────────────── router ──┬── control .5
-//!                                  ├── node1 .11 … node4 .14 ── pods, 10.244.NODE.0/24
-//!                                  └── outside .21
+//!   client ───────────── router ───┬── control .5
+//!   node5 ───────────────┘         ├── node1 .11 … node4 .14 ── pods, 10.244.NODE.0/24
+//!          203.0.114.0/24          └── outside .21
 //! ```
 
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,17 +12,20 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use phalanx::lab::netns::Netns;
-use phalanx_netlink::{Address, NextHop, Route, Veth, switch_offloads_off};
+use phalanx_netlink::{Route, Veth, switch_offloads_off};
 
 use super::INITIAL_NODES;
 use crate::ip;
 
-/// The router's bridge, to which all hosts but the client are attached.
+/// The router's bridge, to which all hosts but the client and the remote node are attached.
 pub(super) const LAN: &str = "lan";
 /// The addresses of all pods, as kube-proxy's `--cluster-cidr`.
 pub(super) const POD_NETWORKS: &str = "10.244.0.0/16,fd00:244::/32";
 
-/// A host or pod, whose interface is `eth0`. Its peer is the interface with the host's name on the router or node.
+/// The index of the node that is behind the router.
+pub const REMOTE_NODE: usize = INITIAL_NODES + 1;
+
+/// A host, whose interface is `eth0`. Its peer is the interface with the host's name on the router.
 #[derive(Debug)]
 pub struct Host {
     /// The name of the host, and of its Node.
@@ -74,13 +77,19 @@ impl Network {
             ip(&router.netns, &format!("link set {name} master {LAN}"));
             host
         };
-        let numbers = 1..=INITIAL_NODES as u8 + 1;
-        let nodes: Vec<_> =
-            numbers.clone().map(|n| Arc::new(on_lan(&format!("node{n}"), 10 + n, true))).collect();
-        for (number, node) in numbers.zip(&nodes) {
-            for other in nodes.iter().filter(|other| other.name != node.name) {
-                for (subnet, via) in pod_addresses(number, 0).into_iter().zip(node.addresses()) {
-                    ip(&other.netns, &format!("route add {subnet}/{} via {via}", prefix(subnet)));
+        let mut nodes: Vec<_> =
+            (1..=REMOTE_NODE as u8).map(|n| Arc::new(on_lan(&format!("node{n}"), 10 + n, true))).collect();
+        let annex = |host| pair([203, 0, 114], [0x2001, 0xdb8, 0x114], host);
+        let remote = Host::new(&format!("node{}", REMOTE_NODE + 1), annex(2), true);
+        remote.connect(&router, annex(1));
+        add_addresses(&router.netns, &remote.name, annex(1));
+        nodes.push(Arc::new(remote));
+        for (index, node) in nodes.iter().enumerate() {
+            let neighbours =
+                nodes[..REMOTE_NODE].iter().filter(|other| other.name != node.name && index != REMOTE_NODE);
+            for other in neighbours.map(|other| &**other).chain([&router]) {
+                for (subnet, via) in pod_subnets(index).into_iter().zip(node.addresses()) {
+                    ip(&other.netns, &format!("route add {subnet} via {via}"));
                 }
             }
         }
@@ -93,19 +102,22 @@ impl Network {
         pair([192, 0, 2], [0x2001, 0xdb8, 0], host)
     }
 
-    /// Creates the namespace of a pod on the node with this index, and routes its addresses to it.
-    pub(super) fn add_pod(&self, index: usize, number: u8) -> Host {
-        let (node, subnet) = (&self.nodes[index], index as u8 + 1);
-        let pod = Host::new(&format!("pod{number}"), pod_addresses(subnet, number), false);
-        let gateways = pod_addresses(subnet, u8::MAX - 1);
-        pod.connect(node, gateways);
-        let mut netlink = node.netns.netlink().unwrap();
-        let index = netlink.link(&pod.name).unwrap().index;
-        for ((address, gateway), prefix) in pod.addresses().into_iter().zip(gateways).zip([32, 128]) {
-            netlink.add_address(&Address { index, address: gateway, prefix }).unwrap();
-            netlink.add_route(&Route::new(address, prefix, vec![NextHop::direct(index)])).unwrap();
+    /// Adds the LAN 198.18.1.0/24, on which the nodes with these indexes have `eth1`. Returns a client on it.
+    pub fn add_second_lan(&self, indexes: &[usize]) -> Host {
+        let addresses = |host| pair([198, 18, 1], [0x2001, 0xdb8, 0x181], host);
+        let visitor = Host::new("visitor", addresses(100), false);
+        ip(&visitor.netns, "link add eth0 up type bridge mcast_snooping 0");
+        add_addresses(&visitor.netns, "eth0", visitor.addresses());
+        for &index in indexes {
+            let (node, peer_netns) = (&self.nodes[index], Some(visitor.netns.as_fd()));
+            let veth =
+                Veth { name: "eth1", peer: &node.name, peer_netns, mtu: None, mac: None, peer_mac: None };
+            node.netns.netlink().unwrap().create_veth(&veth).unwrap();
+            ip(&visitor.netns, &format!("link set {} master eth0 up", node.name));
+            ip(&node.netns, "link set eth1 up");
+            add_addresses(&node.netns, "eth1", addresses(11 + index as u8));
         }
-        pod
+        visitor
     }
 }
 
@@ -145,8 +157,9 @@ impl Host {
     }
 }
 
-fn pod_addresses(node: u8, host: u8) -> [IpAddr; 2] {
-    pair([10, 244, node], [0xfd00, 0x244, node.into()], host)
+/// Returns the subnets of the pods on the node with this index.
+pub(super) fn pod_subnets(index: usize) -> [String; 2] {
+    [format!("10.244.{}.0/24", index + 1), format!("fd00:244:{}::/64", index + 1)]
 }
 
 fn pair([a, b, c]: [u8; 3], [d, e, f]: [u16; 3], host: u8) -> [IpAddr; 2] {

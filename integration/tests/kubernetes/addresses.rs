@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::client::await_tcp;
 use crate::workloads::{
-    ECHO, addresses, assign, await_address, await_event, create_service, echo_port, expose, service_path,
+    ECHO, addresses, assign, await_address, await_condition, await_event, create_service, echo_port, expose,
+    service_path,
 };
 
 /// Returns the configuration of a pool with two addresses, which Services get only on request.
@@ -21,16 +22,14 @@ pub(crate) fn reserve_pool() -> String {
 
 pub(crate) fn check(cluster: &Cluster) {
     create_service(cluster, "foreign", &json!({}), &json!({"loadBalancerClass": "example.org/other"}));
-    create_service(cluster, "classless", &json!({}), &json!({"loadBalancerClass": null}));
+    expose(cluster, "classless", &json!({"loadBalancerClass": null}));
     requested_address_is_shared_on_different_ports(cluster);
     conflicting_service_gets_an_event(cluster);
     service_waits_for_an_exhausted_pool(cluster);
     sctp_port_gets_an_event(cluster);
     address_of_another_load_balancer_is_kept(cluster);
     addresses_survive_the_allocator(cluster);
-    for name in ["foreign", "classless"] {
-        assert!(addresses(cluster, name).is_empty(), "{name} is not Phalanx's");
-    }
+    assert!(addresses(cluster, "foreign").is_empty());
 }
 
 fn reserved() -> [IpAddr; 2] {
@@ -81,6 +80,11 @@ fn service_waits_for_an_exhausted_pool(cluster: &Cluster) {
 fn sctp_port_gets_an_event(cluster: &Cluster) {
     let vip = expose(cluster, "sctp", &json!({"ports": [echo_port(ECHO, "SCTP"), echo_port(ECHO, "TCP")]}));
     await_event(cluster, "sctp", "UnsupportedProtocol");
+    await_condition(cluster, "sctp", "UnsupportedProtocol", "7/SCTP");
+    eventually("only the SCTP port has an error", || {
+        let ports = &cluster.api.get(&service_path("sctp"))["status"]["loadBalancer"]["ingress"][0]["ports"];
+        ports[0]["error"] == "phalanx/UnsupportedProtocol" && ports[1]["error"].is_null()
+    });
     await_tcp(&cluster.network.client, vip, ECHO);
 }
 
@@ -99,7 +103,7 @@ fn addresses_survive_the_allocator(cluster: &Cluster) {
     let statuses = || {
         let services = cluster.api.get("/api/v1/namespaces/default/services");
         let old = items(&services["items"]).iter().filter(|service| service["metadata"]["name"] != "after");
-        old.map(|service| service["status"].clone()).collect::<Vec<_>>()
+        old.map(|service| service["status"]["loadBalancer"].clone()).collect::<Vec<_>>()
     };
     let (before, first) = (statuses(), holder());
     let is_holder = |name: &str, address: IpAddr| {
@@ -118,7 +122,7 @@ fn addresses_survive_the_allocator(cluster: &Cluster) {
     await_tcp(&cluster.network.client, vip, ECHO);
     eventually("the killed member is back", || member.state().is_ready);
     assert_eq!(statuses(), before);
-    let used = before.iter().flat_map(|status| items(&status["loadBalancer"]["ingress"]));
+    let used = before.iter().flat_map(|status| items(&status["ingress"]));
     let used: BTreeSet<&str> = used.map(|entry| text(&entry["ip"])).collect();
     assert!(!used.contains(vip.to_string().as_str()), "{vip} was given twice");
 }

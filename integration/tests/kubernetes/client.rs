@@ -32,16 +32,18 @@ pub(crate) fn ask(from: &Host, to: SocketAddr, timeout: Duration) -> Option<Repl
     read_reply(&from.netns.connect(to, timeout).ok()?)
 }
 
-/// Sends one request from an IPv4 source port, and makes the server reset the connection. The client then sends neither
-/// FIN nor RST, so the members do not see the connection end.
-pub(crate) fn ask_until_reset(from: &Host, port: u16, to: SocketAddr) -> Option<Reply> {
+/// Sends one request from an IPv4 source port, and leaves the client's side of the connection open.
+pub(crate) fn ask_from(from: &Host, port: u16, to: SocketAddr) -> Option<(Reply, TcpStream)> {
     let socket = from.netns.enter(|| Socket::new(Domain::IPV4, Type::STREAM, None)).unwrap().unwrap();
     socket.bind(&SocketAddr::new(from.v4, port).into()).unwrap();
     socket.connect_timeout(&to.into(), SOON).ok()?;
-    let mut stream = TcpStream::from(socket);
-    let reply = read_reply(&stream);
+    let stream = TcpStream::from(socket);
+    Some((read_reply(&stream)?, stream))
+}
+
+/// Makes the server reset a connection that it has closed. The client then sends neither FIN nor RST.
+pub(crate) fn provoke_reset(mut stream: TcpStream) {
     until("the server resets the connection", || stream.write_all(b"?").is_err());
-    reply
 }
 
 fn read_reply(mut stream: &TcpStream) -> Option<Reply> {

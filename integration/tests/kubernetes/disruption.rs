@@ -13,6 +13,7 @@ use phalanx_integration::kubernetes::{
 };
 use serde_json::json;
 
+use crate::addresses::reserve_pool;
 use crate::client::spread;
 use crate::workloads::{self, GRACE_SECONDS, TRAFFIC, assert_members_had_no_faults, deploy};
 
@@ -23,7 +24,7 @@ const LOADS: [(&str, &str, u32, u32); 2] = [("local", "Local", 500, 20), ("clust
 const REPLICAS: usize = INITIAL_NODES - 1;
 
 /// The changes, in the order in which they happen.
-const STEPS: [(&str, Change); 7] = [
+const STEPS: [(&str, Change); 9] = [
     ("rolling update of the pods", update_pods),
     ("node drained", drain_node),
     ("node added", add_node),
@@ -31,7 +32,12 @@ const STEPS: [(&str, Change); 7] = [
     ("rolling update of the members", update_members),
     ("API server down for a minute", stop_api_server),
     ("member killed while the API server is down", kill_member_without_api_server),
+    ("helm upgrade", upgrade_chart),
+    ("drained node shut down", shut_drained_node_down),
 ];
+
+/// The steps at the end that only Phalanx has.
+const OWN_STEPS: usize = 2;
 
 type Change = fn(&mut LoadedCluster);
 
@@ -52,6 +58,8 @@ fn plain_ecmp_breaks_connections() {
     let cluster = Cluster::start(ProxyMode::Nftables);
     let mut spec = workloads::workload_spec("speaker", "speaker");
     spec["template"]["spec"]["terminationGracePeriodSeconds"] = json!(2);
+    // The router notices a restart.
+    spec["template"]["spec"]["containers"][0]["readinessProbe"]["initialDelaySeconds"] = json!(4);
     let speakers = json!({"metadata": {"name": "speaker"}, "spec": spec});
     cluster.api.create("/apis/apps/v1/namespaces/default/daemonsets", &speakers);
     let vips = [[198, 51, 100, 1], [198, 51, 100, 2]].map(IpAddr::from);
@@ -64,10 +72,10 @@ fn plain_ecmp_breaks_connections() {
         let speakers = nodes_with_ready(&pods, "speaker");
         Routes::from([(vips[0], &speakers & &nodes_with_ready(&pods, "web")), (vips[1], speakers)])
     });
-    let broken = LoadedCluster::new(cluster, "default", "speaker").run();
-    let [changes @ .., outage, _] = broken;
+    let broken = LoadedCluster::new(cluster, "default", "speaker").run(&STEPS[..STEPS.len() - OWN_STEPS]);
+    let [changes @ .., outage, _] = &broken[..] else { unreachable!() };
     assert!(changes.iter().all(|count| *count >= 25), "{broken:?}");
-    assert_eq!(outage, 0, "nothing breaks while the routes stay the same");
+    assert_eq!(*outage, 0, "nothing breaks while the routes stay the same");
 }
 
 fn nodes_with_ready(pods: &Pods, app: &str) -> BTreeSet<IpAddr> {
@@ -80,7 +88,7 @@ fn assert_no_connection_breaks(mode: ProxyMode, advertising: Advertising) {
     cluster.install(advertising, "");
     create_workload(&cluster);
     let mut site = LoadedCluster::new(cluster, NAMESPACE, "phalanx");
-    assert_eq!(site.run(), [0; STEPS.len()], "broken connections in each step");
+    assert_eq!(site.run(&STEPS), [0; STEPS.len()], "broken connections in each step");
     assert_members_had_no_faults(&site.cluster);
 }
 
@@ -106,11 +114,11 @@ impl LoadedCluster {
         Self { cluster, namespace, balancer, vips }
     }
 
-    /// Runs all steps, prints their results, and returns how many connections to living pods broke in each.
-    fn run(&mut self) -> [usize; STEPS.len()] {
+    /// Runs the steps, prints their results, and returns how many connections to living pods broke in each.
+    fn run(&mut self, steps: &[(&str, Change)]) -> Vec<usize> {
         self.await_balancer();
         let network = self.cluster.network.clone();
-        STEPS.map(|(step, change)| {
+        let results = steps.iter().map(|(step, change)| {
             let loads = LOADS.into_iter().zip(self.vips).map(|((_, _, connections, short_rate), vip)| {
                 let pods = self.cluster.pods().living("web").len();
                 eventually("all pods get connections", || spread(&network.client, vip, 30).len() == pods);
@@ -126,7 +134,8 @@ impl LoadedCluster {
                     finish(load, self.cluster.pods(), &format!("{step}, {policy}"))
                 })
                 .sum()
-        })
+        });
+        results.collect()
     }
 
     fn daemon_set(&self) -> String {
@@ -167,36 +176,24 @@ pub(crate) fn start_traffic(cluster: &Cluster, vip: IpAddr, connections: u32, sh
 pub(crate) fn finish(traffic: Traffic, pods: &Pods, what: &str) -> usize {
     /// A request may be under way for this long when its pod ends. A failure at the pod's deletion is earlier.
     const IN_FLIGHT: Duration = Duration::from_secs(GRACE_SECONDS / 3);
-    /// Until an exited pod's endpoint is removed, a SYN that reuses the tuple of one of its connections still reaches
-    /// it (docs/contributing/design/kubernetes.md). If its node took all new connections as before, about ten would be refused.
-    const MAX_REFUSED: usize = 4;
     let ledger = traffic.join().unwrap();
     let pods = pods.all();
     let ended_with_its_pod = |connection: &Broken| {
-        let ended =
-            pods.iter().find(|pod| connection.backend == Some(pod.number)).and_then(|pod| pod.state().ended);
+        let pod = pods.iter().find(|pod| connection.backend == Some(pod.number));
+        let ended = pod.and_then(|pod| pod.state().deadline);
         ended.zip(connection.since).is_some_and(|(ended, failed)| failed + IN_FLIGHT >= ended)
     };
     let (ended, broken): (Vec<_>, Vec<_>) = ledger.broken().into_iter().partition(ended_with_its_pod);
-    let reached_an_exited_pod = |connection: &Broken| {
-        let mut exits = pods.iter().filter_map(|pod| pod.state().ended);
-        let is_soon_after = |exit| connection.since.is_some_and(|at| (exit..exit + IN_FLIGHT).contains(&at));
-        connection.cause == "connect: connection refused" && exits.any(is_soon_after)
-    };
-    let (refused, broken): (Vec<_>, Vec<_>) = broken.into_iter().partition(reached_an_exited_pod);
-    assert!(refused.len() <= MAX_REFUSED, "{what}: {refused:?}");
     let long = broken.iter().filter(|one| one.live.is_some_and(|live| live.kind.is_long_lived())).count();
     let mut causes = BTreeMap::<_, usize>::new();
     for connection in &broken {
         *causes.entry(&connection.cause).or_default() += 1;
     }
     println!(
-        "{what}: {} of {} connections broke, {long} of them long; {} ended with their pod; \
-         {} were refused by an exited pod; longest stall {:.2?} {causes:?}",
+        "{what}: {} of {} connections broke, {long} of them long; {} ended with their pod; longest stall {:.2?} {causes:?}",
         broken.len(),
         ledger.counts().attempted,
         ended.len(),
-        refused.len(),
         ledger.windows()[0].stalls.last().expect("requests"),
     );
     broken.len()
@@ -215,7 +212,7 @@ fn drain_node(site: &mut LoadedCluster) {
 
 /// The node gets a member, and the Deployment's next pod.
 fn add_node(site: &mut LoadedCluster) {
-    site.cluster.add_node(INITIAL_NODES);
+    site.cluster.add_nodes([INITIAL_NODES]);
     let node = site.cluster.network.nodes[INITIAL_NODES].clone();
     let runs = |site: &LoadedCluster, app| nodes_with_ready(site.cluster.pods(), app).contains(&node.v4);
     eventually("the new node has a member", || runs(site, site.balancer));
@@ -249,6 +246,22 @@ fn kill_member_without_api_server(site: &mut LoadedCluster) {
     sleep(Duration::from_secs(15));
     site.cluster.control_plane.restart_api_server();
     eventually("the member is back", || member.state().is_ready);
+}
+
+/// The new pool is reloaded, and the new setting restarts the members.
+fn upgrade_chart(site: &mut LoadedCluster) {
+    let old = site.cluster.pods().living(site.balancer);
+    site.cluster
+        .upgrade(&json!({"config": {"forwarder": {"max_flows": 500_000}}, "extraConfig": reserve_pool()}));
+    assert!(old.iter().all(|pod| pod.state().ended.is_some()));
+}
+
+/// The node has no pod, so no connection passes through it with either policy.
+fn shut_drained_node_down(site: &mut LoadedCluster) {
+    let name = site
+        .cluster
+        .kubectl("get nodes --field-selector spec.unschedulable=true -o jsonpath={.items[0].metadata.name}");
+    site.cluster.shut_down(&name);
 }
 
 /// Kills the member that answers ARP for the first VIP, or with routes one that shares its node with a pod.

@@ -1,11 +1,13 @@
-//! Phalanx as the load balancer of a real Kubernetes control plane and real kube-proxies.
+//! Phalanx as the load balancer of a real Kubernetes control plane and real kubelets.
 //!
-//! `.ci/full kubernetes` installs their programs, builds Phalanx with the feature `kubernetes`, and runs these tests.
+//! `.ci/full kubernetes` installs their programs, builds the release, and runs these tests with its image and chart.
 
 mod addresses;
 mod client;
+mod configuration;
 mod disruption;
 mod members;
+mod networks;
 mod outside;
 mod services;
 mod workloads;

@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::process::Command;
 
 use phalanx::lab::metrics;
-use phalanx_integration::ip;
 use phalanx_integration::kubernetes::{
-    Advertising, Cluster, Host, INITIAL_NODES, NAMESPACE, ProxyMode, eventually, items,
+    Advertising, Cluster, Host, INITIAL_NODES, ProxyMode, eventually, items,
 };
+use phalanx_integration::{SOON, ip, within};
 use serde_json::{Value, json};
 
-use crate::client::spread;
-use crate::workloads::{addresses, assert_members_had_no_faults, deploy, expose};
+use crate::client::{ask, spread};
+use crate::workloads::{ECHO, addresses, assert_members_had_no_faults, deploy, expose};
 
 /// Addresses of the default pool that no Service has.
 const UNASSIGNED: [&str; 2] = ["192.0.2.250", "2001:db8::fa"];
@@ -33,17 +33,21 @@ fn nodes_follow_the_life_of_their_members() {
     assert_eq!(forwards_unassigned(&cluster, &cluster.network.nodes[0]), [true; 2], "the member has left");
     cluster.kubectl("label node node1 kubernetes.io/os=linux --overwrite");
     eventually("the member is back", || cluster.pods().living("phalanx").len() == INITIAL_NODES);
+    cluster.await_members();
+    stale_member_leaves_its_flows_to_the_others(&cluster, &vips);
     assert_members_had_no_faults(&cluster);
+    node_that_goes_after_its_member_is_noticed(&mut cluster, &vips);
 }
 
 fn dead_member_takes_its_node_out(cluster: &Cluster, vips: &[IpAddr]) {
     let (member, client) = (cluster.member("node1"), &cluster.network.client);
+    // A killed member would be restarted at once.
+    member.signal(libc::SIGSTOP);
     eventually("only the other node gets connections", || {
-        // Otherwise the member would be restarted.
-        member.kill();
         cluster.network.nodes[1..INITIAL_NODES].iter().all(|node| drained_backends(node) > 0)
             && vips.iter().all(|vip| spread(client, *vip, 30).len() == 1)
     });
+    member.kill();
     eventually("the member is back", || member.state().is_ready);
     await_pods(cluster, vips, 2);
 }
@@ -51,8 +55,13 @@ fn dead_member_takes_its_node_out(cluster: &Cluster, vips: &[IpAddr]) {
 fn all_members_restart_without_the_api_server(cluster: &mut Cluster, vips: &[IpAddr]) {
     cluster.control_plane.kill_api_server();
     let members = cluster.pods().living("phalanx");
-    members.iter().for_each(|member| member.kill());
-    eventually("the members are back", || members.iter().all(|member| member.state().is_ready));
+    let killed: Vec<_> = members.iter().map(|member| member.pid()).collect();
+    for member in &members {
+        member.kill();
+    }
+    eventually("the members are back", || {
+        members.iter().all(|member| !killed.contains(&member.pid()) && is_ready(&member.node))
+    });
     await_pods(cluster, vips, 2);
     let nodes = cluster.network.nodes[..INITIAL_NODES].to_vec();
     let sum = |name| nodes.iter().map(|node| metric(node, name)).sum::<usize>();
@@ -67,8 +76,37 @@ fn leaving_member_keeps_its_node_in(cluster: &Cluster, vips: &[IpAddr]) {
     // The DaemonSet selects nodes by this label.
     cluster.kubectl("label node node1 kubernetes.io/os=other --overwrite");
     eventually("the member has left", || member.state().ended.is_some());
-    cluster.await_rollout(&format!("-n {NAMESPACE} daemonset/phalanx"));
+    cluster.await_members();
     await_pods(cluster, vips, 2);
+}
+
+/// Node 3 loses the API server, and then a pod moves from node 2 to node 1.
+fn stale_member_leaves_its_flows_to_the_others(cluster: &Cluster, vips: &[IpAddr]) {
+    let (network, stale) = (&cluster.network, &cluster.network.nodes[2]);
+    ip(&network.control.netns, &format!("route add blackhole {}", stale.v4));
+    cluster.kubectl(r#"patch deployment/two -p {"spec":{"template":{"spec":{"nodeName":"node1"}}}}"#);
+    within(SOON, SOON / 100, "the stale member is not ready", || !is_ready(stale));
+    cluster.await_rollout("deployment/two");
+    for vip in vips {
+        assert_eq!(spread(&network.client, *vip, 60).len(), 2);
+    }
+    ip(&network.control.netns, &format!("route del blackhole {}", stale.v4));
+    eventually("the member is ready again", || is_ready(stale));
+}
+
+/// The member leaves in good order, so only kube-proxy's health port shows that the node and its pod are gone.
+fn node_that_goes_after_its_member_is_noticed(cluster: &mut Cluster, vips: &[IpAddr]) {
+    deploy(cluster, "three", "web", 1, Some("node2"));
+    await_pods(cluster, vips, 3);
+    cluster.shut_down("node2");
+    std::thread::sleep(SOON / 5);
+    for vip in vips {
+        assert!((0..60).all(|_| ask(&cluster.network.client, (*vip, ECHO).into(), SOON / 10).is_some()));
+    }
+}
+
+fn is_ready(node: &Host) -> bool {
+    metrics::get(&node.netns, "/healthz").is_ok_and(|(status, _)| status == 200)
 }
 
 fn await_pods(cluster: &Cluster, vips: &[IpAddr], pods: usize) {

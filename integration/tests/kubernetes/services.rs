@@ -11,7 +11,7 @@ use phalanx_integration::{SOON, ip};
 use serde_json::json;
 
 use crate::addresses;
-use crate::client::{ask, ask_until_reset, await_silence, await_tcp, await_udp, spread};
+use crate::client::{ask, ask_from, await_silence, await_tcp, await_udp, provoke_reset, spread};
 use crate::workloads::{self, ECHO, assert_members_had_no_faults, deploy, expose, service_path};
 
 #[test]
@@ -39,11 +39,14 @@ fn services_work(mode: ProxyMode, advertising: Advertising, api_vip: IpAddr) {
     new_services_answer(&cluster);
     let vip = expose(&cluster, "web", &json!({"ipFamilyPolicy": "RequireDualStack"}));
     both_families_and_protocols_keep_the_client_address(&cluster);
+    workloads::await_event(&cluster, "web", "Advertised");
+    assert!(cluster.kubectl("describe service web").contains(" from node node"));
     traffic_spreads_by_pods(&cluster, vip);
     nodes_reach_the_service(&cluster, vip);
     policy_cluster_reaches_all_pods(&cluster);
     affinity_keeps_a_client_on_one_pod(&cluster);
     source_ranges_exclude_other_clients(&cluster);
+    family_without_source_ranges_is_open_or_reported(&cluster);
     excluded_node_gets_no_connections(&cluster, vip);
     file_service_fronts_the_api_server(&cluster, api_vip);
     service_account_has_no_other_rights(&cluster);
@@ -125,6 +128,15 @@ fn source_ranges_exclude_other_clients(cluster: &Cluster) {
     await_silence(client, vip);
 }
 
+fn family_without_source_ranges_is_open_or_reported(cluster: &Cluster) {
+    let ranges = |range| json!({"ipFamilyPolicy": "RequireDualStack", "loadBalancerSourceRanges": [range]});
+    expose(cluster, "half", &ranges("203.0.113.0/24"));
+    workloads::await_condition(cluster, "half", "NoSourceRange", "no IPv6 range");
+    cluster.api.patch(&service_path("half"), &json!({"spec": ranges("0.0.0.0/0")}));
+    await_tcp(&cluster.network.client, workloads::addresses(cluster, "half")[1], ECHO);
+    cluster.api.delete(&service_path("half"));
+}
+
 fn excluded_node_gets_no_connections(cluster: &Cluster, vip: IpAddr) {
     const LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
     let pods = || spread(&cluster.network.client, vip, 40).len();
@@ -134,17 +146,30 @@ fn excluded_node_gets_no_connections(cluster: &Cluster, vip: IpAddr) {
     eventually("all pods get connections", || pods() == 4);
 }
 
-/// A pod that exits resets its connections, whose records then still name its node.
+/// The record of a connection that its pod has reset still names the pod's node, unless the members are told.
 fn port_of_a_reset_connection_reaches_another_node(cluster: &Cluster, vip: IpAddr) {
+    let client = &cluster.network.client;
     let pod = cluster.pods().living("web").into_iter().find(|pod| pod.node.name == "node2").unwrap();
-    let ask_from =
-        |port| ask_until_reset(&cluster.network.client, port, (vip, ECHO).into()).map(|reply| reply.pod);
-    let port =
-        (20_000..20_200).find(|port| ask_from(*port) == Some(pod.number)).expect("a connection to node2");
+    let ask_from = |port| ask_from(client, port, (vip, ECHO).into());
+    let mut to_pod = (20_000..20_200).filter_map(|port| {
+        ask_from(port).filter(|(reply, _)| reply.pod == pod.number).map(|(_, stream)| (port, stream))
+    });
+    let [(early, reset_while_ready), (late, reset_while_terminating)] =
+        [(); 2].map(|()| to_pod.next().unwrap());
+    provoke_reset(reset_while_ready);
+
     cluster.kubectl("scale deployment/one --replicas 0");
-    eventually("the pod has ended", || pod.state().ended.is_some());
+    eventually("the pod gets no new connections", || !spread(client, vip, 40).contains_key(&pod.number));
+    provoke_reset(reset_while_terminating);
+    std::thread::sleep(SOON / 60);
+    assert!(
+        pod.state().deadline.is_some_and(|deadline| Instant::now() < deadline),
+        "the pod has exited too early"
+    );
+    assert_ne!(ask_from(late).unwrap().0.pod, pod.number, "had the pod exited, it would have refused this");
+
     cluster.await_rollout("deployment/one");
-    assert!(ask_from(port).is_some(), "the new connection went to the node without a pod");
+    assert!(ask_from(early).is_some(), "the new connection went to the node without a pod");
 }
 
 fn file_service_fronts_the_api_server(cluster: &Cluster, vip: IpAddr) {

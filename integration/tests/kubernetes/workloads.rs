@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use phalanx_integration::kubernetes::{
-    APP_LABEL, Cluster, ECHO_PORT, INITIAL_NODES, TRAFFIC_PORT, eventually, items, text,
+    APP_LABEL, Cluster, ECHO_PORT, NAMESPACE, POD_IMAGE, TRAFFIC_PORT, eventually, items, text,
 };
 use serde_json::{Value, json};
 
@@ -37,8 +37,10 @@ pub(crate) fn deploy(cluster: &Cluster, name: &str, app: &str, replicas: usize, 
 /// Returns the selector and pod template of a Deployment or DaemonSet.
 pub(crate) fn workload_spec(name: &str, app: &str) -> Value {
     let labels = json!({APP_LABEL: app, "app.kubernetes.io/instance": name});
-    let pod =
-        json!({"containers": [{"name": app, "image": app}], "terminationGracePeriodSeconds": GRACE_SECONDS});
+    let address = json!({"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}});
+    let probe = json!({"tcpSocket": {"port": ECHO_PORT}, "periodSeconds": 1, "failureThreshold": 30});
+    let container = json!({"name": app, "image": POD_IMAGE, "env": [address], "readinessProbe": probe});
+    let pod = json!({"containers": [container], "terminationGracePeriodSeconds": GRACE_SECONDS});
     json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}})
 }
 
@@ -96,19 +98,36 @@ pub(crate) fn assign(cluster: &Cluster, name: &str, address: IpAddr) {
     cluster.api.patch(&format!("{}/status", service_path(name)), &status);
 }
 
-pub(crate) fn await_event(cluster: &Cluster, name: &str, reason: &str) {
-    let path = format!(
-        "/api/v1/namespaces/default/events?fieldSelector=involvedObject.name%3D{name},reason%3D{reason}"
-    );
+/// Waits for an Event of the object with this name, and returns its message.
+pub(crate) fn await_event(cluster: &Cluster, name: &str, reason: &str) -> String {
+    let path = format!("/api/v1/events?fieldSelector=involvedObject.name%3D{name},reason%3D{reason}");
     eventually(&format!("{name} has the Event {reason}"), || {
         !items(&cluster.api.get(&path)["items"]).is_empty()
     });
+    text(&cluster.api.get(&path)["items"][0]["message"]).to_owned()
 }
 
-/// Asserts that members have run on all nodes, and that none crashed, hung or failed to leave.
+/// Waits until a Service's condition has this reason, and a message with these words.
+pub(crate) fn await_condition(cluster: &Cluster, name: &str, reason: &str, words: &str) {
+    eventually(&format!("{name} has the condition {reason}: {words}"), || {
+        let service = cluster.api.get(&service_path(name));
+        let status = if reason == "Advertised" { "True" } else { "False" };
+        items(&service["status"]["conditions"]).iter().any(|condition| {
+            [&condition["type"], &condition["status"], &condition["reason"]]
+                == ["LoadBalancerReady", status, reason]
+                && text(&condition["message"]).contains(words)
+        })
+    });
+}
+
+/// Asserts that members run, and that none crashed, hung or failed to leave.
 pub(crate) fn assert_members_had_no_faults(cluster: &Cluster) {
-    assert!(cluster.pods().living("phalanx").len() >= INITIAL_NODES);
+    assert!(!cluster.pods().living("phalanx").is_empty());
     for pod in cluster.pods().all() {
-        assert_eq!(pod.state().faults, [""; 0], "on {}", pod.node.name);
+        assert!(pod.state().restarts <= pod.state().kills, "{} on {} was restarted", pod.app, pod.node.name);
     }
+    let failed = cluster
+        .api
+        .get(&format!("/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=reason%3DFailedPreStopHook"));
+    assert_eq!(failed["items"], json!([]));
 }

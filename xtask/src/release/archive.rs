@@ -46,6 +46,29 @@ pub(super) fn kubernetes(release: &Release) -> Result<()> {
     tarball(release, "kubernetes", &files)
 }
 
+/// The chart, as `helm package` would write it.
+pub(super) fn chart(release: &Release) -> Result<()> {
+    let (directory, version) = (release.root.join("packaging/helm"), &release.manifest.version);
+    let description = fs::read_to_string(directory.join("Chart.yaml"))?;
+    for field in ["version", "appVersion"] {
+        let line = format!("{field}: {version}");
+        ensure!(
+            description.lines().any(|own| own == line),
+            "packaging/helm/Chart.yaml lacks the line {line:?}"
+        );
+    }
+    let mut files = Vec::new();
+    for path in crate::tidy::all_paths(&directory, Path::new(""))?
+        .iter()
+        .filter(|path| directory.join(path).is_file())
+    {
+        files.push(File::new(&format!("/{}", path.display()), fs::read(directory.join(path))?, 0o644));
+    }
+    let (work, name) = (release.scratch()?, &release.manifest.name);
+    contents::write(&work.join(name), &files)?;
+    tar(release, &work, std::slice::from_ref(name), &release.folder().join(format!("{name}-{version}.tgz")))
+}
+
 /// Archives `members` of `directory`. The result depends neither on the user nor on the time or order of their creation.
 pub(super) fn tar(release: &Release, directory: &Path, members: &[String], archive: &Path) -> Result<()> {
     let mut command = Command::new("tar");

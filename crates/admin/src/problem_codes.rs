@@ -262,4 +262,15 @@ codes! {
     KubernetesServiceNotServed = "kubernetes_service_not_served" Warning
         "Kubernetes Services are not served as written"
         "Run `kubectl describe service` for the Services that the problem names";
+    /// See [without the API server](../set-up/kubernetes.md#without-the-api-server).
+    KubernetesViewStale = "kubernetes_view_stale" Warning
+        "A member has lost the API server while others have not, and leaves its connections to them"
+        "Repair that node's path to the API server";
+    /// See [nodes in several subnets](../set-up/kubernetes.md#nodes-in-several-subnets).
+    KubernetesNodeOffSegment = "kubernetes_node_off_segment" Warning
+        "A member's node is behind a router, and gets no traffic with method `l2`"
+        "Set `kubernetes.method` to `gue`, or run no member on that node";
+    KubernetesRestartRequired = "kubernetes_restart_required" Warning
+        "The ConfigMap has changed a setting that a reload does not apply"
+        "Run `kubectl rollout restart` on the DaemonSet";
 }

@@ -64,7 +64,14 @@ impl PoolBlackhole {
                 "the Kubernetes address pools are not blackholed, so a connection that arrives before kube-proxy has its \
                  Service can fail: {error}"
             );
-            notice!(self.notices, TOPIC, Code::HostSetup, Severity::Warning, "cannot add blackhole rules", &detail);
+            notice!(
+                self.notices,
+                TOPIC,
+                Code::HostSetup,
+                Severity::Warning,
+                "cannot add blackhole rules",
+                &detail
+            );
             self.prefixes = None;
         } else {
             self.notices.clear(TOPIC);

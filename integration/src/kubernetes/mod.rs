@@ -195,7 +195,7 @@ impl Cluster {
 }
 
 /// The time limit for anything that involves the control plane, which is slow on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(240);
+const PATIENCE: Duration = Duration::from_secs(150);
 
 /// Polls until `done` returns true, at a pace that the API server can bear.
 pub fn eventually(what: &str, done: impl FnMut() -> bool) {

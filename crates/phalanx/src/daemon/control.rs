@@ -169,6 +169,13 @@ impl ControlDriver {
             self.drain(now);
             let steps = self.leave.sequence.handle_timeout(now);
             self.take_leave_steps(steps);
+            // A node's only member has nothing to hand over, and kube-proxy serves the packets once it has gone.
+            if self.leave.sequence.is_requested()
+                && self.file.node_name().is_some()
+                && self.core.view().members.len() == 1
+            {
+                return self.end(Ended::Left { dropping_for: None }).await;
+            }
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
                 if self.backends.has_deferred_changes() {

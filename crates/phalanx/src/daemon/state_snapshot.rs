@@ -182,16 +182,24 @@ pub struct KubernetesStatus {
 /// Lists the reasons why connections could break if the member died now.
 pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     let mut reasons = Vec::new();
-    let owners = status.table.table.members();
-    if owners.iter().all(|owner| owner.id == local) {
+    if is_only_owner(status, local) {
         reasons.push("no other member is available as a backup".to_owned());
     }
     reasons.extend(replication_risks(status));
     reasons
 }
 
-/// Lists the [`loss_risks`] that end without a change of the cluster.
-pub(super) fn replication_risks(status: &Status) -> Vec<String> {
+/// Returns true if the flows of member `local` have all the backups that the cluster can give them.
+pub(super) fn is_replicated(status: &Status, local: MemberId) -> bool {
+    is_only_owner(status, local) && status.view.pending.is_none() || replication_risks(status).is_empty()
+}
+
+fn is_only_owner(status: &Status, local: MemberId) -> bool {
+    status.table.table.members().iter().all(|owner| owner.id == local)
+}
+
+/// Lists the [`loss_risks`] that end by themselves, if there is another owner.
+fn replication_risks(status: &Status) -> Vec<String> {
     let mut reasons = Vec::new();
     if status.counters.is_behind {
         reasons.push("replication is behind, so new connections may have no backup".to_owned());

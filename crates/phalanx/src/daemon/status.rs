@@ -223,18 +223,13 @@ impl AdminSource for Source {
     }
 
     fn health(&self) -> Health {
-        let (condition, names) = (self.shared.readiness.condition(), self.names());
+        let condition = self.shared.readiness.condition();
         Health {
             ready: condition.obstacles.is_empty(),
             safe_to_lose: condition.active && condition.loss_risks.is_empty(),
-            reasons: condition
-                .obstacles
-                .iter()
-                .chain(&condition.loss_risks)
-                .map(|reason| names.insert_into(reason))
-                .collect(),
             replicated: condition.active
-                && super::state_snapshot::replication_risks(&self.shared.status.load()).is_empty(),
+                && super::state_snapshot::is_replicated(&self.shared.status.load(), self.local),
+            reasons: [condition.obstacles, condition.loss_risks].concat(),
             awaits_acknowledgements: self.shared.status.load().lacks_backups,
             notes: notes(&self.shared.status.load())
                 .into_iter()

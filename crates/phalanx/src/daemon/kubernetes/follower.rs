@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use phalanx_admin::ReloadTrigger;
 use phalanx_kubernetes::Desired;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
@@ -44,7 +44,7 @@ pub(super) fn spawn(
                 }
                 let outcome =
                     Outcome { error: reload.errors.into_iter().next(), needs_restart: reload.needs_restart };
-                report(&notices, &config_map.name, &outcome);
+                report_restart(&notices, &config_map.name, &outcome.needs_restart);
                 outcomes.send_replace(outcome);
             }
             if desired.changed().await.is_err() {
@@ -61,17 +61,22 @@ fn keep(config_map: &mut ConfigMap, text: Arc<str>) {
     }
 }
 
-fn report(notices: &Notices, name: &str, outcome: &Outcome) {
+fn report_restart(notices: &Notices, name: &str, settings: &[String]) {
     const TOPIC: &str = "ConfigMap";
-    if let Some(error) = &outcome.error {
-        let detail =
-            format!("ConfigMap {name} is refused, so the last good configuration stays in force: {error}");
-        notice!(notices, TOPIC, Severity::Warning, "ConfigMap refused", &detail);
-    } else if !outcome.needs_restart.is_empty() {
-        let settings = outcome.needs_restart.join(", ");
-        let detail = format!("ConfigMap {name} has changed {settings}: restart the members to apply that");
-        notice!(notices, TOPIC, Severity::Warning, "ConfigMap needs a restart", &detail);
-    } else {
+    if settings.is_empty() {
         notices.clear(TOPIC);
+    } else {
+        let detail = format!(
+            "ConfigMap {name} has changed {}: restart the members to apply that",
+            settings.join(", ")
+        );
+        notice!(
+            notices,
+            TOPIC,
+            Code::KubernetesRestartRequired,
+            Severity::Warning,
+            "ConfigMap needs a restart",
+            &detail
+        );
     }
 }

@@ -13,7 +13,7 @@ use phalanx_kubernetes::{Desired, NodeAddresses};
 use phalanx_membership::{KeyRing, MemberState, View};
 use phalanx_netlink::Netlink;
 use phalanx_services::Configured;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 use super::standing::Segment;
 use crate::daemon::state_snapshot::Status;
@@ -112,7 +112,14 @@ impl Node {
                     "this node may drop the packets that other members forward to it: {error}; set rp_filter to 2 on the \
                      interface that has its address"
                 );
-                notice!(self.notices, TOPIC, Severity::Warning, "local delivery is incomplete", &detail);
+                notice!(
+                    self.notices,
+                    TOPIC,
+                    Code::HostSetup,
+                    Severity::Warning,
+                    "local delivery is incomplete",
+                    &detail
+                );
             }
             _ => self.notices.clear(TOPIC),
         }

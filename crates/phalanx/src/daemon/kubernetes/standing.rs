@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use phalanx_advertise::{Advertisements, Deference, DeferenceCause, Standing};
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::{Code, Notices, Severity, notice};
 
 /// Members notice an outage of the API server, and its end, within this time of each other.
 const STALE_GRACE: Duration = Duration::from_secs(5);
@@ -123,12 +123,26 @@ pub(super) fn report(notices: &Notices, standing: Standing, is_needed: impl Fn()
             let severity = if is_needed() { Severity::Warning } else { Severity::NotReady };
             let detail = "this member has lost the Kubernetes API server while others have not, so it leaves its \
                           connections to them; check this host's path to the API server";
-            notice!(notices, TOPIC, severity, "view of Kubernetes is stale", detail);
+            notice!(
+                notices,
+                TOPIC,
+                Code::KubernetesViewStale,
+                severity,
+                "view of Kubernetes is stale",
+                detail
+            );
         }
         Some(DeferenceCause::OffSegment) => {
             let detail = "this member's host is behind a router, so it gets no traffic of Kubernetes Services with method \
                           l2; set kubernetes.method = \"gue\"";
-            notice!(notices, TOPIC, Severity::Warning, "node is on another segment", detail);
+            notice!(
+                notices,
+                TOPIC,
+                Code::KubernetesNodeOffSegment,
+                Severity::Warning,
+                "node is on another segment",
+                detail
+            );
             return Some(detail.to_owned());
         }
     }

@@ -45,7 +45,9 @@ impl Source {
         for (vip, detail) in self.shared.advertiser.current().unadvertised() {
             found.push((Code::VipNotAdvertised, Subject::vip(vip), detail));
         }
-        for service in status.services.iter().filter(|service| lacks_backends(&status, service)) {
+        // A member that leaves its flows to a peer picks no backends.
+        let picks = self.shared.advertiser.current().own_standing().is_none_or(|own| own.deference.is_none());
+        for service in status.services.iter().filter(|service| picks && lacks_backends(&status, service)) {
             let detail = format!("service {} has no backend that takes new connections", service.name);
             found.push((Code::ServiceHasNoBackend, Subject::service(&service.name), detail));
         }

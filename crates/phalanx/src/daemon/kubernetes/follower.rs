@@ -39,13 +39,14 @@ pub(super) fn spawn(
                 tried = latest;
                 reloader.set_text(Arc::clone(&tried));
                 let Some(reload) = reloader.reload(ReloadTrigger::Kubernetes).await else { return };
+                let error = reload.errors.into_iter().next();
                 if reload.applied {
                     keep(&mut config_map, Arc::clone(&tried));
+                    report_restart(&notices, &config_map.name, &reload.needs_restart);
+                    outcomes.send_replace(Outcome { error, needs_restart: reload.needs_restart });
+                } else {
+                    outcomes.send_modify(|outcome| outcome.error = error);
                 }
-                let outcome =
-                    Outcome { error: reload.errors.into_iter().next(), needs_restart: reload.needs_restart };
-                report_restart(&notices, &config_map.name, &outcome.needs_restart);
-                outcomes.send_replace(outcome);
             }
             if desired.changed().await.is_err() {
                 return;

@@ -67,16 +67,6 @@ impl Inputs {
         }
     }
 
-    /// Returns this member's link to the LAN of `address`. It guesses that LAN only if no member knows it.
-    fn link(&self, address: IpAddr, local: MemberId) -> &Link {
-        let is_known =
-            || self.members.iter().any(|member| member.id != local && member.knows_lan_of(address));
-        match self.links.get(&address) {
-            Some(Link::Guessed { .. }) if is_known() => &Link::OffSubnet,
-            link => link.unwrap_or(&Link::OffSubnet),
-        }
-    }
-
     /// Returns whether this member or a peer has an open connection of a service, or `None` before the first count.
     pub(crate) fn has_open_connections(&self, service: ServiceKey) -> Option<bool> {
         let mut offers = self.members.iter().filter_map(|member| member.offer.as_ref());
@@ -109,7 +99,8 @@ impl Evaluator {
         self.initial.retain(|address, _| inputs.services.contains_key(address));
         let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
         let is_on_link = |address: &&IpAddr| {
-            matches!(inputs.links.get(address), Some(Link::Up { .. } | Link::Down { .. }))
+            let is_known = |link: &Link| matches!(link, Link::Up { .. } | Link::Down { .. });
+            inputs.links.get(address).map_or(inputs.answer_arp, is_known)
         };
         let mut offer = Offer {
             serial: self.offer.serial,
@@ -124,7 +115,7 @@ impl Evaluator {
         let mut verdicts = Vec::with_capacity(inputs.services.len());
         for (address, services) in inputs.addresses() {
             let facts = self.advance(inputs, address, services);
-            let of_vip = judge(inputs, address, inputs.link(address, self.local), &facts);
+            let of_vip = judge(inputs, address, self.link(inputs, address), &facts);
             let [l2, route] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
             let services = services.unwrap_or(Digest(0));
             offer
@@ -177,6 +168,22 @@ impl Evaluator {
         }
     }
 
+    /// Returns this member's link to the LAN of `address`. It guesses that LAN only if no active peer knows it, and begins
+    /// to only when all that own flows have looked.
+    fn link<'a>(&self, inputs: &'a Inputs, address: IpAddr) -> &'a Link {
+        let is_guessing = || self.offer.vips.get(&address).is_some_and(|vip| vip.l2);
+        let may_know = |peer: &Member| {
+            let is_undecided = peer.summary.is_some() && peer.vip(address).is_none() && !peer.defers();
+            peer.id != self.local
+                && peer.active
+                && (peer.knows_lan_of(address) || is_undecided && !is_guessing())
+        };
+        match inputs.links.get(&address) {
+            Some(Link::Guessed { .. }) if inputs.members.iter().any(may_know) => &Link::OffSubnet,
+            link => link.unwrap_or(&Link::OffSubnet),
+        }
+    }
+
     /// Returns an active member that lacks the services of a VIP, unless a peer already uses the VIP.
     fn awaited(&self, inputs: &Inputs, address: IpAddr, services: Digest) -> Option<MemberId> {
         let mut peers = inputs.members.iter().filter(|member| member.id != self.local && member.active);
@@ -211,8 +218,8 @@ impl Evaluator {
         verdicts: Verdicts,
     ) -> Advertisement {
         let [l2, route] = verdicts;
-        let unheard = match inputs.links.get(&address) {
-            Some(Link::Up { unheard } | Link::Guessed { unheard }) => unheard,
+        let unheard = match self.link(inputs, address) {
+            Link::Up { unheard } | Link::Guessed { unheard } => unheard,
             _ => &BTreeSet::new(),
         };
         // Members that do not hear each other serve different neighbours, so each elects among those that it hears.

@@ -31,7 +31,7 @@ pub struct Offer {
     /// The member can deliver NAT replies only to nearby clients, so it has a gateway only if no other member can.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) lacks_default_route: bool,
-    /// The addresses of Kubernetes Services whose LAN the member knows, even if it cannot advertise them there now.
+    /// The addresses of Kubernetes Services whose LAN the member knows or has yet to look for. It need not offer them.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) on_link: BTreeSet<IpAddr>,
     /// `None` without a Kubernetes controller.
@@ -128,6 +128,11 @@ impl Member {
 
     pub(crate) fn is_drained(&self) -> bool {
         self.offer.as_ref().is_some_and(|offer| offer.drained)
+    }
+
+    /// Returns true if the member leaves its flows to a peer with a better view of Kubernetes.
+    pub(crate) fn defers(&self) -> bool {
+        self.offer.as_ref().and_then(|offer| offer.standing?.deference).is_some()
     }
 
     pub(crate) fn vip(&self, address: IpAddr) -> Option<&VipOffer> {

@@ -306,6 +306,11 @@ fn lan_is_guessed_only_if_no_member_knows_it() {
     }
     assert_eq!(cluster.advertisers(0).0, 1);
     for id in 1..=3 {
+        // Those that know the LAN send no hellos on the guessed one.
+        let unheard = (1..=3).filter(|other| *other != id).map(MemberId).collect();
+        cluster.inputs(id as usize).links.insert(address(0), Link::Guessed { unheard });
+    }
+    for id in 1..=3 {
         let guessed = cluster.inputs(id).links.insert(address(0), heard_except(&[])).unwrap();
         assert!(cluster.settle().iter().all(|own| own.elected(address(0)) == Some(MemberId(id as u32))));
         cluster.inputs(id).links.insert(address(0), Link::Down { interface: "eth1".to_owned() });

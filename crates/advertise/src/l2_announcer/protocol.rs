@@ -91,7 +91,13 @@ impl Speaker {
     /// Returns, by interface name, the peers that offer one of its VIPs but are not heard there.
     pub(super) fn unheard(&self, elections: &impl Elections) -> BTreeMap<String, BTreeSet<MemberId>> {
         let of_lan = |(index, lan): (&u32, &Lan)| {
-            let vips = self.segments.iter().filter(|(_, segment)| segment.index == *index);
+            // Peers that know a VIP's LAN are not expected on a guessed one.
+            let is_used =
+                |vip: IpAddr, segment: &Segment| !segment.is_guessed || elections.offers(self.local, vip);
+            let vips = self
+                .segments
+                .iter()
+                .filter(|(vip, segment)| segment.index == *index && is_used(**vip, segment));
             let mut peers = lan.adjacencies.unheard();
             peers.retain(|peer| vips.clone().any(|(vip, _)| elections.offers(*peer, *vip)));
             (!peers.is_empty()).then(|| (lan.segment.name.clone(), peers))

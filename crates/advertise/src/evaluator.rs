@@ -98,9 +98,9 @@ impl Evaluator {
         });
         self.initial.retain(|address, _| inputs.services.contains_key(address));
         let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
+        // The subnet may also be on an interface that the forwarder lacks.
         let is_on_link = |address: &&IpAddr| {
-            let is_known = |link: &Link| matches!(link, Link::Up { .. } | Link::Down { .. });
-            inputs.links.get(address).map_or(inputs.answer_arp, is_known)
+            inputs.links.get(address).map_or(inputs.answer_arp, |link| !matches!(link, Link::Guessed { .. }))
         };
         let mut offer = Offer {
             serial: self.offer.serial,
@@ -256,6 +256,7 @@ fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Ve
         (Err(Reason::OffSubnet), Some(Placement::Interfaces(names))) => {
             Err(Reason::NoInterface(names.clone()))
         }
+        (Err(Reason::OffSubnet), Some(_)) => Err(Reason::OffPoolSubnet),
         (verdict, _) => verdict,
     };
     let route = |refused: &BTreeMap<IpAddr, String>| {

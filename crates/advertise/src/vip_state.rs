@@ -113,6 +113,8 @@ pub(crate) enum Reason {
     Disabled,
     Barred(String),
     OffSubnet,
+    /// Like [`Self::OffSubnet`], for a Kubernetes Service.
+    OffPoolSubnet,
     /// The member has none of these interfaces of the VIP's pool.
     NoInterface(Vec<String>),
     LinkDown(String),
@@ -157,6 +159,10 @@ impl fmt::Display for Reason {
             Self::NotReady => f.write_str("this member is not ready"),
             Self::Disabled => f.write_str("member.advertise is false; set it to true and reload"),
             Self::OffSubnet => f.write_str("the address is in no subnet of forwarder.interfaces"),
+            Self::OffPoolSubnet => f.write_str(
+                "the member receives on no interface in that subnet; restart the members if the interface is new, or add \
+                 it to forwarder.interfaces if that is set",
+            ),
             Self::Barred(why) => f.write_str(why),
             Self::NoInterface(names) => {
                 write!(f, "forwarder.interfaces has none of the pool's interfaces ({})", names.join(", "))

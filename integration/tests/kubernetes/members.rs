@@ -5,7 +5,7 @@ use std::process::Command;
 
 use phalanx::lab::metrics;
 use phalanx_integration::kubernetes::{
-    Advertising, Cluster, Host, INITIAL_NODES, ProxyMode, eventually, items,
+    Advertising, Cluster, Host, INITIAL_NODES, NAMESPACE, ProxyMode, eventually, items,
 };
 use phalanx_integration::{SOON, ip, within};
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ fn nodes_follow_the_life_of_their_members() {
     all_members_restart_without_the_api_server(&mut cluster, &vips);
     leaving_member_keeps_its_node_in(&cluster, &vips);
     assert_eq!(forwards_unassigned(&cluster, &cluster.network.nodes[0]), [true; 2], "the member has left");
-    cluster.kubectl("label node node1 kubernetes.io/os=linux --overwrite");
+    cluster.kubectl("taint node node1 away-");
     eventually("the member is back", || cluster.pods().living("phalanx").len() == INITIAL_NODES);
     cluster.await_members();
     stale_member_leaves_its_flows_to_the_others(&cluster, &vips);
@@ -73,8 +73,8 @@ fn all_members_restart_without_the_api_server(cluster: &mut Cluster, vips: &[IpA
 
 fn leaving_member_keeps_its_node_in(cluster: &Cluster, vips: &[IpAddr]) {
     let member = cluster.member("node1");
-    // The DaemonSet selects nodes by this label.
-    cluster.kubectl("label node node1 kubernetes.io/os=other --overwrite");
+    cluster.kubectl("taint node node1 away:NoSchedule");
+    cluster.kubectl(&format!("-n {NAMESPACE} delete pods --field-selector spec.nodeName=node1"));
     eventually("the member has left", || member.state().ended.is_some());
     cluster.await_members();
     await_pods(cluster, vips, 2);

@@ -17,12 +17,11 @@ use crate::workloads::{
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// Nodes 1 and 2 have the pods, a second interface and a strict reverse path filter. Each pool is added by a reload.
+/// Nodes 1 and 2 have the pods, a second interface and a strict reverse path filter. Pools are added by reloads.
 #[test]
 fn pools_work_on_any_network() {
     let mut cluster = Cluster::start(ProxyMode::Nftables);
     let network = cluster.network.clone();
-    let visitor = network.add_second_lan(&[0, 1]);
     for node in &network.nodes {
         node.netns
             .sysctl(&[("net/ipv4/conf/all/rp_filter", "1"), ("net/ipv4/conf/eth0/rp_filter", "1")])
@@ -31,6 +30,7 @@ fn pools_work_on_any_network() {
     cluster.install(Advertising::Arp, "");
     deploy(&cluster, "one", "web", 1, Some("node1"));
     deploy(&cluster, "two", "web", 1, Some("node2"));
+    let visitor = new_interface_is_used_after_a_rolling_update(&cluster);
     let members = cluster.pods().living("phalanx");
     let secret =
         || cluster.api.get(&format!("/api/v1/namespaces/{NAMESPACE}/secrets/phalanx"))["data"].clone();
@@ -40,13 +40,13 @@ fn pools_work_on_any_network() {
     ip(&network.router.netns, "route add 2001:db8:182::/64 dev lan");
     ip(&visitor.netns, "route add 198.18.3.0/24 dev eth0");
     cluster.upgrade(&json!({"pools": [
-        {"name": "second", "addresses": ["198.18.1.240/28", "2001:db8:181::f0/124"]},
+        second_pool(),
         {"name": "foreign", "addresses": ["198.18.2.0/28", "2001:db8:182::/124"]},
         {"name": "named", "addresses": ["198.18.3.0/28"], "interfaces": ["eth1"]},
         {"name": "edge", "addresses": ["192.0.2.240/30"], "node_selector": ["edge"]},
     ]}));
     // Some of these would fall to node 3, if it guessed their LAN.
-    for name in ["a", "b", "c", "d"] {
+    for name in ["a", "b", "c"] {
         assert_serves(&cluster, &visitor, name, "second");
     }
     assert_serves(&cluster, &network.client, "foreign", "foreign");
@@ -59,6 +59,23 @@ fn pools_work_on_any_network() {
     assert_eq!(secret(), keys);
     assert_members_had_no_faults(&cluster);
     uninstalling_leaves_nothing(&cluster);
+}
+
+fn second_pool() -> Value {
+    json!({"name": "second", "addresses": ["198.18.1.240/28", "2001:db8:181::f0/124"]})
+}
+
+/// The first new member is the only one that advertises the address, which must not stop the update. Returns a client on
+/// the new LAN.
+fn new_interface_is_used_after_a_rolling_update(cluster: &Cluster) -> Host {
+    let visitor = cluster.network.add_second_lan(&[0, 1]);
+    cluster.upgrade(&json!({"pools": [second_pool()]}));
+    create_service(cluster, "early", &json!({}), &json!({}));
+    await_condition(cluster, "early", "NotAdvertised", "restart the members");
+    cluster.kubectl(&format!("-n {NAMESPACE} rollout restart daemonset/phalanx"));
+    cluster.await_members();
+    assert_eq!(spread(&visitor, await_address(cluster, "early"), 30).len(), 2);
+    visitor
 }
 
 /// Creates a Service in a pool, and asserts that all connections from `client` succeed. Returns its first address.

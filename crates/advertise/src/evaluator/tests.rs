@@ -315,6 +315,8 @@ fn lan_is_guessed_only_if_no_member_knows_it() {
         assert!(cluster.settle().iter().all(|own| own.elected(address(0)) == Some(MemberId(id as u32))));
         cluster.inputs(id).links.insert(address(0), Link::Down { interface: "eth1".to_owned() });
         assert_eq!(cluster.advertisers(0).0, 0);
+        cluster.inputs(id).links.insert(address(0), Link::OffSubnet);
+        assert_eq!(cluster.advertisers(0).0, 0);
         cluster.inputs(id).links.insert(address(0), guessed);
     }
 }

@@ -20,6 +20,9 @@ use crate::workloads::{self, GRACE_SECONDS, TRAFFIC, assert_members_had_no_fault
 /// The Services, with their `externalTrafficPolicy`, long connections, and new connections per second.
 const LOADS: [(&str, &str, u32, u32); 2] = [("local", "Local", 500, 20), ("cluster", "Cluster", 100, 5)];
 
+/// The client's ports in one step. They are few, so that connections reuse the tuples of those that a pod has reset.
+const PORTS_PER_STEP: u32 = 6000;
+
 /// There are fewer pods than nodes, so that a replaced pod moves to another node.
 const REPLICAS: usize = INITIAL_NODES - 1;
 
@@ -118,7 +121,11 @@ impl LoadedCluster {
     fn run(&mut self, steps: &[(&str, Change)]) -> Vec<usize> {
         self.await_balancer();
         let network = self.cluster.network.clone();
-        let results = steps.iter().map(|(step, change)| {
+        let results = steps.iter().zip(0..).map(|((step, change), number)| {
+            // kube-proxy leaves the TCP entries of an earlier step's pods in conntrack, whatever the load balancer does.
+            let ports =
+                format!("{} {}", 10_000 + number * PORTS_PER_STEP, 9_999 + (number + 1) * PORTS_PER_STEP);
+            network.client.netns.sysctl(&[("net/ipv4/ip_local_port_range", &ports)]).unwrap();
             let loads = LOADS.into_iter().zip(self.vips).map(|((_, _, connections, short_rate), vip)| {
                 let pods = self.cluster.pods().living("web").len();
                 eventually("all pods get connections", || spread(&network.client, vip, 30).len() == pods);

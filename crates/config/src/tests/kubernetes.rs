@@ -103,11 +103,10 @@ fn interface_of_a_pool_is_added_by_a_restart() {
 
 #[test]
 fn placement_follows_the_pool_and_the_labels() {
-    const EXCLUDED: &str = crate::KubernetesConfig::EXCLUSION_LABEL;
+    const EXCLUDED: &str = KubernetesConfig::EXCLUSION_LABEL;
     let is_placed = |text: &str, label: &str| {
         let labels = [(label.to_owned(), "a".to_owned())].into();
-        in_pod(text, Purpose::Start).unwrap().placement([192, 0, 2, 1].into(), &labels)
-            == crate::Placement::Anywhere
+        in_pod(text, Purpose::Start).unwrap().placement([192, 0, 2, 1].into(), &labels) == Placement::Anywhere
     };
     for (limit, label, expected) in [
         ("", "edge", true),

@@ -84,7 +84,7 @@ fn request_that_cannot_be_met_leaves_every_address_in_place() {
         let outcome = site.settle();
         assert_eq!(outcome.services, before, "{value}");
         let reports = outcome.problems.iter().filter(|report| report.message.contains(words));
-        assert_eq!(reports.map(|report| &report.service.name).collect::<Vec<_>>(), ["b", "c"], "{value}");
+        assert_eq!(reports.map(|report| &report.object.name).collect::<Vec<_>>(), ["b", "c"], "{value}");
     }
 }
 

@@ -27,7 +27,7 @@ const PORTS_PER_STEP: u32 = 6000;
 const REPLICAS: usize = INITIAL_NODES - 1;
 
 /// The changes, in the order in which they happen.
-const STEPS: [(&str, Change); 9] = [
+const STEPS: [(&str, Change); 7] = [
     ("rolling update of the pods", update_pods),
     ("node drained", drain_node),
     ("node added", add_node),
@@ -35,23 +35,30 @@ const STEPS: [(&str, Change); 9] = [
     ("rolling update of the members", update_members),
     ("API server down for a minute", stop_api_server),
     ("member killed while the API server is down", kill_member_without_api_server),
-    ("helm upgrade", upgrade_chart),
-    ("drained node shut down", shut_drained_node_down),
 ];
 
-/// The steps at the end that only Phalanx has.
-const OWN_STEPS: usize = 2;
+/// Further changes, which the negative control lacks.
+const MAINTENANCE: [(&str, Change); 3] = [
+    ("helm upgrade", upgrade_chart),
+    ("node drained", drain_node),
+    ("drained node shut down", shut_drained_node_down),
+];
 
 type Change = fn(&mut LoadedCluster);
 
 #[test]
 fn no_connection_breaks_with_nftables_and_routes() {
-    assert_no_connection_breaks(ProxyMode::Nftables, Advertising::Routes);
+    assert_no_connection_breaks(ProxyMode::Nftables, Advertising::Routes, &STEPS);
 }
 
 #[test]
 fn no_connection_breaks_with_iptables_and_arp() {
-    assert_no_connection_breaks(ProxyMode::Iptables, Advertising::Arp);
+    assert_no_connection_breaks(ProxyMode::Iptables, Advertising::Arp, &STEPS);
+}
+
+#[test]
+fn no_connection_breaks_in_an_upgrade_or_a_shutdown() {
+    assert_no_connection_breaks(ProxyMode::Nftables, Advertising::Arp, &MAINTENANCE);
 }
 
 /// The negative control. Each node with a running speaker advertises a VIP, and with policy `Local` only if it has a
@@ -75,7 +82,7 @@ fn plain_ecmp_breaks_connections() {
         let speakers = nodes_with_ready(&pods, "speaker");
         Routes::from([(vips[0], &speakers & &nodes_with_ready(&pods, "web")), (vips[1], speakers)])
     });
-    let broken = LoadedCluster::new(cluster, "default", "speaker").run(&STEPS[..STEPS.len() - OWN_STEPS]);
+    let broken = LoadedCluster::new(cluster, "default", "speaker").run(&STEPS);
     let [changes @ .., outage, _] = &broken[..] else { unreachable!() };
     assert!(changes.iter().all(|count| *count >= 25), "{broken:?}");
     assert_eq!(*outage, 0, "nothing breaks while the routes stay the same");
@@ -86,12 +93,12 @@ fn nodes_with_ready(pods: &Pods, app: &str) -> BTreeSet<IpAddr> {
     pods.living(app).into_iter().filter(is_ready).map(|pod| pod.node.v4).collect()
 }
 
-fn assert_no_connection_breaks(mode: ProxyMode, advertising: Advertising) {
+fn assert_no_connection_breaks(mode: ProxyMode, advertising: Advertising, steps: &[(&str, Change)]) {
     let mut cluster = Cluster::start(mode);
     cluster.install(advertising, "");
     create_workload(&cluster);
     let mut site = LoadedCluster::new(cluster, NAMESPACE, "phalanx");
-    assert_eq!(site.run(&STEPS), [0; STEPS.len()], "broken connections in each step");
+    assert_eq!(site.run(steps), vec![0; steps.len()], "broken connections in each step");
     assert_members_had_no_faults(&site.cluster);
 }
 

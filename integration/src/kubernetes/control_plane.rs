@@ -104,8 +104,14 @@ impl ControlPlane {
         self.api_server = Some(self.run(&self.host, &command));
     }
 
-    fn await_api_server(&self) {
-        eventually("the API server is ready", || self.api.find("/readyz").is_some());
+    /// An API server exits if its caches are not current within a minute, and a service manager would start it again.
+    fn await_api_server(&mut self) {
+        eventually("the API server is ready", || {
+            if self.api_server.as_mut().is_some_and(|server| server.0.try_wait().unwrap().is_some()) {
+                self.spawn_api_server();
+            }
+            self.api.find("/readyz").is_some()
+        });
     }
 
     fn keep(&mut self, command: &str) {

@@ -105,7 +105,9 @@ fn address_outside_the_pools_is_kept_until_the_service_moves() {
     site.put(holding(service("web"), "198.51.100.7"));
     let outcome = site.reconcile(Some(1));
     assert_eq!(problems(&outcome), [("web", Reason::AddressOutsidePools)]);
-    assert_eq!((outcome.writes.len(), outcome.services[0].address), (0, ip("198.51.100.7")));
+    assert_eq!(outcome.services[0].address, ip("198.51.100.7"));
+    assert!(outcome.writes.iter().all(|write| write.ports.is_none()), "only the condition is written");
+    outcome.writes.iter().for_each(|write| site.write(write));
     site.edit("web", annotation("pool", "lan"));
     assert_eq!(site.settle().services[0].address, ip("192.0.2.1"));
 }

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn actions_take_a_backend_address_or_a_member_id() {
+    fn actions_take_a_backend_a_host_or_a_member() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' '));
         for good in [
             "phalanx drain 10.0.2.21",
@@ -245,6 +245,8 @@ mod tests {
             "phalanx undrain --member 10.0.1.12",
             "phalanx weight 50 web 10.0.2.21",
             "phalanx weight 0 --member 3",
+            "phalanx undrain --member lb1",
+            "phalanx drain --host app1 --dry-run",
         ] {
             assert!(parse(good).is_ok(), "{good}: {:?}", parse(good));
         }
@@ -252,9 +254,10 @@ mod tests {
             "phalanx drain",
             "phalanx drain 10.0.2.21 --member 3",
             "phalanx drain a b c",
+            "phalanx drain 10.0.2.21 --host app1",
+            "phalanx drain 10.0.2.21 --wait --dry-run",
             "phalanx drain 10.0.2.21 --for ever",
             "phalanx weight web 10.0.2.21",
-            "phalanx undrain --member all",
         ] {
             assert!(parse(bad).is_err(), "{bad}");
         }

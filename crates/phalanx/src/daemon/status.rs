@@ -223,13 +223,18 @@ impl AdminSource for Source {
     }
 
     fn health(&self) -> Health {
-        let condition = self.shared.readiness.condition();
+        let (condition, names) = (self.shared.readiness.condition(), self.names());
         Health {
             ready: condition.obstacles.is_empty(),
             safe_to_lose: condition.active && condition.loss_risks.is_empty(),
             replicated: condition.active
                 && super::state_snapshot::is_replicated(&self.shared.status.load(), self.local),
-            reasons: [condition.obstacles, condition.loss_risks].concat(),
+            reasons: condition
+                .obstacles
+                .iter()
+                .chain(&condition.loss_risks)
+                .map(|reason| names.insert_into(reason))
+                .collect(),
             awaits_acknowledgements: self.shared.status.load().lacks_backups,
             notes: notes(&self.shared.status.load())
                 .into_iter()

@@ -294,8 +294,10 @@ fn metric_references(text: &str) -> Vec<(&str, Vec<&str>)> {
         let rest = &text[at + name.len()..];
         let matchers =
             rest.strip_prefix('{').and_then(|rest| rest.split_once('}')).map_or("", |(inside, _)| inside);
-        let labels =
-            matchers.split(',').filter_map(|matcher| matcher.split_once('=')).map(|(label, _)| label.trim());
+        let labels = matchers
+            .split(',')
+            .filter_map(|matcher| matcher.split_once('='))
+            .map(|(label, _)| label.trim().trim_end_matches('!'));
         found.push((name, labels.collect()));
     }
     found

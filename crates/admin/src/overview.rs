@@ -160,10 +160,8 @@ pub struct Reload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReloadTrigger {
-    /// SIGHUP.
+    /// SIGHUP, or a change of the ConfigMap that `phalanx run --config-map` names.
     Signal,
     /// `POST /v1/reload`, which `phalanx reload` sends.
     Api,
-    /// A change of the ConfigMap that `phalanx run --config-map` names.
-    Kubernetes,
 }

@@ -114,9 +114,8 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
             let result = if last.applied { "applied" } else { "REFUSED" };
             let ago = rough_duration(now_ms.saturating_sub(last.at_ms));
             let by = match last.trigger {
-                ReloadTrigger::Signal => "SIGHUP",
+                ReloadTrigger::Signal => "SIGHUP or ConfigMap",
                 ReloadTrigger::Api => "admin API",
-                ReloadTrigger::Kubernetes => "ConfigMap",
             };
             let _ = write!(out, "last reload: {result} {ago} ago ({by})\n{}", indented(&reload(last).1));
         }
@@ -260,7 +259,7 @@ VIP        advertised by
 unhealthy backends: 1
   web 10.0.2.21: down for 4m 59s: status 503 instead of 200
 overrides: none
-last reload: REFUSED 1m ago (SIGHUP)
+last reload: REFUSED 1m ago (SIGHUP or ConfigMap)
   phalanx.toml:7: member.wieght: unknown field
 ";
         assert_eq!(status_at(&overview, 300_000), expected);

@@ -38,7 +38,7 @@ pub(super) fn spawn(
             if latest != tried {
                 tried = latest;
                 reloader.set_text(Arc::clone(&tried));
-                let Some(reload) = reloader.reload(ReloadTrigger::Kubernetes).await else { return };
+                let Some(reload) = reloader.reload(ReloadTrigger::Signal).await else { return };
                 let error = reload.errors.into_iter().next();
                 if reload.applied {
                     keep(&mut config_map, Arc::clone(&tried));

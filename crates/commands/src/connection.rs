@@ -74,6 +74,16 @@ impl Connection {
         }
     }
 
+    /// Like [`Self::for_query`], but prefers the Unix socket if this user may use it. A read-only client may get the result
+    /// of earlier tests.
+    pub(crate) fn for_tests(&self) -> anyhow::Result<Client> {
+        let is_default = self.requested.is_none() && ["", DEFAULT_ADMIN].contains(&self.options.admin.trim());
+        if is_default && std::os::unix::net::UnixStream::connect(&self.options.socket).is_ok() {
+            return self.client(Listener::Unix);
+        }
+        self.for_query()
+    }
+
     /// Returns the client for a command that changes something. A plain HTTP listener never accepts such a command, so
     /// `PHALANX_ADMIN` alone selects TCP only if it is an HTTPS URL.
     pub(crate) fn for_action(&self) -> anyhow::Result<Client> {

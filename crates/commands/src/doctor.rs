@@ -6,7 +6,7 @@ use std::time::Duration;
 use phalanx_admin::{DoctorReport, Outcome};
 
 use crate::client::Request;
-use crate::query::show_response;
+use crate::query::show_from;
 use crate::{Daemon, text};
 
 const EXIT_FAILED: u8 = 3;
@@ -28,7 +28,10 @@ pub struct Doctor {
 pub(crate) async fn doctor(Doctor { all, daemon }: &Doctor) -> anyhow::Result<ExitCode> {
     let request = Request::get("/v1/doctor").timeout(TIMEOUT);
     let (printed, report): (_, DoctorReport) =
-        show_response(daemon, request, |report, names| text::doctor::report(report, names, *all)).await?;
+        show_from(&daemon.connection.for_tests()?, daemon.json, request, |report, names| {
+            text::doctor::report(report, names, *all)
+        })
+        .await?;
     Ok(match report.outcome {
         Outcome::Failed if printed == ExitCode::SUCCESS => ExitCode::from(EXIT_FAILED),
         Outcome::Untested if printed == ExitCode::SUCCESS => ExitCode::from(EXIT_UNTESTED),

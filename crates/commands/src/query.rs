@@ -8,7 +8,7 @@ use phalanx_config::{parse_socket, shown};
 use serde::de::DeserializeOwned;
 
 use crate::Daemon;
-use crate::client::Request;
+use crate::client::{Client, Request};
 use crate::output::{print, print_json};
 use crate::{names, text};
 
@@ -106,13 +106,22 @@ pub(crate) async fn show_response<T: DeserializeOwned>(
     request: Request,
     table: impl Fn(&T, &MemberNames) -> String,
 ) -> anyhow::Result<(ExitCode, T)> {
-    let client = daemon.connection.for_query()?;
+    show_from(&daemon.connection.for_query()?, daemon.json, request, table).await
+}
+
+/// Like [`show_response`], with this client.
+pub(crate) async fn show_from<T: DeserializeOwned>(
+    client: &Client,
+    json: bool,
+    request: Request,
+    table: impl Fn(&T, &MemberNames) -> String,
+) -> anyhow::Result<(ExitCode, T)> {
     let response = client.fetch(request).await?;
     let answer: T = client.parse(&response)?;
-    let printed = if daemon.json {
+    let printed = if json {
         print_json(&client.parse::<serde_json::Value>(&response)?)?
     } else {
-        let names = names::of_members(&client).await;
+        let names = names::of_members(client).await;
         print(&names.insert_into(&table(&answer, &names)))
     };
     Ok((printed, answer))

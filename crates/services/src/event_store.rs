@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use phalanx_admin::Event;
+use phalanx_admin::{ChangeLevel, Event, EventKind, Subject};
 use phalanx_status::History;
 
 use crate::store::StateDirectory;
@@ -26,6 +26,7 @@ pub struct EventStore {
 }
 
 /// An entry of the log, with the revision of the file that it extends. A crash can leave the log of an earlier one.
+/// An entry without events marks an orderly stop.
 type Entry = (u64, Vec<Event>);
 
 struct Writer {
@@ -47,7 +48,7 @@ impl EventStore {
             while stopped.recv_timeout(WRITE_EVERY) == Err(RecvTimeoutError::Timeout) {
                 writer.write();
             }
-            writer.write();
+            writer.finish();
         })?;
         Ok(Self { stop, thread: Some(thread) })
     }
@@ -73,9 +74,21 @@ impl Writer {
                 entries.push(entry);
             }
         }
+        let has_stopped = entries.last().is_some_and(|(_, events)| events.is_empty());
         events.extend(entries.into_iter().flat_map(|(_, events)| events));
+        if !has_stopped && !events.is_empty() {
+            let text = "this member is starting after a crash or a power failure";
+            history.add(EventKind::Member, ChangeLevel::Warning, Subject::default(), text);
+        }
         history.restore(events);
         Self { directory, history, revision, written: 0, log_bytes: None }
+    }
+
+    fn finish(&mut self) {
+        self.write();
+        if self.log_bytes.is_some() {
+            let _ = self.directory.append(FILE, &(self.revision, Vec::<Event>::new()));
+        }
     }
 
     /// Writes what is new. The directory reports a failure, and the next call tries again.
@@ -100,7 +113,6 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_admin::{ChangeLevel, EventKind, Subject};
     use phalanx_status::Notices;
 
     use super::*;
@@ -117,6 +129,9 @@ mod tests {
                 history.add(EventKind::Member, ChangeLevel::Info, Subject::default(), text);
                 writer.write();
             }
+            if !texts.contains(&"crash") {
+                writer.finish();
+            }
             history.after(None).1.into_iter().map(|event| event.text).collect::<Vec<_>>()
         };
         run(&["a", "b", "c"]);
@@ -124,6 +139,9 @@ mod tests {
         assert_eq!(run(&["d"]), ["a", "b", "c", "d"]);
         // The daemon crashed after it had replaced the file, and before it removed the log.
         std::fs::write(path.path().join("events.log"), log).unwrap();
-        assert_eq!(run(&[]), ["a", "b", "c", "d"]);
+        let crashed = "this member is starting after a crash or a power failure";
+        assert_eq!(run(&[]), ["a", "b", "c", "d", crashed]);
+        run(&["e", "crash"]);
+        assert_eq!(run(&[])[4..], [crashed, "e", "crash", crashed]);
     }
 }

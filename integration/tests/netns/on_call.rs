@@ -99,6 +99,13 @@ fn host_is_drained_in_all_services_by_its_name_after_a_dry_run() {
     );
     assert!(site.run_clean(2, &["undrain", "--host", "app1"]).contains("2 overrides cleared"));
 
+    site.run_clean(1, &["drain", "app1"]);
+    let shortened = site.phalanx(1, &["drain", "app1", "--for", "1h"]);
+    assert!(
+        String::from_utf8_lossy(&shortened.stderr).contains("replaces a lasting override by alice"),
+        "{shortened:?}"
+    );
+
     let table = site.run_clean(1, &["services", "web"]);
     assert!(table.contains(" app1\n") && !table.contains("api "), "{table}");
     assert!(site.run_refused(1, &["services", "wbe"]).contains("there is no service wbe"));

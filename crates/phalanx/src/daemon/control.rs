@@ -617,6 +617,7 @@ impl ControlDriver {
     /// timed out.
     fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
         let (now, local) = (Instant::now(), self.file.member.id);
+        done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
         self.overrides.exchange.set(now, wall_ms(), local, requests);
         self.drain_overrides(now);
         let confirmation = Confirmation::new(self.core.view(), local, &self.log);

@@ -172,7 +172,12 @@ impl Member {
             catalog,
             shared,
             source,
-            overrides: OverrideDriver { exchange, store: override_store, history: notices.history().clone() },
+            overrides: OverrideDriver {
+                exchange,
+                store: override_store,
+                history: notices.history().clone(),
+                started_ms: wall_ms(),
+            },
             backends: Backends::new(checks, notices.clone()),
             rebuilds: Rebuilds::default(),
             reachability: Reachability::new(notices.clone()),

@@ -113,6 +113,9 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
             let id = peer.member.id.0;
             Some(id) == *elected && !members.contains(&id) && !matches!(peer.quic, Quic::Replied { .. })
         });
+    let lost = facts.lost.iter().find_map(|(id, own)| {
+        target.replies.iter().any(|mac| addresses_at(*mac).any(|address| Some(address) == *own)).then_some(id)
+    });
     let hosts = strangers.join(" and ");
     match (elected, rival) {
         (None, _) if !facts.advertises && !*gateway => {
@@ -123,6 +126,11 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
             subject,
             format!("{hosts} answers for {name}, and may be member {id}"),
             "let QUIC pass to that member, and upgrade it to version 0.4 or later",
+        ),
+        _ if let Some(id) = lost => findings.fail(
+            subject,
+            format!("member {id} answers for {name} although it is taken for dead, so the cluster is partitioned (split brain)"),
+            "let gossip pass between the members in both directions",
         ),
         _ if !strangers.is_empty() => findings.fail(
             subject,

@@ -19,11 +19,16 @@ use super::events::EventLog;
 use super::name_lookup;
 use crate::daemon::peer_rpc::OverridesReply;
 
+/// For this long after its start, a member learns of overrides that are in the history already.
+const CATCH_UP_MS: u64 = 10_000;
+
 /// The overrides (drains, weights and blocks), with their file in the state directory.
 pub(crate) struct OverrideDriver {
     pub(crate) exchange: OverrideExchange,
     pub(crate) store: OverrideStore,
     pub(crate) history: History,
+    /// The Unix time at which the member started.
+    pub(crate) started_ms: u64,
 }
 
 impl OverrideDriver {
@@ -103,7 +108,28 @@ impl OverrideDriver {
         has_changed
     }
 
+    /// Warns of each lasting override that a request replaces by one that expires, because the first will not return.
+    pub(super) fn warn_of_shortened(
+        &self,
+        now: Instant,
+        requests: &[phalanx_control::overrides::OverrideRequest],
+    ) -> Vec<String> {
+        let timed = requests.iter().filter(|request| request.lasts.is_some());
+        phalanx_config::first(timed.filter_map(|request| {
+            let set = self.current().get(now, &request.subject).filter(|set| set.ends.is_none())?;
+            let name = self.current().describe(&request.subject);
+            Some(format!(
+                "{name}: this replaces a lasting override by {}, which will not return afterwards",
+                set.author
+            ))
+        }))
+    }
+
     fn record(&self, level: phalanx_admin::ChangeLevel, subject: &Subject, text: &str) {
+        let is_old = self.current().latest(subject).is_some_and(|set| set.version.at_ms < self.started_ms);
+        if is_old && level == Info && phalanx_forwarder::engine::wall_ms() < self.started_ms + CATCH_UP_MS {
+            return;
+        }
         let subject = match subject {
             Subject::Backend(service, backend) => {
                 EventSubject::backend(self.current().service_name(*service), *backend)

@@ -89,7 +89,8 @@ impl Daemon for Source {
             // A count from before the request may lack a connection that the operator has just seen.
             if coverage.complete && Duration::from_millis(coverage.age_ms) <= asked.elapsed() {
                 let usage = services.iter().map(|service| census.service(*service).0);
-                return Some(usage.map(|usage| usage.unfinished()).collect());
+                // Refused SYNs stay half-open, and must not keep a broken service from being replaced.
+                return Some(usage.map(|usage| usage.active + usage.finishing).collect());
             }
             tokio::time::sleep(RECOUNT_EVERY).await;
         }

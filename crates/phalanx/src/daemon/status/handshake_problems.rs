@@ -154,7 +154,9 @@ fn topic((service, backend): &Culprit) -> String {
 fn describe(service: &ServiceSpec, verdict: &Verdict, path: &str) -> Vec<(Culprit, String)> {
     let (name, causes) = (&service.name, likely_causes(service.method, *verdict == Verdict::Service));
     let Verdict::Backends(failing) = verdict else {
-        let detail = format!("clients cannot connect to service {name}{path}; likely causes: {causes}");
+        let detail = format!(
+            "clients cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
+        );
         return vec![((name.clone(), None), detail)];
     };
     let backends = service.backends.iter().filter(|backend| failing.contains(&backend.key()));

@@ -111,7 +111,9 @@ impl Source {
         for ((code, subject, detail), since_ms) in &*lock(&self.problems.findings) {
             let is_at_once =
                 matches!(code, Code::CatalogConflict | Code::ReloadRefused | Code::CertificateExpiring);
-            if is_at_once || now_ms.abs_diff(*since_ms) >= PERSISTS_MS {
+            // A service may lack backends for a moment after it is added, but an operator's drain takes effect at once.
+            let is_drained = *code == Code::ServiceHasNoBackend && !status.overrides.is_empty();
+            if is_at_once || is_drained || now_ms.abs_diff(*since_ms) >= PERSISTS_MS {
                 problems.push(problem(self.local, *code, subject.clone(), detail.clone(), *since_ms));
             }
         }

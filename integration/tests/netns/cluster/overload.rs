@@ -49,9 +49,10 @@ fn backlog_is_reported_and_ends_by_itself(forwarder: ForwarderKind) {
         let reported = cluster.wait(SOON, |cluster| {
             let (reports, unprotected) = BacklogReports::read(cluster)?;
             seen.merge(reports);
-            Ok(unprotected > 0.0 && seen == BacklogReports { health: true, metric: true, log: true })
+            Ok(unprotected > 0.0 && seen.health && seen.metric)
         });
         assert!(reported.expect("the members answer").is_some(), "the backlog was not reported: {seen:?}");
+        assert!(!seen.log, "a paused member was taken for overload");
     });
     cluster.first_member().resume().expect("SIGCONT");
     // A member that has just resumed may still report its state from before the pause.

@@ -360,6 +360,8 @@ export interface Health {
   ready: boolean;
   /** True if no connection would break if this member failed now. */
   safe_to_lose: boolean;
+  /** True if the member has joined, and its flows have all the backups that the cluster can give them. Unlike `safe_to_lose`, it also holds for the only member, and for the only one that advertises a VIP. */
+  replicated: boolean;
   /** The reasons why the member is not ready, followed by those why it is not safe to lose. Each is one sentence. */
   reasons: string[];
   /** True if one of the reasons is that backups have not acknowledged some flows yet. */

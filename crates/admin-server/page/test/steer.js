@@ -16,6 +16,8 @@ export async function run(site) {
   const { browser, phalanx } = site;
   await browser.open("http://127.0.0.1:7980/");
   await browser.until("#read-only", /Read-only\. .*ssh -L 7981:\S+member1\.sock root@10\.0\.1\.11, then open localhost:7981/);
+  // A service's page scans the flow tables only once a minute, so the clients must have connected.
+  await browser.until("main", /Active connections\s*[1-9]\d\d/);
   await browser.click("#service-list a");
   await browser.until("#top-clients", /All clients have/);
   assert.equal(await browser.value("document.querySelectorAll('[data-verb]').length"), 0, "a read-only page must have no action buttons");

@@ -138,7 +138,9 @@ mod tests {
         let log = std::fs::read(path.path().join("events.log")).unwrap();
         assert_eq!(run(&["d"]), ["a", "b", "c", "d"]);
         // The daemon crashed after it had replaced the file, and before it removed the log.
-        std::fs::write(path.path().join("events.log"), log).unwrap();
+        for copy in ["events.log", "events.copy.log"] {
+            std::fs::write(path.path().join(copy), &log).unwrap();
+        }
         let crashed = "this member is starting after a crash or a power failure";
         assert_eq!(run(&[]), ["a", "b", "c", "d", crashed]);
         run(&["e", "crash"]);

@@ -41,6 +41,8 @@ struct Log {
     kinds: BTreeMap<EventKind, Events>,
     /// The number of the latest event.
     latest: u64,
+    /// The latest events of this process, including those that a burst keeps out of `kinds`.
+    changes: VecDeque<Change>,
 }
 
 /// The events of one kind.
@@ -69,6 +71,16 @@ impl History {
         event.text = self.names().insert_into(&event.text);
         event.text.truncate(event.text.floor_char_boundary(MAX_TEXT_BYTES));
         let log = &mut *self.lock();
+        let number = log.changes.back().map_or(1, |last| last.number + 1);
+        if log.changes.len() == CHANGES {
+            log.changes.pop_front();
+        }
+        log.changes.push_back(Change {
+            number,
+            at_ms: event.at_ms,
+            level: event.level,
+            text: event.text.clone(),
+        });
         let events = log.kinds.entry(event.kind).or_default();
         let (began_ms, count) = events.burst;
         events.burst =
@@ -122,18 +134,7 @@ impl History {
 
     /// The latest events of this process, oldest first.
     pub fn latest(&self) -> Vec<Change> {
-        let log = self.lock();
-        let first = log.latest.saturating_sub(CHANGES as u64);
-        let recent = log.kinds.values().flat_map(|events| &events.kept).filter(|(number, _)| *number > first);
-        let change = |(number, event): &(u64, Event)| Change {
-            number: *number,
-            at_ms: event.at_ms,
-            level: event.level,
-            text: event.text.clone(),
-        };
-        let mut changes: Vec<Change> = recent.map(change).collect();
-        changes.sort_by_key(|change| change.number);
-        changes
+        self.lock().changes.iter().cloned().collect()
     }
 
     /// The names of all members that this process has seen. It never blocks.

@@ -18,6 +18,7 @@ fn large_apply_erases_no_earlier_event() {
     let backends = texts(&history, EventKind::Backend);
     assert_eq!((&*backends[0], backends.len()), ("last night", MAX_BURST as usize + 2));
     assert!(backends.last().unwrap().starts_with("more events"));
+    assert_eq!(history.latest().last().map(|change| change.number), Some(10_002));
     assert_eq!(texts(&history, EventKind::Failover), ["failover"]);
 }
 

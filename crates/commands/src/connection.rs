@@ -67,17 +67,17 @@ impl Connection {
     pub(crate) fn for_query(&self) -> anyhow::Result<Client> {
         match self.requested {
             Some(listener) => self.client(listener),
-            None if ["", DEFAULT_ADMIN].contains(&self.options.admin.trim()) => {
+            None if self.has_default_admin() => {
                 Ok(self.client(Listener::Tcp)?.with_fallback(self.client(Listener::Unix)?))
             }
             None => self.client(Listener::Tcp),
         }
     }
 
-    /// Like [`Self::for_query`], but prefers the Unix socket if this user may use it. A read-only client may get the result
-    /// of earlier tests.
-    pub(crate) fn for_tests(&self) -> anyhow::Result<Client> {
-        let is_default = self.requested.is_none() && ["", DEFAULT_ADMIN].contains(&self.options.admin.trim());
+    /// Like [`Self::for_query`], but prefers the Unix socket if this user may use it, because the daemon may answer a
+    /// read-only client with cached results of `phalanx doctor`.
+    pub(crate) fn for_doctor(&self) -> anyhow::Result<Client> {
+        let is_default = self.requested.is_none() && self.has_default_admin();
         if is_default && std::os::unix::net::UnixStream::connect(&self.options.socket).is_ok() {
             return self.client(Listener::Unix);
         }
@@ -89,6 +89,10 @@ impl Connection {
     pub(crate) fn for_action(&self) -> anyhow::Result<Client> {
         let default = if AdminUrl::is_https(&self.options.admin) { Listener::Tcp } else { Listener::Unix };
         self.client(self.requested.unwrap_or(default))
+    }
+
+    fn has_default_admin(&self) -> bool {
+        ["", DEFAULT_ADMIN].contains(&self.options.admin.trim())
     }
 
     fn client(&self, listener: Listener) -> anyhow::Result<Client> {

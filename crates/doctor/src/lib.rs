@@ -21,12 +21,10 @@ use phalanx_forwarder::Forwarder;
 pub use checks::source_filter::{Watch, Witness};
 pub use facts::{Channels, Facts, HandOffPath, HostInfo, Peer, Quic};
 pub use findings::merge;
+pub use phalanx_host::path_mtu::black_holes::CLIENT_MTU;
 pub use shared_run::SharedRun;
 
 use findings::Findings;
-
-/// The size of a client's full-size packet.
-pub const CLIENT_MTU: u16 = 1500;
 
 /// Runs this member's checks in parallel. It blocks for up to 5 s.
 pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) -> Vec<DoctorCheck> {

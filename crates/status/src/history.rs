@@ -14,8 +14,8 @@ const KEPT_PER_KIND: usize = 1000;
 /// The age at which an event is dropped.
 const MAX_AGE_MS: u64 = 90 * 24 * 3600 * 1000;
 
-/// Of the events of one kind within [`BURST_MS`], those beyond this many are only counted. A large `apply` changes
-/// thousands of backends at once.
+/// Of the events of one kind within [`BURST_MS`], the member stores this many, and then one that says that more followed.
+/// A large `apply` changes thousands of backends at once.
 const MAX_BURST: u32 = 100;
 const BURST_MS: u64 = 60_000;
 

@@ -17,7 +17,7 @@ use super::ping::{self, Outcome};
 use crate::NextHopDriver;
 
 /// The largest packet expected from a client: the Ethernet MTU.
-const CLIENT_MTU: u16 = 1500;
+pub const CLIENT_MTU: u16 = 1500;
 
 /// The interval between rounds of tests. A path that has dropped a packet is tested in every round.
 const ROUND: Duration = Duration::from_secs(1);

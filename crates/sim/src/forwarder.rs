@@ -77,6 +77,14 @@ impl SimForwarder {
         })
     }
 
+    /// Evicts the flow's record if it is half-open, as a SYN flood would.
+    pub(crate) fn evict_half_open(&self, key: &FlowKey) {
+        if self.engine.get(key).is_some_and(|record| record.state == phalanx_flow::FlowState::HalfOpen) {
+            self.engine.remove(key, 0, Duration::ZERO);
+            self.engine.counters.half_open_evicted.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Runs `change`, and evicts the flow from the microflow cache if it has ended or has another backend.
     fn change_cache(&self, key: &FlowKey, change: impl FnOnce()) {
         let cached = || self.engine.snapshot(key).cached;

@@ -15,6 +15,7 @@
 //! - There is one thread and one queue, and all randomness derives from the seed, so the same seed gives the same run.
 //! - Members see the world only through the core crates' inputs. Checkers see all of it and change nothing.
 
+pub mod aimed_trials;
 pub mod catalog_schedule;
 mod chaos;
 pub mod checks;

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use phalanx_sim::aimed_trials::{TRIALS, Trial};
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::ROUND;
@@ -108,6 +109,12 @@ struct Cli {
     /// Run only this incident, named as in the output of --incidents.
     #[arg(long, requires = "sites", value_parser = |name: &str| site_incidents::Incident::named(name).ok_or("unknown incident"))]
     incident: Option<site_incidents::Incident>,
+    /// Run each aimed trial, and count all broken connections, including excused ones.
+    #[arg(long, conflicts_with_all = ["days", "chaos", "catalog", "incident", "incidents"])]
+    trials: bool,
+    /// Run only this trial, named as in the output of --trials.
+    #[arg(long, value_parser = |name: &str| Trial::named(name).ok_or("unknown trial"))]
+    trial: Option<Trial>,
     /// Backups per flow, 1 or 2.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     backups: u8,
@@ -150,6 +157,7 @@ fn main() -> ExitCode {
         until: cli.until,
         twice: cli.twice,
         incident: cli.incident,
+        trial: cli.trial,
     };
     if let Some(seed) = cli.trace {
         return trace(seed, options);
@@ -166,6 +174,10 @@ fn main() -> ExitCode {
     }
     if cli.losses {
         print_losses(&cli);
+        return ExitCode::SUCCESS;
+    }
+    if cli.trials || cli.trial.is_some() {
+        print_trials(&cli, options);
         return ExitCode::SUCCESS;
     }
     if cli.incidents {
@@ -274,6 +286,9 @@ fn replay_arguments(options: &Options) -> String {
     }
     if let Some(incident) = options.incident {
         words += &format!(" --incident {incident}");
+    }
+    if let Some(trial) = options.trial {
+        words += &format!(" --trial {}", trial.name);
     }
     if options.more_backups > 0 {
         words += &format!(" --backups {}", 1 + options.more_backups);
@@ -404,6 +419,26 @@ fn print_losses(cli: &Cli) {
             100.0 * saved as f64 / loss.orphans.max(1) as f64,
             loss.broken
         );
+    }
+}
+
+fn print_trials(cli: &Cli, options: Options) {
+    println!("| trial | broken | longest stall | hand-offs per packet | seeds |\n|---|---|---|---|---|");
+    for trial in cli.trial.map_or_else(|| TRIALS.to_vec(), |trial| vec![trial]) {
+        let mut reports = Vec::new();
+        let options = Options { trial: Some(trial), ..options };
+        runner::run_many(cli.from, cli.seeds, cli.threads, options, |report| reports.push(report));
+        reports.sort_by_key(|report| report.seed);
+
+        let sum = |count: fn(&Report) -> u64| reports.iter().map(count).sum::<u64>();
+        let (broken, opened) =
+            (sum(|report| report.broken_since(Duration::ZERO)), sum(|report| report.opened));
+        let hand_offs =
+            sum(|report| report.hand_offs) as f64 / sum(|report| report.packets - report.hand_offs) as f64;
+        let stall = reports.iter().map(|report| report.longest_stall).max().unwrap_or_default();
+        let seeds: Vec<u64> =
+            reports.iter().filter(|report| !report.broken_at.is_empty()).map(|report| report.seed).collect();
+        println!("| {} | {broken} of {opened} | {stall:.1?} | {hand_offs:.2} | {seeds:?} |", trial.name);
     }
 }
 

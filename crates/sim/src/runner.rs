@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::aimed_trials::{self, Trial};
 use crate::catalog_schedule;
 use crate::checks::Violation;
 use crate::consistency_comparison;
@@ -25,6 +26,8 @@ pub struct Options {
     pub sites: usize,
     /// Apply only this incident, to the first site.
     pub incident: Option<Incident>,
+    /// Run this aimed trial.
+    pub trial: Option<Trial>,
     /// Disable replication, as a negative control.
     pub no_replication: bool,
     /// The fault to plant.
@@ -74,6 +77,7 @@ impl Options {
     pub fn schedule(&self, settings: &Settings) -> Schedule {
         let mut schedule = match self.incident {
             Some(incident) => incident.schedule(settings),
+            None if let Some(trial) = self.trial => trial.schedule(settings),
             None if self.catalog => catalog_schedule::generate(settings),
             None if self.coordination => coordination_schedule::generate(settings),
             None if self.rounds.is_some() => Schedule::new(),
@@ -89,6 +93,7 @@ impl Options {
     pub fn settings(&self, seed: u64) -> Settings {
         // Chaos runs use the lab's cluster size.
         let members = self.members.or(self.chaos.map(|_| (3 * self.sites).max(4)));
+        let members = members.or(self.trial.map(|_| aimed_trials::MEMBERS));
         let settings = Settings::from_seed(seed, members);
         let settings = match self.rounds {
             Some(rounds) => settings.for_days(rounds),
@@ -103,6 +108,10 @@ impl Options {
             Some(length) => settings.for_chaos(length),
             None => settings,
         };
+        let settings = match self.trial {
+            Some(trial) => trial.settings(settings),
+            None => settings,
+        };
         let settings = if self.catalog { settings.for_catalog() } else { settings };
         let settings = if self.mixed { settings.mixed() } else { settings };
         let settings = if self.harsh { settings.harsh() } else { settings };
@@ -113,7 +122,7 @@ impl Options {
             coordination: self.coordination,
             nat: self.nat,
             affinity: self.affinity,
-            sprays: self.sprays,
+            sprays: self.sprays || settings.sprays,
             wraps: self.wraps,
             pauses: self.pauses,
             flush_interval: self.flush_interval.unwrap_or(settings.flush_interval),

@@ -61,6 +61,12 @@ pub enum Change {
     Rehash,
     /// This many connections open at once.
     Burst(usize),
+    /// This many connections open at random times during this period.
+    Arrivals(usize, Duration),
+    /// Every open TCP connection gets another SYN, such as a late duplicate or a forged one.
+    StraySyns,
+    /// For this long, a SYN flood evicts each half-open record, on every member, before the next packet finds it.
+    Flood(Duration),
     /// The service catalog, a disk or a wall clock changes.
     Catalog(CatalogChange),
     /// An operator sets an override, or a member's path to the backends changes.
@@ -102,7 +108,9 @@ impl Change {
             Self::BackendFail(_) => "backend failed",
             Self::BackendBack(_) => "backend back",
             Self::Rehash => "router rehash",
-            Self::Burst(_) => "burst",
+            Self::Burst(_) | Self::Arrivals(..) => "burst",
+            Self::StraySyns => "stray SYNs",
+            Self::Flood(_) => "SYN flood",
             Self::Catalog(_) => "catalog",
             Self::Coordination(_) => "override or broken path",
         }
@@ -143,6 +151,9 @@ impl fmt::Display for Change {
             Self::BackendBack(backend) => write!(f, "b{backend} recovers"),
             Self::Rehash => write!(f, "the router rehashes all flows"),
             Self::Burst(flows) => write!(f, "{flows} connections are opened"),
+            Self::Arrivals(flows, time) => write!(f, "{flows} connections are opened within {time:?}"),
+            Self::StraySyns => write!(f, "every connection gets another SYN"),
+            Self::Flood(time) => write!(f, "a SYN flood evicts half-open records for {time:?}"),
             Self::Catalog(change) => change.fmt(f),
             Self::Coordination(change) => change.fmt(f),
         }

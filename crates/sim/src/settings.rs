@@ -160,6 +160,8 @@ pub struct Settings {
     pub rounds: u32,
     /// Apply changes for this long, each as soon as all connections are replicated. The router probes the daemons.
     pub chaos: Option<Duration>,
+    /// The run is an [aimed trial](crate::aimed_trials): its clients are harsh, and it ends with its last change.
+    pub is_trial: bool,
     /// The members have a service catalog.
     pub catalog: bool,
     /// The members exchange overrides, vote on resets, demote themselves, and withdraw their VIPs before they leave.
@@ -242,6 +244,7 @@ impl Settings {
             replicate_after: Duration::ZERO,
             rounds: 1,
             chaos: None,
+            is_trial: false,
             catalog: false,
             coordination: false,
             nat: false,

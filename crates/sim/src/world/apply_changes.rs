@@ -137,6 +137,9 @@ impl World {
             }
             Change::Rehash => self.salt = self.salt.wrapping_add(0x1234_5678_9abc_def1),
             Change::Burst(count) => self.open(count, Duration::from_millis(50)),
+            Change::Arrivals(count, length) => self.open(count, length),
+            Change::StraySyns => self.send_stray_syns(),
+            Change::Flood(length) => self.flood_until = self.now + length,
             Change::Catalog(ref change) => self.change_catalog(change),
             Change::Coordination(ref change) => self.change_coordination(change),
         }

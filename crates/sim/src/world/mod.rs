@@ -83,6 +83,8 @@ pub struct World {
     /// Failed links as (from, to) pairs, in addition to the partitions that [`Node::group`] defines.
     cuts: BTreeSet<(usize, usize)>,
     extra_loss: f64,
+    /// The end of a [`Change::Flood`](crate::schedule::Change::Flood).
+    flood_until: Duration,
     /// A partition has healed, but not all members have reconnected yet.
     is_merging: bool,
     links: BTreeMap<u64, peer_streams::Link>,
@@ -193,6 +195,7 @@ impl World {
             by_key: BTreeMap::new(),
             cuts: BTreeSet::new(),
             extra_loss: 0.0,
+            flood_until: Duration::ZERO,
             is_merging: false,
             links: BTreeMap::new(),
             pairs: BTreeMap::new(),
@@ -418,6 +421,9 @@ impl World {
         {
             let late = self.latency();
             return self.push_in(late, Event::AtBackend { backend: node::backend_number(&backend), packet });
+        }
+        if self.now < self.flood_until {
+            forwarder.evict_half_open(&parsed.key);
         }
         let decision = forwarder.decide(&parsed, arrival);
         if decision.event.is_some() {

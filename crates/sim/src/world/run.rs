@@ -176,6 +176,9 @@ impl World {
         (report.live, report.off_hash) = self.off_hash();
         let last = self.schedule.last().map(|(at, _)| *at).unwrap_or_default();
         self.run_until(last);
+        if self.settings.is_trial {
+            return;
+        }
         if let Some(length) = self.settings.chaos {
             self.run_chaos(length);
             (report.live, report.off_hash) = self.off_hash();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use phalanx_flow::cache_fill::FRESH_MS;
 use phalanx_flow::{Arrival, FlowKey};
 use rand::RngExt as _;
+use rand::rngs::StdRng;
 
 use super::World;
 use super::event::{Event, Kind, Packet, Reply};
@@ -46,6 +47,12 @@ pub enum Profile {
     Resetting(u32),
     /// Sends a few data packets and a FIN, then repeats on the same tuple.
     Reusing(u32),
+    /// Sends three data packets at this interval, a FIN, and the ACK of the server's FIN.
+    Brief(Duration),
+    /// Sends a request and its FIN at once, and then acknowledges a slow reply at this interval.
+    Waiting(Duration),
+    /// Sends a few data packets and is reset by its server, which no member sees. It then repeats on the same tuple.
+    Vanishing(u32),
     /// Goes idle soon after the handshake, so that its record expires.
     Silent,
     /// Sends UDP datagrams at this interval.
@@ -224,6 +231,9 @@ impl World {
             return Profile::Steady(pause(150));
         }
         let rng = &mut self.traffic;
+        if self.settings.is_trial {
+            return harsh_profile(rng);
+        }
         let seldom = idle.mul_f64(rng.random_range(0.3..0.75));
         // A chaos run needs a steady turnover of connections.
         if self.settings.chaos.is_some() && rng.random_bool(0.6) {
@@ -291,13 +301,20 @@ impl World {
                 self.flows[flow].waiting_since = None;
             }
             (Phase::Open, Profile::HalfClosed(_) | Profile::Downloading(_)) if entry.sent > 3 => {
-                entry.phase = Phase::HalfClosed;
-                self.send_new(flow, Kind::Fin);
+                self.half_close(flow);
             }
+            (Phase::Open, Profile::Brief(_)) if entry.sent >= 3 => self.half_close(flow),
+            (Phase::Open, Profile::Waiting(_)) if entry.sent >= 1 => self.half_close(flow),
+            (Phase::Open, Profile::Vanishing(count)) if entry.sent > count => self.close(flow),
             (Phase::Open, Profile::Silent) if entry.sent > 2 => entry.phase = Phase::Over,
             (Phase::Open, _) => self.send_new(flow, Kind::Data),
             (Phase::HalfClosed, _) if self.ending => entry.phase = Phase::Over,
-            (Phase::HalfClosed, Profile::HalfClosed(every)) => {
+            (Phase::HalfClosed, Profile::Brief(_)) => {
+                entry.phase = Phase::Over;
+                let sequence = entry.sequence;
+                self.send(flow, Kind::Ack, sequence);
+            }
+            (Phase::HalfClosed, Profile::HalfClosed(every) | Profile::Waiting(every)) => {
                 let sequence = entry.sequence;
                 self.send(flow, Kind::Ack, sequence);
                 self.client_timer(flow, every);
@@ -309,7 +326,9 @@ impl World {
                 self.send(flow, Kind::Ack, sequence);
                 self.client_timer(flow, DOWNLOAD_ACK_INTERVAL);
             }
-            (Phase::Over, Profile::Reusing(_) | Profile::Downloading(_)) if !self.ending => {
+            (Phase::Over, Profile::Reusing(_) | Profile::Downloading(_) | Profile::Vanishing(_))
+                if !self.ending =>
+            {
                 entry.life += 1;
                 entry.phase = Phase::Opening;
                 entry.backend = None;
@@ -323,6 +342,21 @@ impl World {
                 self.send_new(flow, Kind::Syn);
             }
             _ => {}
+        }
+    }
+
+    fn half_close(&mut self, flow: usize) {
+        self.flows[flow].phase = Phase::HalfClosed;
+        self.send_new(flow, Kind::Fin);
+    }
+
+    /// Sends another SYN on every open TCP connection.
+    pub(super) fn send_stray_syns(&mut self) {
+        for flow in 0..self.flows.len() {
+            let entry = &self.flows[flow];
+            if entry.key.protocol == phalanx_flow::key::TCP && entry.phase == Phase::Open && entry.is_live() {
+                self.send(flow, Kind::Syn, 0);
+            }
         }
     }
 
@@ -599,9 +633,12 @@ impl World {
             Profile::Steady(_) if self.settings.pauses && self.traffic.random_ratio(1, 16) => {
                 self.settings.idle.mul_f64(self.traffic.random_range(0.75..0.98))
             }
-            Profile::Steady(every) | Profile::HalfClosed(every) | Profile::Datagrams(every) => {
-                every.mul_f64(self.traffic.random_range(0.7..1.05))
-            }
+            Profile::Waiting(_) if self.flows[flow].phase == Phase::Open => Duration::ZERO,
+            Profile::Steady(every)
+            | Profile::HalfClosed(every)
+            | Profile::Datagrams(every)
+            | Profile::Brief(every)
+            | Profile::Waiting(every) => every.mul_f64(self.traffic.random_range(0.7..1.05)),
             _ => Duration::from_millis(self.traffic.random_range(5..400)),
         }
     }
@@ -632,5 +669,20 @@ impl World {
     pub(super) fn pass_to_member(&mut self, node: usize, packet: Packet) {
         let late = self.latency();
         self.push_in(late, Event::AtMember { node, packet, arrival: Arrival::WIRE });
+    }
+}
+
+/// Draws a client of an aimed trial. A quarter of them reuse their tuple, and a fifth are silent after the handshake, as
+/// pooled connections are.
+fn harsh_profile(rng: &mut StdRng) -> Profile {
+    let one_of = |rng: &mut StdRng, ms: [u64; 2]| Duration::from_millis(*pick(rng, &ms));
+    match rng.random_range(0..20) {
+        0..4 => Profile::Reusing(rng.random_range(1..6)),
+        4 => Profile::Vanishing(rng.random_range(1..4)),
+        5..11 => Profile::Brief(one_of(rng, [10, 70])),
+        11..13 => Profile::Steady(one_of(rng, [1_000, 5_000])),
+        13..17 => Profile::Steady(one_of(rng, [30_000, 60_000])),
+        17 => Profile::Waiting(one_of(rng, [2_000, 18_000])),
+        _ => Profile::Datagrams(one_of(rng, [700, 2_000])),
     }
 }

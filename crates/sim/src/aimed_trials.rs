@@ -1,0 +1,140 @@
+//! Aimed trials: one incident in a calm cluster with harsh clients. Every broken connection counts, even if the *sticky*
+//! checker would excuse it.
+//!
+//! Random schedules rarely leave a cluster calm for long enough to hold records back, and have few connections that are
+//! young at the moment of a fault. They therefore miss mistakes in what is *not* replicated.
+
+use std::time::Duration;
+
+use phalanx_flow::row_table::SiteRule;
+use phalanx_flow::score::Scoring;
+use phalanx_forwarder::engine::TableLimits;
+use rand::RngExt as _;
+
+use crate::schedule::Change::{
+    Adopt, Arrivals, BackendAdd, BackendDrain, Crash, CrashDaemon, Flood, Heal, Leave, Rehash, StraySyns,
+};
+use crate::schedule::{Change, Schedule};
+use crate::settings::{Settings, stream};
+
+/// The times at which clients start, the backends change, and the incident begins. By then the members' start and the
+/// change of backends no longer keep them from holding records back.
+const CLIENTS_FROM: Duration = Duration::from_secs(76);
+const REMAP_AT: Duration = Duration::from_secs(82);
+const INCIDENT_AT: Duration = Duration::from_secs(96);
+/// Connections keep opening for this long after the incident has begun.
+const CLIENTS_AFTER: Duration = Duration::from_millis(2_500);
+/// The time after the incident's beginning by which the quietest client has sent again.
+const OBSERVED_FOR: Duration = Duration::from_secs(66);
+/// The rate of new connections, per second.
+const ARRIVAL_RATE: u128 = 40;
+/// The number of members, unless the caller chooses one.
+pub const MEMBERS: usize = 4;
+
+/// The random choices of one seed.
+#[derive(Clone, Copy, Debug)]
+struct Draw {
+    /// Two different members.
+    first: usize,
+    second: usize,
+    /// An offset in milliseconds that overlaps with the spread of a drain over the members.
+    soon: u64,
+}
+
+/// One incident.
+#[derive(Clone, Copy, Debug)]
+pub struct Trial {
+    /// The name on the command line. A comma means "later", and a plus sign "at about the same time".
+    pub name: &'static str,
+    /// The changes, each with its offset in milliseconds.
+    changes: fn(Draw) -> Vec<(u64, Change)>,
+}
+
+const DRAIN: Change = BackendDrain(1);
+const FLOOD: Duration = Duration::from_secs(10);
+const SPRAYING: &str = "spraying";
+
+/// All trials.
+pub const TRIALS: [Trial; 13] = [
+    Trial { name: SPRAYING, changes: |_| vec![] },
+    Trial { name: "rehash", changes: |_| vec![(0, Rehash)] },
+    Trial { name: "rehash,stray-syns", changes: |_| vec![(0, Rehash), (100, StraySyns)] },
+    Trial { name: "drain+rehash", changes: |draw| vec![(0, DRAIN), (draw.soon, Rehash)] },
+    Trial {
+        name: "drain+flapping",
+        changes: |draw| (0..20).map(|flap| (400 * flap, Rehash)).chain([(draw.soon, DRAIN)]).collect(),
+    },
+    Trial { name: "crash", changes: |draw| vec![(0, Crash(draw.first))] },
+    Trial { name: "drain,crash", changes: |draw| vec![(0, DRAIN), (6_000, Crash(draw.first))] },
+    Trial { name: "drain+crash", changes: |draw| vec![(0, DRAIN), (draw.soon, Crash(draw.first))] },
+    Trial { name: "leave,drain", changes: |draw| vec![(0, Leave(draw.first)), (8_000, DRAIN)] },
+    Trial {
+        name: "restart,drain",
+        changes: |draw| vec![(0, CrashDaemon(draw.first)), (1_000, Adopt(draw.first)), (8_000, DRAIN)],
+    },
+    Trial { name: "crash,drain", changes: |draw| vec![(0, Crash(draw.first)), (8_000, DRAIN)] },
+    Trial {
+        name: "crash,drain,crash",
+        changes: |draw| vec![(0, Crash(draw.first)), (8_000, DRAIN), (20_000, Crash(draw.second))],
+    },
+    Trial {
+        name: "crash,drain,flood",
+        changes: |draw| {
+            vec![(0, Crash(draw.first)), (8_000, DRAIN), (20_000, Flood(FLOOD)), (20_000, arrivals(FLOOD))]
+        },
+    },
+];
+
+impl Trial {
+    /// Looks up a trial by name.
+    pub fn named(name: &str) -> Option<Self> {
+        TRIALS.into_iter().find(|trial| trial.name == name)
+    }
+
+    /// Removes the random settings that would be a second fault, and applies the daemon's timeouts.
+    pub fn settings(self, settings: Settings) -> Settings {
+        Settings {
+            is_trial: true,
+            sprays: self.name == SPRAYING,
+            flows: 0,
+            rows: 1024,
+            scoring: Scoring::Rendezvous { key: settings.hash_seed.0 },
+            site_rule: if settings.sites > 1 { SiteRule::Entry } else { SiteRule::Any },
+            backends: [5, 2],
+            idle: Duration::from_secs(120),
+            linger: Duration::from_secs(60),
+            reset_linger: Duration::from_secs(10),
+            half_open: Duration::from_secs(10),
+            latency: [Duration::from_micros(100), Duration::from_micros(400)],
+            loss: [0.0; 2],
+            duplicates: 0.0,
+            caches: 0.0,
+            replicate_syn: false,
+            transfer_rate: 200_000,
+            limits: TableLimits { flows: 1 << 16, half_open: 1 << 14, cached: 1 << 14 },
+            cramped: None,
+            weights: 1,
+            ..settings
+        }
+    }
+
+    /// Builds the schedule. The first change of backends leaves many connections off their hashed backend.
+    pub fn schedule(self, settings: &Settings) -> Schedule {
+        let mut rng = stream(settings.seed, 2);
+        let first = rng.random_range(0..settings.members);
+        let draw = Draw { first, second: (first + 1) % settings.members, soon: rng.random_range(0..2_000) };
+
+        let mut schedule = vec![(CLIENTS_FROM, arrivals(INCIDENT_AT - CLIENTS_FROM + CLIENTS_AFTER))];
+        schedule.extend([BackendDrain(0), BackendDrain(2), BackendAdd(5)].map(|change| (REMAP_AT, change)));
+        let incident = (self.changes)(draw).into_iter();
+        schedule.extend(incident.map(|(ms, change)| (INCIDENT_AT + Duration::from_millis(ms), change)));
+        // A run lasts until its last change.
+        schedule.push((INCIDENT_AT + OBSERVED_FOR, Heal));
+        schedule.sort_by_key(|(at, _)| *at);
+        schedule
+    }
+}
+
+fn arrivals(length: Duration) -> Change {
+    Arrivals((length.as_millis() * ARRIVAL_RATE / 1_000) as usize, length)
+}

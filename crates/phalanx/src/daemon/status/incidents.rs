@@ -131,9 +131,11 @@ impl Source {
 
     /// Notes the connections of backends that have failed, and reports those whose failure has ended.
     pub(super) async fn watch_backends(self: &Arc<Self>) {
-        let failed = Arc::clone(self).run_blocking(Self::failed_backends).await;
+        let mut failed = Arc::clone(self).run_blocking(Self::failed_backends).await;
         let key = |one: &FailedBackend| (one.service.0, one.backend);
         let is_new = |one: &FailedBackend| !lock(&self.incidents.backends).contains_key(&key(one));
+        // A drain does not end a failure, but a backend that stops while it is drained has not failed.
+        failed.retain(|one| !one.is_drained || !is_new(one));
         let census = if failed.iter().any(is_new) { self.census(Freshness::Current).await } else { None };
         let mut backends = lock(&self.incidents.backends);
         let mut ended = std::mem::take(&mut *backends);

@@ -117,7 +117,9 @@ impl Source {
                 problems.push(problem(self.local, *code, subject.clone(), detail.clone(), *since_ms));
             }
         }
-        for FailedBackend { service, backend, label, reason, since_ms } in self.failed_backends() {
+        // An operator has taken a drained backend out, and may have stopped it.
+        let in_use = self.failed_backends().into_iter().filter(|failed| !failed.is_drained);
+        for FailedBackend { service, backend, label, reason, since_ms, .. } in in_use {
             let detail =
                 format!("backend {label} of service {} fails its health checks: {reason}", service.1);
             problems.push(problem(
@@ -142,8 +144,7 @@ impl Source {
         for service in status.services.iter() {
             for backend in &service.backends {
                 let (key, id) = (service.key(), service.backend_id(backend));
-                // An operator has taken a drained backend out, and may have stopped it.
-                if backend.effective_weight() == 0 || !status.health.is_unhealthy(key, id) {
+                if !status.health.is_unhealthy(key, id) {
                     continue;
                 }
                 let check = checks.get(&(key, id));
@@ -153,6 +154,7 @@ impl Source {
                     service: (key, service.name.clone()),
                     backend: backend.key(),
                     label: backend.label(),
+                    is_drained: backend.effective_weight() == 0,
                     reason: check
                         .and_then(|check| check.reason())
                         .unwrap_or_else(|| "no check has passed yet".to_owned()),
@@ -195,6 +197,7 @@ pub(super) struct FailedBackend {
     pub(super) backend: BackendKey,
     /// The backend's name and address, for people.
     pub(super) label: String,
+    pub(super) is_drained: bool,
     reason: String,
     pub(super) since_ms: u64,
 }

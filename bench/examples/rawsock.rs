@@ -349,6 +349,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             linger: life,
             reset_linger: life,
             half_open: life,
+            is_stateless: false,
             replicate_syn: false,
             fragment: false,
         }],

@@ -118,6 +118,7 @@ export function settings(service) {
     `${endpoint(service)} via ${service.method}`,
     service.gateway !== undefined && `gateway ${service.gateway}`,
     service.affinity_prefix !== undefined && `client affinity by /${service.affinity_prefix}`,
+    service.stateless === true && "stateless",
     service.allowed_sources !== undefined && `allowed sources ${service.allowed_sources.join(", ")}`,
     service.denied_sources !== undefined && `denied sources ${abbreviate(service.denied_sources)}`,
   ].filter(Boolean).join("; ");

@@ -217,6 +217,9 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub denied_sources: Vec<IpNet>,
+    /// True if datagrams are hashed without records, so that the service has no connections to count. Otherwise absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stateless: bool,
     /// The progress of the takeover from the previous load balancer. Present only with `previous`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub takeover: Option<Takeover>,

@@ -240,6 +240,7 @@ fn settings(service: &ServiceStatus) -> Vec<String> {
     let settings = [
         service.gateway.map(|gateway| format!("gateway {gateway}")),
         service.affinity_prefix.map(|length| format!("client affinity by /{length}")),
+        service.stateless.then(|| "stateless".to_owned()),
         (!sources.is_empty()).then(|| format!("allowed sources {}", sources.join(", "))),
         (!denied.is_empty()).then(|| format!("denied sources {}", denied.join(", "))),
         service
@@ -376,6 +377,7 @@ mod tests {
             affinity_prefix: None,
             allowed_sources: Vec::new(),
             denied_sources: Vec::new(),
+            stateless: false,
             takeover: None,
             fail_open: false,
             refuses: false,

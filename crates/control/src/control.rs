@@ -30,6 +30,7 @@ mod flush_pacing;
 mod graceful_leave;
 mod handover;
 mod interval_timer;
+mod lasting_guesses;
 mod nat_retention;
 mod row_summary;
 mod row_table_switch;
@@ -52,10 +53,13 @@ use flush_pacing::FlushPacer;
 use graceful_leave::Leave;
 use handover::HandoverTimers;
 use interval_timer::Interval;
+use lasting_guesses::LastingGuesses;
 use nat_retention::NatRetention;
+use row_summary::version_of;
 pub use stale_records::mark_all_stale;
 pub use table_scan::SCAN_SLICE;
 use terminated_backends::TerminatedBackends;
+pub use young_flows::HALF_OPEN_PER_YOUNG_FLOW;
 use young_flows::YoungFlows;
 
 /// Maximum number of forwarder events per call, so that a burst does not delay views and frames.
@@ -85,6 +89,8 @@ pub struct Settings {
     pub flush_interval: Duration,
     /// A connection on its hashed backend is replicated only if it lasts this long. Zero replicates all at once.
     pub replicate_after: Duration,
+    /// The most connections that wait for `replicate_after`. Further ones cause the oldest to be replicated early.
+    pub max_young: usize,
     /// The number of records that a background scan reads in one turn, normally [`SCAN_SLICE`].
     pub scan_slice: usize,
 }
@@ -172,6 +178,7 @@ pub struct Control {
     catch_up: CatchUp,
     ended: EndedFlows,
     young: YoungFlows,
+    guesses: LastingGuesses,
     completed: CompletedHandshakes,
     /// Flows that their backups have acknowledged. They are marked in the flow table in one batch.
     acknowledged: Vec<FlowVersion>,
@@ -228,6 +235,7 @@ impl Control {
             catch_up: CatchUp::default(),
             ended: EndedFlows::default(),
             young: YoungFlows::default(),
+            guesses: LastingGuesses::default(),
             completed: CompletedHandshakes::default(),
             acknowledged: Vec::new(),
             retransmit_timer: Interval::default(),
@@ -356,6 +364,9 @@ impl Control {
             let agreed = self.backends.1.filter(|_| !still.is_empty() && still.iter().all(agree));
             self.planner.note_missing(now, newly, agreed);
             self.planner.note_lost_site(&before, &view);
+            if !self.settings.replicate_after.is_zero() {
+                self.planner.freeze_slots(now);
+            }
         }
         if digest_changed || change.is_some() {
             self.view_changes += 1;
@@ -511,8 +522,8 @@ impl Control {
         self.install();
     }
 
-    /// Sets the backends for new flows, with one list per service in configuration order. Half-open flows in hash slots
-    /// that change their backend are replicated first.
+    /// Sets the backends for new flows, with one list per service in configuration order. Half-open and young flows in hash
+    /// slots that change their backend are replicated first.
     pub fn set_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
         self.take_events(now);
         self.plan_usable(now, usable);
@@ -522,9 +533,20 @@ impl Control {
     fn plan_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
         let changed = self.planner.slots_that_would_change(usable);
         if !changed.is_empty() {
-            let mut half_open = self.forwarder.half_open();
-            half_open.retain(|record| changed.has(&record.key));
+            // From here on no flow becomes young, so the scans miss none.
             self.expedite(now);
+            let is_concerned = |record: &Record| changed.has(&self.planner, &record.key);
+            let half_open: Vec<Record> =
+                self.forwarder.half_open().into_iter().filter(is_concerned).collect();
+            // A young flow that has ended may only be half closed.
+            let ended: Vec<FlowVersion> = self
+                .forwarder
+                .young()
+                .into_iter()
+                .filter(is_concerned)
+                .map(|record| version_of(&record))
+                .collect();
+            self.release(now, &ended);
             for record in half_open {
                 let event = FlowEvent { urgent: true, ..FlowEvent::new(FlowEventKind::Changed, record) };
                 self.handle_flow_event(now, event);
@@ -582,7 +604,7 @@ impl Control {
         if message.is_some() {
             self.pacer.note_sent();
         } else {
-            self.pacer.end_flush(now, self.settings.flush_interval);
+            self.pacer.end_flush(now, self.flush_interval());
             self.drain_replicator_events(now);
         }
         message
@@ -595,7 +617,7 @@ impl Control {
 
     // Views and forwarding plans.
 
-    /// Stops batching for a while, and replicates the connections that were held back. Hashing may not find a flow's
+    /// Stops batching for a while, and replicates the open young flows. Hashing may not find a flow's
     /// backend again while members or backends change.
     fn expedite(&mut self, now: Instant) {
         self.pacer.expedite_until(now + REMAPPED);

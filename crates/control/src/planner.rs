@@ -223,14 +223,14 @@ impl Planner {
 
     /// The hash slots that would change their backend if the usable backends were `usable`, which has one list per
     /// service.
-    pub fn slots_that_would_change(&self, usable: &[Vec<RankedBackend>]) -> ChangedSlots<'_> {
+    pub fn slots_that_would_change(&self, usable: &[Vec<RankedBackend>]) -> ChangedSlots {
         let mut changed = HashMap::new();
         for (index, (plan, usable)) in self.services.iter().zip(usable).enumerate() {
             if let Some(slots) = plan.changes_to(usable, &self.backends, &self.rankings) {
                 changed.insert(index, slots);
             }
         }
-        ChangedSlots { planner: self, changed }
+        ChangedSlots { changed }
     }
 
     /// Sets a service's backends for new flows. Hash slots that change count as remapped for [`REMAPPED`] from `now`.
@@ -280,6 +280,22 @@ impl Planner {
         if newly {
             self.new_suspect = Some(now + SUSPICION_IS_NEW);
         }
+    }
+
+    /// Keeps hashing unknown TCP connections as the missing members did, until the linger time has passed. Their young
+    /// flows may be silent for that long. Call this after [`Self::note_missing`].
+    pub fn freeze_slots(&mut self, now: Instant) {
+        self.services.freeze_slots(now);
+    }
+
+    /// Whether [`Self::freeze_slots`] applies to the flow's service.
+    pub fn has_frozen_slots(&self, key: &FlowKey) -> bool {
+        self.services.of(key).is_some_and(|(_, plan)| plan.is_frozen())
+    }
+
+    /// Suspends [`Self::freeze_slots`] while half-open records are evicted. Returns whether the forwarding plan changed.
+    pub fn set_flooded(&mut self, is_flooded: bool) -> bool {
+        self.services.set_flooded(is_flooded)
     }
 
     /// Sets the backends for new flows at every site: one entry per site in cluster order, each with one list per
@@ -457,20 +473,19 @@ pub(crate) struct Checkpoint {
 }
 
 /// The hash slots whose backend changes, by the index of their service.
-pub struct ChangedSlots<'a> {
-    planner: &'a Planner,
+pub struct ChangedSlots {
     changed: HashMap<usize, SlotSet>,
 }
 
-impl ChangedSlots<'_> {
+impl ChangedSlots {
     /// Whether no service changes.
     pub fn is_empty(&self) -> bool {
         self.changed.is_empty()
     }
 
     /// Whether the flow is in a hash slot whose backend changes.
-    pub fn has(&self, key: &FlowKey) -> bool {
-        let Some((index, plan)) = self.planner.services.of(key) else { return false };
+    pub fn has(&self, planner: &Planner, key: &FlowKey) -> bool {
+        let Some((index, plan)) = planner.services.of(key) else { return false };
         self.changed.get(&index).is_some_and(|slots| slots.contains(plan.slot(key)))
     }
 }

@@ -69,8 +69,11 @@ impl FlowFlags {
     /// Occurs only in flow tables adopted from version 0.1: a guess by its packet path that was never replicated. Such
     /// entries are ignored.
     pub const PRESUMED: u8 = 16;
+    /// The connection is younger than `replicate_after`, or ended before that. Only its owner has the record, and keeps
+    /// it in the half-open table.
+    pub const YOUNG: u8 = 32;
     /// The flags that describe one member's entry and not the flow. They are never sent, and are ignored when received.
-    pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::PRESUMED;
+    pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::PRESUMED | Self::YOUNG;
 
     /// Whether every bit of `bits` is set.
     #[inline(always)]
@@ -154,6 +157,42 @@ impl FlowEntry {
             Some(state) => state,
             None => FlowState::HalfOpen,
         }
+    }
+
+    /// Whether the flow is [young](FlowFlags::YOUNG).
+    #[inline(always)]
+    pub const fn is_young(&self) -> bool {
+        self.flags.has(FlowFlags::YOUNG)
+    }
+
+    /// Whether the connection ended while it was [young](FlowFlags::YOUNG), so that no other member has its record.
+    #[inline(always)]
+    pub const fn has_ended_young(&self) -> bool {
+        self.is_young() && !self.flow_state().is_live()
+    }
+
+    /// Whether the flow is [young](FlowFlags::YOUNG), and has this creation time and update counter.
+    #[inline(always)]
+    pub const fn is_young_version(&self, created_at: u64, update: u32) -> bool {
+        self.is_young() && self.created_at == created_at && self.update == update
+    }
+
+    /// The entry as it was before its handshake, for a young flow that does not fit into the main flow table.
+    #[inline(always)]
+    #[must_use]
+    pub const fn half_open_again(self) -> Self {
+        Self {
+            state: FlowState::HalfOpen as u8,
+            update: 0,
+            flags: self.flags.with(FlowFlags::YOUNG, false),
+            ..self
+        }
+    }
+
+    /// Whether the entry is stored in the half-open table, and not in the main flow table.
+    #[inline(always)]
+    pub const fn belongs_in_half_open_table(&self) -> bool {
+        self.is_young() || matches!(self.flow_state(), FlowState::HalfOpen)
     }
 }
 

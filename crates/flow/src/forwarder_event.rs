@@ -1,6 +1,6 @@
 //! The events that a forwarder reports to its daemon.
 
-use crate::{Record, Requester};
+use crate::{FlowEntry, Record, Requester};
 
 /// A flow event. Forwarders deliver these to the daemon in batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,13 +46,20 @@ pub enum FlowEventKind {
     /// A new flow replaced a record that other members may still use: the tuple went to another backend a moment ago,
     /// or its previous connection began at another site.
     Moved = 7,
+    /// A [young](crate::FlowFlags::YOUNG) flow has moved to the main flow table, and must be replicated.
+    Released = 8,
 }
 
 impl FlowEventKind {
     /// Whether the forwarder queues the event for the daemon. A new flow that need not be replicated yet requires no
-    /// action, so it takes no queue space from other events.
+    /// action, so it takes no queue space from other events. Nor does the end of a young flow. `entry` is the flow's
+    /// entry after the event.
     #[inline(always)]
-    pub const fn is_queued(self, urgent: bool) -> bool {
-        urgent || !matches!(self, Self::New)
+    pub const fn is_queued(self, urgent: bool, entry: &FlowEntry) -> bool {
+        match self {
+            Self::New => urgent,
+            Self::Changed => !entry.has_ended_young(),
+            _ => true,
+        }
     }
 }

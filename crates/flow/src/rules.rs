@@ -12,6 +12,7 @@
 //! | choose | `select_rule` | the rule that applies |
 //! | apply | `apply_rule` | the verdict and the table change, in the [`Decision`] |
 //! | complete | `hand_off` | the header of an outgoing hand-off, in the [`Decision`] |
+//! | mark | `young_flows` | whether the record stays in the forwarder, in the [`Decision`] |
 
 use core::hint::black_box;
 
@@ -41,6 +42,7 @@ mod select_rule;
 mod stage_results;
 #[cfg(test)]
 mod tests;
+mod young_flows;
 
 /// The hop limit for hand-offs. A packet may take one more hop if that returns it to its entry site.
 pub const MAX_HAND_OFFS: u8 = 4;
@@ -102,6 +104,7 @@ pub fn resolve<T: Tables>(
     pipeline.verifier_barrier().choose_step();
     pipeline.verifier_barrier().apply_step();
     pipeline.verifier_barrier().complete_hand_off();
+    pipeline.verifier_barrier().mark_young_flow();
 }
 
 /// Everything that the stages read and write for one packet.
@@ -168,5 +171,10 @@ impl<T: Tables> Pipeline<'_, T> {
     fn complete_hand_off(&mut self) {
         Resolution::new(self.context, self.packet, self.arrival, self.tables)
             .complete_hand_off(self.decision);
+    }
+
+    #[inline(always)]
+    fn mark_young_flow(&mut self) {
+        young_flows::mark(self.context, self.decision, self.tables);
     }
 }

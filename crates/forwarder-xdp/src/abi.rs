@@ -292,7 +292,9 @@ pub struct ServiceValue {
     /// 1 if new flows are refused while the service has no backend. Releases before 0.4 write 0.
     pub refuses: u8,
     /// 1 if the service has backends in `FAILED`, whose flows must be reset or moved.
-    pub resets: u16,
+    pub resets: u8,
+    /// 1 if the service keeps no records. Releases before 0.4 write 0.
+    pub is_stateless: u8,
     /// The port of the service's [`ServiceKey`].
     pub port_be: [u8; 2],
 }
@@ -310,6 +312,7 @@ impl ServiceValue {
         filters_sources: 0,
         refuses: 0,
         resets: 0,
+        is_stateless: 0,
         port_be: [0; 2],
     };
 }

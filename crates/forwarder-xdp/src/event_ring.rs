@@ -73,6 +73,7 @@ pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
         FlowEventKind::Expired,
         FlowEventKind::CacheFill,
         FlowEventKind::Moved,
+        FlowEventKind::Released,
     ]
     .into_iter()
     .find(|kind| *kind as u8 == number)

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use phalanx_flow::{FlowEvent, FlowEventKind};
+use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind};
+use phalanx_forwarder::FlowTable as _;
 use phalanx_forwarder::engine::entry::{is_visible, lifetime};
 
 use crate::flow_tables::Walk;
@@ -35,14 +36,30 @@ struct TableScan {
     next_ms: u64,
     /// What the current scan has found so far.
     found: Found,
-    /// The number of entries that the last complete scan found.
-    entries: u64,
+    /// The entries that the last complete scan left.
+    count: Count,
+}
+
+/// The number of a table's entries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Count {
+    pub(crate) all: u64,
+    /// Those of young flows.
+    pub(crate) young: u64,
+}
+
+impl Count {
+    fn add(&mut self, entry: &FlowEntry) {
+        self.all += 1;
+        self.young += u64::from(entry.is_young());
+    }
 }
 
 #[derive(Debug, Default)]
 struct Found {
     entries: u64,
     expired: u64,
+    left: Count,
     /// The shortest lifetime of a live flow.
     shortest_life_ms: Option<u64>,
 }
@@ -69,22 +86,33 @@ impl XdpForwarder {
         let due = scans.0.iter_mut().zip(self.maps.tables()).filter(|(scan, _)| scan.next_ms <= now_ms);
         let Some((scan, (kind, table))) = due.min_by_key(|(scan, _)| scan.next_ms) else { return };
         let plan = self.engine.plan();
-        let (found, mut expired) = (&mut scan.found, Vec::new());
+        let (found, mut expired, mut ended_young) = (&mut scan.found, Vec::new(), Vec::new());
         let has_more = table.next_batch(&mut scan.walk, &mut |key, entry| {
+            found.entries += 1;
+            let idle_ms = now_ms.saturating_sub(entry.last_seen_ms);
+            // Ended young flows may fill the half-open table, which is scanned often. This saves their service lookups.
+            if entry.has_ended_young() && idle_ms <= plan.shortest_lifetime_ms(entry.flow_state()) {
+                return found.left.add(entry);
+            }
             let lifetime = match kind {
                 Kind::Cached => plan.service_of(key).map_or(Duration::ZERO, |service| service.idle),
                 Kind::Established | Kind::HalfOpen => lifetime(&plan, key, entry),
             };
             let life_ms = lifetime.as_millis() as u64;
-            found.entries += 1;
             if entry.flow_state().is_live() {
                 found.shortest_life_ms = Some(found.shortest_life_ms.unwrap_or(life_ms).min(life_ms));
             }
-            if now_ms.saturating_sub(entry.last_seen_ms) > life_ms {
-                found.expired += 1;
+            if idle_ms <= life_ms {
+                return found.left.add(entry);
+            }
+            found.expired += 1;
+            if entry.has_ended_young() {
+                ended_young.push(((*key, entry.created_at, entry.update), lifetime));
+            } else {
                 expired.push((*key, *entry));
             }
         });
+        self.remove_versions(&ended_young);
         let names = read(&self.names);
         for (key, entry) in expired {
             // A flow that became established can leave its half-open entry behind, if another CPU held the set's lock
@@ -105,19 +133,19 @@ impl XdpForwarder {
             let found = std::mem::take(&mut scan.found);
             let is_cheap = kind == Kind::HalfOpen || self.is_small();
             scan.next_ms += if is_cheap { SHORT_PAUSE_MS } else { found.pause_ms() };
-            (scan.walk, scan.entries) = (Walk::default(), found.entries - found.expired);
+            (scan.walk, scan.count) = (Walk::default(), found.left);
         }
     }
 
     /// Returns the number of half-open or cached flows. The kernel evicts those without a count, so for large tables
     /// this is the result of the last scan.
-    pub(crate) fn count(&self, wanted: Kind) -> u64 {
-        let mut count = 0;
+    pub(crate) fn count(&self, wanted: Kind) -> Count {
+        let mut count = Count::default();
         for (scan, (kind, table)) in lock(&self.scan).0.iter().zip(self.maps.tables()) {
             if kind == wanted && self.is_small() {
-                let _ = table.each(&mut |_, _| count += 1);
+                let _ = table.each(&mut |_, entry| count.add(entry));
             } else if kind == wanted {
-                count += scan.entries;
+                count = scan.count;
             }
         }
         count

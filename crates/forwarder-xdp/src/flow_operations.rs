@@ -72,6 +72,17 @@ impl XdpForwarder {
         found
     }
 
+    fn read_half_open_table(&self, is_wanted: impl Fn(&FlowEntry) -> bool) -> Vec<Record> {
+        let (names, now_ms) = (read(&self.names), now_ms());
+        let mut records = Vec::new();
+        self.visit_half_open(&mut |key, entry| {
+            if is_wanted(entry) && is_visible(entry) {
+                records.extend(self.record(&names, key, entry, now_ms));
+            }
+        });
+        records
+    }
+
     fn records_of(&self, entries: &HashMap<FlowKey, FlowEntry>) -> Vec<Record> {
         let now_ms = now_ms();
         let names = read(&self.names);
@@ -101,6 +112,11 @@ impl XdpForwarder {
         }
         merged
     }
+}
+
+/// Returns a change that applies to one version of a flow only.
+fn of_version(what: u32, &(key, created_at, update): &FlowVersion) -> Change {
+    Change { update, created_at, ..Change::new(what, &key) }
 }
 
 impl FlowTable for XdpForwarder {
@@ -140,19 +156,15 @@ impl FlowTable for XdpForwarder {
 
     fn remove_versions(&self, flows: &[(FlowVersion, Duration)]) -> Vec<bool> {
         let now_ms = now_ms();
-        let change = |&((key, created_at, update), min_idle): &(FlowVersion, Duration)| {
+        let change = |(version, min_idle): &(FlowVersion, Duration)| {
             let seen_ms = now_ms.saturating_sub(min_idle.as_millis() as u64);
-            Change { update, created_at, seen_ms, ..Change::new(change::REMOVE_VERSION, &key) }
+            Change { seen_ms, ..of_version(change::REMOVE_VERSION, version) }
         };
         self.maps.apply.make(&flows.iter().map(change).collect::<Vec<_>>())
     }
 
     fn protect(&self, versions: &[FlowVersion]) {
-        let change = |&(key, created_at, update): &FlowVersion| Change {
-            update,
-            created_at,
-            ..Change::new(change::PROTECT, &key)
-        };
+        let change = |version| of_version(change::PROTECT, version);
         self.maps.apply.make(&versions.iter().map(change).collect::<Vec<_>>());
     }
 
@@ -293,12 +305,22 @@ impl FlowTable for XdpForwarder {
     }
 
     fn half_open(&self) -> Vec<Record> {
-        let (names, now_ms) = (read(&self.names), now_ms());
-        let mut records = Vec::new();
-        self.visit_half_open(&mut |key, entry| {
-            records.extend(self.record(&names, key, entry, now_ms).filter(|_| is_visible(entry)));
-        });
-        records
+        self.read_half_open_table(|entry| !entry.is_young())
+    }
+
+    fn young(&self) -> Vec<Record> {
+        self.read_half_open_table(FlowEntry::is_young)
+    }
+
+    fn release_young(&self, versions: &[FlowVersion]) -> usize {
+        // Most flows have ended by now. The mapped table shows that without a system call.
+        let is_unchanged = |&&(key, created_at, update): &&FlowVersion| matches!(self.maps.half_open.get(&key), Ok(Some(entry)) if entry.is_young_version(created_at, update));
+        let changes: Vec<Change> = versions
+            .iter()
+            .filter(is_unchanged)
+            .map(|version| of_version(change::RELEASE, version))
+            .collect();
+        self.maps.apply.make(&changes).into_iter().filter(|made| *made).count()
     }
 
     fn excess(&self) -> usize {

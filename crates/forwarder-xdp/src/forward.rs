@@ -122,6 +122,14 @@ impl Forwarder for XdpForwarder {
         }
     }
 
+    fn set_replicate_after(&self, age: Duration) {
+        if let Err(error) =
+            self.maps.replicate_after.put(&0, &u32::try_from(age.as_millis()).unwrap_or(u32::MAX))
+        {
+            tracing::error!(%error, "cannot set replicate_after in the XDP program; the previous value stays in force");
+        }
+    }
+
     fn save_checkpoint(&self, checkpoint: &[u8]) {
         if let Some(kept) = &self.checkpoint
             && let Err(error) = kept.write(checkpoint)
@@ -217,9 +225,10 @@ impl Forwarder for XdpForwarder {
         counters.syns_unrecorded += syns.iter().map(|cpu| cpu.unrecorded).sum::<u64>();
         counters.table_full += self.table_full.load(Ordering::Relaxed);
         counters.events_lost += lock(&self.events).lost();
-        counters.flows = self.maps.flow_counts().iter().sum::<usize>() as u64;
-        counters.half_open = self.count(Kind::HalfOpen);
-        counters.cached = self.count(Kind::Cached);
+        let half_open_table = self.count(Kind::HalfOpen);
+        counters.flows = self.maps.flow_counts().iter().sum::<usize>() as u64 + half_open_table.young;
+        counters.half_open = half_open_table.all - half_open_table.young;
+        counters.cached = self.count(Kind::Cached).all;
         counters
     }
 }

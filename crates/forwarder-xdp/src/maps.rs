@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use aya::Ebpf;
 use aya::maps::{MapData, RingBuf};
 use phalanx_flow::syn_flood::SynMeter;
-use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, FlowState, Row};
+use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, Row};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::abi::{
@@ -71,6 +71,7 @@ pub(crate) struct Maps {
     pub(crate) active: Map<u32, u32>,
     pub(crate) lease: Map<u32, u64>,
     pub(crate) lease_grace: Map<u32, u64>,
+    pub(crate) replicate_after: Map<u32, u32>,
     pub(crate) headers: Map<u32, Header>,
     pub(crate) extensions: Map<u32, HeaderExtension>,
     pub(crate) members: Map<u32, Member>,
@@ -127,6 +128,7 @@ impl Maps {
             active: Map::new(map("ACTIVE")?)?,
             lease: Map::new(map("LEASE")?)?,
             lease_grace: Map::new(map("STANDS_IN")?)?,
+            replicate_after: Map::new(map("REPLICATE_AFTER")?)?,
             headers: Map::new(map("HEADERS")?)?,
             extensions: Map::new(map("EXTENSIONS")?)?,
             members: Map::new(map("MEMBERS")?)?,
@@ -194,10 +196,7 @@ impl Maps {
     /// Writes an entry to the flow table for its state, and returns false if that is full. `known` is the table that
     /// has the flow now.
     pub(crate) fn put(&self, key: &FlowKey, entry: &FlowEntry, known: Option<Kind>) -> bool {
-        let kind = match entry.flow_state() {
-            FlowState::HalfOpen => Kind::HalfOpen,
-            _ => Kind::Established,
-        };
+        let kind = if entry.belongs_in_half_open_table() { Kind::HalfOpen } else { Kind::Established };
         if self.filter.with_key(key, || self.table(kind, key).put(key, entry)).is_err() {
             return false;
         }
@@ -252,9 +251,9 @@ impl Maps {
 /// The kind of flow that a flow table holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Flows that are not half-open.
+    /// Flows that are neither half-open nor young.
     Established,
-    /// Half-open flows.
+    /// Half-open and young flows.
     HalfOpen,
     /// Flows of other members.
     Cached,

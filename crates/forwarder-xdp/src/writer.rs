@@ -608,6 +608,7 @@ impl Writer {
                 filters_sources: source_filter::has_own_list(plan, service).into(),
                 refuses: service.refuses.into(),
                 resets: (!service.failed.is_empty()).into(),
+                is_stateless: service.is_stateless.into(),
                 port_be: key.port_be,
             };
             values.push(value);

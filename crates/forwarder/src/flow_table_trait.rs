@@ -60,9 +60,9 @@ impl RowSet {
 /// The flow table and the cache of one member, in user space or in the kernel.
 ///
 /// - Commands: [`upsert`](Self::upsert), [`remove`](Self::remove), [`remove_versions`](Self::remove_versions),
-///   [`stamp`](Self::stamp), [`protect`](Self::protect), [`touch`](Self::touch), [`set_stale`](Self::set_stale), and the
-///   cache's.
-/// - Queries: [`get`](Self::get), [`excess`](Self::excess), [`half_open`](Self::half_open), [`visit`](Self::visit),
+///   [`stamp`](Self::stamp), [`protect`](Self::protect), [`touch`](Self::touch), [`set_stale`](Self::set_stale),
+///   [`release_young`](Self::release_young), and the cache's.
+/// - Queries: [`get`](Self::get), [`excess`](Self::excess), [`half_open`](Self::half_open), [`young`](Self::young), [`visit`](Self::visit),
 ///   [`visit_slice`](Self::visit_slice), [`cached`](Self::cached), [`referenced_backends`](Self::referenced_backends).
 pub trait FlowTable: Send + Sync {
     /// Writes records from other members or from the daemon to the flow table, unless it has newer ones.
@@ -147,6 +147,15 @@ pub trait FlowTable: Send + Sync {
 
     /// The records of the half-open flows. The cost does not depend on the number of other flows.
     fn half_open(&self) -> Vec<Record>;
+
+    /// The records of the [young](phalanx_flow::FlowFlags::YOUNG) flows, at the same cost as [`Self::half_open`].
+    fn young(&self) -> Vec<Record>;
+
+    /// Moves each flow that is young and still has the given version to the main flow table, and queues a
+    /// [`Released`](phalanx_flow::FlowEventKind::Released) event for it. Returns their number.
+    ///
+    /// If that table is full, an open flow becomes half-open again, as if its handshake had found the table full.
+    fn release_young(&self, versions: &[FlowVersion]) -> usize;
 
     /// The number of flows by which the flow table exceeds its [`eviction_threshold`]. It is cheap to read.
     fn excess(&self) -> usize;

@@ -139,6 +139,10 @@ pub trait Forwarder: FlowTable {
     /// restarts its measurement. Zero disables the guard, which is how a forwarder starts.
     fn set_syn_flood_rate(&self, per_second: u32);
 
+    /// Sets the age up to which connections may stay [young](phalanx_flow::FlowFlags::YOUNG). A forwarder starts with
+    /// zero, which lets none.
+    fn set_replicate_after(&self, age: Duration);
+
     /// Stores the daemon's opaque checkpoint for as long as the flow table exists, replacing the previous one. Does
     /// nothing if the table ends with the process.
     fn save_checkpoint(&self, _checkpoint: &[u8]) {}

@@ -198,6 +198,8 @@ pub struct PlanService {
     pub reset_linger: Duration,
     /// How long a half-open flow is kept after its last packet.
     pub half_open: Duration,
+    /// Forward each datagram to its hashed backend, without a record or a hand-off.
+    pub is_stateless: bool,
     /// Replicate on the first packet.
     pub replicate_syn: bool,
     /// Fragment an outer packet that exceeds the path MTU to the backend, instead of sending the client an ICMP error.

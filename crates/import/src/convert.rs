@@ -123,6 +123,7 @@ fn service(
         ports,
         protocol: server.protocol,
         method: first.map_or(Method::DirectRouting, |real| real.method),
+        is_stateless: false,
         has_affinity: false,
         affinity_prefix: None,
         idle_timeout: server.idle_timeout.clone(),
@@ -158,6 +159,7 @@ fn service(
     }
     schedule(server, &mut service, notes);
     persist(server, &mut service, notes);
+    schedule_each_packet(server, &mut service, notes);
     scale_weights(&mut service, notes);
     service
 }
@@ -274,6 +276,19 @@ fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
         service.affinity_prefix = server.granularity.clone().filter(|prefix| prefix.value != whole_address);
     } else if let Some(granularity) = &server.granularity {
         notes.left_out(&granularity.location, "the persistence granularity", "persistence is off");
+    }
+}
+
+fn schedule_each_packet(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
+    let Some(location) = &server.one_packet else { return };
+    if service.protocol != Protocol::Udp {
+        return notes.left_out(location, "one-packet scheduling", "IPVS applies it only to UDP");
+    }
+    service.is_stateless = true;
+    if !service.has_affinity {
+        let what = "one-packet scheduling becomes a stateless service, which hashes each datagram, so all datagrams from one \
+                    client port reach the same backend";
+        notes.rerouted(location, what);
     }
 }
 

@@ -41,6 +41,8 @@ pub(crate) struct VirtualServer {
     pub(crate) persistence: Option<At<u32>>,
     /// The persistence granularity, as a prefix length.
     pub(crate) granularity: Option<At<u8>>,
+    /// The line that enables one-packet scheduling.
+    pub(crate) one_packet: Option<Location>,
     pub(crate) idle_timeout: Option<At<Duration>>,
     pub(crate) real_servers: Vec<RealServer>,
 }
@@ -60,6 +62,7 @@ impl VirtualServer {
             hashes_port: false,
             persistence: None,
             granularity: None,
+            one_packet: None,
             idle_timeout: None,
             real_servers: Vec::new(),
         }

@@ -176,6 +176,7 @@ impl Reader<'_> {
         server.persistence = persistence.map(|seconds| location.with(seconds));
         server.granularity =
             rule.parsed("--netmask", ipvs::parse_prefix)?.map(|prefix| location.with(prefix));
+        server.one_packet = rule.flag("--ops").then(|| location.clone());
         self.indexes.entry((frontend, protocol)).or_insert(self.servers.len());
         self.servers.push(server);
         Ok(())

@@ -62,6 +62,7 @@ pub(crate) fn service(service: &Service) -> String {
     out.field("method", method);
     out.optional("gue_port", gue_port.filter(|port| *port != GUE_PORT).map(number));
     out.optional("gateway", service.gateway.as_ref().map(|at| at.value.to_string()));
+    out.optional("stateless", service.is_stateless.then_some(true));
     out.optional("affinity", service.has_affinity.then_some("client"));
     out.optional("affinity_prefix", service.affinity_prefix.as_ref().map(|at| at.value));
     out.optional("idle_timeout", service.idle_timeout.as_ref().map(|at| duration(at.value)));

@@ -16,6 +16,7 @@ pub(crate) struct Service {
     pub(crate) ports: Ports,
     pub(crate) protocol: Protocol,
     pub(crate) method: Method,
+    pub(crate) is_stateless: bool,
     pub(crate) has_affinity: bool,
     pub(crate) affinity_prefix: Option<At<u8>>,
     pub(crate) idle_timeout: Option<At<Duration>>,

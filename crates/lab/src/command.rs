@@ -85,6 +85,9 @@ pub struct LabArgs {
     /// Use an IPv6 VIP.
     #[arg(long)]
     ipv6: bool,
+    /// The members' `cluster.replicate_after`, such as 250ms.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    replicate_after: Option<Duration>,
     /// Disable replication, so that connections break when a member fails. Shows that the lab detects this.
     #[arg(long)]
     no_replication: bool,
@@ -183,6 +186,12 @@ fn parse_method(text: &str) -> Result<Method, String> {
 }
 
 impl LabArgs {
+    fn cluster_lines(&self) -> String {
+        let backups = self.backups.map(|backups| format!("backups = {backups}"));
+        let young = self.replicate_after.map(|age| format!("replicate_after = \"{}ms\"", age.as_millis()));
+        backups.into_iter().chain(young).collect::<Vec<_>>().join("\n")
+    }
+
     /// Converts the arguments to [`LabOptions`].
     pub fn options(&self) -> Result<LabOptions> {
         let members = self.members.unwrap_or((3 * self.sites).max(self.chaos.map_or(0, |_| CHAOS_MEMBERS)));
@@ -241,7 +250,7 @@ impl LabArgs {
             scoring: self.scoring.clone(),
             cache: self.cache.clone(),
             service_lines: if fragment { "fragment = true".to_owned() } else { String::new() },
-            cluster_lines: self.backups.map(|backups| format!("backups = {backups}")).unwrap_or_default(),
+            cluster_lines: self.cluster_lines(),
             forwarder_lines: String::new(),
             udp: false,
             log_level: self.log_level.clone(),

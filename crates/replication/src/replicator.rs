@@ -274,7 +274,7 @@ impl Replicator {
                     self.replicate(record);
                 }
             }
-            FlowEventKind::Changed => {
+            FlowEventKind::Changed | FlowEventKind::Released => {
                 self.ensure_timestamp(flows, &mut record);
                 self.idle.remove(&record.key);
                 if event.urgent || self.needs_replication(&record) {

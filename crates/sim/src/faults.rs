@@ -98,6 +98,8 @@ pub enum Fault {
     NatListsNotPulled,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
     AffinityIgnored,
+    /// Members guess by their current slot table, and not by a lost member's. Only the aimed trials notice.
+    EarlierSlotsIgnored,
     /// Members ignore the overrides that their peers send.
     OverridesIgnored,
     /// Members call every backend unhealthy that a peer asks about.
@@ -202,6 +204,7 @@ impl Fault {
             Self::NatReplyDropped => "nat-reply-dropped",
             Self::NatListsNotPulled => "nat-lists-not-pulled",
             Self::AffinityIgnored => "affinity-ignored",
+            Self::EarlierSlotsIgnored => "earlier-slots-ignored",
             Self::OverridesIgnored => "overrides-ignored",
             Self::VotesForged => "votes-forged",
             Self::ServesUnanswered => "serves-unanswered",
@@ -215,7 +218,7 @@ impl Fault {
             .chain(Self::CATALOG)
             .chain(Self::NAT)
             .chain(Self::COORDINATION)
-            .chain([Self::AbsenceIgnored, Self::AffinityIgnored])
+            .chain([Self::AbsenceIgnored, Self::AffinityIgnored, Self::EarlierSlotsIgnored])
             .find(|fault| fault.name() == name)
     }
 

@@ -277,6 +277,14 @@ impl FlowTable for SimForwarder {
         self.engine.half_open()
     }
 
+    fn young(&self) -> Vec<Record> {
+        self.engine.young()
+    }
+
+    fn release_young(&self, versions: &[FlowVersion]) -> usize {
+        self.engine.release_young(versions)
+    }
+
     fn excess(&self) -> usize {
         self.engine.excess()
     }
@@ -287,6 +295,9 @@ impl Forwarder for SimForwarder {
         let installs = self.installs.fetch_add(1, Ordering::Relaxed);
         match self.fault {
             Some(Fault::WrongTieBreak) => Self::swap_ranks(&mut plan),
+            Some(Fault::EarlierSlotsIgnored) => {
+                plan.services.iter_mut().for_each(|service| service.earlier = None)
+            }
             Some(Fault::NoWindow) => plan.previous = None,
             Some(Fault::NatReplyDropped) => Self::drop_removed_nat_replies(&mut plan),
             Some(Fault::AffinityIgnored) => {
@@ -325,6 +336,10 @@ impl Forwarder for SimForwarder {
 
     fn set_syn_flood_rate(&self, per_second: u32) {
         self.engine.set_syn_flood_rate(per_second);
+    }
+
+    fn set_replicate_after(&self, age: Duration) {
+        self.engine.set_replicate_after(age);
     }
 
     fn read(&self, key: &FlowKey) -> FlowSnapshot {

@@ -250,6 +250,7 @@ impl AdminSource for Fake {
                 affinity_prefix: None,
                 allowed_sources: Vec::new(),
                 denied_sources: Vec::new(),
+                stateless: false,
                 takeover: None,
                 fail_open: true,
                 refuses: false,

@@ -62,6 +62,9 @@ pub struct AddService {
     /// How packets reach the previous load balancer. The default is l2.
     #[arg(long, value_name = "METHOD", value_parser = ["l2", "ipip", "gue"], requires = "previous")]
     previous_method: Option<String>,
+    /// UDP only: hash each datagram where it enters, and keep no records.
+    #[arg(long)]
+    stateless: bool,
     /// Check the backends' health in this way. By default, they are not checked.
     #[arg(long, value_name = "KIND", value_parser = ["tcp", "http", "https", "dns"])]
     health: Option<String>,
@@ -130,6 +133,7 @@ impl AddService {
             "affinity_prefix": self.affinity_prefix,
             "allowed_sources": (!sources.is_empty()).then_some(sources),
             "denied_sources": (!denied.is_empty()).then_some(denied),
+            "stateless": self.stateless.then_some(true),
             "previous": self.previous,
             "previous_method": self.previous_method,
             "health": health,

@@ -87,6 +87,12 @@ pub struct ServiceDefinition {
     /// Value: a list of addresses and prefixes of the VIP's family. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub denied_sources: Option<Vec<String>>,
+    /// UDP only: if true, each datagram goes to its hashed backend from the member where it enters, without a record or a
+    /// hand-off. A change of backends then moves some clients to another backend.
+    ///
+    /// Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stateless: Option<bool>,
     /// TCP only: the load balancer that is being replaced. Connections that began on it are sent on to it.
     ///
     /// Value: an IPv4 or IPv6 address. Default: none.

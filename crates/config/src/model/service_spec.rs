@@ -84,6 +84,8 @@ pub struct ServiceSpec {
     pub denied_sources: Vec<IpNet>,
     /// The load balancer that is being replaced, default none. For TCP only.
     pub previous: Option<Previous>,
+    /// If true, each datagram is hashed where it enters, and no flow is recorded. Default false. For UDP only.
+    pub is_stateless: bool,
     /// A flow expires after this time without packets: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. A
     /// connection that is idle for longer still survives as long as the backends are unchanged.
     pub idle_timeout: Duration,
@@ -338,6 +340,7 @@ impl ServiceSpec {
             allowed_sources: Vec::new(),
             denied_sources: Vec::new(),
             previous: None,
+            is_stateless: false,
             idle_timeout: defaults::idle_timeout(protocol),
             linger: defaults::LINGER,
             reset_linger: defaults::RESET_LINGER,

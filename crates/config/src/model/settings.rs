@@ -182,11 +182,12 @@ pub struct ClusterConfig {
     /// Default: `"established"`.
     pub replicate: Replicate,
     /// The interval at which records are sent in batches. A shorter one protects new connections sooner, and takes more
-    /// CPU time.
+    /// CPU time. With `owner_site = "entry"` it is at least the one-way delay to the nearest other site, up to 50 ms.
     ///
     /// Default: `"50ms"`, or `"2ms"` with `owner_site = "entry"`.
     pub replication_interval: Duration,
-    /// A connection on its hashed backend is replicated only if it lasts this long.
+    /// A TCP connection on its hashed backend is replicated only if it lasts this long. Shorter ones then cost the daemons
+    /// almost no CPU time, but a few connections can break if a crash is followed by a change of backends and a flood.
     ///
     /// Default: `"0s"`.
     pub replicate_after: Duration,
@@ -315,7 +316,8 @@ pub struct ForwarderConfig {
     /// Default: `1000000`.
     pub max_flows: u32,
     /// The capacity for half-open flows; the oldest is evicted first. XDP evicts the oldest in a hash bucket of eight,
-    /// so eviction starts before the table is full: 0.8 % of flows at half the capacity.
+    /// so eviction starts before the table is full: 0.8 % of flows at half the capacity. With `replicate_after`, the
+    /// table also holds the connections that are, or ended, younger than that.
     ///
     /// Default: `65536`.
     pub max_half_open: u32,

@@ -142,6 +142,7 @@ fn service(service: &ServiceSpec) -> String {
         service.has_manual_recovery().then(|| "manual".to_owned()),
         service.eject_for.map(|_| "eject".to_owned()),
         (!denied.is_empty()).then(|| format!("denied {:016x}", digest("denied", &denied))),
+        service.is_stateless.then(|| "stateless".to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }

@@ -88,6 +88,7 @@ impl Defaults {
                 .and_then(|prefix| self.field(prefix, defaults::affinity_prefix(service.address))),
             allowed_sources: prefix_list(&service.allowed_sources),
             denied_sources: prefix_list(&service.denied_sources),
+            stateless: self.field(service.is_stateless, false).filter(|_| service.protocol == Protocol::Udp),
             previous: service.previous.map(|previous| previous.address),
             previous_method: service
                 .previous

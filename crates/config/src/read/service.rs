@@ -88,6 +88,13 @@ pub(crate) fn service(
         let message = "applies only with protocol = \"tcp\", because UDP has no handshake: remove it";
         section.fail(at.line, "eject_for", Kind::Conflict, message);
     }
+    let is_stateless = section.take("stateless", values::boolean);
+    if let Some(at) = is_stateless.as_ref().filter(|at| at.value && protocol == Protocol::Tcp) {
+        let message =
+            "applies only with protocol = \"udp\", because a TCP connection must keep its backend: remove it";
+        section.fail(at.line, "stateless", Kind::Conflict, message);
+    }
+
     let parent = Parent {
         name: &name,
         address,
@@ -113,6 +120,7 @@ pub(crate) fn service(
         allowed_sources: client_settings::allowed_sources(section, address),
         denied_sources: client_settings::denied_sources(section, address),
         previous,
+        is_stateless: is_stateless.is_some_and(|at| at.value),
         idle_timeout: idle.value,
         linger: linger.value,
         reset_linger: reset_linger.value,

@@ -86,6 +86,7 @@ const FIELDS: &[(&[&str], &str)] = &[
     ),
     (&["allow", "source_ranges", "loadbalancersourceranges"], "write allowed_sources, in [[service]]"),
     (&["deny", "blocked_sources"], "write denied_sources, in [[service]]"),
+    (&["ops", "one_packet"], "write stateless = true, in a [[service]] with protocol = \"udp\""),
     (&["sorry_server", "fallback"], "write a [[service.backend]] with spare = true"),
     (
         &["inhibit_on_failure"],

@@ -305,10 +305,7 @@ impl<'a, 'i> Section<'a, 'i> {
 
     /// Reads an optional boolean, for fields where an explicit value means something different from an absent one.
     pub(crate) fn optional_boolean(&mut self, key: &'static str) -> Option<bool> {
-        self.take(key, |value| {
-            value.as_bool().ok_or_else(|| wrong("true or false, without quotes".to_owned(), value))
-        })
-        .map(|at| at.value)
+        self.take(key, values::boolean).map(|at| at.value)
     }
 
     pub(crate) fn duration(

@@ -80,6 +80,10 @@ pub(crate) fn string<'a>(value: &'a DeValue<'_>) -> Read<&'a str> {
     value.as_str().ok_or_else(|| wrong("a string in quotes".to_owned(), value))
 }
 
+pub(crate) fn boolean(value: &DeValue<'_>) -> Read<bool> {
+    value.as_bool().ok_or_else(|| wrong("true or false, without quotes".to_owned(), value))
+}
+
 pub(crate) fn integer(value: &DeValue<'_>, range: RangeInclusive<u32>) -> Read<u32> {
     let (low, high) = (*range.start(), *range.end());
     let expected = format!("a whole number from {low} to {high}");

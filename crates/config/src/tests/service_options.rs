@@ -342,3 +342,12 @@ fn eject_for_needs_tcp_and_a_sensible_time() {
     assert_refused(&["eject_for = \"30s\"\nprotocol = \"udp\""], "eject_for", "UDP has no handshake");
     assert_refused(&["eject_for = \"1s\""], "eject_for", "5s");
 }
+
+#[test]
+fn only_udp_can_be_stateless() {
+    let stateless = service("protocol = \"udp\"\nstateless = true");
+    assert!(stateless.is_stateless && !service("protocol = \"udp\"").is_stateless);
+    assert!(stateless.new_features().eq(["stateless = true"]));
+    assert!(!service("stateless = false").is_stateless);
+    assert_refused(&["stateless = true"], "stateless", "applies only with protocol = \"udp\"");
+}

@@ -21,7 +21,7 @@ use phalanx_forwarder::RowSet;
 use phalanx_replication::{Digests, FlowVersion, Ranking, RowDigest, TransferPlan, row_digests};
 
 use super::Control;
-use super::row_summary::{RowSummary, is_compared};
+use super::row_summary::{RowSummary, is_compared, version_of};
 use super::table_scan::TableScan;
 
 /// Interval at which an owner compares its rows with their backups. It is a quarter of a tombstone's
@@ -210,7 +210,7 @@ impl Control {
                 && table.holders(row)[0] == Some(local)
                 && (!record.flags.has(FlowFlags::PROTECTED) || self.replicator.is_unprotected(&record.key))
             {
-                summary.unconfirmed.push((row, (record.key, record.created_at, record.update)));
+                summary.unconfirmed.push((row, version_of(record)));
             }
         });
         if is_complete {

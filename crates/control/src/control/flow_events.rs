@@ -29,7 +29,11 @@ impl Control {
         }
         self.last_activity = Some(now);
         self.completed.count(&self.planner, &events);
-        for event in events {
+        for mut event in events {
+            if event.kind == FlowEventKind::Changed && event.record.flags.has(FlowFlags::YOUNG) {
+                self.hold_young_flow(now, &event.record);
+                continue;
+            }
             // A flow that we record in place of a suspected owner is an orphan here (not in our rows): its owner and
             // backups keep it.
             if matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved)
@@ -39,13 +43,12 @@ impl Control {
                 self.handover.defer_orphan_sweep(now);
             }
             self.pacer.note_event(now, &event);
-            if event.kind == FlowEventKind::Changed {
+            self.establish_guess(now, &mut event);
+            if matches!(event.kind, FlowEventKind::Changed | FlowEventKind::Released) {
                 let is_replicated = event.urgent || self.replicator.needs_replication(&event.record);
                 self.ended.schedule(now, &self.planner, &event.record, is_replicated);
             }
-            if !self.holds_back(now, &event) {
-                self.handle_flow_event(now, event);
-            }
+            self.handle_flow_event(now, event);
         }
         self.evict_ended_flows(now);
     }
@@ -75,6 +78,7 @@ impl Control {
             self.events.push_back(Event::PartitionSuspected(suspected));
             self.install();
         }
+        self.note_evictions(now, counters.half_open_evicted);
         if counters.events_lost > self.events_lost {
             self.events_lost = counters.events_lost;
             self.catch_up.note_lost_events();
@@ -97,6 +101,12 @@ impl Control {
 
     /// Repeats the event that reported the record's current version.
     pub(super) fn replay(&mut self, now: Instant, record: Record) {
+        if record.flags.has(FlowFlags::YOUNG) {
+            if record.state.is_live() {
+                self.hold_young_flow(now, &record);
+            }
+            return;
+        }
         let is_new = record.state == FlowState::HalfOpen;
         let kind = if is_new { FlowEventKind::New } else { FlowEventKind::Changed };
         self.handle_flow_event(now, FlowEvent::new(kind, record));
@@ -116,6 +126,9 @@ impl Control {
         self.replay_unprotected(now);
         let mut seen = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
+            if record.flags.has(FlowFlags::YOUNG) {
+                return;
+            }
             self.ended.schedule(now, &self.planner, record, self.replicator.needs_replication(record));
             if record.created_at != 0 && matches!(record.state, FlowState::Established | FlowState::Closing) {
                 seen.push(*record);

@@ -3,6 +3,9 @@
 //! A wake-up or a datagram costs as much as dozens of records. Records and acknowledgements therefore leave together,
 //! once per flush interval. The delay is harmless for a flow on its hashed backend, which a backup finds without a
 //! record. Other flows are urgent, and so is every flow while members or backends change.
+//!
+//! Between sites even an urgent record takes the link's delay to arrive. Holding it for as long again at most doubles
+//! the time for which it is unprotected, and lets the records of that time share one datagram.
 
 use std::time::{Duration, Instant};
 
@@ -17,6 +20,9 @@ pub(super) const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_FOR: Duration = Duration::from_millis(200);
 
+/// The longest that a distant site extends the flush interval to, which is the default interval within one site.
+const MAX_SITE_DELAY: Duration = Duration::from_millis(50);
+
 /// Opens once per flush interval, and closes when the frames have been sent.
 #[derive(Debug, Default)]
 pub(super) struct FlushPacer {
@@ -27,6 +33,8 @@ pub(super) struct FlushPacer {
     expedited_until: Option<Instant>,
     /// Until this time, further urgent events are likely.
     urgent_until: Option<Instant>,
+    /// The one-way delay to the nearest other site, or zero if flows are not owned by site.
+    site_delay: Duration,
 }
 
 impl FlushPacer {
@@ -42,10 +50,14 @@ impl FlushPacer {
         self.expedited_until = Some(until);
     }
 
-    /// Opens at once if the event is urgent.
+    pub(super) fn set_site_delay(&mut self, delay: Duration) {
+        self.site_delay = delay.min(MAX_SITE_DELAY);
+    }
+
+    /// Opens at once if the event is urgent, unless the backups are at a distant site.
     pub(super) fn note_event(&mut self, now: Instant, event: &FlowEvent) {
         // For a cache fill the flag has another meaning.
-        if event.urgent && event.kind != FlowEventKind::CacheFill {
+        if event.urgent && event.kind != FlowEventKind::CacheFill && self.site_delay <= URGENT_POLL_INTERVAL {
             (self.closed_until, self.urgent_until) = (None, Some(now + BUSY_FOR));
         }
     }
@@ -68,6 +80,17 @@ impl FlushPacer {
 }
 
 impl Control {
+    /// Sets the one-way delay to the nearest member at another site. It matters only with `owner_site = "entry"`.
+    pub fn set_site_delay(&mut self, delay: Duration) {
+        if self.planner.site() != 0 {
+            self.pacer.set_site_delay(delay);
+        }
+    }
+
+    pub(super) fn flush_interval(&self) -> Duration {
+        self.settings.flush_interval.max(self.pacer.site_delay)
+    }
+
     /// Whether records may be held back, which they are not for a while after a change of members or backends.
     pub fn is_batching(&self, now: Instant) -> bool {
         !self.pacer.is_expedited(now)
@@ -84,7 +107,8 @@ impl Control {
         self.work_interval().unwrap_or_else(otherwise)
     }
 
-    /// The [`Self::poll_interval`] if there is unfinished work: waiting events, a scan, or frames that are held back.
+    /// The [`Self::poll_interval`] if there is unfinished work: waiting events, a scan, or frames or young flows that are
+    /// held back.
     pub fn work_interval(&self) -> Option<Duration> {
         if self.catch_up.has_waiting_events {
             Some(Duration::ZERO)
@@ -96,7 +120,7 @@ impl Control {
         {
             Some(URGENT_POLL_INTERVAL)
         } else {
-            self.pacer.closed_until.map(|_| self.busy_poll_interval())
+            (self.pacer.closed_until.is_some() || self.young.is_waiting()).then(|| self.busy_poll_interval())
         }
     }
 
@@ -110,6 +134,6 @@ impl Control {
             return URGENT_POLL_INTERVAL;
         }
         let until_flush = self.pacer.closed_until.map(|until| until.saturating_duration_since(last_run));
-        until_flush.unwrap_or(self.settings.flush_interval).max(URGENT_POLL_INTERVAL)
+        until_flush.unwrap_or_else(|| self.flush_interval()).max(URGENT_POLL_INTERVAL)
     }
 }

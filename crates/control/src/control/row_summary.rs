@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowState, Record};
+use phalanx_flow::{FlowFlags, FlowState, Record};
 use phalanx_replication::{FlowVersion, RowDigest};
 
 /// A summary is reused for this long per record: several times the duration of a scan, which is enough for the peers
@@ -20,10 +20,17 @@ pub(super) struct RowSummary {
     pub(super) unconfirmed: Vec<(u32, FlowVersion)>,
 }
 
-/// Whether a record takes part in comparisons. Half-open and reset flows are too short-lived.
+/// Whether a record takes part in comparisons. Half-open and reset flows are too short-lived, and young ones are
+/// not replicated.
 pub(super) fn is_compared(record: &Record, includes_closing: bool) -> bool {
     record.created_at != 0
+        && !record.flags.has(FlowFlags::YOUNG)
         && (record.state == FlowState::Established || includes_closing && record.state == FlowState::Closing)
+}
+
+/// The version of a record.
+pub(super) const fn version_of(record: &Record) -> FlowVersion {
+    (record.key, record.created_at, record.update)
 }
 
 impl RowSummary {

@@ -7,6 +7,7 @@ use phalanx_flow::{FlowFlags, FlowState, MemberId, Record};
 use phalanx_forwarder::RowSet;
 use phalanx_replication::{Change, FlowVersion, changed_rows, plan};
 
+use super::row_summary::version_of;
 use super::{Control, Event, loses_members};
 use crate::planner::{TableChange, TableRanking};
 
@@ -60,7 +61,7 @@ impl Control {
             }
             let is_unmarked = !record.flags.has(FlowFlags::PROTECTED) && record.state != FlowState::HalfOpen;
             if effect.is_replicated && is_unmarked && record.created_at != 0 {
-                ahead.push((record.key, record.created_at, record.update));
+                ahead.push(version_of(&record));
             }
         });
         self.forwarder.set_stale(&lost, true);

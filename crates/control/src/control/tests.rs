@@ -39,6 +39,7 @@ mod takeover;
 mod terminated_backends;
 mod udp_eviction;
 mod unknown_flow_floods;
+mod young_flows;
 
 const FLOWS: u16 = 60;
 /// The capacity of a member's flow table.
@@ -69,6 +70,7 @@ fn service() -> Service {
         reset_linger: Duration::from_secs(5),
         half_open: Duration::from_secs(10),
         fragment: false,
+        is_stateless: false,
         replicate_syn: false,
     }
 }
@@ -157,6 +159,7 @@ impl Cluster {
                 replication: true,
                 flush_interval: Duration::ZERO,
                 replicate_after: Duration::ZERO,
+                max_young: 1_024,
                 scan_slice: SCAN_SLICE,
             };
             let control = Control::new(settings, planner, replicator, forwarder.clone());

@@ -1,69 +1,68 @@
-//! Holds back the replication of new connections (`cluster.replicate_after`), so that the short ones need none.
+//! Releases the [young flows](phalanx_flow::FlowFlags::YOUNG) that the forwarder keeps to itself (`cluster.replicate_after`).
 //!
-//! Only own flows on their hashed backend are held, because a backup finds that backend without a record. A change of
-//! members or backends releases them all.
+//! The forwarder reports a young flow once, at its handshake. That starts a timer, because a connection may fall silent
+//! at once. A flow that has ended when its timer expires costs nothing more.
 
-use std::collections::{HashMap, VecDeque};
-use std::time::Instant;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowKey, FlowState, Record};
+use phalanx_flow::Record;
+use phalanx_forwarder::FlowVersion;
 
 use super::Control;
+use super::row_summary::version_of;
 
-/// The most flows that are held, about 30 MB. Further ones are replicated at once.
-const MAX_HELD: usize = 1 << 18;
+/// The most flows that are released before their events are read, which must fit into the forwarder's event queue.
+const RELEASE_BATCH: usize = 4_096;
 
-/// The flows that are held back.
+/// The size of the half-open table divided by [`Settings::max_young`](super::Settings::max_young). An open young flow
+/// cannot be evicted, so more of them would leave too little room for handshakes.
+pub const HALF_OPEN_PER_YOUNG_FLOW: usize = 4;
+
+/// The timers of the young flows.
 #[derive(Debug, Default)]
 pub(super) struct YoungFlows {
-    /// The creation time of each flow.
-    held: HashMap<FlowKey, u64>,
-    /// When each flow is released, the earliest first.
-    order: VecDeque<(Instant, FlowKey, u64)>,
+    /// The established version of each flow and the time of its release, the earliest first.
+    timers: VecDeque<(Instant, FlowVersion)>,
+    /// The `replicate_after` that the forwarder applies now.
+    in_force: Duration,
+}
+
+impl YoungFlows {
+    /// Whether a timer is running.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.timers.is_empty()
+    }
 }
 
 impl Control {
-    /// Returns whether the event belongs to a young flow, in which case the replicator must not get it.
-    pub(super) fn holds_back(&mut self, now: Instant, event: &FlowEvent) -> bool {
-        let Record { key, created_at, update, state, flags, backend, .. } = event.record;
-        if self.settings.replicate_after.is_zero() || event.kind != FlowEventKind::Changed || event.urgent {
-            return false;
-        }
-        if self.young.held.get(&key) == Some(&created_at) {
-            return true;
-        }
-        let is_young = (state, update, flags) == (FlowState::Established, 1, FlowFlags::default())
-            && self.young.order.len() < MAX_HELD
-            && !self.pacer.is_expedited(now)
-            && self.replicator.is_own(&key, created_at)
-            && self.planner.service_of(&key).is_some_and(|service| !service.needs_every_record())
-            && self.planner.hashed_backend(&key).is_some_and(|(_, hashed)| hashed == Some(backend));
-        if is_young {
-            self.young.held.insert(key, created_at);
-            self.young.order.push_back((now + self.settings.replicate_after, key, created_at));
-        }
-        is_young
+    /// Starts the timer of a flow whose handshake has just completed.
+    pub(super) fn hold_young_flow(&mut self, now: Instant, record: &Record) {
+        let left = self.settings.replicate_after.saturating_sub(Duration::from_millis(record.idle_ms.into()));
+        self.young.timers.push_back((now + left, version_of(record)));
     }
 
-    /// Replicates the held flows that are due, unless they have ended and have been silent for half of that time.
+    /// Releases the flows that are still open after `replicate_after`, or all open ones while members or backends change.
     pub(super) fn release_young_flows(&mut self, now: Instant) {
-        let releases_all = self.pacer.is_expedited(now);
-        let silence_ms = (self.settings.replicate_after / 2).as_millis();
-        while let Some((due, key, created_at)) =
-            self.young.order.pop_front_if(|(due, ..)| releases_all || *due <= now)
-        {
-            if self.young.held.get(&key) == Some(&created_at) {
-                self.young.held.remove(&key);
-            }
-            let Some(record) = self.forwarder.get(&key).filter(|record| record.created_at == created_at)
-            else {
-                continue;
-            };
-            if due <= now && !record.state.is_live() && u128::from(record.idle_ms) >= silence_ms {
-                // The mark keeps later scans from replicating it.
-                self.acknowledged.push((key, created_at, record.update));
-            } else {
-                self.handle_flow_event(now, FlowEvent::new(FlowEventKind::Changed, record));
+        let is_changing = self.pacer.is_expedited(now) || self.view.pending.is_some();
+        let wanted = if is_changing { Duration::ZERO } else { self.settings.replicate_after };
+        if std::mem::replace(&mut self.young.in_force, wanted) != wanted {
+            self.forwarder.set_replicate_after(wanted);
+            self.take_events(now);
+        }
+
+        let timers = &mut self.young.timers;
+        let excess = timers.len().saturating_sub(if is_changing { 0 } else { self.settings.max_young });
+        let count = excess + timers.iter().skip(excess).take_while(|(due, _)| *due <= now).count();
+        let due: Vec<FlowVersion> = timers.drain(..count).map(|(_, version)| version).collect();
+        self.release(now, &due);
+    }
+
+    /// Has the forwarder release these young flows, and replicates them.
+    pub(super) fn release(&mut self, now: Instant, flows: &[FlowVersion]) {
+        for batch in flows.chunks(RELEASE_BATCH) {
+            if self.forwarder.release_young(batch) > 0 {
+                self.take_events(now);
             }
         }
     }

@@ -43,6 +43,8 @@ pub struct Service {
     pub half_open: Duration,
     /// Fragment the outer packet if it exceeds the path MTU to the backend.
     pub fragment: bool,
+    /// Forward each datagram to its hashed backend, without a record or a hand-off.
+    pub is_stateless: bool,
     /// Replicate a connection at its first packet. This is needed if members pick different backends, because the
     /// backup would pick another one if the owner were lost before the second packet.
     pub replicate_syn: bool,

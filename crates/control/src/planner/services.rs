@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::{Affinity, BackendId, BackendIndex, BackendList, FlowKey, FlowSeed, flow_hash};
+use phalanx_forwarder::engine::entry::with_report_delay;
 use phalanx_forwarder::plan::{BackendRanking, Rankings};
 use phalanx_forwarder::{PlanService, ServiceKey, ServiceLookup, SlotSet, Slots};
 
@@ -44,6 +45,7 @@ pub(super) struct ServicePlan {
     preferences: Preferences,
     /// The slot table (hash slot to backend) that the lost site used.
     lost_slots: Option<Arc<Slots>>,
+    frozen: Option<Frozen>,
     remapped: Option<Remapped>,
     pub(super) failed: Vec<BackendId>,
     pub(super) refuses: bool,
@@ -71,6 +73,16 @@ impl Outdated {
     }
 }
 
+/// The slot table by which the young flows of lost members were hashed.
+///
+/// A further loss extends it, but does not replace it. That is safe because slots that differ from it count as remapped,
+/// so their flows are replicated at the SYN and are never young.
+#[derive(Clone)]
+struct Frozen {
+    slots: Arc<Slots>,
+    until: Instant,
+}
+
 /// The hash slots whose backend changed recently.
 #[derive(Clone)]
 struct Remapped {
@@ -92,6 +104,7 @@ impl ServicePlan {
             previous_slots: VecDeque::new(),
             preferences: Preferences::default(),
             lost_slots: None,
+            frozen: None,
             remapped: None,
             failed: Vec::new(),
             refuses: false,
@@ -105,7 +118,7 @@ impl ServicePlan {
         let outdated = if config.affinity != old.affinity {
             // The earlier tables are indexed by hash slots that no flow has any more.
             self.previous_slots.clear();
-            (self.preferences, self.lost_slots) = (Preferences::default(), None);
+            (self.preferences, self.lost_slots, self.frozen) = (Preferences::default(), None, None);
             Outdated::Hash
         } else if config.last_port > old.last_port
             || excluded != self.excluded
@@ -174,7 +187,8 @@ impl ServicePlan {
         while between.len() > MAX_PREVIOUS_SLOTS {
             between.pop_front();
         }
-        let set = Arc::new(SlotSet::differing(between.iter().cloned()));
+        let frozen = self.frozen.iter().map(|frozen| &frozen.slots);
+        let set = Arc::new(SlotSet::differing(between.iter().chain(frozen).cloned()));
         self.remapped = Some(Remapped { between, set, until: now + REMAPPED });
         // A slot table without backends forwarded no flow.
         if !previous.is_empty() && outdated != Outdated::Hash {
@@ -190,15 +204,37 @@ impl ServicePlan {
         self.previous_slots.iter().find(|(_, until)| *until > time).map(|(slots, _)| slots)
     }
 
+    /// Freezes the slot table of `last_contact`. Without young flows, no record is missing for longer than a handshake.
+    fn freeze(&mut self, last_contact: Instant, now: Instant) {
+        if self.config.protocol == phalanx_flow::key::TCP && !self.config.needs_every_record() {
+            let frozen = self.frozen.take().map(|frozen| frozen.slots);
+            let slots =
+                frozen.unwrap_or_else(|| Arc::clone(self.slots_at(last_contact).unwrap_or(&self.slots)));
+            let until = now + with_report_delay(self.config.linger).max(REMAPPED);
+            self.frozen = (!slots.is_empty()).then_some(Frozen { slots, until });
+        }
+    }
+
+    pub(super) const fn is_frozen(&self) -> bool {
+        self.frozen.is_some()
+    }
+
+    /// The frozen slot table, if it is not the current one.
+    fn frozen_slots(&self) -> Option<&Arc<Slots>> {
+        self.frozen.as_ref().map(|frozen| &frozen.slots).filter(|slots| !Arc::ptr_eq(slots, &self.slots))
+    }
+
     /// The service in the forwarder's format. `last_contact` is when a missing member was last reachable.
     fn to_plan(
         &self,
         backends: &Backends,
         last_contact: Option<Instant>,
+        is_flooded: bool,
         replicate_syn: bool,
     ) -> PlanService {
         let config = &self.config;
         let earlier = self.takeover.as_ref().or(self.lost_slots.as_ref());
+        let earlier = earlier.or(self.frozen_slots().filter(|_| !is_flooded));
         let least_half_open = if self.takeover.is_some() { TAKEOVER_HALF_OPEN } else { Duration::ZERO };
         PlanService {
             address: config.address,
@@ -223,6 +259,7 @@ impl ServicePlan {
             linger: config.linger,
             reset_linger: config.reset_linger,
             half_open: config.half_open.max(least_half_open),
+            is_stateless: config.is_stateless,
             replicate_syn: replicate_syn || config.needs_every_record(),
             fragment: config.fragment,
         }
@@ -260,6 +297,8 @@ pub(super) struct Services {
     backends: Arc<HashSet<BackendId>>,
     /// The time when the latest suspected or lost member was last reachable, and the time when that expires.
     last_contact: Option<(Instant, Instant)>,
+    /// The forwarder evicts half-open records.
+    is_flooded: bool,
 }
 
 impl Services {
@@ -303,7 +342,12 @@ impl Services {
     /// The backend indexes that any current or previous slot table uses.
     pub(super) fn positions(&self) -> HashSet<BackendIndex> {
         let previous = |plan: &ServicePlan| {
-            let slots = plan.previous_slots.iter().map(|(slots, _)| slots).chain(&plan.lost_slots);
+            let slots = plan
+                .previous_slots
+                .iter()
+                .map(|(slots, _)| slots)
+                .chain(&plan.lost_slots)
+                .chain(plan.frozen_slots());
             slots.map(Arc::clone).collect::<Vec<_>>()
         };
         let slots =
@@ -361,6 +405,18 @@ impl Services {
         self.last_contact = Some((last_contact, now + REMAPPED));
     }
 
+    /// See [`Planner::freeze_slots`](super::Planner::freeze_slots).
+    pub(super) fn freeze_slots(&mut self, now: Instant) {
+        let Some((last_contact, _)) = self.last_contact else { return };
+        self.plans.iter_mut().for_each(|plan| plan.freeze(last_contact, now));
+    }
+
+    /// See [`Planner::set_flooded`](super::Planner::set_flooded).
+    pub(super) fn set_flooded(&mut self, is_flooded: bool) -> bool {
+        std::mem::replace(&mut self.is_flooded, is_flooded) != is_flooded
+            && self.plans.iter().any(|plan| plan.frozen_slots().is_some())
+    }
+
     /// Expires remapped hash slots, previous slot tables and the newness of a suspicion. See
     /// [`Planner::expire`](super::Planner::expire).
     pub(super) fn expire(&mut self, now: Instant) -> bool {
@@ -374,7 +430,11 @@ impl Services {
         for plan in &mut self.plans {
             plan.previous_slots.retain(|(_, until)| counts(*until));
             plan.preferences.expire(counts);
-            changed |= plan.remapped.take_if(|remapped| remapped.until <= now).is_some();
+            changed |=
+                plan.frozen_slots().is_some() & plan.frozen.take_if(|frozen| frozen.until <= now).is_some();
+            let differs_from_frozen = plan.frozen_slots().is_some();
+            changed |=
+                plan.remapped.take_if(|remapped| remapped.until <= now && !differs_from_frozen).is_some();
         }
         changed
     }
@@ -382,6 +442,9 @@ impl Services {
     /// The services in the forwarder's format.
     pub(super) fn to_plan(&self, backends: &Backends, replicate_syn: bool) -> Vec<PlanService> {
         let last_contact = self.last_contact.map(|(at, _)| at);
-        self.plans.iter().map(|plan| plan.to_plan(backends, last_contact, replicate_syn)).collect()
+        self.plans
+            .iter()
+            .map(|plan| plan.to_plan(backends, last_contact, self.is_flooded, replicate_syn))
+            .collect()
     }
 }

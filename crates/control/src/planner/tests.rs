@@ -371,6 +371,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
         reset_linger: Duration::from_secs(5),
         half_open: Duration::from_secs(10),
         fragment: false,
+        is_stateless: false,
         replicate_syn: false,
     }
 }

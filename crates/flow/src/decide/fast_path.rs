@@ -25,6 +25,9 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
         return None;
     }
     let ServiceMatch::Service(service) = tables.service(&packet.key) else { return None };
+    if service.is_stateless {
+        return None;
+    }
     let entry = tables.flow(&packet.key)?;
     let local = tables.local();
     // Checking the state first lets the compiler remove most of `advance`.

@@ -90,6 +90,8 @@ pub struct Service {
     /// The service evicts flows from failed or removed backends (`on_failure = "reset"`), and currently has such a
     /// backend. [`Tables::has_failed`] identifies it. TCP connections are evicted with a RST.
     pub evict_failed: bool,
+    /// Each datagram goes to its hashed backend from the member where it enters, and no record is kept.
+    pub is_stateless: bool,
     /// The part of a flow that selects its hash slot.
     pub affinity: Affinity,
 }
@@ -123,6 +125,10 @@ pub trait Tables {
     /// Called only if no other member can decide.
     fn in_lease_grace(&self) -> bool {
         false
+    }
+    /// The age in milliseconds up to which a connection may stay [young](crate::FlowFlags::YOUNG).
+    fn replicate_after_ms(&self) -> u32 {
+        0
     }
     /// Whether a member has been suspected for so short a time that the suspicion may well be false.
     fn has_new_suspect(&self) -> bool {

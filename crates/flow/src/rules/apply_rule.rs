@@ -248,11 +248,12 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(now_ms)
             || self.began_at_other_site(newest);
         decision.event = self.replicated(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
+        let may_have_copies = newest.is_some() && !newest.entry.has_ended_young();
         decision.urgent =
-            choice.remapped || newest.is_some() || !holders.is_holder || env.input.service.replicate_syn;
+            choice.remapped || may_have_copies || !holders.is_holder || env.input.service.replicate_syn;
 
         // A site standby is not a holder, so it always sends its record on: the client's next packet goes to the backup.
-        let other_needs_record = newest.is_some() || env.is_local(holders.site_standby);
+        let other_needs_record = may_have_copies || env.is_local(holders.site_standby);
         let [first, second] = holders.pair;
         let other = if env.is_local(first) || !env.is_alive(first) { second } else { first };
         if other_needs_record && !env.is_local(other) && env.is_alive(other) && env.has_hops_left() {

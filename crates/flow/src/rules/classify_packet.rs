@@ -1,13 +1,15 @@
 //! Stage 1: finds the packet's flow and service, and decodes the metadata of its hand-off.
 
 use super::hand_off_metadata::HandOffMeta;
-use crate::decide::{Arrival, Decision, DropReason, Local, Outcome, Service, ServiceMatch, Tables, Verdict};
+use crate::decide::{
+    Arrival, Began, Decision, DropReason, Local, Outcome, Service, ServiceMatch, Tables, Verdict,
+};
 use crate::hash::flow_hash;
 use crate::key::UDP;
 use crate::member::Liveness;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use crate::row::Row;
-use crate::{Affinity, FlowKey, FlowSeed, MemberSlot};
+use crate::{Affinity, BackendIndex, FlowKey, FlowSeed, MemberSlot};
 
 /// The packet's flow, service and hand-off metadata, as stage 1 found them.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +48,7 @@ impl Input {
             linger_ms: 0,
             replicate_syn: false,
             evict_failed: false,
+            is_stateless: false,
             affinity: Affinity::NONE,
         },
         meta_in: HandOffMeta::EMPTY,
@@ -54,7 +57,7 @@ impl Input {
         slot: 0,
     };
 
-    /// Returns whether the packet belongs to a flow of a service. If it does not, `decision` is complete.
+    /// Returns whether the packet belongs to a flow of a service that keeps records. If it does not, `decision` is complete.
     #[inline(always)]
     pub(super) fn classify<T: Tables>(
         &mut self,
@@ -95,7 +98,27 @@ impl Input {
         decision.hash = flow_hash(self.local.seed, &decision.key);
         decision.slot = self.service.affinity.slot(self.local.seed, &decision.key, decision.hash);
         (self.key, self.hash, self.slot) = (decision.key, decision.hash, decision.slot);
+        if self.service.is_stateless {
+            forward_by_hash(decision, packet, tables);
+            return false;
+        }
         true
+    }
+}
+
+/// Decides on a packet of a stateless service, to which no rule applies. Each datagram counts as a new flow.
+#[inline(always)]
+fn forward_by_hash<T: Tables>(decision: &mut Decision, packet: &Packet, tables: &T) {
+    let backend = tables.hashed_choice(decision.service, decision.slot, Began::Now).backend;
+    let outcome = match packet.kind {
+        PacketKind::IcmpError => Outcome::IcmpSteered,
+        PacketKind::LaterFragment => Outcome::Hit,
+        _ => Outcome::New,
+    };
+    if backend == BackendIndex::NONE {
+        decision.refuse(DropReason::NoBackend);
+    } else {
+        decision.end(Verdict::Forward(backend), outcome);
     }
 }
 

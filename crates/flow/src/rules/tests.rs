@@ -89,6 +89,7 @@ impl Tables for World {
             idle_ms: 60_000,
             linger_ms: 6_000,
             replicate_syn: false,
+            is_stateless: false,
             evict_failed: self.failed.is_some(),
         })
     }

@@ -185,6 +185,7 @@ pub(crate) const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
     idle_ms: 60_000,
     linger_ms: 6_000,
     replicate_syn: false,
+    is_stateless: false,
     evict_failed: true,
 });
 

@@ -23,7 +23,7 @@ use crate::flow_tables;
 use crate::half_open_table;
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::{
-    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, ROW_TABLE, SLOT_BLOCKS,
+    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, REPLICATE_AFTER, ROW_TABLE, SLOT_BLOCKS,
     STANDS_IN,
 };
 use crate::services::{self, is_service_address};
@@ -116,6 +116,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
             linger_ms: value.linger_ms,
             replicate_syn: value.replicate_syn != 0,
             evict_failed: value.resets != 0,
+            is_stateless: value.is_stateless != 0,
             affinity: Affinity(value.affinity),
         })
     }
@@ -180,6 +181,11 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     #[inline(always)]
     fn has_new_suspect(&self) -> bool {
         self.header.flags & NEW_SUSPECT != 0
+    }
+
+    #[inline(always)]
+    fn replicate_after_ms(&self) -> u32 {
+        REPLICATE_AFTER.get(0).copied().unwrap_or(0)
     }
 
     #[inline(always)]

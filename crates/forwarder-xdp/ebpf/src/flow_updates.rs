@@ -5,7 +5,10 @@ use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::microflow_cache::MicroflowKey;
 use phalanx_flow::packet::{Frame, Reader};
-use phalanx_flow::{BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, MemberId, flow_hash};
+use phalanx_flow::{
+    BackendIndex, FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowSeed, FlowState, MemberId, Requester,
+    flow_hash,
+};
 
 use crate::abi::{Change, CpuCounters, Header, MAX_CHANGES, change};
 use crate::decision_tables::coarse_ms;
@@ -13,6 +16,7 @@ use crate::flow_tables;
 use crate::half_open_table::{self, Changed};
 use crate::maps::{ACTIVE, CACHE};
 use crate::packet_access::XdpFrame;
+use crate::stages::write_flow_record::send_event;
 use crate::stages::{counters, header, line};
 
 /// Applies up to [`MAX_CHANGES`] [`Change`]s, which the daemon passes through `BPF_PROG_TEST_RUN`. Sets each one's
@@ -48,6 +52,9 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
     if change.what == change::MERGE {
         return merge(counters, header, plans, change);
     }
+    if change.what == change::RELEASE {
+        return release(counters, header, change);
+    }
     if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN)
         && let Some(entry) = flow_tables::find_in_map(&change.key)
     {
@@ -61,11 +68,46 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
             changed => changed == Changed::Yes,
         };
     }
-    half_open_table::change(counters, header, &change.key, |known| match (change.what, known) {
+    let made = half_open_table::change(counters, header, &change.key, |known| match (change.what, known) {
         (change::PUT, _) => Changed::Insert(entry_of(change)),
         (_, Some(entry)) => apply_to(entry, change),
         (_, None) => Changed::No,
-    })
+    });
+    // Only a young flow can be in both this table and the microflow cache.
+    if made && change.what == change::REMOVE {
+        invalidate_microflow(counters, header, plans, &change.key);
+    }
+    made
+}
+
+/// Carries out [`change::RELEASE`]. The set stays locked until the main flow table has the entry, so that no concurrent
+/// FIN is lost.
+#[inline(always)]
+fn release(counters: &mut CpuCounters, header: &Header, change: &Change) -> bool {
+    let mut is_full = false;
+    let is_moved = half_open_table::change(counters, header, &change.key, |known| {
+        let Some(entry) = known.filter(|entry| entry.is_young_version(change.created_at, change.update)) else {
+            return Changed::No;
+        };
+        entry.flags = entry.flags.with(FlowFlags::YOUNG, false);
+        if flow_tables::insert_new(&change.key, entry) {
+            return Changed::Remove;
+        }
+        is_full = true;
+        if entry.flow_state().is_live() {
+            *entry = entry.half_open_again();
+        } else {
+            entry.flags = entry.flags.with(FlowFlags::YOUNG, true);
+        }
+        Changed::No
+    });
+    counters.table_full = counters.table_full.wrapping_add(is_full.into());
+    if is_moved && let Some(entry) = flow_tables::find_in_map(&change.key) {
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks.
+        let entry = unsafe { &*entry };
+        send_event(counters, FlowEventKind::Released, false, Requester::NONE, &change.key, entry);
+    }
+    is_moved
 }
 
 #[inline(always)]

@@ -1,11 +1,12 @@
-//! The half-open table. A flow's hash selects a set of eight entries, in which a new flow evicts the oldest.
+//! The half-open table. A flow's hash selects a set of eight entries, in which a new flow evicts the oldest. It also
+//! holds the [young](phalanx_flow::FlowFlags::YOUNG) flows.
 //!
 //! Writers take the set's lock. Readers take none, and detect a torn read by the entry's sequence number
 //! (docs/contributing/design/xdp.md).
 
 use core::arch::asm;
 
-use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, flow_hash};
+use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, FlowState, flow_hash};
 
 use crate::abi::{CpuCounters, Header, written};
 use crate::flow_keys::in_map;
@@ -208,6 +209,8 @@ impl Set {
     }
 
     /// Inserts the flow at a free position, or in place of the oldest flow. The caller must hold the lock.
+    ///
+    /// An open young flow has no other record, so if that is the oldest, the new flow is evicted instead.
     #[inline(always)]
     fn put(&self, counters: &mut CpuCounters, entry: &FlowEntry) {
         let order = self.order();
@@ -217,9 +220,13 @@ impl Set {
         // SAFETY: all pointers are within the set, and the lock excludes other writers.
         unsafe {
             if *number != 0 {
+                let oldest = (*self.flow(position)).entry.flow_state();
+                counters.half_open_evicted = counters.half_open_evicted.wrapping_add(oldest.is_live().into());
+                if oldest == FlowState::Established {
+                    return;
+                }
                 // Invalidate the entry before overwriting any of it.
                 exchange(number, 0);
-                counters.half_open_evicted = counters.half_open_evicted.wrapping_add(1);
             }
             (&raw mut (*self.at).tags).cast::<u16>().add(position).write_volatile(self.tag);
             let flow = self.flow(position);

@@ -32,6 +32,10 @@ pub(crate) static LEASE: Array<u64> = Array::with_max_entries(1, 0);
 /// late (rule 10). Not pinned.
 #[map]
 pub(crate) static STANDS_IN: Array<u64> = Array::with_max_entries(1, 0);
+/// The age in milliseconds up to which connections may stay young. Not pinned.
+#[map]
+pub(crate) static REPLICATE_AFTER: Array<u32> = Array::with_max_entries(1, 0);
+
 /// The header of each forwarding plan.
 #[map]
 pub(crate) static HEADERS: Array<Header> = Array::with_max_entries(PLANS, 0);

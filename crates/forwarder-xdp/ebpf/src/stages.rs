@@ -8,7 +8,7 @@ mod reply;
 mod send;
 mod shared_vip;
 mod syn_fast_path;
-mod write_flow_record;
+pub(crate) mod write_flow_record;
 
 use core::arch::asm;
 use core::ptr::NonNull;

@@ -187,6 +187,8 @@ pub mod change {
     /// Stores a record that is not half-open, if the flow is new or the record is a later update of its entry. In any
     /// other case nothing changes, and the daemon compares the two.
     pub const MERGE: u32 = 10;
+    /// Moves a young flow to the main flow table and reports it, if its creation time and update counter match.
+    pub const RELEASE: u32 = 11;
 }
 
 /// The maximum number of changes in one run of [`APPLY`](super::APPLY).

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use hashbrown::{HashMap, HashSet};
 use phalanx_flow::decide::{Began, Choice, Service, ServiceMatch};
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{BackendId, BackendIndex, FlowKey, MemberId, MemberSlot, Row};
+use phalanx_flow::{BackendId, BackendIndex, FlowKey, FlowState, MemberId, MemberSlot, Row};
 
 use super::entry::{FLOW_STATES, shortest_lifetimes};
 use super::reply_table::ReplyTable;
@@ -35,7 +35,7 @@ pub struct CompiledPlan {
     /// [`BackendIndex::NONE`].
     named: OnceLock<HashMap<u32, BackendIndex>>,
     /// The shortest lifetime of an entry in any service, indexed by [`phalanx_flow::FlowState`].
-    pub(super) shortest_lifetime_ms: [u64; FLOW_STATES],
+    shortest_lifetime_ms: [u64; FLOW_STATES],
 }
 
 impl CompiledPlan {
@@ -64,6 +64,7 @@ impl CompiledPlan {
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 replicate_syn: service.replicate_syn,
                 evict_failed: !service.failed.is_empty(),
+                is_stateless: service.is_stateless,
                 affinity: service.slot_affinity(),
             };
             services.push((read, filter_of(service)));
@@ -92,6 +93,11 @@ impl CompiledPlan {
     /// The address at which this member receives hand-offs (IPv4-mapped for IPv4), and its family.
     pub fn local_address(&self) -> ([u8; 16], u8) {
         self.local_address
+    }
+
+    /// The shortest lifetime that any service gives an entry in this state.
+    pub const fn shortest_lifetime_ms(&self, state: FlowState) -> u64 {
+        self.shortest_lifetime_ms[state as usize]
     }
 
     /// Whether `address` is a VIP or a gateway.

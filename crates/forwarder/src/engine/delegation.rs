@@ -16,6 +16,10 @@ macro_rules! delegate_forwarder {
             self.$engine.set_syn_flood_rate(per_second);
         }
 
+        fn set_replicate_after(&self, age: std::time::Duration) {
+            self.$engine.set_replicate_after(age);
+        }
+
         fn read(&self, key: &phalanx_flow::FlowKey) -> $crate::engine::FlowSnapshot {
             self.$engine.snapshot(key)
         }
@@ -121,6 +125,14 @@ macro_rules! delegate_flow_table {
 
         fn half_open(&self) -> Vec<phalanx_flow::Record> {
             self.$engine.half_open()
+        }
+
+        fn young(&self) -> Vec<phalanx_flow::Record> {
+            self.$engine.young()
+        }
+
+        fn release_young(&self, versions: &[$crate::FlowVersion]) -> usize {
+            self.$engine.release_young(versions)
         }
 
         fn excess(&self) -> usize {

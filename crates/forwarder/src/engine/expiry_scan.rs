@@ -17,7 +17,8 @@ const FLOWS_PER_MS: u64 = 1;
 const SCAN_BUDGET: usize = 16_384;
 
 impl Engine {
-    /// Scans the shards that are due. Reports expired flows to the daemon, and removes expired flow cache entries.
+    /// Scans the shards that are due. Reports expired flows to the daemon, and removes expired flow cache entries
+    /// and young flows.
     pub(super) fn find_expired(&self) {
         let mut work = lock(&self.events).len();
         let now_ms = self.now_ms();
@@ -33,14 +34,22 @@ impl Engine {
             let (flows, half_open, _) = shard.len();
             work += flows + half_open;
             shard.next_scan_ms = now_ms + SCAN_EVERY_MS.max(flows as u64 / FLOWS_PER_MS);
-            for (key, _, entry) in shard.iter() {
+            let mut ended_young = Vec::new();
+            for (key, hash, entry) in shard.iter() {
                 let idle_ms = now_ms.saturating_sub(entry.last_seen_ms);
                 // Nearly all entries are younger than the shortest lifetime, which saves the service lookup.
-                if idle_ms > plan.shortest_lifetime_ms[entry.flow_state() as usize]
+                if idle_ms > plan.shortest_lifetime_ms(entry.flow_state())
                     && idle_ms > lifetime(&plan, key, entry).as_millis() as u64
                 {
-                    expired.extend(record(&plan, key, entry, now_ms));
+                    if entry.has_ended_young() {
+                        ended_young.push((hash, *key));
+                    } else {
+                        expired.extend(record(&plan, key, entry, now_ms));
+                    }
                 }
+            }
+            for (hash, key) in ended_young {
+                shard.remove(hash, &key);
             }
             let life_ms =
                 |key: &FlowKey| plan.service_of(key).map_or(0, |service| service.idle.as_millis() as u64);

@@ -263,10 +263,15 @@ impl Engine {
 
     /// The records of the half-open flows. See [`crate::FlowTable::half_open`].
     pub fn half_open(&self) -> Vec<Record> {
+        self.read_half_open_table(|entry| !entry.is_young())
+    }
+
+    pub(super) fn read_half_open_table(&self, is_wanted: impl Fn(&FlowEntry) -> bool) -> Vec<Record> {
         let (plan, now_ms) = (self.plan(), self.now_ms());
         let mut records = Vec::new();
         for shard in self.table.shards() {
-            records.extend(shard.half_open().filter_map(|(key, entry)| record(&plan, key, entry, now_ms)));
+            let wanted = shard.half_open().filter(|(_, entry)| is_wanted(entry));
+            records.extend(wanted.filter_map(|(key, entry)| record(&plan, key, entry, now_ms)));
         }
         records
     }

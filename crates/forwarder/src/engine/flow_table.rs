@@ -1,5 +1,5 @@
 //! The user-space flow table, sharded by flow hash. Flows are bounded in number, and only the daemon evicts
-//! them. Half-open flows have a table of their own.
+//! them. Half-open and young flows have a table of their own.
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
@@ -53,6 +53,8 @@ pub(crate) struct Shard {
     half_open: HashTable<Slot, Pages>,
     /// Half-open flows in order of creation. Keys that are no longer half-open are skipped.
     half_open_order: VecDeque<(FlowKey, u64)>,
+    /// The number of young flows in `half_open`.
+    young: usize,
     pub(crate) cache: LruCache<FlowKey, FlowEntry>,
     max_flows: usize,
     /// This shard's part of the table's [`eviction_threshold`].
@@ -84,6 +86,7 @@ impl Shard {
             flows: HashTable::new_in(pages.clone()),
             half_open: HashTable::new_in(pages.clone()),
             half_open_order: VecDeque::new(),
+            young: 0,
             cache: LruCache::new(cached),
             // Shards fill unevenly. An extra eighth lets the whole flow table get close to its limit.
             max_flows: share(limits.flows) + share(limits.flows) / 8,
@@ -164,24 +167,21 @@ impl Shard {
     pub(crate) fn put(&mut self, hash: u64, key: FlowKey, entry: FlowEntry) -> Put {
         let same = |slot: &Slot| slot.0 == key;
         if let Ok(found) = self.flows.find_entry(hash, same) {
-            if entry.flow_state() != FlowState::HalfOpen {
+            if !entry.belongs_in_half_open_table() {
                 found.into_mut().2 = entry;
                 return Put::Done;
             }
             found.remove();
         }
-        if entry.flow_state() != FlowState::HalfOpen
-            && self.flows.len() < self.max_flows
-            && let Ok(found) = self.half_open.find_entry(hash, same)
-        {
-            found.remove();
+        if !entry.belongs_in_half_open_table() && self.flows.len() < self.max_flows {
+            self.remove_half_open(hash, &key);
         }
         self.insert(hash, key, entry)
     }
 
     /// Writes the entry of a new flow, or of a half-open flow that stays half-open.
     pub(crate) fn insert(&mut self, hash: u64, key: FlowKey, entry: FlowEntry) -> Put {
-        if entry.flow_state() == FlowState::HalfOpen {
+        if entry.belongs_in_half_open_table() {
             return self.put_half_open(hash, key, entry);
         }
         if self.flows.len() >= self.max_flows {
@@ -196,7 +196,7 @@ impl Shard {
     #[inline]
     pub(crate) fn update(&mut self, hash: u64, key: FlowKey, entry: FlowEntry) -> Put {
         let same = |slot: &Slot| slot.0 == key;
-        if entry.flow_state() != FlowState::HalfOpen
+        if !entry.belongs_in_half_open_table()
             && let Some(slot) = self.flows.find_mut(hash, same)
         {
             slot.2 = entry;
@@ -206,8 +206,10 @@ impl Shard {
     }
 
     fn put_half_open(&mut self, hash: u64, key: FlowKey, entry: FlowEntry) -> Put {
+        self.young += usize::from(entry.is_young());
         match self.half_open.entry(hash, |slot| slot.0 == key, |slot| slot.1) {
             Entry::Occupied(mut found) => {
+                self.young -= usize::from(found.get().2.is_young());
                 found.get_mut().2 = entry;
                 return Put::Done;
             }
@@ -219,9 +221,12 @@ impl Shard {
         let mut evicted = false;
         while self.half_open.len() > self.max_half_open {
             let Some((oldest, hash)) = self.half_open_order.pop_front() else { break };
-            if let Ok(found) = self.half_open.find_entry(hash, |slot| slot.0 == oldest) {
-                found.remove();
-                evicted = true;
+            let found = self.half_open.find(hash, |slot| slot.0 == oldest);
+            // An open young flow has no other record. The new flow is behind it in the queue, so the loop ends.
+            if found.is_some_and(|slot| slot.2.flow_state() == FlowState::Established) && oldest != key {
+                self.half_open_order.push_back((oldest, hash));
+            } else if let Some(removed) = self.remove_half_open(hash, &oldest) {
+                evicted |= !removed.has_ended_young();
             }
         }
         if self.half_open_order.len() > 2 * self.max_half_open + 64 {
@@ -232,12 +237,16 @@ impl Shard {
     }
 
     pub(crate) fn remove(&mut self, hash: u64, key: &FlowKey) -> Option<FlowEntry> {
-        for table in [&mut self.flows, &mut self.half_open] {
-            if let Ok(found) = table.find_entry(hash, |slot| slot.0 == *key) {
-                return Some(found.remove().0.2);
-            }
+        match self.flows.find_entry(hash, |slot| slot.0 == *key) {
+            Ok(found) => Some(found.remove().0.2),
+            Err(_) => self.remove_half_open(hash, key),
         }
-        None
+    }
+
+    fn remove_half_open(&mut self, hash: u64, key: &FlowKey) -> Option<FlowEntry> {
+        let entry = self.half_open.find_entry(hash, |slot| slot.0 == *key).ok()?.remove().0.2;
+        self.young -= usize::from(entry.is_young());
+        Some(entry)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&FlowKey, u64, &FlowEntry)> {
@@ -248,8 +257,9 @@ impl Shard {
         self.half_open.iter().map(|(key, _, entry)| (key, entry))
     }
 
+    /// The numbers of flows, which include young ones, of half-open flows, and of flow cache entries.
     pub(crate) fn len(&self) -> (usize, usize, usize) {
-        (self.flows.len(), self.half_open.len(), self.cache.len())
+        (self.flows.len() + self.young, self.half_open.len() - self.young, self.cache.len())
     }
 }
 

@@ -26,9 +26,10 @@ mod syn_flood_guard;
 #[cfg(test)]
 mod tests;
 mod traffic_counters;
+mod young_flows;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -80,6 +81,7 @@ pub struct Engine {
     lease_until_ms: AtomicU64,
     lease_grace_until_ms: AtomicU64,
     lease_term_ms: AtomicU64,
+    replicate_after_ms: AtomicU32,
     icmp_limiter: RateLimiter,
     miss_limiter: RateLimiter,
     syn_meter: syn_flood_guard::Meter,
@@ -136,6 +138,7 @@ impl Engine {
             lease_until_ms: AtomicU64::new(0),
             lease_grace_until_ms: AtomicU64::new(0),
             lease_term_ms: AtomicU64::new(0),
+            replicate_after_ms: AtomicU32::new(0),
             icmp_limiter: RateLimiter::new(ERRORS_PER_SECOND),
             miss_limiter: RateLimiter::new(MISSES_PER_SECOND),
             syn_meter: syn_flood_guard::Meter::default(),

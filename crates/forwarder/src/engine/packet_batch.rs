@@ -151,6 +151,10 @@ impl Tables for View<'_, '_> {
         self.plan().plan.has_new_suspect
     }
 
+    fn replicate_after_ms(&self) -> u32 {
+        self.batch.engine.replicate_after_ms.load(Ordering::Relaxed)
+    }
+
     fn in_lease_grace(&self) -> bool {
         self.batch.engine.in_lease_grace()
     }
@@ -463,7 +467,7 @@ impl Engine {
             }
         }
         if let Some(kind) = decision.event
-            && kind.is_queued(decision.urgent)
+            && kind.is_queued(decision.urgent, &decision.entry)
             && !lost
             && let Some(record) = record(plan, &decision.key, &decision.entry, now_ms)
         {

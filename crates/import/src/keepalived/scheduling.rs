@@ -19,6 +19,8 @@ pub(super) fn read(block: &Statement, server: &mut VirtualServer, reader: &mut R
     }
     server.hashes_port = hashes_port(block, &server.scheduler.value);
     persistence(block, server, reader);
+    let ops = reader.setting_with(Scope(&[block]), &["ops"], "no value", |_| Some(()));
+    server.one_packet = ops.map(|at| at.location);
 }
 
 /// keepalived accepts `sh-port` and `mh-port` only below the line that selects their scheduler (`lbflags_handler`).

@@ -96,7 +96,6 @@ const CHANGES: &[(&[&str], &str)] = &[
     (&["notify*", "quorum_up", "quorum_down"], "Phalanx runs no hooks; alert on its metrics or its log"),
     (&["quorum", "hysteresis"], "a service uses its regular backends as long as one is healthy"),
     (&["uthreshold", "lthreshold"], "backends have no connection limit"),
-    (&["ops"], "the datagrams of a UDP flow stay with one backend"),
     (&["bindto", "bind_*", "fwmark"], "checks use the member's routes and source address"),
     (&["user"], "scripts run with the daemon's user"),
     (&["ssl"], "HTTPS checks send no client certificate and do not verify the server's"),

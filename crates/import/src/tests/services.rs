@@ -137,6 +137,15 @@ fn schedulers_become_weights_spares_or_affinity() {
 }
 
 #[test]
+fn one_packet_scheduling_becomes_a_stateless_service() {
+    let with = |lines: &str| accepted(server(&format!("{lines}\n{TWO}")));
+    with("ops\nprotocol UDP").has("stateless = true").notes(3, "from one client port reach the same backend");
+    with("ops\nprotocol TCP").lacks("stateless = true").notes(3, "only to UDP");
+    with("protocol UDP").lacks("stateless");
+    accepted("-A -u 192.0.2.1:53 -s sh -o").has("stateless = true").is_silent_on("one-packet");
+}
+
+#[test]
 fn weights_fit_the_configuration() {
     accepted(real_server("weight 0")).has("weight = 0\ndrain = true");
     accepted(server(&TWO.replace('5', "1000000")))

@@ -190,6 +190,7 @@ impl ControlDriver {
             if metadata_at <= now {
                 metadata_at = now + METADATA_EVERY;
                 self.publish_metadata();
+                self.core.set_site_delay(self.links.site_delay(self.core.view(), &self.file.member.site));
                 self.monitors.check_paths(now, &self.file, self.core.view(), &self.links);
                 self.log.expire_warnings(now);
                 self.monitors.check_view(

@@ -29,6 +29,7 @@ pub(super) fn control(config: &Config) -> phalanx_control::Settings {
         replication: config.cluster.replication,
         flush_interval: config.cluster.replication_interval,
         replicate_after: config.cluster.replicate_after,
+        max_young: config.forwarder.max_half_open as usize / phalanx_control::HALF_OPEN_PER_YOUNG_FLOW,
         scan_slice: phalanx_control::SCAN_SLICE,
     }
 }

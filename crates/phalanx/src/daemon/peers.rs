@@ -268,6 +268,11 @@ impl Peers {
         (open.mtu_known_at <= now).then(|| path.current_mtu.saturating_add(headers))
     }
 
+    /// Returns QUIC's smoothed round-trip time to a connected peer.
+    pub fn round_trip(&self, id: MemberId) -> Option<Duration> {
+        Some(lock(&self.0.open).get(&id)?.connection.rtt())
+    }
+
     /// Stops dialling, closes all connections, and waits briefly for the peers to be notified.
     pub async fn shutdown(&self) {
         for (_, dialer) in lock(&self.0.wanted).values_mut() {

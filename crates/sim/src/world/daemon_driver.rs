@@ -396,6 +396,7 @@ impl World {
             return;
         }
         process.tick = None;
+        process.control.set_site_delay(self.settings.site_delay);
         process.control.handle_timeout(clock);
         self.exchange_nat_replies(at);
         self.after_control(at);

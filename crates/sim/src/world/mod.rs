@@ -431,7 +431,13 @@ impl World {
         }
         if matches!(
             decision.event,
-            Some(FlowEventKind::New | FlowEventKind::Moved | FlowEventKind::Changed | FlowEventKind::Cached)
+            Some(
+                FlowEventKind::New
+                    | FlowEventKind::Moved
+                    | FlowEventKind::Changed
+                    | FlowEventKind::Cached
+                    | FlowEventKind::Released
+            )
         ) {
             self.flows[packet.flow].changed = self.now;
         }

@@ -259,6 +259,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             reset_linger: settings.reset_linger,
             half_open: settings.half_open,
             fragment: false,
+            is_stateless: false,
             replicate_syn: settings.near,
         })
         .collect()
@@ -428,6 +429,7 @@ pub(super) fn start(
         replication: settings.replication,
         flush_interval: settings.flush_interval,
         replicate_after: settings.replicate_after,
+        max_young: settings.limits.half_open / phalanx_control::HALF_OPEN_PER_YOUNG_FLOW,
         scan_slice: SCAN_SLICE,
     };
     let control = Control::new(control_settings, planner, replicator, forwarder);

@@ -1,5 +1,6 @@
 //! The simulator's tests. One binary links faster than several, and runs all tests in parallel.
 
+mod aimed_trials;
 mod catalog;
 mod chaos;
 mod coordination;

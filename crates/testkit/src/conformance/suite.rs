@@ -22,6 +22,7 @@ mod service_options;
 mod syn_flood;
 mod traffic_counters;
 mod unknown_flows;
+mod young_flows;
 
 type Test = fn(&mut Start<'_>);
 
@@ -63,6 +64,12 @@ pub(super) const ALL: &[(&str, Test)] = &[
         "a SYN that hashing could not recover is recorded during a flood",
         syn_flood::unrecoverable_syns_are_recorded,
     ),
+    ("a young flow is reported only at its handshake", young_flows::only_the_handshake_is_reported),
+    ("a young flow is released only if it has the given version", young_flows::release_covers_one_version),
+    ("a late packet releases a young flow that has ended", young_flows::late_packets_release_an_ended_flow),
+    ("a flow that hashing could not recover is not young", young_flows::unrecoverable_flows_are_not_young),
+    ("a SYN flood evicts no open young flow", young_flows::flood_evicts_only_ended_flows),
+    ("a stateless service hashes each datagram where it enters", service_options::stateless),
     ("a packet at the hop limit is not handed off again", hops),
     ("an echo request is answered, and an echo reply reaches the daemon", echoes),
     ("a probe takes the same path as client traffic", probes),

@@ -115,6 +115,8 @@ pub struct World {
     pub remapped: bool,
     /// A backend that has failed and whose flows are reset.
     pub failed: Option<u32>,
+    /// The UDP services keep no records.
+    pub stateless: bool,
     /// Replicate on the first packet.
     pub replicate_syn: bool,
     /// Fragment hand-offs that exceed the path MTU.
@@ -143,6 +145,7 @@ impl Default for World {
             earlier: None,
             remapped: false,
             failed: None,
+            stateless: false,
             replicate_syn: false,
             fragment_hand_offs: false,
             uses_cache_fill: false,
@@ -222,6 +225,7 @@ impl World {
             linger: Duration::from_secs(10),
             reset_linger: Duration::from_secs(1),
             half_open: Duration::from_secs(5),
+            is_stateless: self.stateless && protocol == phalanx_flow::key::UDP,
             replicate_syn: self.replicate_syn,
             fragment: false,
         };

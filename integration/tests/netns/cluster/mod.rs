@@ -13,3 +13,4 @@ mod rootless;
 mod starting;
 mod table_rebuild;
 mod udp;
+mod young_flows;

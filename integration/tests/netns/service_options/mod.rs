@@ -25,6 +25,7 @@ mod allowed_sources;
 mod denied_sources;
 mod ftp;
 mod port_ranges;
+mod stateless;
 mod takeover;
 
 use std::net::{IpAddr, TcpStream, UdpSocket};

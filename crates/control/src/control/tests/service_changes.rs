@@ -11,6 +11,7 @@ fn with_backends(service: Service) -> Service {
 fn is_replicated_by_reload(before: &[Service], after: &[Service]) -> bool {
     let mut cluster = Cluster::of_three(before);
     (1..=3).for_each(|id| cluster.control(id).settings.replicate_after = Duration::from_secs(5));
+    cluster.pass(TICK);
     for n in 0..FLOWS {
         assert!(cluster.send(1, n, "S") && (n % 2 == 0 || cluster.send(2, n, "A")));
     }

@@ -23,7 +23,7 @@ impl Cluster {
         cluster
     }
 
-    fn configure(&mut self, change: impl Fn(&mut Settings)) {
+    pub(super) fn configure(&mut self, change: impl Fn(&mut Settings)) {
         self.members.values_mut().for_each(|(control, _)| change(&mut control.settings));
     }
 
@@ -84,6 +84,25 @@ fn half_closed_download_stays_on_both_holders_and_returns_to_a_backup_that_lost_
 }
 
 #[test]
+fn urgent_records_wait_for_as_long_as_the_link_to_the_other_site_takes() {
+    // With each connection, one urgent record is due every 2 ms.
+    let frames = |delay| {
+        let mut cluster = Cluster::of_three(&[Service { replicate_syn: true, ..service() }]);
+        cluster.pass(24 * TICK);
+        cluster.members.values_mut().for_each(|(control, _)| control.pacer.set_site_delay(delay));
+        let before = cluster.frames_sent();
+        for n in 0..500 {
+            assert!(cluster.send(1, n, "S"));
+            cluster.step(Duration::from_millis(2));
+            assert!(n < 11 || cluster.recorded(n - 11)[1].is_some(), "connection {n} waits for too long");
+        }
+        cluster.frames_sent() - before
+    };
+    let (near, far) = (frames(Duration::ZERO), frames(Duration::from_millis(20)));
+    assert!(2 * far < near, "{far} and {near} frames");
+}
+
+#[test]
 fn records_leave_once_per_flush_interval() {
     // One connection opens every 2 ms for a second.
     let frames = |interval| {
@@ -125,32 +144,13 @@ fn urgent_record_and_change_of_backends_end_the_wait() {
 }
 
 impl Cluster {
-    fn replace_backend(&mut self) {
+    pub(super) fn replace_backend(&mut self) {
         let id = BackendId::new([10, 0, 1, 2].into(), Method::IpIp, 0);
         let usable = vec![RankedBackend { id, weight: 1 }];
         for (control, _) in self.members.values_mut() {
             control.set_usable(self.now, &[usable.clone(), usable.clone()]);
         }
     }
-}
-
-#[test]
-fn young_connections_are_replicated_only_if_they_last_or_the_backends_change() {
-    let mut cluster = Cluster::settled(LIMIT);
-    cluster.configure(|settings| settings.replicate_after = 4 * TICK);
-    let (short, long, half_closed, late) = (0, 1, 2, 3);
-    cluster.send_segments(short, &["S", "A", "FA"]);
-    cluster.send_segments(long, &["S", "A"]);
-    cluster.send_segments(half_closed, &["S", "A", "FA"]);
-    cluster.pass(4 * TICK);
-    assert_eq!([short, long, half_closed].map(|n| cluster.copies(n)), [1, 1, 1]);
-    cluster.send_segments(half_closed, &["A"]);
-    cluster.send_segments(late, &["S", "A"]);
-    cluster.pass(TICK);
-    assert_eq!([short, long, half_closed, late].map(|n| cluster.copies(n)), [1, 2, 2, 1]);
-    cluster.replace_backend();
-    cluster.deliver();
-    assert_eq!(cluster.copies(late), 2);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::{NO_WAKEUP, counters, header, line, work};
 use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, Header, Ports, RawEvent};
 use crate::decision_tables::coarse_ms;
 use crate::flow_tables;
-use crate::half_open_table;
+use crate::half_open_table::{self, Changed};
 use crate::lookup_results::FoundIn;
 use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
 
@@ -29,9 +29,35 @@ pub fn phalanx_record(ctx: XdpContext) -> u32 {
     // SAFETY: the program has taken no other reference.
     let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
+    if work.decision.action == Action::Update && work.decision.entry.is_young() {
+        update_young(counters, header, &mut work.decision);
+    }
+    // The barrier lets the verifier merge the paths through the lock loop.
+    let work = core::hint::black_box(work);
     record(counters, header, work);
     update_microflow_cache(counters, header, work);
     execute(&ctx, counters, work)
+}
+
+/// Writes a young flow's entry in place. If the daemon has just released the flow, or its set is locked, the flow is no
+/// longer young, and [`record`] stores it in the main flow table.
+#[inline(always)]
+fn update_young(counters: &mut CpuCounters, header: &Header, decision: &mut Decision) {
+    let updated = &decision.entry;
+    let is_written = half_open_table::change(counters, header, &decision.key, |known| match known {
+        Some(entry) => {
+            // SAFETY: the pointer comes from a reference.
+            unsafe { copy(entry, updated) };
+            Changed::Yes
+        }
+        None => Changed::No,
+    });
+    if !is_written {
+        decision.entry.flags = decision.entry.flags.with(FlowFlags::YOUNG, false);
+        if decision.event != Some(FlowEventKind::Changed) {
+            decision.event = Some(FlowEventKind::Released);
+        }
+    }
 }
 
 #[inline(always)]
@@ -61,6 +87,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
             }
             full = !half_open_table::put(counters, header, &decision.key, &decision.entry);
         }
+        Action::Update if decision.entry.is_young() => {}
         // The flow is no longer half-open. If the flow table is full, it stays in the half-open table and no event is
         // sent.
         Action::Update
@@ -171,7 +198,7 @@ fn update(header: &Header, decision: &Decision, found_in: FoundIn) {
 
 /// Reports a flow event to the daemon.
 #[inline(always)]
-pub(super) fn send_event(
+pub(crate) fn send_event(
     counters: &mut CpuCounters,
     kind: FlowEventKind,
     urgent: bool,
@@ -179,7 +206,7 @@ pub(super) fn send_event(
     key: &FlowKey,
     entry: &FlowEntry,
 ) {
-    if !kind.is_queued(urgent) {
+    if !kind.is_queued(urgent, entry) {
         return;
     }
     let Some(mut event) = EVENTS.reserve::<RawEvent>(0) else {

@@ -51,6 +51,7 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
         denied_sources: service.denied_sources.as_slice().into(),
         direct_clients: service.direct_clients.as_slice().into(),
         previous: service.previous_id(),
+        is_stateless: service.is_stateless,
         gateway: service.gateway,
         idle: service.idle_timeout,
         linger: service.linger,

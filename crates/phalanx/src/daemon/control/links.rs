@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use phalanx_control::Control;
+use phalanx_control::{Control, are_different_sites};
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
 
@@ -40,6 +40,12 @@ impl Links {
     /// Iterates over the connected peers whose path MTU is known.
     pub(super) fn path_mtus(&self) -> impl Iterator<Item = (MemberId, u16)> {
         self.open.keys().filter_map(|peer| Some((*peer, self.peers.path_mtu(*peer)?)))
+    }
+
+    /// Returns the one-way delay to the nearest connected member at another site, or zero if there is none.
+    pub(super) fn site_delay(&self, view: &View, site: &str) -> Duration {
+        let remote = view.members.iter().filter(|member| are_different_sites(site, &member.metadata.site));
+        remote.filter_map(|member| self.peers.round_trip(member.id)).min().unwrap_or_default() / 2
     }
 
     /// Iterates over the peers without a link, each with the time since which it has none.

@@ -55,6 +55,10 @@ pub(super) fn describe(
     if let Some(reply) = describe_nat_reply(reading, key).filter(|_| next.0.verdict == Verdict::Pass) {
         return reply;
     }
+    let is_stateless = reading.plan.service_of(key).is_some_and(|service| service.is_stateless);
+    if is_stateless && matches!(next.0.verdict, Verdict::Forward(_)) {
+        return format!("the service is stateless: {}", describe(&next));
+    }
     if known {
         return describe(&next);
     }

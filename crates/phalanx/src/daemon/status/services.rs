@@ -99,6 +99,7 @@ impl Source {
             affinity_prefix: service.affinity,
             allowed_sources: service.allowed_sources.clone(),
             denied_sources: service.denied_sources.clone(),
+            stateless: service.is_stateless,
             takeover: None,
             protocol: service.protocol.as_str().to_owned(),
             method: phalanx_config::method_name(service.method).to_owned(),

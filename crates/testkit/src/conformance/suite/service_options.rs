@@ -1,13 +1,14 @@
-//! Client affinity, port ranges, and allowed, denied and blocked sources.
+//! Client affinity, port ranges, stateless services, and allowed, denied and blocked sources.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_flow::{BackendIndex, BackendList, RankedBackend};
+use phalanx_flow::decide::Outcome;
+use phalanx_flow::{BackendIndex, BackendList, FlowState, RankedBackend};
 use phalanx_forwarder::{Block, Drop, Plan, PlanService, Slots};
 
-use super::{HANDED, assert_no_output, begin_with, destination};
+use super::{HANDED, assert_no_output, begin, begin_with, destination, record, take_events};
 use crate::conformance::Start;
 use crate::conformance::frames::frame;
 use crate::conformance::world::{FAMILIES, World, backends, ip, key};
@@ -238,4 +239,30 @@ pub(super) fn denied_sources(start: &mut Start<'_>) {
             }
         }
     }
+}
+
+pub(super) fn stateless(start: &mut Start<'_>) {
+    let queries =
+        ["ip4 10.9.0.1>192.0.2.1 udp 40000>53 len=20", "ip6 2001:db8:9::1>2001:db8::1 udp 40000>53 len=20"];
+    let flow = key("udp 10.9.0.1 40000 192.0.2.1 53");
+    // Negative control: another member owns the row, so an ordinary service hands the datagram off.
+    let world = World { row: vec![2, 3], backend: 1, ..World::default() };
+    let mut harness = begin(start, &world);
+    assert_ne!(destination(&mut *harness, queries[0]), ip("10.0.1.2"));
+    // A record from before the service became stateless no longer counts.
+    harness.forwarder().upsert(&[record(flow, 0, FlowState::Established)]);
+
+    for (backend, address) in [(1, "10.0.1.2"), (2, "10.0.1.3")] {
+        harness
+            .forwarder()
+            .install(World { stateless: true, backend, ..world.clone() }.plan())
+            .expect("a plan");
+        for query in [queries, queries].concat() {
+            assert_eq!(destination(&mut *harness, query), ip(address), "{query}");
+        }
+    }
+    let counters = harness.forwarder().counters();
+    assert_eq!((counters.flows, counters.half_open), (1, 0));
+    assert_eq!(counters.outcome(Outcome::New), 8);
+    assert_eq!(take_events(harness.forwarder()), []);
 }

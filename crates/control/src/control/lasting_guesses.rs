@@ -1,0 +1,63 @@
+//! Makes the guesses for a lost member's young flows last (docs/contributing/design/decision.md, "Young flows").
+//!
+//! A guess is recorded as half-open. A connection that sends only single packets, such as keep-alives, would lose that
+//! record each time, and break once the lost member's slot table no longer applies.
+
+use std::time::{Duration, Instant};
+
+use phalanx_flow::key::TCP;
+use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowState, Record, Upserted};
+use phalanx_replication::Flows as _;
+
+use super::Control;
+use super::interval_timer::Interval;
+
+/// The most guesses per second that become established. An ACK flood can thus add less than a tenth of the default
+/// `max_flows` after one loss.
+const GUESSES_PER_SECOND: u32 = 1_024;
+
+/// A flood counts as over once no half-open record was evicted for this long.
+const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(1);
+
+/// The rate limit for guesses, and the detection of floods.
+#[derive(Debug, Default)]
+pub(super) struct LastingGuesses {
+    second: Interval,
+    left: u32,
+    /// The number of half-open records that the forwarder has evicted, and when it last grew.
+    evicted: (u64, Option<Instant>),
+}
+
+impl Control {
+    /// Stores the event's record as established if it is a guess for a lost member's connection, and updates the event.
+    pub(super) fn establish_guess(&mut self, now: Instant, event: &mut FlowEvent) {
+        let record = event.record;
+        let is_guess = (event.kind, record.key.protocol) == (FlowEventKind::New, TCP)
+            && record.flags.has(FlowFlags::RECOVERED);
+        if !is_guess || !self.planner.has_frozen_slots(&record.key) {
+            return;
+        }
+        if self.guesses.second.is_due(now, Duration::from_secs(1)) {
+            self.guesses.left = GUESSES_PER_SECOND;
+        }
+        let Some(left) = self.guesses.left.checked_sub(1) else { return };
+        self.guesses.left = left;
+
+        let established = Record { state: FlowState::Established, update: record.update + 1, ..record };
+        if self.with_flows(now).1.upsert(&[established]) == [Upserted::Applied] {
+            event.record = established;
+        }
+    }
+
+    /// Suspends the frozen slot tables while `evicted` grows: the ACK of an evicted SYN needs the current table. The SYN
+    /// flood guard needs no such care, because it records every SYN of a slot that differs.
+    pub(super) fn note_evictions(&mut self, now: Instant, evicted: u64) {
+        if evicted > self.guesses.evicted.0 {
+            self.guesses.evicted = (evicted, Some(now));
+        }
+        let is_flooded = self.guesses.evicted.1.is_some_and(|at| now < at + FLOOD_ENDS_AFTER);
+        if self.planner.set_flooded(is_flooded) {
+            self.install();
+        }
+    }
+}

@@ -17,12 +17,25 @@ pub struct Observations {
     pub vips: BTreeMap<IpAddr, Advertisement>,
     /// The names of the services that the daemon has not put in force, each with the reason.
     pub left_out: BTreeMap<String, String>,
+    /// This member's critical problems that are about a VIP or a service.
+    pub problems: BTreeSet<Problem>,
     /// Why this member's node gets no traffic, if it is on another segment. It then reports on no Service.
     pub off_segment: Option<String>,
     /// Why the ConfigMap is not in force on this member.
     pub config_error: Option<String>,
     /// The settings of the ConfigMap that take effect only after a restart.
     pub needs_restart: Vec<String>,
+}
+
+/// A problem of the traffic to a VIP.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Problem {
+    /// The address.
+    pub vip: IpAddr,
+    /// The port, unless all are affected.
+    pub port: Option<u16>,
+    /// What is wrong. It has no counts, because each new text is another Event.
+    pub summary: String,
 }
 
 /// How a VIP is advertised. Members are given by their addresses.

@@ -83,6 +83,9 @@ impl Reconciler {
                 let errors = port_errors.remove(&service.key).unwrap_or_default();
                 outcome.writes.extend(status::write(service, addresses, errors, &reports));
             }
+            let former = cluster.services.objects.values().filter(|service| service.is_former);
+            let former = former.filter(|service| !self.pending.contains_key(&service.key));
+            outcome.writes.extend(former.map(status::removal));
             self.pending.extend(outcome.writes.iter().map(|write| (write.service.clone(), write.clone())));
             outcome.events = reports.difference(&self.reported).cloned().collect();
             self.reported = reports;

@@ -22,6 +22,8 @@ pub(crate) enum Reason {
     Advertised,
     AddressAssigned,
     AddressOutsidePools,
+    /// Each member reports what it sees, so the allocator's condition cannot have this.
+    TrafficProblem,
     // The reasons of other objects.
     NodeOffSegment,
     InvalidConfiguration,

@@ -1,12 +1,12 @@
 //! Decides what a Service's status should say.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use crate::cluster::Cluster;
 use crate::objects::{Condition, Key, Port, PortErrors, Service};
 use crate::report::{Reason, Report};
-use crate::{Advertisement, Observations};
+use crate::{Advertisement, Observations, Problem};
 
 /// The most nodes that a message names.
 const MAX_NAMED: usize = 5;
@@ -21,10 +21,17 @@ pub(crate) struct StatusWrite {
     /// `None` leaves `status.loadBalancer` as it is.
     pub(crate) ports: Option<Vec<Port>>,
     pub(crate) port_errors: PortErrors,
-    /// `None` leaves the condition as it is.
-    pub(crate) condition: Option<Condition>,
+    pub(crate) condition: ConditionWrite,
     /// True if the Service receives an address that it did not have.
     pub(crate) is_assignment: bool,
+}
+
+/// What a write does to our condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ConditionWrite {
+    Keep,
+    Set(Condition),
+    Remove,
 }
 
 /// Reports who advertises the `vips` of a Service, once that is known for all of them. `own` is this member's node.
@@ -94,9 +101,39 @@ pub(crate) fn write(
         addresses,
         ports: has_other_ingress.then_some(ports),
         port_errors,
-        condition,
+        condition: condition.map_or(ConditionWrite::Keep, ConditionWrite::Set),
         is_assignment,
     })
+}
+
+/// Returns the write that removes the condition of a Service that is no longer of type LoadBalancer.
+pub(crate) fn removal(service: &Service) -> StatusWrite {
+    StatusWrite {
+        service: service.key.clone(),
+        uid: service.uid.clone(),
+        version: service.version.clone(),
+        addresses: Vec::new(),
+        ports: None,
+        port_errors: PortErrors::new(),
+        condition: ConditionWrite::Remove,
+        is_assignment: false,
+    }
+}
+
+/// Reports each problem that `member` has observed on the Services that it concerns.
+pub(crate) fn observed_problems(cluster: &Cluster, observed: &Observations, member: &str) -> Vec<Report> {
+    let mut reports = Vec::new();
+    for Problem { vip, port, summary } in &observed.problems {
+        let is_concerned = |service: &&Service| {
+            service.status.addresses.contains(vip)
+                && port.is_none_or(|port| service.port_numbers().any(|own| own.number == port))
+        };
+        let place = port.map_or_else(|| vip.to_string(), |port| SocketAddr::new(*vip, port).to_string());
+        let message = format!("{member} reports for {place}: {summary}; `phalanx problems` has the details");
+        let report = |service| Report::new(service, Reason::TrafficProblem, message.clone());
+        reports.extend(cluster.own_services().filter(is_concerned).map(report));
+    }
+    reports
 }
 
 /// Returns `None` while nothing is wrong, but the advertising members are not known yet.
@@ -120,6 +157,8 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{Site, annotated, ip, ports, problems, service, slice, with};
+    use crate::reconciler::Outcome;
+    use crate::status_writer::patch;
 
     fn condition_of(site: &mut Site, name: &str) -> Option<String> {
         site.settle();
@@ -166,6 +205,35 @@ mod tests {
         site.put(service("web"));
         site.put(slice("web", "a", &[(1, 1, "ready")]));
         assert_eq!(condition_of(&mut site, "web"), None);
+    }
+
+    #[test]
+    fn condition_is_removed_when_the_type_changes() {
+        let mut site = Site::new(&["192.0.2.0/28"]);
+        site.put(service("web"));
+        assert!(condition_of(&mut site, "web").is_some());
+        site.edit("web", json!({"spec": {"type": "ClusterIP"}, "status": {"loadBalancer": null}}));
+        assert!(site.reconcile(None).writes.is_empty());
+        let Outcome { writes, services, .. } = site.reconcile(Some(1));
+        assert!(services.is_empty());
+        let removal = json!({"conditions": [{"type": "LoadBalancerReady", "$patch": "delete"}]});
+        assert_eq!(writes.iter().map(|write| patch(write)["status"].clone()).collect::<Vec<_>>(), [removal]);
+        assert!(site.reconcile(Some(1)).writes.is_empty(), "the write is pending");
+    }
+
+    #[test]
+    fn observed_problem_concerns_the_services_with_its_address_and_port() {
+        let mut site = Site::new(&["192.0.2.0/28"]);
+        site.put(service("a"));
+        site.put(service("b"));
+        site.settle();
+        for (vip, port, expected) in
+            [("192.0.2.1", None, "a"), ("192.0.2.2", Some(80), "b"), ("192.0.2.2", Some(81), "")]
+        {
+            site.observed.problems = [Problem { vip: ip(vip), port, summary: "why".to_owned() }].into();
+            let reports = observed_problems(&site.cluster, &site.observed, "node1");
+            assert_eq!(reports.iter().map(|report| &*report.object.name).collect::<String>(), expected);
+        }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::election::Tenure;
 use crate::events::EventQueue;
 use crate::objects::CONDITION;
 use crate::report::{Reason, Report};
-use crate::status::StatusWrite;
+use crate::status::{ConditionWrite, StatusWrite};
 
 /// The most requests in flight. It bounds the load on the API server when hundreds of Services arrive together.
 const CONCURRENCY: u32 = 8;
@@ -121,14 +121,18 @@ pub(crate) fn patch(write: &StatusWrite) -> Value {
         };
         status["loadBalancer"] = json!({"ingress": write.addresses.iter().map(entry).collect::<Value>()});
     }
-    if let Some(condition) = &write.condition {
-        status["conditions"] = json!([{
-            "type": CONDITION,
-            "status": if condition.is_true { "True" } else { "False" },
-            "reason": condition.reason,
-            "message": condition.message,
-            "lastTransitionTime": condition.since.clone().unwrap_or_else(|| Time(Timestamp::now())),
-        }]);
+    match &write.condition {
+        ConditionWrite::Keep => {}
+        ConditionWrite::Remove => status["conditions"] = json!([{"type": CONDITION, "$patch": "delete"}]),
+        ConditionWrite::Set(condition) => {
+            status["conditions"] = json!([{
+                "type": CONDITION,
+                "status": if condition.is_true { "True" } else { "False" },
+                "reason": condition.reason,
+                "message": condition.message,
+                "lastTransitionTime": condition.since.clone().unwrap_or_else(|| Time(Timestamp::now())),
+            }]);
+        }
     }
     json!({"metadata": {"resourceVersion": write.version}, "status": status})
 }

@@ -44,6 +44,8 @@ fn pools_work_on_any_network() {
         {"name": "foreign", "addresses": ["198.18.2.0/28", "2001:db8:182::/124"]},
         {"name": "named", "addresses": ["198.18.3.0/28"], "interfaces": ["eth1"]},
         {"name": "edge", "addresses": ["192.0.2.240/30"], "node_selector": ["edge"]},
+        {"name": "own", "addresses": ["192.0.2.244/32"], "namespaces": ["default"], "nodes": ["node2"], "auto_assign": false},
+        {"name": "shop", "addresses": ["192.0.2.245/32"], "namespaces": ["shop"]},
     ]}));
     // Some of these would fall to node 3, if it guessed their LAN.
     for name in ["a", "b", "c"] {
@@ -54,11 +56,18 @@ fn pools_work_on_any_network() {
     ip(&network.router.netns, "route add 198.18.3.0/24 dev lan");
     assert_eq!(ask(&network.client, (vip, ECHO).into(), SOON / 15), None, "it is advertised only on eth1");
 
+    pools_are_limited_to_namespaces_and_nodes(&cluster);
     only_selected_nodes_advertise(&cluster);
     assert!(members.iter().all(|member| member.state().deadline.is_none()), "no member was replaced");
     assert_eq!(secret(), keys);
     assert_members_had_no_faults(&cluster);
     uninstalling_leaves_nothing(&cluster);
+    // The manual names this exception. Node 3 has no second interface.
+    let filter = |node: &Host| {
+        let read = || std::fs::read_to_string("/proc/sys/net/ipv4/conf/eth0/rp_filter");
+        node.netns.enter(read).unwrap().unwrap()
+    };
+    assert_eq!([filter(&network.nodes[0]), filter(&network.nodes[2])], ["2\n", "1\n"]);
 }
 
 fn second_pool() -> Value {
@@ -91,6 +100,17 @@ fn assert_serves(cluster: &Cluster, client: &Host, name: &str, pool: &str) -> Ip
         assert_eq!(spread(client, vip, 30).len(), 2, "{vip}");
     }
     await_address(cluster, name)
+}
+
+fn pools_are_limited_to_namespaces_and_nodes(cluster: &Cluster) {
+    create_service(cluster, "shop", &json!({"phalanx/pool": "shop"}), &json!({}));
+    await_condition(cluster, "shop", "AllocationFailed", "limited to other namespaces");
+    assert_serves(cluster, &cluster.network.client, "own", "own");
+    await_condition(cluster, "own", "Advertised", "from node node2");
+    // Without the limit, another node would take over.
+    cluster.kubectl(&format!("label node node2 {EXCLUDED}="));
+    await_condition(cluster, "own", "NotAdvertised", "no member advertises");
+    cluster.kubectl(&format!("label node node2 {EXCLUDED}-"));
 }
 
 fn only_selected_nodes_advertise(cluster: &Cluster) {

@@ -1,6 +1,6 @@
 //! The features of a Service. The checks share one cluster, because a control plane is slow to start.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::time::Instant;
 
 use phalanx::lab::metrics;
@@ -47,7 +47,11 @@ fn services_work(mode: ProxyMode, advertising: Advertising, api_vip: IpAddr) {
     affinity_keeps_a_client_on_one_pod(&cluster);
     source_ranges_exclude_other_clients(&cluster);
     family_without_source_ranges_is_open_or_reported(&cluster);
-    excluded_node_gets_no_connections(&cluster, vip);
+    unusable_node_gets_no_connections(&cluster, vip);
+    condition_goes_with_the_type(&cluster);
+    if advertising == Advertising::Arp {
+        address_conflict_is_an_event(&cluster);
+    }
     file_service_fronts_the_api_server(&cluster, api_vip);
     service_account_has_no_other_rights(&cluster);
     addresses::check(&cluster);
@@ -137,13 +141,46 @@ fn family_without_source_ranges_is_open_or_reported(cluster: &Cluster) {
     cluster.api.delete(&service_path("half"));
 }
 
-fn excluded_node_gets_no_connections(cluster: &Cluster, vip: IpAddr) {
+fn unusable_node_gets_no_connections(cluster: &Cluster, vip: IpAddr) {
     const LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
     let pods = || spread(&cluster.network.client, vip, 40).len();
     cluster.kubectl(&format!("label node node1 {LABEL}="));
     eventually("only the pod on node2 gets connections", || pods() == 1);
     cluster.kubectl(&format!("label node node1 {LABEL}-"));
     eventually("all pods get connections", || pods() == 4);
+
+    for (status, expected) in [("True", 1), ("False", 4)] {
+        let patch = json!({"status": {"conditions": [{"type": "NetworkUnavailable", "status": status}]}});
+        cluster.kubectl(&format!("patch node node1 --subresource status -p {patch}"));
+        eventually(&format!("NetworkUnavailable={status} leaves {expected} pods"), || pods() == expected);
+    }
+}
+
+/// Another controller's condition stays.
+fn condition_goes_with_the_type(cluster: &Cluster) {
+    expose(cluster, "former", &json!({}));
+    workloads::await_condition(cluster, "former", "Advertised", "");
+    let other = json!({
+        "type": "Other", "status": "True", "reason": "Test", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z",
+    });
+    let patch = json!({"status": {"conditions": [other]}});
+    cluster.kubectl(&format!("patch service former --subresource status -p {patch}"));
+    cluster.api.patch(&service_path("former"), &json!({"spec": {"type": "ClusterIP"}}));
+    eventually("only the other condition is left", || {
+        cluster.api.get(&service_path("former"))["status"]
+            == json!({"loadBalancer": {}, "conditions": [other]})
+    });
+}
+
+/// A host that has the VIP sends ARP requests from it.
+fn address_conflict_is_an_event(cluster: &Cluster) {
+    let (vip, outside) = (expose(cluster, "claimed", &json!({})), &cluster.network.outside.netns);
+    await_tcp(&cluster.network.client, vip, ECHO);
+    ip(outside, &format!("address add {vip}/32 dev eth0"));
+    let socket = outside.enter(|| UdpSocket::bind((vip, 0))).unwrap().unwrap();
+    socket.send_to(b"?", (Network::lan_addresses(99)[0], ECHO)).unwrap();
+    assert!(workloads::await_event(cluster, "claimed", "TrafficProblem").contains("vip_conflict"));
+    ip(outside, &format!("address del {vip}/32 dev eth0"));
 }
 
 /// The record of a connection that its pod has reset still names the pod's node, unless the members are told.

@@ -22,7 +22,7 @@ use crate::lease::Elector;
 use crate::objects::{EndpointSlice, Key, Node, SLICE_SELECTOR, Service};
 use crate::reconciler::{Inputs, Outcome, Reconciler};
 use crate::report::{Reason, Report};
-use crate::status::StatusWrite;
+use crate::status::{self, StatusWrite};
 use crate::status_writer::StatusWriter;
 use crate::watch::follow;
 use crate::{Error, Observations, discovery, node_health};
@@ -336,7 +336,8 @@ impl Driver {
             report(&config_map, Reason::InvalidConfiguration, refused),
             report(&config_map, Reason::RestartRequired, restart),
         ];
-        reports.into_iter().flatten().collect()
+        let of_services = status::observed_problems(&self.cluster.borrow(), observed, member);
+        reports.into_iter().flatten().chain(of_services).collect()
     }
 
     fn publish_outcome(&self, outcome: Outcome) {

@@ -25,6 +25,8 @@ pub(crate) struct Service {
     pub(crate) created: i64,
     /// False if another load balancer serves it. Then only its addresses matter.
     pub(crate) is_ours: bool,
+    /// True if it now has another type, and still has our condition. The API server clears only its addresses.
+    pub(crate) is_former: bool,
     pub(crate) families: Vec<Family>,
     /// True with `ipFamilyPolicy: PreferDualStack`, for which one address is enough.
     pub(crate) is_one_family_enough: bool,
@@ -77,9 +79,13 @@ pub(crate) struct Condition {
 }
 
 impl Service {
-    /// Returns `None` if the Service is of another type.
+    /// Returns `None` if the Service is of another type, unless it still has our condition.
     pub(crate) fn read(service: api::Service, config: &KubernetesConfig) -> Option<Self> {
-        let spec = service.spec.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
+        let (spec, status) = (service.spec?, Status::read(service.status.unwrap_or_default()));
+        let is_former = spec.type_.as_deref() != Some("LoadBalancer");
+        if is_former && status.condition.is_none() {
+            return None;
+        }
         let (key, created) = (Key::of(&service.metadata), created(&service.metadata));
         let annotations = service.metadata.annotations.unwrap_or_default();
         let families: Vec<Family> =
@@ -97,7 +103,9 @@ impl Service {
             uid: service.metadata.uid.unwrap_or_default(),
             version: service.metadata.resource_version.unwrap_or_default(),
             created,
-            is_ours: spec.load_balancer_class.map_or(config.default_class, |class| class == config.class),
+            is_ours: !is_former
+                && spec.load_balancer_class.map_or(config.default_class, |class| class == config.class),
+            is_former,
             is_one_family_enough: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
             ports: ports.collect(),
             is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
@@ -107,7 +115,7 @@ impl Service {
             request: annotations::request(&annotations, spec.load_balancer_ip.as_deref(), &families),
             families,
             sharing_key: annotations::sharing_key(&annotations),
-            status: Status::read(service.status.unwrap_or_default()),
+            status,
         })
     }
 

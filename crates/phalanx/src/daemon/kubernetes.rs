@@ -9,12 +9,13 @@
 //! server before it starts. Otherwise it starts at once, because it may be what leads to that server, and only its join
 //! waits.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_admin::{ClusterProblem, ProblemSeverity};
 use phalanx_config::{Config, ServiceSpec, first};
-use phalanx_kubernetes::{ConfigMapKey, Controller, Desired, Observations, Reserved};
+use phalanx_kubernetes::{ConfigMapKey, Controller, Desired, Observations, Problem, Reserved};
 use phalanx_services::{Configured, KubernetesServices, StateDirectory};
 use phalanx_status::{Code, Notices, Severity, notice};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -202,6 +203,7 @@ impl Driver {
             tunnel_ends: self.node.tunnel_ends(&status.view),
             vips: self.vips.update(now, local, &status.view, &advertisements),
             left_out: left_out(&status.configured),
+            problems: traffic_problems(&self.shared.notices.problems(local), &status.configured),
             off_segment,
             config_error: error,
             needs_restart,
@@ -282,6 +284,27 @@ fn left_out(configured: &Configured) -> BTreeMap<String, String> {
         )
     };
     missing.map(|service| (service.name.clone(), why(service))).collect()
+}
+
+/// Returns the critical problems that are about a VIP or a Kubernetes service.
+fn traffic_problems(problems: &[ClusterProblem], configured: &Configured) -> BTreeSet<Problem> {
+    let convert = |ClusterProblem { code, subject, .. }: &ClusterProblem| {
+        let (vip, port) = match &subject.service {
+            Some(name) => {
+                let service =
+                    configured.kubernetes_services().iter().find(|service| service.name == *name)?;
+                (service.address, Some(service.socket().port()))
+            }
+            None => (subject.vip?, None),
+        };
+        let meaning = Code::ALL.iter().find(|known| known.name() == code)?.definition().meaning;
+        Some(Problem { vip, port, summary: format!("{meaning} ({code})") })
+    };
+    problems
+        .iter()
+        .filter(|problem| problem.severity == ProblemSeverity::Critical)
+        .filter_map(convert)
+        .collect()
 }
 
 /// Returns the services that must replace those in force, if any.

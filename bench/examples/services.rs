@@ -9,6 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use aya::maps::MapInfo;
 use clap::{Parser, ValueEnum};
 use phalanx_bench::{cpu, memory};
 use phalanx_forwarder::ForwarderKind;
@@ -39,6 +40,9 @@ struct Options {
     /// The daemon's program. Repeat it to measure several in turns. xtask's default is the release build.
     #[arg(long = "program", value_name = "FILE", env = "PHALANX_PROGRAM", required = true)]
     programs: Vec<PathBuf>,
+    /// Instead of the usual steps, show where the memory goes with 500 services of 10 backends.
+    #[arg(long)]
+    memory: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -52,7 +56,10 @@ enum Layout {
 impl Layout {
     /// The configuration of `count` services, of which the first `drained` have their first backend drained.
     fn services(self, count: u32, drained: u32) -> String {
-        let each = 10_000 / count;
+        self.services_of(count, 10_000 / count, drained)
+    }
+
+    fn services_of(self, count: u32, each: u32, drained: u32) -> String {
         let stride = match self {
             Self::Shared => 0,
             Self::Own => each,
@@ -68,22 +75,23 @@ fn main() -> Result<()> {
         for layout in &options.layouts {
             for program in &options.programs {
                 println!("\n{forwarder}, {layout:?} backends, {}", program.display());
-                measure(&program.canonicalize().context("--program")?, kind, *layout)?;
+                measure(&program.canonicalize().context("--program")?, kind, *layout, options.memory)?;
             }
         }
     }
     Ok(())
 }
 
-fn measure(program: &Path, forwarder: ForwarderKind, layout: Layout) -> Result<()> {
+fn measure(program: &Path, forwarder: ForwarderKind, layout: Layout, of_memory: bool) -> Result<()> {
     let mut site = Site::builder(1).backends(1).forwarder(forwarder).pinned().program(program).build();
     site.file.seeds.clear();
     site.file.cluster_lines.clear();
     site.file.forwarder_lines.clear();
-    site.spawn_all(&layout.services(100, 0));
+    let (count, each) = if of_memory { (500, 10) } else { (100, 100) };
+    site.spawn_all(&layout.services_of(count, each, 0));
     let daemon = Daemon { pid: site.pid(1).context("the daemon is not running")?, site };
 
-    println!("{:<44}{:>8}{:>12}{:>11}{:>9}", "", "CPU s", "elapsed s", "stall ms", "RSS MB");
+    println!("{:<44}{:>8}{:>12}{:>11}{:>9}{:>9}", "", "CPU s", "elapsed s", "stall ms", "RSS MB", "maps MB");
     let begun = Instant::now();
     while daemon.get(PROBE).is_err() {
         ensure!(
@@ -95,11 +103,14 @@ fn measure(program: &Path, forwarder: ForwarderKind, layout: Layout) -> Result<(
     }
     let elapsed = begun.elapsed();
     sleep(SETTLE);
-    daemon.print("start with 100 services", Duration::ZERO, elapsed, None)?;
+    daemon.print(&format!("start with {count} services"), Duration::ZERO, elapsed, None)?;
     daemon.step("no change", || true)?;
-    daemon.reload("one backend drained in all services", &layout.services(100, 100))?;
+    daemon.reload("one backend drained in all services", &layout.services_of(count, each, count))?;
     let begun = Instant::now();
     daemon.step("the 10 s until their slots are unmarked", || begun.elapsed() >= REMAPPED)?;
+    if of_memory {
+        return daemon.print_memory();
+    }
     if daemon.reload("reload to 1,000 services", &layout.services(1000, 0))? {
         daemon.reload("one backend drained in one of them", &layout.services(1000, 1))?;
     }
@@ -158,8 +169,26 @@ impl Daemon {
     ) -> Result<()> {
         let cpu = (cpu::of_process(self.pid)? - cpu_before).as_secs_f64();
         let megabytes = memory::resident(self.pid)? / 1_000_000;
+        let maps = memory::bpf_maps(self.pid)? / 1_000_000;
         let stall = stall.map(|stall| stall.as_millis().to_string()).unwrap_or_default();
-        println!("{what:<44}{cpu:>8.2}{:>12.2}{stall:>11}{megabytes:>9}", elapsed.as_secs_f64());
+        println!("{what:<44}{cpu:>8.2}{:>12.2}{stall:>11}{megabytes:>9}{maps:>9}", elapsed.as_secs_f64());
+        Ok(())
+    }
+
+    /// Lists the maps of a megabyte or more, and the sums.
+    fn print_memory(&self) -> Result<()> {
+        let line = |what: &str, bytes: u64| println!("{what:<44}{:>8.1} MB", bytes as f64 / 1e6);
+        for (id, bytes) in
+            memory::each_bpf_map(self.pid)?.into_iter().filter(|(_, bytes)| *bytes >= 1_000_000)
+        {
+            line(MapInfo::from_id(id as u32)?.name_as_str().unwrap_or_default(), bytes);
+        }
+        let (maps, peak) = (memory::bpf_maps(self.pid)?, memory::peak_resident(self.pid)?);
+        line("all maps", maps);
+        line("heap and stacks", memory::anonymous(self.pid)?);
+        line("RSS, with the program and mapped maps", memory::resident(self.pid)?);
+        line("peak RSS", peak);
+        line("all maps and peak RSS", maps + peak);
         Ok(())
     }
 

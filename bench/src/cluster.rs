@@ -7,15 +7,16 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use phalanx::lab::member::{BackendLine, Member};
+use phalanx::lab::member::{BackendLine, Member, site_name};
 use phalanx::lab::metrics::{self};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site};
 use serde_json::Value;
 use toml::Table;
 
-use super::generator::{Generator, backends, network};
-use super::{cpu, memory, throttle};
+use super::generator::Generator;
+use super::layout::{Clients, Layout};
+use super::{cpu, memory, snmp, throttle};
 
 /// The start of the names of the raw-socket forwarder's threads.
 pub(super) const FORWARDING_THREADS: &str = "phalanx-rx-";
@@ -105,7 +106,7 @@ impl Metrics {
     }
 }
 
-/// Member processes on one segment with the sink. They die with the thread that started them.
+/// Member processes in a network of their own. They die with the thread that started them.
 #[derive(Debug)]
 pub struct Cluster {
     site: Site,
@@ -115,23 +116,47 @@ pub struct Cluster {
 impl Cluster {
     /// Starts the members, and waits until they are one cluster. Also returns a generator that sends through them.
     pub fn start(options: &ClusterOptions) -> Result<(Self, Generator)> {
-        let world = network(options.members, options.forwarder == ForwarderKind::Xdp)?;
+        let cluster = Self::form(options, Layout::Lan)?;
+        let generator = Generator::through_members(&cluster.site.world, false)?;
+        Ok((cluster, generator))
+    }
+
+    /// Like [`start`](Self::start), in any layout.
+    pub fn start_in(options: &ClusterOptions, layout: Layout) -> Result<(Self, Clients)> {
+        let cluster = Self::form(options, layout)?;
+        let clients = layout.clients(&cluster.site.world, false)?;
+        Ok((cluster, clients))
+    }
+
+    fn form(options: &ClusterOptions, layout: Layout) -> Result<Self> {
+        let world = layout.build(options.members, options.forwarder == ForwarderKind::Xdp)?;
         let mut site = Site::builder(options.members)
             .forwarder(options.forwarder)
             .program(&options.program)
             .build_on(world);
-        let backend =
-            |(address, number)| BackendLine { number, address, weight: 100, drain: false, site: None };
-        site.file.method = "ipip".to_owned();
-        site.file.backends = backends(&site.world).zip(1..).map(backend).collect();
+        let is_local = matches!(layout, Layout::Sites { local_backends: true, .. });
+        let backend = |((address, site), number)| BackendLine {
+            number,
+            address,
+            weight: 100,
+            drain: false,
+            site: is_local.then_some(site),
+        };
+        // Real servers would need a tunnel device, which not every kernel has.
+        site.file.method = if layout == Layout::Http { "l2" } else { "ipip" }.to_owned();
+        site.file.backends = layout.backends(&site.world).into_iter().zip(1..).map(backend).collect();
+        if let Layout::Sites { count, .. } = layout {
+            let names: Vec<_> = (0..count as usize).map(site_name).collect();
+            site.file.cluster_lines = format!("owner_site = \"entry\"\nsites = {names:?}");
+            site.file.profile = "wan";
+        }
         site.file.service_lines = "linger = \"1s\"".to_owned();
         site.file.forwarder_lines.clear();
         let mut cluster = Self { site, settings: options.settings.clone() };
         cluster.configure()?;
         cluster.site.ids().for_each(|id| cluster.site.spawn(id));
         cluster.wait_for_members()?;
-        let generator = Generator::through_members(&cluster.site.world, false)?;
-        Ok((cluster, generator))
+        Ok(cluster)
     }
 
     /// The process IDs of the running members.
@@ -149,7 +174,8 @@ impl Cluster {
         self.pids().into_iter().try_fold(Usage::default(), |sum, pid| {
             let forwarding = cpu::of_tasks(&cpu::threads(pid, FORWARDING_THREADS)).as_secs_f64();
             let daemons = cpu::of_process(pid)?.as_secs_f64() - forwarding;
-            Ok(sum.plus(Usage { forwarding, daemons, bytes: bytes_sent(pid)? }, 1.0))
+            let bytes = snmp::counter(&format!("/proc/{pid}/net/netstat"), "IpExt:", "OutOctets")?;
+            Ok(sum.plus(Usage { forwarding, daemons, bytes }, 1.0))
         })
     }
 
@@ -239,8 +265,11 @@ impl Cluster {
         Ok(())
     }
 
-    fn configure(&self) -> Result<()> {
+    fn configure(&mut self) -> Result<()> {
         for id in self.site.ids() {
+            if self.site.world.wan.is_some() {
+                self.site.file.site = site_name(self.site.host(id).site);
+            }
             let mut file: Table = (self.site.settings(id) + &self.site.web()).parse()?;
             for Setting { section, field, value } in &self.settings {
                 let table = match file.get_mut(section) {
@@ -275,16 +304,4 @@ impl Cluster {
         let get = |id| Ok(self.site.get(id, path).with_context(|| format!("GET {path} of member {id}"))?.1);
         self.site.ids().filter(|id| self.site.member(*id).is_running()).map(get).collect()
     }
-}
-
-/// Reads `OutOctets` of a process's network namespace. The file has a line of names above each line of values.
-fn bytes_sent(pid: u32) -> Result<f64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/net/netstat"))?;
-    let mut lines = text.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
-    let mut fields = lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten());
-    Ok(fields
-        .find(|(name, _)| *name == "OutOctets")
-        .context("the kernel does not count OutOctets")?
-        .1
-        .parse()?)
 }

@@ -7,16 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
-use phalanx_integration::hosts;
+use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World};
 use phalanx_netlink::classic_bpf::{JEQ, LD_H_ABS, RET};
 use phalanx_netlink::{Address, BpfFilter, BpfInstruction};
 
 use super::frames::{self, Arrival, Script};
 use super::sockets::{Capture, Sender};
 
-/// The number of backends. All their addresses belong to one host, the sink.
-pub(super) const BACKENDS: u8 = 16;
+/// The number of backends. All their addresses in a site belong to one host, the sink.
+const BACKENDS: u8 = 16;
 /// The time between bursts. Longer bursts would batch the daemons' work for them.
 const TICK: Duration = Duration::from_millis(2);
 /// A packet counts as lost once the sink has received nothing for this long.
@@ -56,6 +55,8 @@ impl Load {
 /// What became of a [`Load`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
+    /// The connections that sent their first packet.
+    pub connections: u64,
     /// The clients' packets.
     pub sent: u64,
     /// The clients' packets that reached a backend.
@@ -91,6 +92,7 @@ struct Connection {
 /// A link on which the generator sends.
 #[derive(Clone, Copy, Debug)]
 struct NextHop {
+    site: usize,
     interface: u32,
     macs: [u8; 12],
 }
@@ -98,8 +100,9 @@ struct NextHop {
 /// The clients, the router and the backends of a network that was built for synthetic traffic.
 #[derive(Debug)]
 pub struct Generator {
-    sender: Sender,
-    capture: Capture,
+    /// One for each site.
+    senders: Vec<Sender>,
+    captures: Vec<Capture>,
     next_hops: Vec<NextHop>,
     vip: [u8; 4],
     replies: bool,
@@ -109,39 +112,56 @@ pub struct Generator {
 impl Generator {
     /// Sends `load`, and waits for its packets to arrive.
     pub fn run(&mut self, load: &Load) -> Result<Tally> {
-        let known = self.connections.len().max(load.connections.end as usize);
-        self.connections.resize(known, Connection::default());
-        self.run_renumbered(load, |connection| connection)
+        self.run_together(&[(Duration::ZERO, load.clone())])
     }
 
-    /// Like [`run`](Self::run), but `number` maps the load's connections to any that were sent before.
-    pub(super) fn run_renumbered(&mut self, load: &Load, number: impl Fn(u32) -> u32) -> Result<Tally> {
+    /// Like [`run`](Self::run) for several loads with one script, each of which starts after its delay.
+    pub fn run_together(&mut self, loads: &[(Duration, Load)]) -> Result<Tally> {
+        let ends = loads.iter().map(|(_, load)| load.connections.end as usize);
+        self.connections.resize(ends.fold(self.connections.len(), usize::max), Connection::default());
+        self.run_renumbered(loads, |connection| connection)
+    }
+
+    /// Like [`run_together`](Self::run_together), but `number` maps the connections to any that were sent before.
+    pub(super) fn run_renumbered(
+        &mut self,
+        loads: &[(Duration, Load)],
+        number: impl Fn(u32) -> u32,
+    ) -> Result<Tally> {
+        let script = loads.first().context("no load to send")?.1.script;
         // Stragglers of an earlier load must not count for this one.
-        self.receive(load.script, &mut Tally::default())?;
+        self.receive(script, &mut Tally::default())?;
         let mut tally = Tally::default();
+        let packets: usize = loads.iter().map(|(_, load)| load.connections.len() * load.steps.len()).sum();
         let (start, mut time) = (Instant::now(), Duration::ZERO);
         // A generator that is late sends the same bursts without pauses, so replies still precede the next request.
-        while tally.sent < (load.connections.len() * load.steps.len()) as u64 {
+        while tally.sent < packets as u64 {
             sleep((time + TICK).saturating_sub(start.elapsed()));
-            for step in load.steps.clone() {
-                let segment = load.script.request(step);
-                for connection in (load.due(step, time)..load.due(step, time + TICK)).map(&number) {
-                    let NextHop { interface, macs } = self.next_hops[ecmp(connection, self.next_hops.len())];
-                    let ends = (frames::client(connection), (self.vip, SERVICE_PORT));
-                    self.sender.push(interface, |frame| frames::write(frame, &macs, ends, step, segment));
-                    tally.sent += 1;
+            for (delay, load) in loads {
+                for step in load.steps.clone() {
+                    let segment = script.request(step);
+                    let due = |time: Duration| load.due(step, time.saturating_sub(*delay));
+                    for connection in (due(time)..due(time + TICK)).map(&number) {
+                        let NextHop { site, interface, macs } =
+                            self.next_hops[ecmp(connection, self.next_hops.len())];
+                        let ends = (frames::client(connection), (self.vip, SERVICE_PORT));
+                        self.senders[site]
+                            .push(interface, |frame| frames::write(frame, &macs, ends, step, segment));
+                        tally.sent += 1;
+                        tally.connections += u64::from(step == 0);
+                    }
                 }
             }
             time += TICK;
-            tally.cpu += self.sender.flush().context("cannot send the clients' packets")?;
-            self.receive(load.script, &mut tally)?;
+            tally.cpu += self.flush().context("cannot send the clients' packets")?;
+            self.receive(script, &mut tally)?;
         }
         tally.elapsed = start.elapsed();
         let mut last_arrival = Instant::now();
         while tally.loss() > 0.0 && last_arrival.elapsed() < QUIET {
             sleep(TICK);
             let before = tally.arrived;
-            self.receive(load.script, &mut tally)?;
+            self.receive(script, &mut tally)?;
             if tally.arrived > before {
                 last_arrival = Instant::now();
             }
@@ -162,10 +182,17 @@ impl Generator {
     /// Creates a generator that spreads connections over the links of the member hosts. With `replies`, the servers
     /// reply through the same links.
     pub(super) fn through_members(world: &World, replies: bool) -> Result<Self> {
-        let router = mac(&world.router, "lan")?;
-        let next_hop = |host: &Host| Ok(NextHop::new(host.port, mac(&host.netns, INTERFACE)?, router));
+        let next_hop = |host: &Host| {
+            let link = if world.wan.is_some() { host.netns.name() } else { "lan" };
+            Ok(NextHop::new(
+                host.site,
+                host.port,
+                mac(&host.netns, INTERFACE)?,
+                mac(world.router_of(host), link)?,
+            ))
+        };
         let next_hops = world.members.iter().map(next_hop).collect::<Result<_>>()?;
-        Self::new(world, &world.router, next_hops, replies)
+        Self::new(world, world.routers(), next_hops, replies)
     }
 
     /// Creates a generator that sends from the first member's host straight to the sink.
@@ -173,17 +200,26 @@ impl Generator {
         let host = &world.members[0].netns;
         let interface = host.netlink()?.link(INTERFACE)?.index;
         let next_hop =
-            NextHop::new(interface, mac(&world.backends[0].netns, INTERFACE)?, mac(host, INTERFACE)?);
-        Self::new(world, host, vec![next_hop], false)
+            NextHop::new(0, interface, mac(&world.backends[0].netns, INTERFACE)?, mac(host, INTERFACE)?);
+        Self::new(world, [&**host], vec![next_hop], false)
     }
 
-    fn new(world: &World, from: &Netns, next_hops: Vec<NextHop>, replies: bool) -> Result<Self> {
+    fn new<'a>(
+        world: &World,
+        from: impl IntoIterator<Item = &'a Netns>,
+        next_hops: Vec<NextHop>,
+        replies: bool,
+    ) -> Result<Self> {
         let IpAddr::V4(vip) = world.service() else { bail!("synthetic traffic needs an IPv4 VIP") };
-        let sink = &world.backends[0].netns;
-        let interface = sink.netlink()?.link(INTERFACE)?.index;
+        let sender =
+            |netns: &Netns| netns.enter(Sender::open)?.context("cannot open the generator's packet socket");
+        let capture = |sink: &Host| {
+            let interface = sink.netns.netlink()?.link(INTERFACE)?.index;
+            sink.netns.enter(|| Capture::open(interface))?.context("cannot capture at the sink")
+        };
         Ok(Self {
-            sender: from.enter(Sender::open)?.context("cannot open the generator's packet socket")?,
-            capture: sink.enter(|| Capture::open(interface))?.context("cannot capture at the sink")?,
+            senders: from.into_iter().map(sender).collect::<Result<_>>()?,
+            captures: world.backends.iter().map(capture).collect::<Result<_>>()?,
             next_hops,
             vip: vip.octets(),
             replies,
@@ -193,7 +229,7 @@ impl Generator {
 
     /// Counts what has reached the sink, and sends the servers' replies.
     fn receive(&mut self, script: Script, tally: &mut Tally) -> Result<()> {
-        self.capture.drain(|frame| match frames::parse(frame) {
+        let mut handle = |frame: &[u8]| match frames::parse(frame) {
             Some(Arrival::Request { connection, step, backend }) => {
                 let Some(seen) = self.connections.get_mut(connection as usize) else { return };
                 if seen.packets == 0 {
@@ -206,17 +242,24 @@ impl Generator {
                 if self.replies
                     && let Some(segment) = script.reply(step)
                 {
-                    let NextHop { interface, macs } = self.next_hops[ecmp(connection, self.next_hops.len())];
+                    let NextHop { site, interface, macs } =
+                        self.next_hops[ecmp(connection, self.next_hops.len())];
                     let ends = ((backend, SERVICE_PORT), frames::client(connection));
-                    self.sender.push(interface, |frame| frames::write(frame, &macs, ends, step, segment));
+                    self.senders[site]
+                        .push(interface, |frame| frames::write(frame, &macs, ends, step, segment));
                     tally.replies_sent += 1;
                 }
             }
             Some(Arrival::Reply { from }) => tally.replies_arrived += u64::from(from == self.vip),
             None => {}
-        });
-        tally.cpu += self.sender.flush().context("cannot send the servers' replies")?;
+        };
+        self.captures.iter_mut().for_each(|capture| capture.drain(&mut handle));
+        tally.cpu += self.flush().context("cannot send the servers' replies")?;
         Ok(())
+    }
+
+    fn flush(&mut self) -> std::io::Result<Duration> {
+        self.senders.iter_mut().map(Sender::flush).sum()
     }
 
     /// Stops sending to a member's host. As on a router, this moves connections between the other members too.
@@ -226,37 +269,38 @@ impl Generator {
 }
 
 impl NextHop {
-    fn new(interface: u32, to: [u8; 6], from: [u8; 6]) -> Self {
-        Self { interface, macs: std::array::from_fn(|at| if at < 6 { to[at] } else { from[at - 6] }) }
+    fn new(site: usize, interface: u32, to: [u8; 6], from: [u8; 6]) -> Self {
+        Self { site, interface, macs: std::array::from_fn(|at| if at < 6 { to[at] } else { from[at - 6] }) }
     }
 }
 
-/// Builds one segment with hosts for `members` and the sink, which discards IPv4 packets once they are captured.
-pub(super) fn network(members: u32, xdp: bool) -> Result<World> {
+/// Gives the sinks the backends' addresses, and makes them discard IPv4 packets once they are captured.
+pub(super) fn prepare_sinks(world: &World) -> Result<()> {
     /// `TC_ACT_SHOT`, and `TC_ACT_UNSPEC` as a classic program returns it.
     const DROP: u32 = 2;
     const PASS: u32 = u32::MAX;
-    // With RPS a packet would cost the sender an IPI or not, depending on its CPU, and the sink's work would be charged
-    // to whichever thread it interrupts.
-    let world = World::build(WorldOptions { xdp, backend_rps: false, ..hosts(members, 1) })?;
-    // The bridge stands for a switch, which has no firewall. The setting exists only with the br_netfilter module.
-    let _ = world.router.sysctl(&[("net/bridge/bridge-nf-call-iptables", "0")]);
-    let mut netlink = world.backends[0].netns.netlink()?;
-    let index = netlink.link(INTERFACE)?.index;
-    for address in backends(&world).skip(1) {
-        netlink.add_address(&Address { index, address, prefix: 24 })?;
+    for sink in &world.backends {
+        let mut netlink = sink.netns.netlink()?;
+        let index = netlink.link(INTERFACE)?.index;
+        for (address, _) in
+            backends(world).filter(|(address, host)| host.site == sink.site && *address != sink.v4)
+        {
+            netlink.add_address(&Address { index, address, prefix: 24 })?;
+        }
+        let op = |code, jf, k| BpfInstruction { code, jt: 0, jf, k };
+        let program = vec![op(LD_H_ABS, 0, 12), op(JEQ, 1, 0x0800), op(RET, 0, DROP), op(RET, 0, PASS)];
+        netlink.ensure_clsact(index)?;
+        netlink.add_bpf_filter(&BpfFilter { index, priority: 1, handle: 1, program })?;
     }
-    let op = |code, jf, k| BpfInstruction { code, jt: 0, jf, k };
-    let program = vec![op(LD_H_ABS, 0, 12), op(JEQ, 1, 0x0800), op(RET, 0, DROP), op(RET, 0, PASS)];
-    netlink.ensure_clsact(index)?;
-    netlink.add_bpf_filter(&BpfFilter { index, priority: 1, handle: 1, program })?;
-    Ok(world)
+    Ok(())
 }
 
-/// The backends' addresses: the sink's own, and those that follow it.
-pub(super) fn backends(world: &World) -> impl Iterator<Item = IpAddr> {
-    let IpAddr::V4(first) = world.backends[0].v4 else { unreachable!("`v4` is an IPv4 address") };
-    (0..BACKENDS).map(move |offset| Ipv4Addr::from_bits(first.to_bits() + u32::from(offset)).into())
+/// The backends' addresses, each with its sink. They follow the sink's own address, and their last bytes all differ.
+pub(super) fn backends(world: &World) -> impl Iterator<Item = (IpAddr, &Host)> {
+    (0..BACKENDS).zip(world.backends.iter().cycle()).map(|(offset, sink)| {
+        let IpAddr::V4(first) = sink.v4 else { unreachable!("`v4` is an IPv4 address") };
+        (Ipv4Addr::from_bits(first.to_bits() + u32::from(offset)).into(), sink)
+    })
 }
 
 /// The router's hash, which is unrelated to the members' flow hash.

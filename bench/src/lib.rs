@@ -7,15 +7,19 @@
 //!       └──────────────── receive ring ──────────────────┘
 //! ```
 //! The generator plays the clients and the ECMP router: it hashes each connection to a member's link. It sees every
-//! packet that reaches the sink, and checks that each connection stays on one backend.
+//! packet that reaches the sink, and checks that each connection stays on one backend. [`Layout`] has the other
+//! networks: several sites, and real HTTP.
 
 mod cluster;
 pub mod cpu;
 mod frames;
 mod generator;
+mod http;
+mod layout;
 pub mod memory;
 mod overload;
 mod references;
+mod snmp;
 mod sockets;
 mod throttle;
 
@@ -23,5 +27,7 @@ pub use cluster::{Cluster, ClusterOptions, Metrics, Setting, Usage};
 pub use cpu::SoftirqThreads;
 pub use frames::Script;
 pub use generator::{Generator, Load, Tally};
+pub use http::Http;
+pub use layout::{Clients, Layout};
 pub use overload::{BacklogReports, Broken, OpenConnections};
 pub use references::Reference;

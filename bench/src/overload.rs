@@ -94,7 +94,7 @@ impl OpenConnections {
                 steps: steps.clone(),
                 gap: Duration::ZERO,
             };
-            generator.run_renumbered(&load, |index| waiting[index as usize].0)?;
+            generator.run_renumbered(&[(Duration::ZERO, load)], |index| waiting[index as usize].0)?;
             waiting.retain(|&(number, before)| generator.arrived(number) == before);
             retrying.get_or_insert_with(Instant::now);
         }

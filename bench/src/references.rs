@@ -1,5 +1,6 @@
 //! The networks that a cluster is compared with.
 
+use std::net::SocketAddr;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
@@ -7,34 +8,48 @@ use phalanx::lab::network::{INTERFACE, SERVICE_PORT, World};
 use phalanx_netlink::{NextHop, Route};
 
 use super::frames::CLIENTS;
-use super::generator::{BACKENDS, Generator, backends, network};
+use super::generator::Generator;
+use super::http::Http;
+use super::layout::{Clients, Layout};
 
-/// A network without Phalanx, and its generator.
+/// A network without Phalanx, and its clients. It has a single site, whatever the layout of the cluster.
 #[derive(Debug)]
 pub struct Reference {
     /// Sends through this network.
-    pub generator: Generator,
+    pub clients: Clients,
     _world: World,
 }
 
 impl Reference {
     /// No load balancer: packets cross only the bridge. Every other figure includes this cost.
-    pub fn wires() -> Result<Self> {
-        let world = network(1, false)?;
-        Ok(Self { generator: Generator::direct(&world)?, _world: world })
+    pub fn wires(layout: Layout) -> Result<Self> {
+        let world = single_site(layout).build(1, false)?;
+        let clients = match layout {
+            Layout::Http => {
+                Clients::Http(Http::start(&world, SocketAddr::new(world.backends[0].v4, SERVICE_PORT))?)
+            }
+            _ => Clients::Synthetic(Generator::direct(&world)?),
+        };
+        Ok(Self { clients, _world: world })
     }
 
     /// One host that balances with nftables DNAT and conntrack. The servers' replies pass back through it.
-    pub fn dnat() -> Result<Self> {
-        let world = network(1, false)?;
+    pub fn dnat(layout: Layout) -> Result<Self> {
+        let layout = single_site(layout);
+        let world = layout.build(1, false)?;
         let host = &world.members[0].netns;
-        let map: Vec<_> =
-            backends(&world).enumerate().map(|(at, address)| format!("{at} : {address}")).collect();
+        let map: Vec<_> = layout
+            .backends(&world)
+            .iter()
+            .enumerate()
+            .map(|(at, (address, _))| format!("{at} : {address}"))
+            .collect();
         let rules = format!(
             "table ip balancer {{ chain prerouting {{ type nat hook prerouting priority dstnat; \
              ip daddr {} meta l4proto {{ tcp, udp }} th dport {SERVICE_PORT} \
-             dnat to numgen inc mod {BACKENDS} map {{ {} }}; }}; }}",
+             dnat to numgen inc mod {} map {{ {} }}; }}; }}",
             world.service(),
+            map.len(),
             map.join(", ")
         );
         let status = host.spawn(Command::new("nft").arg(rules)).context("DNAT needs nftables")?.wait()?;
@@ -47,9 +62,30 @@ impl Reference {
             ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1"),
             ("net/netfilter/nf_conntrack_udp_timeout", "1"),
         ])?;
-        let mut netlink = host.netlink()?;
-        let to_sink = NextHop::via(netlink.link(INTERFACE)?.index, world.backends[0].v4);
-        netlink.add_route(&Route::new(CLIENTS.0.into(), CLIENTS.1, vec![to_sink]))?;
-        Ok(Self { generator: Generator::through_members(&world, true)?, _world: world })
+        let balancer = &world.members[0];
+        if layout == Layout::Http {
+            world.router.netlink()?.add_route(&Route::new(
+                world.service(),
+                32,
+                vec![balancer.next_hop(false)],
+            ))?;
+            for server in &world.backends {
+                let mut netlink = server.netns.netlink()?;
+                let index = netlink.link(INTERFACE)?.index;
+                netlink.replace_route(&Route::default_via(index, balancer.v4))?;
+            }
+        } else {
+            let mut netlink = host.netlink()?;
+            let to_sink = NextHop::via(netlink.link(INTERFACE)?.index, world.backends[0].v4);
+            netlink.add_route(&Route::new(CLIENTS.0.into(), CLIENTS.1, vec![to_sink]))?;
+        }
+        Ok(Self { clients: layout.clients(&world, true)?, _world: world })
+    }
+}
+
+const fn single_site(layout: Layout) -> Layout {
+    match layout {
+        Layout::Sites { .. } => Layout::Lan,
+        other => other,
     }
 }

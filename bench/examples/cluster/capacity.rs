@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use phalanx_bench::{Cluster, Generator, Load, Script};
 
-use crate::cost::{GAP, MAX_LOSS};
+use crate::cost::MAX_LOSS;
 use crate::table::{self, verdict};
+use crate::traffic::GAP;
 use crate::{Candidate, Options};
 
 /// The backlog grows if it gains more than this share of the connections that open meanwhile. Less may be noise.

@@ -1,119 +1,23 @@
-//! The workloads that compare a cluster's CPU time with DNAT's: short, busy, idle and dns.
+//! Measures a cluster's CPU time under a workload, beside DNAT's.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use phalanx_bench::{Cluster, Generator, Load, Metrics, Reference, Script, SoftirqThreads, Tally, Usage};
+use phalanx_bench::{Clients, Cluster, Layout, Load, Metrics, Reference, SoftirqThreads, Tally, Usage};
 use phalanx_integration::SOON;
 
 use crate::table::{self, at_most, median};
+use crate::traffic::Traffic;
 use crate::{Candidate, Options};
 
 const MEMBERS: u32 = 4;
-/// The time between the packets of a handshake or of a short connection.
-pub(crate) const GAP: Duration = Duration::from_millis(10);
-/// The rate at which long-lived connections are opened. Every release keeps up with it.
-pub(crate) const OPEN_RATE: u32 = 10_000;
 /// A flow with a linger of 1 s expires after 2.25 s, and an XDP member of 0.2 takes up to 3 s to notice.
 const ENDS: Duration = Duration::from_millis(5500);
-/// Busy connections pause while the others have their turns. This much untimed traffic makes them busy again.
-const LEAD_IN: Duration = Duration::from_secs(1);
 /// How long a cluster's use at rest is measured. It spans the daemon's periodic work.
 const REST: Duration = Duration::from_secs(3);
 /// A turn that loses more than this share of its packets has not done the same work as the others.
 pub(crate) const MAX_LOSS: f64 = 0.001;
-
-/// A workload.
-#[derive(Debug)]
-pub(crate) struct Traffic {
-    title: String,
-    /// The first turn.
-    load: Load,
-    /// Whether each turn has new connections, which end. Otherwise it continues the same ones.
-    ends: bool,
-    settings: &'static [&'static str],
-    /// The highest cost relative to DNAT's: of everything, and of the daemons alone.
-    targets: (Option<f64>, Option<f64>),
-    /// The highest cost relative to that of the first program, which is meant to be release 0.2.
-    baseline_target: Option<f64>,
-}
-
-impl Traffic {
-    pub(crate) fn short(options: &Options) -> Self {
-        let rate = options.rate.unwrap_or(5000);
-        let connections = 0..rate * u32::from(seconds(options));
-        Self {
-            title: format!("short: {rate} connections/s, each of 8 packets 10 ms apart"),
-            load: Load { connections, rate, script: Script::FinAt(6), steps: 0..8, gap: GAP },
-            ends: true,
-            settings: &[],
-            targets: (Some(1.1), Some(0.3)),
-            baseline_target: None,
-        }
-    }
-
-    pub(crate) fn dns(options: &Options) -> Self {
-        let rate = options.rate.unwrap_or(20_000);
-        let connections = 0..rate * u32::from(seconds(options));
-        Self {
-            title: format!("dns: {rate} UDP flows/s, each of one datagram"),
-            load: Load { connections, rate, script: Script::Datagrams, steps: 0..1, gap: GAP },
-            ends: true,
-            settings: &["service.protocol=udp", "service.idle_timeout=1s", "service.half_open_timeout=1s"],
-            targets: (None, None),
-            baseline_target: None,
-        }
-    }
-
-    pub(crate) fn busy(options: &Options) -> Self {
-        let count = options.connections.unwrap_or(2000);
-        Self { baseline_target: Some(1.0), ..Self::long_lived("busy", count, 50, options) }
-    }
-
-    pub(crate) fn idle(options: &Options) -> Self {
-        let count = options.connections.unwrap_or(60_000);
-        Self { targets: (Some(1.0), None), ..Self::long_lived("idle", count, 5000, options) }
-    }
-
-    fn long_lived(name: &str, count: u32, gap_ms: u32, options: &Options) -> Self {
-        let packets = (u32::from(seconds(options)) * 1000).div_ceil(gap_ms) as u16;
-        let rate = (u64::from(count) * 1000 / u64::from(gap_ms)) as u32;
-        let gap = Duration::from_millis(gap_ms.into());
-        Self {
-            title: format!("{name}: {count} connections, each with a packet every {gap:?}"),
-            load: Load { connections: 0..count, rate, script: Script::Open, steps: 3..3 + packets, gap },
-            ends: false,
-            settings: &[],
-            targets: (None, None),
-            baseline_target: None,
-        }
-    }
-
-    /// Untimed traffic before the first turn. It resolves next hops, and opens the long-lived connections.
-    fn warm_up(&self) -> Load {
-        if self.ends {
-            let start = self.load.connections.end;
-            Load { connections: start..start + self.load.rate / 10, ..self.load.clone() }
-        } else {
-            Load { rate: OPEN_RATE, steps: 0..self.load.steps.start, gap: GAP, ..self.load.clone() }
-        }
-    }
-
-    /// Returns a round's untimed lead-in, if it has one, and its timed load.
-    fn turn(&self, round: u16) -> (Option<Load>, Load) {
-        let Load { connections, steps, gap, .. } = &self.load;
-        if self.ends {
-            // Leave a gap after each turn's connections. The first one is for the warm-up.
-            let start = 2 * connections.end * u32::from(round);
-            return (None, Load { connections: start..start + connections.end, ..self.load.clone() });
-        }
-        let (lead_in, timed) = (LEAD_IN.div_duration_f64(*gap) as u16, steps.len() as u16);
-        let start = steps.start + (lead_in + timed) * round;
-        let part = |steps| Load { steps, ..self.load.clone() };
-        ((lead_in > 0).then(|| part(start..start + lead_in)), part(start + lead_in..start + lead_in + timed))
-    }
-}
 
 /// What one turn cost.
 #[derive(Clone, Copy, Debug, Default)]
@@ -141,7 +45,7 @@ impl Turn {
 /// A cluster under measurement.
 struct Subject {
     cluster: Cluster,
-    generator: Generator,
+    clients: Clients,
     /// The use per second without traffic or flows.
     at_rest: Usage,
     turns: Vec<Turn>,
@@ -149,23 +53,26 @@ struct Subject {
 
 pub(crate) fn run(traffic: &Traffic, options: &Options, candidates: &[Candidate]) -> Result<()> {
     let softirq = SoftirqThreads::find();
-    let mut references =
-        [("wires", Reference::wires()?, Vec::new()), ("DNAT", Reference::dnat()?, Vec::new())];
+    let mut references = [
+        ("wires", Reference::wires(traffic.layout)?, Vec::new()),
+        ("DNAT", Reference::dnat(traffic.layout)?, Vec::new()),
+    ];
     for (_, reference, _) in &mut references {
-        reference.generator.run(&traffic.warm_up())?;
+        reference.clients.run(&traffic.schedule(&traffic.warm_up()))?;
     }
     let mut subjects = start(candidates, traffic)?;
     for round in 0..options.rounds {
         let (lead_in, load) = traffic.turn(round);
+        let (lead_in, load) = (lead_in.map(|load| traffic.schedule(&load)), traffic.schedule(&load));
         for (name, reference, turns) in &mut references {
-            lead_in.iter().try_for_each(|load| reference.generator.run(load).map(drop))?;
-            let turn = send(&mut reference.generator, &load, &softirq)?;
+            lead_in.iter().try_for_each(|load| reference.clients.run(load).map(drop))?;
+            let turn = send(&mut reference.clients, &load, &softirq)?;
             turns.push(checked(name, round, turn)?);
         }
         for (candidate, subject) in candidates.iter().zip(&mut subjects) {
-            lead_in.iter().try_for_each(|load| subject.generator.run(load).map(drop))?;
+            lead_in.iter().try_for_each(|load| subject.clients.run(load).map(drop))?;
             eprintln!("round {}, {}: sending", round + 1, candidate.name);
-            let turn = subject.turn(&load, traffic.ends, &softirq).with_context(|| candidate.name.clone())?;
+            let turn = subject.turn(&load, traffic, &softirq).with_context(|| candidate.name.clone())?;
             subject.turns.push(checked(&candidate.name, round, turn)?);
         }
     }
@@ -178,9 +85,12 @@ pub(crate) fn run(traffic: &Traffic, options: &Options, candidates: &[Candidate]
 fn start(candidates: &[Candidate], traffic: &Traffic) -> Result<Vec<Subject>> {
     let mut subjects = Vec::new();
     for candidate in candidates {
-        let (cluster, mut generator) = candidate.start(MEMBERS, traffic.settings)?;
-        generator.run(&traffic.warm_up())?;
-        subjects.push(Subject { cluster, generator, at_rest: Usage::default(), turns: Vec::new() });
+        let (cluster, mut clients) =
+            Cluster::start_in(&candidate.options(MEMBERS, traffic.settings)?, traffic.layout)
+                .with_context(|| format!("cannot start {}", candidate.name))?;
+        candidate.announce(&cluster);
+        clients.run(&traffic.schedule(&traffic.warm_up()))?;
+        subjects.push(Subject { cluster, clients, at_rest: Usage::default(), turns: Vec::new() });
     }
     // Let the handover after the last join pass, and with it the warm-up's ends.
     sleep(ENDS);
@@ -200,14 +110,20 @@ fn start(candidates: &[Candidate], traffic: &Traffic) -> Result<Vec<Subject>> {
 }
 
 impl Subject {
-    fn turn(&mut self, load: &Load, ends: bool, softirq: &SoftirqThreads) -> Result<Turn> {
+    fn turn(
+        &mut self,
+        load: &[(Duration, Load)],
+        traffic: &Traffic,
+        softirq: &SoftirqThreads,
+    ) -> Result<Turn> {
+        let ends = traffic.ends;
         let before = self.cluster.metrics()?;
         let start = self.cluster.usage()?;
-        let turn = send(&mut self.generator, load, softirq)?;
+        let turn = send(&mut self.clients, load, softirq)?;
         let mut used = self.cluster.usage()?.plus(start, -1.0);
         // Under continuous traffic, the daemons' work at rest is paid once per second of traffic, and not again for the
         // time in which the flows end, or by which the generator was late.
-        let late = turn.tally.elapsed.saturating_sub(load.duration());
+        let late = turn.tally.elapsed.saturating_sub(traffic.period());
         used = used.plus(self.at_rest, -late.as_secs_f64());
         // A lost FIN leaves a record at the owner and at the backup.
         let leftover = before.records() + 2.0 * turn.tally.sent.saturating_sub(turn.tally.arrived) as f64;
@@ -250,13 +166,9 @@ fn growth(before: &Metrics, after: &Metrics, name: &str) -> f64 {
     after.sum(name) - before.sum(name)
 }
 
-fn seconds(options: &Options) -> u16 {
-    options.seconds.unwrap_or(5)
-}
-
-fn send(generator: &mut Generator, load: &Load, softirq: &SoftirqThreads) -> Result<Turn> {
+fn send(clients: &mut Clients, load: &[(Duration, Load)], softirq: &SoftirqThreads) -> Result<Turn> {
     let before = softirq.cpu();
-    let tally = generator.run(load)?;
+    let tally = clients.run(load)?;
     Ok(Turn {
         tally,
         path: (tally.cpu + softirq.cpu().saturating_sub(before)).as_secs_f64(),
@@ -276,13 +188,20 @@ fn checked(name: &str, round: u16, turn: Turn) -> Result<Turn> {
     Ok(turn)
 }
 
-/// The median over the rounds of a part of a turn's cost, relative to the whole cost of the reference's turn.
-fn ratio(turns: &[Turn], part: fn(&Turn) -> f64, reference: &[Turn]) -> f64 {
-    median(turns.iter().zip(reference).map(|(turn, reference)| part(turn) / reference.total()))
+/// The median over the rounds of a part of a turn's cost, relative to `whole` of the reference's turn. wrk's turns
+/// differ in size, so both are per connection.
+fn ratio(turns: &[Turn], part: fn(&Turn) -> f64, reference: &[Turn], whole: fn(&Turn) -> f64) -> f64 {
+    let size = |turn: &Turn| turn.tally.connections.max(1) as f64;
+    median(
+        turns
+            .iter()
+            .zip(reference)
+            .map(|(turn, other)| part(turn) / size(turn) / (whole(other) / size(other))),
+    )
 }
 
 fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candidate], subjects: &[Subject]) {
-    let of_dnat = |turns: &[Turn], part: fn(&Turn) -> f64| ratio(turns, part, dnat);
+    let of_dnat = |turns: &[Turn], part: fn(&Turn) -> f64| ratio(turns, part, dnat, Turn::total);
     let row = |name: &str, turns: &[Turn], target: Option<f64>| {
         let micros =
             |part: fn(&Turn) -> f64| median(turns.iter().map(|turn| turn.micros_per_packet(part(turn))));
@@ -301,26 +220,30 @@ fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candid
     };
     let mut rows = vec![row("wires", wires, None), row("DNAT", dnat, None)];
     for (candidate, Subject { turns, at_rest, .. }) in candidates.iter().zip(subjects) {
-        let (total, daemons) = candidate.target(traffic.targets).unwrap_or_default();
-        let mut row = row(&candidate.name, turns, total);
+        let targets = candidate.target(traffic.targets).unwrap_or_default();
+        let mut row = row(&candidate.name, turns, targets.dnat);
         let first = candidates.iter().zip(subjects).find(|(other, _)| other.forwarder == candidate.forwarder);
-        row.push(first.filter(|(first, _)| first.name != candidate.name).map_or_else(
-            String::new,
-            |(_, baseline)| {
-                let target = candidate.target(traffic.baseline_target).flatten();
-                at_most(ratio(turns, Turn::total, &baseline.turns), target)
-            },
-        ));
-        row.push(at_most(of_dnat(turns, |turn| turn.daemons), daemons));
+        let first = first.filter(|(first, _)| first.name != candidate.name);
+        let of_first = |part: fn(&Turn) -> f64, target| {
+            first.map_or_else(String::new, |(_, first)| {
+                at_most(ratio(turns, part, &first.turns, part), target)
+            })
+        };
+        row.push(of_first(Turn::total, targets.first));
+        row.push(format!("{:.2}", of_dnat(turns, |turn| turn.daemons)));
+        row.push(of_first(|turn| turn.daemons, targets.daemons));
         row.push(format!(
             "{:.0} %",
             median(turns.iter().map(|turn| 100.0 * turn.handoffs / turn.tally.sent as f64))
         ));
-        let each =
-            |part: fn(&Turn) -> f64| median(turns.iter().map(part)) / traffic.load.connections.len() as f64;
-        row.push(format!("{:.1}", each(|turn| turn.daemons) * 1e6));
-        row.push(format!("{:.2}", each(|turn| turn.items)));
-        row.push(format!("{:.0}", each(|turn| turn.bytes)));
+        let each = |part: &dyn Fn(&Turn) -> f64| {
+            median(turns.iter().map(|turn| part(turn) / turn.tally.connections as f64))
+        };
+        let rest = at_rest.daemons * traffic.period().as_secs_f64();
+        row.push(format!("{:.1}", each(&|turn| turn.daemons) * 1e6));
+        row.push(format!("{:.1}", each(&|turn| turn.daemons - rest) * 1e6));
+        row.push(format!("{:.2}", each(&|turn| turn.items)));
+        row.push(format!("{:.0}", each(&|turn| turn.bytes)));
         row.push(format!("{:.1} %", at_rest.daemons * 100.0));
         rows.push(row);
     }
@@ -331,11 +254,20 @@ fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candid
         "÷ DNAT",
         "÷ first program",
         "daemons ÷ DNAT",
+        "daemons ÷ first program's",
         "handed off",
         "per connection: daemons' µs",
+        "beyond rest",
         "items",
         "bytes",
         "daemons at rest",
     ];
-    table::print(&traffic.title, if traffic.ends { &head } else { &head[..7] }, &rows);
+    let title = match traffic.layout {
+        Layout::Sites { count, delay, local_backends } => {
+            let backends = if local_backends { "local" } else { "any" };
+            format!("{}; {count} sites {delay:?} apart, {backends} backends", traffic.title)
+        }
+        _ => traffic.title.clone(),
+    };
+    table::print(&title, if traffic.ends { &head } else { &head[..8] }, &rows);
 }

@@ -12,8 +12,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use phalanx_bench::{Cluster, Generator, Load, Script};
 use serde_json::Value;
 
-use crate::cost::GAP;
 use crate::table::{self, median};
+use crate::traffic::GAP;
 use crate::{Candidate, Options, rest};
 
 /// New connections per second during a turn.

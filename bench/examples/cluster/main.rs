@@ -1,14 +1,6 @@
 //! `cargo xtask bench cluster`: what a cluster of real members costs, beside nftables DNAT.
 //!
-//! One generator sends the same packets in turns to bare wires, to DNAT and to four members under ECMP, each in a
-//! network of its own, and checks that they arrive and that every connection stays on one backend. The cost is CPU time:
-//! of the generator's system calls, under which veth, bridge, netfilter and XDP run; of `ksoftirqd`; and of all threads
-//! of all members. Every figure therefore includes the wires. Only DNAT carries the servers' replies, because a cluster
-//! uses DSR. Conntrack's garbage collection runs in a kernel worker and is not counted, which favours DNAT.
-//!
-//! Flows linger for 1 s. After a turn of connections that end, the benchmark waits until their records are gone, and
-//! charges what the daemons use meanwhile beyond their use at rest. Results are medians over the rounds, and a ratio is
-//! the median of each round's ratio.
+//! `docs/contributing/benchmarks.md` describes the method.
 //!
 //! `capacity`, `overload`, `rest` and `listing` measure clusters alone. On a small machine the generator can reach its limit before
 //! the daemons do; `--cpu` then compares programs at an equal, smaller CPU budget.
@@ -19,16 +11,20 @@ mod listing;
 mod overload;
 mod rest;
 mod table;
+mod traffic;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
-use phalanx_bench::{Cluster, ClusterOptions, Generator, Setting};
+use phalanx_bench::{Cluster, ClusterOptions, Generator, Layout, Setting};
 use phalanx_forwarder::ForwarderKind;
 
-/// Measures clusters of real members in network namespaces. Needs root and nft.
+use crate::traffic::Traffic;
+
+/// Measures clusters of real members in network namespaces. Needs root and nft, and for http also nginx and wrk.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench cluster --")]
 struct Options {
@@ -38,8 +34,8 @@ struct Options {
     /// The members' forwarder.
     #[arg(long, value_enum, default_value = "both")]
     forwarder: Forwarders,
-    /// The members' program. Repeat it to measure several in turns; the first is the baseline. xtask's default is the
-    /// release build.
+    /// The members' program. Repeat it to measure several in turns; the first is the reference, such as the last
+    /// release. xtask's default is the release build.
     #[arg(long = "program", value_name = "FILE", env = "PHALANX_PROGRAM", required = true)]
     programs: Vec<PathBuf>,
     /// The number of rounds. Capacity and overload have none.
@@ -54,6 +50,16 @@ struct Options {
     /// The number of open connections for busy, idle, rest and listing, instead of the workload's own.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     connections: Option<u32>,
+    /// Spread the four members over this many sites, with `owner_site = "entry"`. For the workloads of synthetic traffic
+    /// that are compared with DNAT.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(2..=4))]
+    sites: Option<u32>,
+    /// The one-way delay between sites.
+    #[arg(long, value_name = "MS", default_value_t = 10, requires = "sites", value_parser = clap::value_parser!(u64).range(0..=100))]
+    site_delay: u64,
+    /// Give each backend a site, so that members prefer the backends of their own.
+    #[arg(long, requires = "sites")]
+    local_backends: bool,
     /// The number of clients that list connections at once, for listing.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=32))]
     clients: u32,
@@ -61,12 +67,17 @@ struct Options {
     /// overload].
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     cpu: Option<u8>,
-    /// Set a field of the members' configuration, such as service.linger=60s. With N:, only for the Nth program.
+    /// Set a field of the members' configuration, such as `cluster.replicate_after=250ms`. With N:, only for the Nth program.
     #[arg(long = "set", value_name = "[N:]SECTION.FIELD=VALUE", value_parser = scoped_setting)]
     settings: Vec<(Option<usize>, Setting)>,
 }
 
 impl Options {
+    fn layout(&self) -> Layout {
+        let (delay, local_backends) = (Duration::from_millis(self.site_delay), self.local_backends);
+        self.sites.map_or(Layout::Lan, |count| Layout::Sites { count, delay, local_backends })
+    }
+
     fn cpu_share(&self) -> Option<f64> {
         self.cpu.map(|percent| f64::from(percent) / 100.0)
     }
@@ -74,14 +85,22 @@ impl Options {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Workload {
-    /// 5,000 connections per second, each of 8 packets 10 ms apart.
+    /// 5,000 connections per second, each of 8 packets in 70 ms.
     Short,
+    /// The same, but each connection lasts 3 s.
+    Long,
+    /// The same, but 60 % of the connections last 70 ms, 20 % 300 ms, 15 % 1 s and 5 % 3 s.
+    Mix,
+    /// Up to 2,000 requests per second from wrk to nginx, each on a new connection.
+    Http,
     /// 2,000 connections, each with 20 packets per second.
     Busy,
     /// 60,000 connections, each with a packet every 5 s.
     Idle,
     /// 20,000 UDP flows per second, each of one datagram.
     Dns,
+    /// The same for a stateless service.
+    Stateless,
     /// The highest connection rate at which two members keep the number of unprotected flows bounded.
     Capacity,
     /// The recovery of three starved members from a burst of connections.
@@ -111,15 +130,21 @@ struct Candidate {
 impl Candidate {
     /// Starts a cluster with the workload's `settings`, which those of the command line override.
     fn start(&self, members: u32, settings: &[&str]) -> Result<(Cluster, Generator)> {
+        let (cluster, generator) = Cluster::start(&self.options(members, settings)?)
+            .with_context(|| format!("cannot start {}", self.name))?;
+        self.announce(&cluster);
+        Ok((cluster, generator))
+    }
+
+    fn options(&self, members: u32, settings: &[&str]) -> Result<ClusterOptions> {
         let mut settings = settings.iter().map(|text| text.parse()).collect::<Result<Vec<Setting>>>()?;
         settings.extend_from_slice(&self.settings);
-        let options =
-            ClusterOptions { program: self.program.clone(), forwarder: self.forwarder, members, settings };
-        let (cluster, generator) =
-            Cluster::start(&options).with_context(|| format!("cannot start {}", self.name))?;
+        Ok(ClusterOptions { program: self.program.clone(), forwarder: self.forwarder, members, settings })
+    }
+
+    fn announce(&self, cluster: &Cluster) {
         let pids: Vec<_> = cluster.pids().iter().map(u32::to_string).collect();
         eprintln!("{}: pids {}, logs in {}", self.name, pids.join(","), cluster.directory().display());
-        Ok((cluster, generator))
     }
 
     /// Returns `target` if it applies to this candidate. The targets are for XDP.
@@ -141,11 +166,23 @@ fn main() -> ExitCode {
 fn run(options: &Options) -> Result<()> {
     let candidates = candidates(options)?;
     for &workload in &options.workloads {
+        use Workload::{Capacity, Http, Listing, Overload, Rest};
+        let has_one_site = matches!(workload, Http | Capacity | Overload | Listing | Rest);
+        ensure!(
+            options.sites.is_none() || !has_one_site,
+            "--sites does not apply to the workload {workload:?}"
+        );
+    }
+    for &workload in &options.workloads {
         match workload {
-            Workload::Short => cost::run(&cost::Traffic::short(options), options, &candidates)?,
-            Workload::Busy => cost::run(&cost::Traffic::busy(options), options, &candidates)?,
-            Workload::Idle => cost::run(&cost::Traffic::idle(options), options, &candidates)?,
-            Workload::Dns => cost::run(&cost::Traffic::dns(options), options, &candidates)?,
+            Workload::Short => cost::run(&Traffic::short(options), options, &candidates)?,
+            Workload::Long => cost::run(&Traffic::long(options), options, &candidates)?,
+            Workload::Mix => cost::run(&Traffic::mix(options), options, &candidates)?,
+            Workload::Http => cost::run(&Traffic::http(options), options, &candidates)?,
+            Workload::Stateless => cost::run(&Traffic::stateless(options), options, &candidates)?,
+            Workload::Busy => cost::run(&Traffic::busy(options), options, &candidates)?,
+            Workload::Idle => cost::run(&Traffic::idle(options), options, &candidates)?,
+            Workload::Dns => cost::run(&Traffic::dns(options), options, &candidates)?,
             Workload::Capacity => capacity::run(options, &candidates)?,
             Workload::Overload => overload::run(options, &candidates)?,
             Workload::Listing => listing::run(options, &candidates)?,

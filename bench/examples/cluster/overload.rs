@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use phalanx_bench::{BacklogReports, Broken, Cluster, Load, OpenConnections, Script};
 
-use crate::cost::{GAP, OPEN_RATE};
 use crate::table::{self, at_most};
+use crate::traffic::{GAP, OPEN_RATE};
 use crate::{Candidate, Options};
 
 /// The connections that are open before the burst.

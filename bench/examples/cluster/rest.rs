@@ -7,8 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use phalanx_bench::{Cluster, Generator, Load, Script};
 use phalanx_integration::SOON;
 
-use crate::cost::{GAP, MAX_LOSS, OPEN_RATE};
+use crate::cost::MAX_LOSS;
 use crate::table::{self, at_most, median};
+use crate::traffic::{GAP, OPEN_RATE};
 use crate::{Candidate, Options};
 
 const MEMBERS: u32 = 2;

@@ -1,0 +1,109 @@
+//! Real HTTP traffic: wrk in the client's namespace, nginx on each backend, and a new connection for every request.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use phalanx::lab::netns::Netns;
+use phalanx::lab::network::{Host, SERVICE_PORT, World};
+use phalanx_integration::{KillOnDrop, SOON};
+use tempfile::TempDir;
+
+use super::generator::{Load, Tally};
+use super::{cpu, snmp};
+
+/// wrk has no rate limit, so each of its connections waits this long on average between the handshake and the request.
+const MEAN_DELAY_MS: u32 = 20;
+/// Prints the numbers of responses and of errors, and wrk's CPU seconds.
+const DONE: &str = r#"
+function done(summary)
+    local e = summary.errors
+    print("RESULT", summary.requests, e.connect + e.read + e.write + e.status + e.timeout, os.clock())
+end
+"#;
+
+/// The client and the servers of a network that was built for HTTP.
+#[derive(Debug)]
+pub struct Http {
+    client: Netns,
+    target: SocketAddr,
+    servers: Vec<KillOnDrop>,
+    directory: TempDir,
+}
+
+impl Http {
+    /// Starts nginx on all backends. Requests will go to `target`.
+    pub(super) fn start(world: &World, target: SocketAddr) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let delay =
+            format!("function delay() return math.random({MEAN_DELAY_MS} / 2, {MEAN_DELAY_MS} * 3 / 2) end");
+        fs::write(directory.path().join("wrk.lua"), delay + DONE)?;
+        let servers =
+            world.backends.iter().map(|host| nginx(host, directory.path())).collect::<Result<_>>()?;
+        Ok(Self { client: world.client.try_clone()?, target, servers, directory })
+    }
+
+    /// Sends requests for the duration of `load`, at no more than its rate. The tally's CPU time is all that wrk and
+    /// nginx used, and its packets count as lost in proportion to wrk's errors.
+    pub(super) fn run(&self, load: &Load) -> Result<Tally> {
+        let mut wrk = Command::new("wrk");
+        wrk.args(["--threads", "1", "--header", "Connection: close", "--timeout", "5s"])
+            .args(["--connections", &(load.rate * MEAN_DELAY_MS / 1000).to_string()])
+            .args(["--duration", &load.duration().as_secs().max(1).to_string(), "--script"])
+            .arg(self.directory.path().join("wrk.lua"))
+            .arg(format!("http://{}/", self.target))
+            .stdout(Stdio::piped());
+        let (start, segments, servers) = (Instant::now(), self.segments_sent()?, self.servers_cpu()?);
+        let output = self.client.spawn(&mut wrk).context("HTTP needs wrk")?.wait_with_output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let result = text.lines().find_map(|line| line.strip_prefix("RESULT")).unwrap_or_default();
+        let numbers: Vec<f64> = result.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
+        let [responses, errors, seconds] =
+            numbers.try_into().ok().with_context(|| format!("wrk failed: {text}"))?;
+        ensure!(responses > 0.0, "wrk got no response: {text}");
+        let sent = self.segments_sent()? - segments;
+        Ok(Tally {
+            connections: responses as u64,
+            sent: sent as u64,
+            arrived: (sent * responses / (responses + errors)) as u64,
+            cpu: Duration::from_secs_f64(seconds) + self.servers_cpu()?.saturating_sub(servers),
+            elapsed: start.elapsed(),
+            ..Tally::default()
+        })
+    }
+
+    fn segments_sent(&self) -> Result<f64> {
+        self.client.enter(|| snmp::counter("/proc/thread-self/net/snmp", "Tcp:", "OutSegs"))?
+    }
+
+    fn servers_cpu(&self) -> Result<Duration> {
+        self.servers.iter().map(|server| cpu::of_process(server.0.id())).sum()
+    }
+}
+
+/// Starts nginx as a single process, and waits until it listens.
+fn nginx(host: &Host, directory: &Path) -> Result<KillOnDrop> {
+    let file = directory.join(format!("nginx{}.conf", host.number));
+    let prefix = file.display();
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|kind| format!("{kind}_temp_path {prefix}.{kind};"))
+        .concat();
+    let text = format!(
+        "daemon off; master_process off; pid {prefix}.pid; error_log stderr; events {{ worker_connections 4096; }}\n\
+         http {{ access_log off; {temporary} server {{ listen {SERVICE_PORT} backlog=4096; return 200 ok; }} }}\n"
+    );
+    fs::write(&file, text)?;
+    let mut command = Command::new("nginx");
+    command.args(["-e", "stderr", "-c"]).arg(&file);
+    let mut server = KillOnDrop(host.netns.spawn(&mut command).context("HTTP needs nginx")?);
+    let start = Instant::now();
+    while host.netns.connect(SocketAddr::new(host.v4, SERVICE_PORT), SOON).is_err() {
+        ensure!(server.0.try_wait()?.is_none() && start.elapsed() < SOON, "nginx does not listen");
+        sleep(Duration::from_millis(20));
+    }
+    Ok(server)
+}

@@ -22,6 +22,8 @@ use super::{cpu, memory, snmp, throttle};
 pub(super) const FORWARDING_THREADS: &str = "phalanx-rx-";
 /// The time between two polls of the admin API. Shorter ones would add noticeably to a daemon's work.
 const POLL: Duration = Duration::from_millis(250);
+/// The time limit for forming a cluster. Members join one at a time, which takes longest with the timers for a WAN.
+const FORMATION: Duration = Duration::from_secs(120);
 
 /// How to start a [`Cluster`].
 #[derive(Clone, Debug)]
@@ -294,7 +296,7 @@ impl Cluster {
                 && metrics.sum("phalanx_members{state=\"suspect\"}") + metrics.sum("phalanx_change_pending")
                     == 0.0)
         };
-        let waited = self.wait(SOON, formed)?;
+        let waited = self.wait(FORMATION, formed)?;
         ensure!(waited.is_some(), "the members did not agree on a view:{}", self.site.member(1).log_tail());
         Ok(())
     }

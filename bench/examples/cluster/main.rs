@@ -13,8 +13,8 @@ mod rest;
 mod table;
 mod traffic;
 
-use std::path::PathBuf;
-use std::process::ExitCode;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -206,17 +206,24 @@ fn candidates(options: &Options) -> Result<Vec<Candidate>> {
         for (number, program) in (1..).zip(&options.programs) {
             let settings = options.settings.iter().filter(|(only, _)| only.is_none_or(|only| only == number));
             let file = program.file_name().unwrap_or_default().display();
+            let program =
+                program.canonicalize().with_context(|| format!("cannot find {}", program.display()))?;
+            let profile = if is_dev_build(&program)? { " (invalid: a dev build)" } else { "" };
             candidates.push(Candidate {
-                name: format!("{} {number}:{file}", forwarder.as_str()),
-                program: program
-                    .canonicalize()
-                    .with_context(|| format!("cannot find {}", program.display()))?,
+                name: format!("{} {number}:{file}{profile}", forwarder.as_str()),
+                program,
                 forwarder,
                 settings: settings.map(|(_, setting)| setting.clone()).collect(),
             });
         }
     }
     Ok(candidates)
+}
+
+/// Recognises a dev build by a message of its overflow checks. Its daemons take several times the CPU time.
+fn is_dev_build(program: &Path) -> Result<bool> {
+    let status = Command::new("grep").args(["-qF", "attempt to add with overflow"]).arg(program).status()?;
+    Ok(status.success())
 }
 
 fn scoped_setting(text: &str) -> Result<(Option<usize>, Setting)> {

@@ -8,7 +8,7 @@ use phalanx_flow::Method;
 
 use crate::Observations;
 use crate::cluster::Cluster;
-use crate::objects::{EndpointSlice, EndpointState, Family, Key, Node, NodeState};
+use crate::objects::{Endpoint, EndpointSlice, EndpointState, Family, Key, Node, NodeState};
 
 /// A node, with all that is known of its fitness.
 #[derive(Clone, Copy)]
@@ -89,10 +89,8 @@ pub(crate) fn local_endpoints<'a>(
     family: Family,
     port_name: &str,
 ) -> HashMap<&'a str, (EndpointState, u32)> {
-    let slices = slices.iter().filter(|slice| slice.family == family);
-    let slices = slices.filter(|slice| slice.ports.iter().any(|name| name == port_name));
     let mut endpoints: Vec<(&str, IpAddr, EndpointState)> =
-        slices.flat_map(|slice| &slice.endpoints).map(|one| (&*one.node, one.address, one.state)).collect();
+        endpoints(slices, family, port_name).map(|one| (&*one.node, one.address, one.state)).collect();
     // An endpoint that moves between slices is briefly in both.
     endpoints.sort_unstable();
     endpoints.dedup_by_key(|(node, address, _)| (*node, *address));
@@ -105,6 +103,26 @@ pub(crate) fn local_endpoints<'a>(
         best.1 += u32::from(state == best.0);
     }
     nodes
+}
+
+/// Returns the node of each endpoint for the port that is terminating or unready.
+pub(crate) fn nodes_with_unready<'a>(
+    slices: &[&'a EndpointSlice],
+    family: Family,
+    port_name: &str,
+) -> impl Iterator<Item = &'a str> {
+    endpoints(slices, family, port_name).filter(|one| one.state != EndpointState::Ready).map(|one| &*one.node)
+}
+
+fn endpoints<'a>(
+    slices: &[&'a EndpointSlice],
+    family: Family,
+    port_name: &str,
+) -> impl Iterator<Item = &'a Endpoint> {
+    let slices = slices.iter().copied().filter(move |slice| slice.family == family);
+    slices
+        .filter(move |slice| slice.ports.iter().any(|name| name == port_name))
+        .flat_map(|slice| &slice.endpoints)
 }
 
 /// Returns the backends in the order of their addresses. A candidate that takes no new connections drains. For UDP it

@@ -35,7 +35,7 @@ pub struct Desired {
     pub nodes: Arc<Vec<NodeAddresses>>,
     /// The labels of this member's node.
     pub labels: Arc<Labels>,
-    /// The TCP services with policy `Local` whose pods on this member's node are all terminating or unready.
+    /// The TCP services that have a terminating or unready pod whose connections may pass through this member's node.
     pub terminating_here: Arc<BTreeSet<SocketAddr>>,
     /// The configuration file in the ConfigMap, once that has been read. It is empty if the ConfigMap lacks the key.
     pub config_text: Option<Arc<str>>,

@@ -11,7 +11,7 @@ mod node;
 mod service;
 
 pub(crate) use annotations::Request;
-pub(crate) use endpoint_slice::{EndpointSlice, EndpointState, SLICE_SELECTOR};
+pub(crate) use endpoint_slice::{Endpoint, EndpointSlice, EndpointState, SLICE_SELECTOR};
 pub(crate) use node::{Node, NodeState};
 #[cfg(test)]
 pub(crate) use service::Status;

@@ -27,7 +27,7 @@ pub(crate) struct Translation<'a> {
     /// What cannot be served.
     pub(crate) reports: Vec<Report>,
     pub(crate) port_errors: HashMap<&'a Key, PortErrors>,
-    /// The TCP services with policy `Local` whose pods on this member's node are all terminating or unready.
+    /// The TCP services that have a terminating or unready pod whose connections may pass through this member's node.
     pub(crate) terminating_here: BTreeSet<SocketAddr>,
 }
 
@@ -88,10 +88,10 @@ impl<'a> Translator<'a, '_> {
             (SocketAddr::new(vip, named.port.number), Family::of(vip), self.config.method);
         let slices = self.slices.get(&service.key).map_or(&[][..], Vec::as_slice);
         let endpoints = backends::local_endpoints(slices, family, &named.name);
-        let own = self.config.node.as_deref().and_then(|node| endpoints.get(node));
-        if service.is_local
-            && protocol == Protocol::Tcp
-            && own.is_some_and(|(state, _)| *state != EndpointState::Ready)
+        let passes_here =
+            |node| self.config.node.as_deref().is_some_and(|own| !service.is_local || own == node);
+        if protocol == Protocol::Tcp
+            && backends::nodes_with_unready(slices, family, &named.name).any(passes_here)
         {
             self.result.terminating_here.insert(socket);
         }

@@ -1,7 +1,7 @@
 //! Asks the pods' echo servers which pod a request reaches, and which client address it sees.
 
 use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -34,11 +34,20 @@ pub(crate) fn ask(from: &Host, to: SocketAddr, timeout: Duration) -> Option<Repl
 
 /// Sends one request from an IPv4 source port, and leaves the client's side of the connection open.
 pub(crate) fn ask_from(from: &Host, port: u16, to: SocketAddr) -> Option<(Reply, TcpStream)> {
+    let stream = connect_from(from, port, to, SOON).ok()?;
+    Some((read_reply(&stream)?, stream))
+}
+
+/// Connects from an IPv4 source port.
+pub(crate) fn connect_from(
+    from: &Host,
+    port: u16,
+    to: SocketAddr,
+    timeout: Duration,
+) -> io::Result<TcpStream> {
     let socket = from.netns.enter(|| Socket::new(Domain::IPV4, Type::STREAM, None)).unwrap().unwrap();
     socket.bind(&SocketAddr::new(from.v4, port).into()).unwrap();
-    socket.connect_timeout(&to.into(), SOON).ok()?;
-    let stream = TcpStream::from(socket);
-    Some((read_reply(&stream)?, stream))
+    socket.connect_timeout(&to.into(), timeout).map(|()| socket.into())
 }
 
 /// Makes the server reset a connection that it has closed. The client then sends neither FIN nor RST.

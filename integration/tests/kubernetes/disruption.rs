@@ -129,7 +129,8 @@ impl LoadedCluster {
         self.await_balancer();
         let network = self.cluster.network.clone();
         let results = steps.iter().zip(0..).map(|((step, change), number)| {
-            // kube-proxy leaves the TCP entries of an earlier step's pods in conntrack, whatever the load balancer does.
+            // A client whose FIN came after its pod had gone repeats that FIN for 100 s. For another 30 s, the node's
+            // conntrack sends a SYN from that port to the dead pod, as it would without any load balancer.
             let ports =
                 format!("{} {}", 10_000 + number * PORTS_PER_STEP, 9_999 + (number + 1) * PORTS_PER_STEP);
             network.client.netns.sysctl(&[("net/ipv4/ip_local_port_range", &ports)]).unwrap();

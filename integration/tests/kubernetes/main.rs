@@ -9,5 +9,6 @@ mod disruption;
 mod members;
 mod networks;
 mod outside;
+mod resets;
 mod services;
 mod workloads;

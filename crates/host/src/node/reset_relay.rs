@@ -1,8 +1,9 @@
-//! Lets the cluster see the resets of this node's terminating pods.
+//! Lets the cluster see the resets of terminating pods that leave through this node.
 //!
-//! With DSR, a connection that its server resets stays established in the members' tables. A SYN that reuses its tuple
-//! would follow that record to a pod that has exited, and be refused. The relay turns each such reset around, and hands
-//! it to this member's forwarder as the client's. That ends the record, so the SYN picks another node.
+//! With DSR, a connection that its server resets stays established in the members' tables. The node's conntrack keeps
+//! its pod for 10 s too: only a FIN or the client's RST lets a SYN replace the entry (`nf_conntrack_tcp_packet`). A SYN
+//! that reuses the tuple would follow both to a pod that has exited, and be refused. The relay turns each such reset
+//! around, and hands it to this member's forwarder as the client's. That ends the record, and then reaches conntrack.
 //!
 //! ```text
 //!   pod ─► eth0 ─► client
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 use phalanx_config::Config;
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffHeader, hand_off_bytes};
+use phalanx_flow::segmentation_offload::fill_checksum;
 use phalanx_netlink::{Netlink, capture_sent_resets};
 
 use crate::poller::Poller;
@@ -62,8 +64,9 @@ impl ResetRelay {
     }
 }
 
-/// Swaps the addresses and the ports of a TCP segment, which changes no checksum. Returns its former source.
+/// Swaps the addresses and the ports of a TCP segment. Returns its former source.
 ///
+/// The capture precedes the NIC's checksum offload, and conntrack ignores a segment with a wrong checksum.
 /// The sequence number stays the server's, so a socket that is still open ignores the result (RFC 9293 §3.5.3).
 fn turn_around(packet: &mut [u8]) -> Option<SocketAddr> {
     let first = *packet.first()?;
@@ -78,6 +81,7 @@ fn turn_around(packet: &mut [u8]) -> Option<SocketAddr> {
     let ports = packet.get_mut(tcp..tcp + 4)?;
     let port = u16::from_be_bytes(*ports.first_chunk()?);
     ports.rotate_left(2);
+    fill_checksum(packet).ok()?;
     Some(SocketAddr::new(source, port))
 }
 
@@ -103,6 +107,8 @@ mod tests {
         for pair in [["192.0.2.1:80", "198.51.100.2:40000"], ["[2001:db8::1]:80", "[2001:db8:1::2]:40000"]] {
             let [vip, client] = pair.map(|text| text.parse().unwrap());
             let mut packet = reset(vip, client);
+            let checksum = packet.len() - 4;
+            packet[checksum] ^= 1;
             assert_eq!(turn_around(&mut packet), Some(vip));
             assert_eq!(packet, reset(client, vip));
             assert_eq!(turn_around(&mut packet[..21]), None);

@@ -208,12 +208,15 @@ fn pods_behind_a_router_get_no_traffic_but_a_report() {
 }
 
 #[test]
-fn resets_are_relayed_only_while_the_own_node_has_no_ready_pod() {
-    for (state, expected) in [("ready", 0), ("terminating", 1)] {
-        let pods = |name| slice(name, "a", &[(1, 1, state), (2, 2, "terminating")]);
+fn resets_are_relayed_where_the_connections_of_a_terminating_pod_pass() {
+    // With the pod on the own node, both policies count. With the pod on another node, only `Cluster` does.
+    for (second_pod, expected) in
+        [((2, 1, "ready"), 0), ((2, 1, "terminating"), 2), ((2, 2, "terminating"), 1)]
+    {
+        let pods = |name| slice(name, "a", &[(1, 1, "ready"), second_pod]);
         let mut site = site_with([local("web"), service("any"), pods("web"), pods("any")]);
         site.config.node = Some("node1".to_owned());
-        assert_eq!(site.settle().terminating_here.len(), expected);
+        assert_eq!(site.settle().terminating_here.len(), expected, "{second_pod:?}");
     }
 }
 

@@ -22,6 +22,8 @@ const PROBE: &str = "/v1/explain?src=198.51.100.7:1234&dst=198.18.0.1:80";
 const SETTLE: Duration = Duration::from_millis(500);
 /// Slots stay marked as remapped for 10 s after a change.
 const REMAPPED: Duration = Duration::from_secs(10);
+/// The daemon has returned the memory of the replaced slot tables this long after that.
+const TRIMMED: Duration = Duration::from_secs(15);
 /// The timeout of every wait.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of requests for the members that are timed together.
@@ -109,6 +111,7 @@ fn measure(program: &Path, forwarder: ForwarderKind, layout: Layout, of_memory: 
     let begun = Instant::now();
     daemon.step("the 10 s until their slots are unmarked", || begun.elapsed() >= REMAPPED)?;
     if of_memory {
+        sleep(TRIMMED);
         return daemon.print_memory();
     }
     if daemon.reload("reload to 1,000 services", &layout.services(1000, 0))? {
@@ -188,6 +191,7 @@ impl Daemon {
         line("heap and stacks", memory::anonymous(self.pid)?);
         line("RSS, with the program and mapped maps", memory::resident(self.pid)?);
         line("peak RSS", peak);
+        line("all maps, heap and stacks", maps + memory::anonymous(self.pid)?);
         line("all maps and peak RSS", maps + peak);
         Ok(())
     }

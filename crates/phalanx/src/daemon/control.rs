@@ -721,6 +721,7 @@ impl ControlDriver {
     /// Puts a rebuild in force, and begins the next one if anything has changed meanwhile.
     fn finish_rebuild(&mut self, rebuild: Rebuild) {
         let Rebuild { selection, draft, includes, unreported, reload } = rebuild;
+        crate::malloc_arenas::trim_after_rebuild(draft.plan.services.len());
         self.backends.report_changes(unreported, self.overrides.current());
         let (reload, reply) = reload.unzip();
         let result = if let Some(reload) = reload {

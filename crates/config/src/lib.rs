@@ -52,8 +52,10 @@ pub use model::definition::{
 pub use model::dns_query::{DnsQuery, RecordType};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
+pub use model::hook::HookConfig;
 pub use model::kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
 pub use model::old_members::{ignores_blocks, unsupported_setting};
+pub use model::on_members::{Active, BackendSource, OnMembers, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;
 pub use model::server_name::server_name;
@@ -120,6 +122,8 @@ pub struct Config {
     pub node: NodeRole,
     /// The services, in the order of the configuration file.
     pub services: Vec<ServiceSpec>,
+    /// The hooks, in the order of the configuration file.
+    pub hooks: Vec<HookConfig>,
     /// Settings that are valid but risky, or that cannot work in the host's current state, ordered by line.
     pub warnings: Vec<ConfigWarning>,
 }

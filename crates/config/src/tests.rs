@@ -15,6 +15,7 @@ mod health_checks;
 mod kubernetes;
 mod large_input;
 mod mistakes;
+mod on_members;
 mod service_options;
 mod shared_file;
 

@@ -37,6 +37,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("[[service.backend]]", &["BackendDefinition"]),
     ("[service.health]", &["HealthDefinition"]),
     ("[service.backend.health]", &[]),
+    ("[[hook]]", &["HookConfig"]),
 ];
 
 /// Begins the comment of a struct's field that the file does not have.

@@ -9,7 +9,10 @@ use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{AllDown, CheckTarget, OnFailure, OnRecovery, Protocol, RecordType, printable_toml};
+use crate::{
+    Active, AllDown, BackendSource, CheckTarget, OnFailure, OnRecovery, Priority, Protocol, RecordType,
+    printable_toml,
+};
 
 /// A document with service definitions, as `phalanx apply` accepts it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -45,8 +48,40 @@ pub struct ServiceDefinition {
     /// How packets reach backends. `l2` rewrites the MAC address, and needs backends on the same segment with addresses
     /// of the VIP's family. `ipip` (IP in IP) and `gue` (IP in UDP) work with any families; `gue` also spreads flows
     /// over a backend's receive queues. `nat` rewrites the destination to the backend's address and port, and needs a
-    /// single port and backends of the VIP's family.
+    /// single port and backends of the VIP's family. With `backends = "members"` it is `l2` if omitted, or `gue`, with
+    /// any families.
     pub method: ForwardingMethod,
+    /// With `members`, each member's own server is a backend, and the service has no others. Members set their hosts up,
+    /// check their own servers, and share the results.
+    ///
+    /// Value: `"members"`. Default: the backends in `[[service.backend]]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backends: Option<BackendSource>,
+    /// With `backends = "members"`: whether all members take new connections, or only the one that has the VIP. Open
+    /// connections stay on their server when the VIP moves.
+    ///
+    /// Default: `"all"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub active: Option<Active>,
+    /// With `backends = "members"`: of the members with healthy servers, the one with the highest priority has the VIP.
+    /// A number is the priority of the member whose file has it. A table such as `{ lb1 = 150, lb2 = 100 }` gives
+    /// priorities by name or address, and 0 to other members.
+    ///
+    /// Value: 0 to 65535, or a table of these. Default: `100`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<Priority>,
+    /// With `backends = "members"`: if true, a member with a higher priority takes the VIP back. If false, the VIP
+    /// stays until its member fails, leaves or is drained.
+    ///
+    /// Default: `true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preempt: Option<bool>,
+    /// With `backends = "members"`: the VIPs of services with the same group move together, when any of their checks
+    /// fails. Services that share a group or a VIP need the same `group`, `priority` and `preempt`.
+    ///
+    /// Value: a name. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
     /// Only if `method` or `previous_method` is `gue`: the UDP port on which the recipient decapsulates.
     ///
     /// Default: `6080`.

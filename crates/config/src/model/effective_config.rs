@@ -23,6 +23,33 @@ struct Shown<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     kubernetes: Option<Kubernetes<'a>>,
     service: Vec<ServiceDefinition>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    hook: Vec<Hook<'a>>,
+}
+
+#[derive(Serialize)]
+struct Hook<'a> {
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    addresses: &'a [IpAddr],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    on_take: Option<&'a [String]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    on_release: Option<&'a [String]>,
+    #[serde(serialize_with = "time")]
+    timeout: Duration,
+    advertises: bool,
+}
+
+impl<'a> Hook<'a> {
+    fn of(hook: &'a crate::HookConfig) -> Self {
+        Self {
+            addresses: &hook.addresses,
+            on_take: hook.on_take.as_deref(),
+            on_release: hook.on_release.as_deref(),
+            timeout: hook.timeout,
+            advertises: hook.advertises,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -261,6 +288,7 @@ impl Config {
             },
             kubernetes: self.kubernetes.as_ref().map(Kubernetes::of),
             service: services.iter().map(ServiceSpec::effective_definition).collect(),
+            hook: self.hooks.iter().map(Hook::of).collect(),
         }
     }
 }

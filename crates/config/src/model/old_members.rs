@@ -29,6 +29,7 @@ impl ServiceSpec {
             ((0, 4), self.backends.iter().any(|backend| !backend.name.is_empty()), "a backend's name"),
             ((0, 4), !self.denied_sources.is_empty(), "denied_sources"),
             ((0, 4), !self.direct_clients.is_empty(), "direct_clients"),
+            ((0, 4), self.on_members.is_some(), "backends = \"members\""),
             ((0, 4), self.eject_for.is_some(), "eject_for"),
             ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
             ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),

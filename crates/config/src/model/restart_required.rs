@@ -32,6 +32,7 @@ const RELOADABLE: [(&str, CopySetting); 7] = [
 /// Returns true if a reload applies the setting with this name, such as `member.weight`.
 pub fn is_reloadable(setting: &str) -> bool {
     setting.starts_with("service.")
+        || setting.starts_with("hook.")
         || setting.starts_with("kubernetes.pool.")
         || RELOADABLE.iter().any(|(name, _)| *name == setting)
 }
@@ -41,7 +42,7 @@ impl Config {
     #[must_use]
     pub fn reloaded(&self, new: Self) -> Self {
         let settings = self.with_reloadable_settings_of(&new);
-        Self { services: new.services, ..settings }
+        Self { services: new.services, hooks: new.hooks, ..settings }
     }
 
     /// Returns the sections in which `new` has changes that a reload cannot apply.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::notation::ports_text;
-use crate::{DnsQuery, ExpectedResponse};
+use crate::{DnsQuery, ExpectedResponse, OnMembers};
 
 /// The defaults of a service's fields, where they differ from those of the fields' types.
 pub(crate) mod defaults {
@@ -105,6 +105,8 @@ pub struct ServiceSpec {
     pub eject_for: Option<Duration>,
     /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
     pub health: Option<HealthSpec>,
+    /// Present with `backends = "members"`. The daemon then fills `backends` in.
+    pub on_members: Option<OnMembers>,
     /// The service's backends, in the order of their definition. Without any, its packets are dropped.
     pub backends: Vec<BackendSpec>,
 }
@@ -347,6 +349,7 @@ impl ServiceSpec {
             all_down: AllDown::Use,
             eject_for: None,
             health: None,
+            on_members: None,
             backends: Vec::new(),
         }
     }
@@ -398,6 +401,11 @@ impl ServiceSpec {
     /// Iterates over the health checks of the service and of its backends.
     pub fn checks(&self) -> impl Iterator<Item = &HealthSpec> {
         self.health.iter().chain(self.backends.iter().filter_map(|backend| backend.health.as_deref()))
+    }
+
+    /// Returns the backends that the service's definition lists, which the members are not.
+    pub fn listed_backends(&self) -> &[BackendSpec] {
+        if self.on_members.is_some() { &[] } else { &self.backends }
     }
 
     /// Returns true if a backend that failed may stay drained.

@@ -6,7 +6,9 @@ use phalanx_flow::Method;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
-use crate::{AllDown, BackendSpec, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
+use crate::{
+    Active, AllDown, BackendSpec, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name,
+};
 
 /// The digests of a configuration, which members exchange by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +143,15 @@ fn service(service: &ServiceSpec) -> String {
         (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
         service.has_manual_recovery().then(|| "manual".to_owned()),
         service.eject_for.map(|_| "eject".to_owned()),
+        // Priorities may differ between the files.
+        service.on_members.as_ref().map(|own| {
+            let active = if own.active == Active::One { "one" } else { "all" };
+            format!(
+                "members {active} {} {}",
+                method_name(service.method),
+                own.group.as_deref().unwrap_or_default()
+            )
+        }),
         (!denied.is_empty()).then(|| format!("denied {:016x}", digest("denied", &denied))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")

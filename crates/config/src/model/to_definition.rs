@@ -12,9 +12,9 @@ use crate::model::expected_response::range_text;
 use crate::model::notation::source_text;
 use crate::model::service_spec::defaults;
 use crate::{
-    Affinity, AllDown, BackendDefinition, BackendSpec, CheckProtocol, DEFAULT_WEIGHT, GUE_PORT,
-    HealthDefinition, HealthKind, HealthSpec, OnFailure, OnRecovery, Protocol, RecordType, ServiceDefinition,
-    ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
+    Active, Affinity, AllDown, BackendDefinition, BackendSource, BackendSpec, CheckProtocol, DEFAULT_WEIGHT,
+    GUE_PORT, HealthDefinition, HealthKind, HealthSpec, OnFailure, OnRecovery, Priority, Protocol,
+    RecordType, ServiceDefinition, ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
 };
 
 impl ServiceSpec {
@@ -69,6 +69,7 @@ impl Defaults {
     }
 
     fn service(self, service: &ServiceSpec) -> ServiceDefinition {
+        let on_members = service.on_members.as_ref();
         ServiceDefinition {
             name: Some(service.name.clone()),
             address: service.address,
@@ -78,6 +79,11 @@ impl Defaults {
             },
             protocol: self.field(service.protocol, Protocol::default()),
             method: service.method.into(),
+            backends: on_members.map(|_| BackendSource::Members),
+            active: on_members.and_then(|own| self.field(own.active, Active::default())),
+            priority: on_members.and_then(|own| self.field(own.priority.clone(), Priority::default())),
+            preempt: on_members.and_then(|own| self.field(own.preempt, true)),
+            group: on_members.and_then(|own| own.group.clone()),
             gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
             gateway: service.gateway,
             direct_clients: prefix_list(&service.direct_clients),
@@ -102,7 +108,7 @@ impl Defaults {
             all_down: self.field(service.all_down, AllDown::default()),
             eject_for: service.eject_for.map(duration_text),
             health: service.health.as_ref().map(|health| self.health(health, service)),
-            backend: service.backends.iter().map(|backend| self.backend(backend, service)).collect(),
+            backend: service.listed_backends().iter().map(|backend| self.backend(backend, service)).collect(),
         }
     }
 

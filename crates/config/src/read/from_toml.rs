@@ -13,6 +13,7 @@ use crate::lookalike_characters::{describe_stray, shown};
 use crate::model::kubernetes::NodeRole;
 use crate::read::admin::admin;
 use crate::read::hash_seed::hash_seed;
+use crate::read::hook::hooks;
 use crate::read::kubernetes::kubernetes;
 use crate::read::member::{MemberContext, member};
 use crate::read::purpose::Purpose;
@@ -31,7 +32,7 @@ use crate::{
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
 pub(crate) static SCHEMA: Schema = Schema::new(|| {
-    let all = "[[kubernetes.pool]]\n[[service]]\n[service.health]\n[[service.backend]]";
+    let all = "[[kubernetes.pool]]\n[[hook]]\n[[service]]\n[service.health]\n[[service.backend]]";
     build_with_known(Path::new(""), all, &EmptyEnvironment, Purpose::Start).1.known
 });
 
@@ -116,6 +117,7 @@ fn config(
             store what it applies";
         root.warn(0, "service", message);
     }
+    let hooks = hooks(&mut root, environment);
     root.finish();
 
     let config = Config {
@@ -128,6 +130,7 @@ fn config(
         kubernetes,
         node,
         services,
+        hooks,
         warnings: Vec::new(),
     };
     let ClusterConfig { owner_site, sites, .. } = &config.cluster;

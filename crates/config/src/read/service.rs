@@ -10,7 +10,7 @@ use toml::de::DeValue;
 
 use crate::model::service_spec::defaults;
 use crate::read::service_rules::{self, Identities, Lines};
-use crate::read::{client_settings, gateway, health_check, takeover};
+use crate::read::{client_settings, gateway, health_check, on_members, takeover};
 use crate::syntax::{keepalived_terms, port_range};
 
 use crate::error::ConfigErrorKind as Kind;
@@ -58,7 +58,9 @@ pub(crate) fn service(
     let address = address.map_or(INVALID_ADDRESS, |at| at.value);
     let ports = section.require("port", "80", port_range::read);
     let protocol = section.choice("protocol", &[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]);
-    let method = method(section, ports.as_ref());
+    let on_members = on_members::read(section);
+    let has_default_method = on_members.is_some() && section.skip("method").is_none();
+    let method = if has_default_method { Some(Method::L2) } else { method(section, ports.as_ref()) };
     let ports = ports.map_or(INVALID_PORTS, |at| at.value);
     let gateway = gateway::read(section, address, method, host);
     let previous = takeover::read(section, (address, protocol), gateway, host);
@@ -122,8 +124,12 @@ pub(crate) fn service(
         all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
         eject_for: eject_for.map(|at| at.value),
         health,
+        on_members,
         backends,
     };
+    if service.on_members.is_some() && method.is_some() {
+        on_members::check(section, &service);
+    }
     if let Some(At { value: AllDown::Withdraw | AllDown::Refuse, line }) = all_down
         && service.checks().next().is_none()
     {
@@ -188,7 +194,7 @@ fn backends(
 ) -> Vec<BackendSpec> {
     let name = service.name;
     let mut sections = section.sections("backend").peekable();
-    if sections.peek().is_none() {
+    if sections.peek().is_none() && section.skip("backends").is_none() {
         let message = format!("service {name} has no backends, so its packets are dropped: add one");
         section.warn(section.line(), "backend", message);
     }

@@ -8,6 +8,7 @@ use phalanx_flow::Method;
 use crate::error::ConfigErrorKind as Kind;
 use crate::host::checks::HostChecks;
 use crate::model::check_load;
+use crate::read::on_members;
 use crate::read::service_fields::{INVALID_PORTS, Parent};
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, INVALID_ADDRESS};
@@ -124,6 +125,7 @@ pub(crate) fn check_across(
     lines: &Lines,
 ) {
     check_roles(root, services, &lines.services);
+    on_members::check_across(root, services, &lines.services);
     HostChecks::check_loops(root, services, &lines.backends);
     host.sources(root, services, &lines.backends);
     for (service, line) in services.iter().zip(&lines.services) {

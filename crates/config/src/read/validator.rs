@@ -8,9 +8,9 @@ use toml::de::{DeTable, DeValue};
 use crate::error::{ConfigError, ConfigErrorKind as Kind, ConfigWarning};
 use crate::host::checks::HostChecks;
 use crate::read::from_toml::SCHEMA;
-use crate::read::service;
 use crate::read::service_fields::Parent;
 use crate::read::service_rules::{self, Identities, Lines};
+use crate::read::{on_members, service};
 use crate::syntax::document;
 use crate::syntax::format::{DocumentFormat, TopLevel};
 use crate::syntax::toml_reader::{At, Section, Source};
@@ -89,6 +89,9 @@ impl Validator<'_> {
         let (text, format) = if text.trim().is_empty() { ("", DocumentFormat::Toml) } else { (text, format) };
         validate(text, (format, TopLevel::Object), |source, table| {
             let mut section = Section::root(source, "service.backend", table);
+            if service.on_members.is_some() {
+                section.fail(0, "address", Kind::Conflict, on_members::TAKES_NO_BACKENDS);
+            }
             let socket = values::parse_socket(key);
             let address = socket.map_or_else(|| key.to_owned(), |socket| socket.ip().to_string());
             let read_address = |value: &DeValue<'_>| service::backend_address(value, Some(service.method));
@@ -116,7 +119,7 @@ impl Validator<'_> {
             for service in services {
                 identities.insert(&section, service, 0);
                 service_rules::check_weights(&section, 0, &service.name, &service.backends);
-                for backend in &service.backends {
+                for backend in service.listed_backends() {
                     let address = At { value: backend.address, line: 0 };
                     service_rules::check_backend(&backend_section, &address, &parent(service));
                     lines.backends.push(address);

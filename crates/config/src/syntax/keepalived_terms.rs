@@ -92,8 +92,16 @@ const FIELDS: &[(&[&str], &str)] = &[
         "remove it: an unhealthy backend keeps its connections unless on_failure = \"reset\"",
     ),
     (
-        &["vrrp_instance", "virtual_router_id", "priority", "advert_int", "nopreempt"],
+        &["vrrp_instance", "virtual_router_id", "advert_int"],
         "remove it: there is no VRRP; with answer_arp = true in [member], members elect the one that answers for a VIP",
+    ),
+    (&["priority"], "write priority, in a [[service]] with backends = \"members\""),
+    (&["nopreempt"], "write preempt = false, in a [[service]] with backends = \"members\""),
+    (&["vrrp_sync_group"], "write group, in each [[service]] with backends = \"members\""),
+    (&["vrrp_script", "track_script"], "write [service.health] with kind = \"script\" and command"),
+    (
+        &["notify", "notify_master", "notify_backup", "notify_fault"],
+        "write a [[hook]] with on_take and on_release",
     ),
 ];
 

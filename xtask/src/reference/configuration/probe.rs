@@ -53,6 +53,17 @@ address = "192.0.2.2"
 port = 82
 method = "nat"
 backend = [{ address = "10.0.2.22" }]
+
+[[service]]
+name = "members"
+address = "192.0.2.4"
+port = 80
+method = "l2"
+backends = "members"
+
+[[hook]]
+on_take = ["/bin/true"]
+on_release = ["/bin/true"]
 "#;
 
 /// A file that differs in the settings from which defaults follow.

@@ -1,0 +1,37 @@
+//! The programs that run when a member takes or releases a VIP.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A `[[hook]]` section. Only the configuration file can have one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HookConfig {
+    /// The VIPs for which the hook runs. They may belong to applied services.
+    ///
+    /// Value: a list of IPv4 and IPv6 addresses. Default: all VIPs.
+    pub addresses: Vec<IpAddr>,
+    /// The program that runs when this member takes a VIP: its absolute path and its arguments. No shell is involved.
+    ///
+    /// Value: a list of strings. Default: none.
+    pub on_take: Option<Vec<String>>,
+    /// The program that runs when this member releases a VIP, and when it starts without it.
+    ///
+    /// Value: a list of strings. Default: none.
+    pub on_release: Option<Vec<String>>,
+    /// The time limit of one run. A program that exceeds it is killed, and is run again like one that fails.
+    ///
+    /// Default: `"30s"`.
+    pub timeout: Duration,
+    /// If true, `on_take` is what advertises the VIPs, for example by moving a cloud's address to this host. One member
+    /// is elected for each, and none answers ARP or NDP. Needs `addresses` and `on_take`.
+    ///
+    /// Default: `false`.
+    pub advertises: bool,
+}
+
+impl HookConfig {
+    /// Returns true if the hook runs for `vip`.
+    pub fn covers(&self, vip: IpAddr) -> bool {
+        self.addresses.is_empty() || self.addresses.contains(&vip)
+    }
+}

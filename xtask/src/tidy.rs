@@ -84,6 +84,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-flow",
             "phalanx-forwarder",
             "phalanx-health",
+            "phalanx-host",
             "phalanx-membership",
             "phalanx-netlink",
             "phalanx-status",

@@ -38,6 +38,8 @@ impl BackendStatus {
             address,
             port,
             name: None,
+            member: None,
+            priority: None,
             weight: 0,
             drain: true,
             removed: true,

@@ -99,6 +99,8 @@ metrics! {
     BACKEND_CONNECTIONS = Counter "phalanx_backend_connections" ["service", "backend"] "New connections that this member forwarded to the backend";
     /// Sum over the members. [Monitoring](../operate/monitoring.md#handshakes) explains the outcomes.
     BACKEND_HANDSHAKES = Counter "phalanx_backend_handshakes" ["service", "backend", "outcome"] "TCP handshakes that this member saw, by outcome (completed, retried or abandoned)";
+    /// Only services with `backends = "members"` have it. A sum over the members above 1 shows a partition.
+    SERVICE_VIP_HELD = Gauge "phalanx_service_vip_held" ["service"] "1 while this member has the service's VIP, else 0";
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
     SERVICE_REFUSING = Gauge "phalanx_service_refusing" ["service"] "1 while the service has no usable backend and refuses new connections, else 0";
     CATALOG_LAGGING = Gauge "phalanx_catalog_lagging_members" [] "Active members that do not have the latest catalog in force and on disk";

@@ -37,7 +37,7 @@ pub struct Order {
     /// The weight, for `/v1/weight`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// The time after which the remaining connections of a drained backend are reset.
+    /// The time after which the remaining connections of a drained backend, or of a drained member's own server, are reset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_ms: Option<u64>,
     /// The time after which the override expires and the configuration files apply again.

@@ -123,6 +123,10 @@ codes! {
     AdvertisingFails = "advertising_fails" Warning
         "The kernel refuses a route, a socket or a multicast group that a member needs to advertise VIPs"
         "Remove the cause that the problem names, such as a missing capability";
+    /// See [hooks](../operate/hooks.md).
+    HookFails = "hook_fails" Warning
+        "A hook's program fails or exceeds its time limit when a member takes or releases a VIP"
+        "Repair the program; the member runs it again within 30 seconds";
     MemberNotOnLan = "member_not_on_lan" Warning
         "Broadcasts do not pass between two members of one LAN, so both advertise its VIPs"
         "Check both members' switch ports: VLAN, port isolation and ARP suppression";

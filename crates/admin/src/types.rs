@@ -172,6 +172,12 @@ pub struct VipStatus {
     /// True if the address is the floating gateway of NAT backends.
     #[serde(default)]
     pub gateway: bool,
+    /// True if a hook advertises the VIP instead of ARP or NDP. `answered_by` is then the member that runs it.
+    #[serde(default)]
+    pub by_hook: bool,
+    /// True while that hook has not succeeded.
+    #[serde(default)]
+    pub awaits_hook: bool,
     /// The member that answers ARP or NDP requests for the VIP, or null if none does.
     pub answered_by: Option<u32>,
     /// The members that advertise the VIP by a route. Members before version 0.3 are not listed.
@@ -202,6 +208,9 @@ pub struct ServiceStatus {
     pub protocol: String,
     /// `l2`, `ipip`, `gue` or `nat`.
     pub method: String,
+    /// `all` or `one`: the members that take new connections. Present only if the backends are the members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub active_members: Option<String>,
     /// The floating gateway of the NAT backends, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -274,6 +283,13 @@ pub struct BackendStatus {
     /// The backend's name, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The member whose own server this is. Present only if the service's backends are the members. `health` is then
+    /// that member's result, and `spare` means that it is on standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<u32>,
+    /// That member's priority for the VIP, unless it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub priority: Option<u32>,
     /// The effective weight, from the configuration or an override.
     pub weight: u32,
     /// True if the backend gets no new flows, because it is drained by the configuration or an override, or was

@@ -8,6 +8,7 @@ use phalanx_admin::VipStatus;
 use phalanx_config::Placement;
 use phalanx_flow::MemberId;
 
+use crate::member_servers::{self, ServerOffer};
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Reason;
 use crate::{Placements, Standing};
@@ -17,6 +18,7 @@ use crate::{Placements, Standing};
 pub struct Advertisements {
     /// `member.advertise` is false.
     pub(crate) disabled: bool,
+    pub(crate) awaits_offers: bool,
     pub(crate) offer: Arc<Offer>,
     pub(crate) placements: Arc<Placements>,
     /// The members of the membership view, sorted by ID.
@@ -29,6 +31,12 @@ pub struct Advertisements {
 pub(crate) struct Advertisement {
     /// The address is the floating gateway of NAT backends.
     pub(crate) is_gateway: bool,
+    /// A hook advertises the VIP. `l2` and `elected` then refer to that.
+    pub(crate) is_by_hook: bool,
+    /// This member has the VIP, as far as hooks are concerned.
+    pub(crate) is_taken: bool,
+    /// This member knows enough to tell that it does not have the VIP.
+    pub(crate) is_settled: bool,
     /// Whether this member can answer ARP or NDP for the VIP. `None` without `member.answer_arp`, except for a gateway.
     pub(crate) l2: Option<Result<(), Reason>>,
     /// Whether this member can advertise a route to the VIP. `None` without `member.route_table`, and for a gateway.
@@ -83,13 +91,38 @@ impl Advertisements {
 
     /// The addresses for which this member is configured to answer ARP or NDP, each with whether it is a gateway.
     pub(crate) fn l2_addresses(&self) -> BTreeMap<IpAddr, bool> {
-        let answered = self.vips.iter().filter(|(_, vip)| vip.l2.is_some());
+        let answered = self.vips.iter().filter(|(_, vip)| vip.l2.is_some() && !vip.is_by_hook);
         answered.map(|(address, vip)| (*address, vip.is_gateway)).collect()
     }
 
     /// Returns the member that answers ARP or NDP for `address`.
     pub fn elected(&self, address: IpAddr) -> Option<MemberId> {
         self.vips.get(&address)?.elected
+    }
+
+    /// Returns what `member` has published about its own servers, or `None` if its offer is unknown.
+    pub fn servers(&self, member: MemberId) -> Option<&ServerOffer> {
+        self.member(member)?.offer.as_ref().map(|offer| &offer.servers)
+    }
+
+    /// Returns this member's own servers, also before it has joined.
+    pub fn own_servers(&self) -> &ServerOffer {
+        &self.offer.servers
+    }
+
+    /// Returns the active members that have servers for `vip`, the preferred one first.
+    pub fn preference(&self, vip: IpAddr) -> Vec<MemberId> {
+        member_servers::preference(vip, &self.members)
+    }
+
+    /// Returns the priority that `member` has for `vip`.
+    pub fn priority(&self, member: MemberId, vip: IpAddr) -> Option<u32> {
+        self.member(member)?.claim(vip).map(|claim| claim.priority)
+    }
+
+    /// Returns true while this member has servers, and has yet to learn about those of an active peer.
+    pub const fn awaits_offers(&self) -> bool {
+        self.awaits_offers
     }
 
     /// Returns true if a member can answer ARP or NDP that could not in `before`.
@@ -161,6 +194,8 @@ impl Advertisements {
         let status = |(address, vip): (&IpAddr, &Advertisement)| VipStatus {
             address: *address,
             gateway: vip.is_gateway,
+            by_hook: vip.is_by_hook,
+            awaits_hook: self.awaits_hook(*address),
             answered_by: vip.elected.map(|id| id.0),
             routed_by: vip.routed_by.iter().map(|id| id.0).collect(),
             advertised: vip.advertised,
@@ -173,7 +208,7 @@ impl Advertisements {
         format!("{} {address}", noun(self.vips.get(&address).is_some_and(|vip| vip.is_gateway)))
     }
 
-    fn member(&self, id: MemberId) -> Option<&Member> {
+    pub(crate) fn member(&self, id: MemberId) -> Option<&Member> {
         self.members.get(self.members.binary_search_by_key(&id, |member| member.id).ok()?)
     }
 
@@ -193,7 +228,7 @@ impl Advertisements {
 
 impl Advertisement {
     /// Returns the reason why none of the configured methods can be used.
-    fn obstacle(&self) -> Option<&Reason> {
+    pub(crate) fn obstacle(&self) -> Option<&Reason> {
         match (&self.l2, &self.route) {
             (Some(Err(_)) | None, Some(Err(reason))) | (Some(Err(reason)), None) => Some(reason),
             _ => None,

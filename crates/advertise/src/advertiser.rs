@@ -21,13 +21,15 @@ use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, View};
 use phalanx_netlink::Waker;
 use phalanx_status::Readiness;
+use tokio::sync::watch;
 
-use crate::Standing;
 use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
+use crate::hook_state::HookOffer;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Link;
+use crate::{OwnServer, Standing, hooks};
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,6 +37,9 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the member must be seen not ready before it withdraws its VIPs. A short pause of the host must not move its
 /// clients to another site.
 const UNREADY_GRACE: Duration = Duration::from_millis(750);
+
+/// How long a member with servers waits for a peer's offer. It takes milliseconds unless QUIC is blocked.
+const OFFER_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The withdrawal reason of a VIP that a reload has removed.
 pub(crate) const UNUSED_VIP: &str = "no service uses it any more";
@@ -50,6 +55,8 @@ pub struct Advertiser {
     current: ArcSwap<Advertisements>,
     /// Wakes the ARP and NDP thread.
     waker: OnceLock<Waker>,
+    /// Wakes the tasks that follow the result.
+    changes: watch::Sender<()>,
 }
 
 struct State {
@@ -59,6 +66,7 @@ struct State {
     /// The services that [`Inputs::services`] was computed from.
     services: Arc<Vec<ServiceSpec>>,
     unready_since: Option<Instant>,
+    lacks_offers_since: Option<Instant>,
     /// The peers whose offers (lists of VIPs that they can advertise) are being fetched.
     fetching: BTreeSet<MemberId>,
 }
@@ -81,6 +89,7 @@ impl Advertiser {
             disabled: !config.member.advertise,
             answer_arp: config.member.answer_arp,
             refused_routes: config.member.route_table.map(|_| BTreeMap::new()),
+            hook_vips: hooks::advertised_by(&config.hooks),
             ..Inputs::default()
         };
         let mut evaluator = Evaluator::new(config.member.id, inputs.services.clone());
@@ -91,14 +100,27 @@ impl Advertiser {
             backends: BackendMonitor::default(),
             services: Arc::default(),
             unready_since: None,
+            lacks_offers_since: None,
             fetching: BTreeSet::new(),
         };
-        Self { local: config.member.id, readiness, state: Mutex::new(state), current, waker: OnceLock::new() }
+        Self {
+            local: config.member.id,
+            readiness,
+            state: Mutex::new(state),
+            current,
+            waker: OnceLock::new(),
+            changes: watch::Sender::default(),
+        }
     }
 
     /// Returns the latest result. It never blocks, and returns the same `Arc` until something changes.
     pub fn current(&self) -> Arc<Advertisements> {
         self.current.load_full()
+    }
+
+    /// Returns a receiver that is notified whenever [`Self::current`] changes.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
     }
 
     /// Checks the member's readiness, and returns the result. Call it four times per second.
@@ -108,7 +130,11 @@ impl Advertiser {
             state.unready_since = (!is_ready).then(|| state.unready_since.unwrap_or(now));
             let in_grace = |since| state.inputs.ready && now.saturating_duration_since(since) < UNREADY_GRACE;
             let ready = state.unready_since.is_none_or(in_grace);
+            let since = &mut state.lacks_offers_since;
+            *since = state.inputs.lacks_offers(self.local).then(|| since.unwrap_or(now));
+            let gives_up = since.is_some_and(|since| now.saturating_duration_since(since) >= OFFER_PATIENCE);
             replace(&mut state.inputs.ready, ready)
+                | replace(&mut state.inputs.has_given_up_waiting, gives_up)
         });
         self.current()
     }
@@ -136,6 +162,19 @@ impl Advertiser {
                 inputs.open.extract_if(.., |service, _| !monitor.watched.contains_key(service)).count() > 0;
             changed | replace(&mut inputs.backends, backends)
         });
+    }
+
+    /// Sets the state of this member's own servers. Call it before their services are passed to [`Self::set_services`].
+    pub fn set_servers(&self, servers: Vec<OwnServer>) {
+        self.change(|state| replace(&mut state.inputs.servers, servers));
+    }
+
+    pub(crate) fn set_hook_vips(&self, vips: BTreeSet<IpAddr>) {
+        self.change(|state| replace(&mut state.inputs.hook_vips, vips));
+    }
+
+    pub(crate) fn set_hook_offers(&self, offers: BTreeMap<IpAddr, HookOffer>) {
+        self.change(|state| replace(&mut state.inputs.hook_offers, offers));
     }
 
     /// Sets whether an override has drained this member.
@@ -253,6 +292,7 @@ impl Advertiser {
         let result = state.evaluator.evaluate(&state.inputs);
         if result != **self.current.load() {
             self.current.store(Arc::new(result));
+            self.changes.send_replace(());
             if let Some(waker) = self.waker.get() {
                 waker.wake();
             }

@@ -31,8 +31,14 @@ pub(crate) fn elect<'a>(
     let offered = |member: &Member| group.map(|group| group.offered_by(member.id));
     let routes_replies =
         |member: &Member| group.and(member.offer.as_ref()).map(|offer| !offer.lacks_default_route);
+    // A member that has the VIP without `backends = "members"` may be too old to read claims.
+    let all_claim =
+        candidates.clone().all(|member| member.offer.is_none() || member.claim(address).is_some());
+    let claim = |member: &Member| member.claim(address).filter(|_| all_claim && group.is_none());
     candidates
-        .max_by_key(|member| (offered(member), routes_replies(member), !member.is_drained(), rank(member)))
+        .max_by_key(|member| {
+            (offered(member), routes_replies(member), !member.is_drained(), claim(member), rank(member))
+        })
         .map(|member| member.id)
 }
 

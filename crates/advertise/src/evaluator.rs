@@ -13,6 +13,8 @@ use crate::advertisements::{Advertisement, Advertisements};
 use crate::announcer_election::elect;
 use crate::backend_monitor::Backends;
 use crate::gateway_groups::Groups;
+use crate::hook_state::HookOffer;
+use crate::member_servers::{OwnServer, ServerOffer, Situation};
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Reason, VipEvent, VipState, can_advertise};
 use crate::{DeferenceCause, Placements, Standing};
@@ -45,9 +47,22 @@ pub(crate) struct Inputs {
     pub(crate) refused_routes: Option<BTreeMap<IpAddr, String>>,
     /// The members of the membership view, including this member.
     pub(crate) members: Vec<Member>,
+    /// This member's servers, for the services on the members.
+    pub(crate) servers: Vec<OwnServer>,
+    /// An offer has been missing for so long that the member decides without it.
+    pub(crate) has_given_up_waiting: bool,
+    /// The VIPs that a hook advertises, instead of ARP or NDP.
+    pub(crate) hook_vips: BTreeSet<IpAddr>,
+    pub(crate) hook_offers: BTreeMap<IpAddr, HookOffer>,
 }
 
 impl Inputs {
+    /// Returns true if this member has servers, and no offer from one of its active peers.
+    pub(crate) fn lacks_offers(&self, local: MemberId) -> bool {
+        let is_missing = |peer: &Member| peer.eligible && peer.summary.is_some() && peer.offer.is_none();
+        !self.servers.is_empty() && self.members.iter().any(|member| member.id != local && is_missing(member))
+    }
+
     /// Returns the VIPs with the digests of their services, followed by the gateways that are not VIPs too.
     fn addresses(&self) -> impl Iterator<Item = (IpAddr, Option<Digest>)> {
         let gateways = self.gateways.keys().filter(|gateway| !self.services.contains_key(gateway));
@@ -111,10 +126,20 @@ impl Evaluator {
             lacks_default_route: inputs.lacks_default_route,
             on_link: inputs.placements.keys().filter(is_on_link).copied().collect(),
             standing: inputs.standing,
+            servers: ServerOffer::default(),
+            hooks: inputs.hook_offers.clone(),
         };
+        let awaits_offers = inputs.lacks_offers(self.local) && !inputs.has_given_up_waiting;
+        // A peer whose offer is missing may have the VIP, and keep it.
+        let mut unclaimed: BTreeSet<IpAddr> = BTreeSet::new();
+        if awaits_offers {
+            let vips = inputs.servers.iter().map(|server| server.service.address);
+            unclaimed.extend(vips.filter(|vip| !self.offer.servers.holds(*vip)));
+        }
         let mut verdicts = Vec::with_capacity(inputs.services.len());
         for (address, services) in inputs.addresses() {
-            let facts = self.advance(inputs, address, services);
+            let mut facts = self.advance(inputs, address, services);
+            facts.ready &= !unclaimed.contains(&address);
             let of_vip = judge(inputs, address, self.link(inputs, address), &facts);
             let [l2, route] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
             let services = services.unwrap_or(Digest(0));
@@ -123,6 +148,17 @@ impl Evaluator {
                 .insert(address, VipOffer { services, agreed: facts.state != VipState::New, l2, route });
             verdicts.push((address, of_vip));
         }
+        let situation = Situation {
+            local: self.local,
+            servers: &inputs.servers,
+            links: &inputs.links,
+            members: &inputs.members,
+            is_ready: inputs.ready,
+            is_leaving: inputs.leaving,
+            is_drained: inputs.drained,
+            awaits_offers,
+        };
+        offer.servers = self.offer.servers.next(&situation, &offer.vips);
         if offer != *self.offer {
             self.offer = Arc::new(Offer { serial: offer.serial.saturating_add(1), ..offer });
         }
@@ -133,6 +169,7 @@ impl Evaluator {
         let vips = verdicts.into_iter().map(combine).collect();
         Advertisements {
             disabled: inputs.disabled,
+            awaits_offers,
             offer: Arc::clone(&self.offer),
             placements: Arc::clone(&inputs.placements),
             members,
@@ -237,7 +274,15 @@ impl Evaluator {
             routes && members.iter().filter(is_successor).all(|peer| peer.routes(address) == Some(false));
         let routed_by =
             members.iter().filter(|member| member.eligible && member.routes(address) == Some(true));
+        // All members may have a route to a VIP that only one of them serves.
+        let is_standby = !self.offer.servers.holds(address)
+            && inputs.servers.iter().any(|server| server.is_exclusive && server.service.address == address);
+        let is_waiting =
+            [&l2, &route].into_iter().any(|verdict| matches!(verdict, Some(Err(Reason::NotReady))));
         Advertisement {
+            is_by_hook: inputs.hook_vips.contains(&address),
+            is_taken: answers || routes && elected.is_none() && !is_standby,
+            is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting,
             is_gateway: inputs.gateways.contains_key(&address),
             l2,
             route,
@@ -264,7 +309,12 @@ fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Ve
         refused.get(&address).map_or(Ok(()), |error| Err(Reason::RouteRefused(error.clone())))
     };
     [
-        (inputs.answer_arp || inputs.gateways.contains_key(&address)).then(l2),
+        // A hook needs no link, and one member is elected to run it as for ARP.
+        if inputs.hook_vips.contains(&address) {
+            Some(can_advertise(facts, Method::Route))
+        } else {
+            (inputs.answer_arp || inputs.gateways.contains_key(&address)).then(l2)
+        },
         inputs.refused_routes.as_ref().filter(|_| inputs.services.contains_key(&address)).map(route),
     ]
 }

@@ -22,7 +22,6 @@ use phalanx_status::Notices;
 use crate::Advertiser;
 
 mod conflict_detection;
-mod hairpin;
 pub(crate) mod hello_frame;
 mod host_settings_check;
 mod member_adjacency;

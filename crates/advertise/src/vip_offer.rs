@@ -14,6 +14,8 @@ use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferS
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Standing;
+use crate::hook_state::HookOffer;
+use crate::member_servers::{Claim, ServerOffer};
 
 /// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +39,12 @@ pub struct Offer {
     /// `None` without a Kubernetes controller.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) standing: Option<Standing>,
+    /// The member's own servers.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) servers: ServerOffer,
+    /// The VIPs that the member has ever advertised by a hook.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) hooks: BTreeMap<IpAddr, HookOffer>,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.
@@ -137,6 +145,11 @@ impl Member {
 
     pub(crate) fn vip(&self, address: IpAddr) -> Option<&VipOffer> {
         self.offer.as_ref()?.vips.get(&address)
+    }
+
+    /// Returns the member's claim to the VIP of a service on the members.
+    pub(crate) fn claim(&self, address: IpAddr) -> Option<Claim> {
+        self.offer.as_ref()?.servers.claims.get(&address).copied()
     }
 
     /// Returns true if the member knows the VIP's LAN. Version 0.3 offers ARP and NDP only if it does.

@@ -59,7 +59,7 @@ pub(crate) fn author() -> String {
 pub struct Drain {
     #[command(flatten)]
     subject: Subject,
-    /// Reset the backend's remaining connections after this time, for example 30m.
+    /// Reset the remaining connections of the backend, or of the member's own server, after this time, for example 30m.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     deadline: Option<Duration>,
     /// Show the progress, and return when no connection is active in the whole cluster or the deadline has passed.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use phalanx_admin::{BackendKey, BackendStatus, Members, ServiceStatus, Services};
+use phalanx_admin::{BackendKey, BackendStatus, MemberStatus, Members, ServiceStatus, Services};
+use phalanx_config::counted;
 
 /// The state of a drain. Each variant has a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +108,12 @@ impl DrainedBackend {
     }
 }
 
+fn find_member(members: &Members, id: u32) -> Option<&MemberStatus> {
+    let by_address =
+        || members.members.iter().find(|member| member.address == IpAddr::from(id.to_be_bytes()));
+    members.members.iter().find(|member| member.id == id).or_else(by_address)
+}
+
 /// Iterates over the addresses of a service's backends with this name.
 fn named<'a>(service: &'a ServiceStatus, name: &'a str) -> impl Iterator<Item = BackendKey> + 'a {
     let backends = service.backends.iter().filter(move |backend| backend.name.as_deref() == Some(name));
@@ -140,11 +147,59 @@ impl DrainProgress {
         }
     }
 
+    /// Like [`Self::of_member`], and also waits for the member's VIPs to move and for its own server's connections.
+    pub(crate) fn of_machine(members: &Members, services: &Services, id: u32, elapsed_ms: u64) -> Self {
+        let progress = Self::of_member(members, id);
+        let (Self::Done(_), Some(member)) = (&progress, find_member(members, id)) else { return progress };
+        let id = member.id;
+        if let Some(vip) = services.vips.iter().find(|vip| vip.awaits_hook) {
+            let (address, holder) = (vip.address, vip.answered_by.unwrap_or_default());
+            return Self::Waiting(format!("the hook of member {holder} has not advertised {address} yet"));
+        }
+        let is_own = |backend: &&BackendStatus| backend.member == Some(id);
+        let served = || {
+            services
+                .services
+                .iter()
+                .filter_map(|service| Some((service, service.backends.iter().find(is_own)?)))
+        };
+        if served().next().is_none() {
+            return progress;
+        }
+        if let Some(vip) =
+            served().map(|(service, _)| service).find(|service| service.answered_by == Some(id))
+        {
+            return Self::Uncertain(format!(
+                "member {id} still has {}, because no other member can advertise it",
+                vip.address
+            ));
+        }
+        let open: u64 = served().filter_map(|(_, backend)| Some(backend.usage?.unfinished())).sum();
+        let connections = counted(open as usize, "connection", "connections");
+        let resets_in_ms = member.overridden.as_ref().and_then(|set| set.resets_in_ms);
+        if open > 0 && resets_in_ms == Some(0) {
+            return Self::Done(format!(
+                "member {id} can be stopped: it has reached its drain deadline, and the rest of its server's connections \
+                 ({open}) end with their next packet"
+            ));
+        }
+        for (service, backend) in served() {
+            match DrainedBackend::of(service, backend.key()).progress(services, elapsed_ms) {
+                Self::Done(_) => {}
+                Self::Waiting(_) => {
+                    return Self::Waiting(format!("the server of member {id} has {connections}"));
+                }
+                other => return other,
+            }
+        }
+        Self::Done(format!(
+            "member {id} can be stopped: its VIPs have moved, and its server has no connections"
+        ))
+    }
+
     /// Evaluates the drain of the member that has this ID or IPv4 address.
-    pub(crate) fn of_member(members: &Members, id: u32) -> Self {
-        let by_address =
-            || members.members.iter().find(|member| member.address == IpAddr::from(id.to_be_bytes()));
-        let Some(member) = members.members.iter().find(|member| member.id == id).or_else(by_address) else {
+    fn of_member(members: &Members, id: u32) -> Self {
+        let Some(member) = find_member(members, id) else {
             return Self::Failed("the member is no longer in the cluster".to_owned());
         };
         let id = member.id;

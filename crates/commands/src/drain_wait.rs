@@ -62,7 +62,12 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
             Drained::Host(host, backends) => {
                 DrainProgress::of_host(&get(client, SERVICES).await?, host, backends, elapsed_ms)
             }
-            Drained::Member(id) => DrainProgress::of_member(&get(client, "/v1/members").await?, *id),
+            Drained::Member(id) => DrainProgress::of_machine(
+                &get(client, "/v1/members").await?,
+                &get(client, SERVICES).await?,
+                *id,
+                elapsed_ms,
+            ),
         };
         let line = match progress {
             DrainProgress::Done(done) => return Ok(done),

@@ -170,7 +170,11 @@ pub(crate) fn services(answer: &Services) -> String {
         for backend in &service.backends {
             let mut row = std::mem::take(&mut cells).to_vec();
             row.extend([
-                backend_label(backend.key(), backend.spare),
+                if backend.member.is_some() && backend.spare {
+                    format!("{} (standby)", backend.key())
+                } else {
+                    backend_label(backend.key(), backend.spare)
+                },
                 backend.weight.to_string(),
                 match (backend.removed, backend.drain) {
                     (true, _) => "removed",
@@ -237,7 +241,19 @@ pub(crate) fn services(answer: &Services) -> String {
 fn settings(service: &ServiceStatus) -> Vec<String> {
     let sources: Vec<String> = service.allowed_sources.iter().map(ToString::to_string).collect();
     let denied: Vec<String> = service.denied_sources.iter().map(ToString::to_string).collect();
+    let priorities = service.backends.iter().filter_map(|backend| {
+        Some(format!(
+            "{} {}",
+            backend.name.clone().unwrap_or_else(|| backend.key().to_string()),
+            backend.priority?
+        ))
+    });
+    let priorities: Vec<String> = priorities.collect();
     let settings = [
+        service
+            .active_members
+            .as_ref()
+            .map(|active| format!("on the members, {active} active; priorities: {}", priorities.join(", "))),
         service.gateway.map(|gateway| format!("gateway {gateway}")),
         service.affinity_prefix.map(|length| format!("client affinity by /{length}")),
         (!sources.is_empty()).then(|| format!("allowed sources {}", sources.join(", "))),
@@ -372,6 +388,7 @@ mod tests {
             protocol: "tcp".into(),
             method: "l2".into(),
             last_port: None,
+            active_members: None,
             gateway: None,
             affinity_prefix: None,
             allowed_sources: Vec::new(),

@@ -19,6 +19,7 @@ use super::check_thread::CheckThread;
 use super::local_error::LocalErrorReporter;
 use super::network::{ForwardingPath, KernelPath, Network};
 use super::ports::Ports;
+use super::reported::{self, Report, Reported, Server};
 use super::schedule::Schedule;
 use super::script::Scripts;
 use super::state_machine::{Event, Thresholds, Tracker};
@@ -88,6 +89,11 @@ pub struct HealthDriver {
     tracked: HashMap<TargetId, Tracked>,
     /// The backends without a check. They stay in use if a reload adds one.
     unchecked: HashSet<TargetId>,
+    /// The states in `tracked`, in configuration order.
+    ordered: Vec<Arc<Mutex<BackendCheck>>>,
+    /// Takes precedence over `tracked`, but only for `servers`.
+    reported: Reported,
+    servers: Vec<Server>,
     /// See [`Self::set_joining`].
     is_joining: bool,
     board: HealthStatusHandle,
@@ -116,6 +122,9 @@ impl HealthDriver {
             running: HashMap::new(),
             tracked: HashMap::new(),
             unchecked: HashSet::new(),
+            ordered: Vec::new(),
+            reported: Reported::default(),
+            servers: Vec::new(),
             is_joining: false,
             board: HealthStatusHandle::default(),
             thread: None,
@@ -138,12 +147,46 @@ impl HealthDriver {
     /// Returns the health that each checked backend would have after [`Self::reload`].
     pub fn health_after_reload(&self, services: &[ServiceSpec]) -> Vec<(ServiceKey, BackendId, Health)> {
         let health = |target: Target| (target.id.0, target.id.1, self.status_after_reload(&target).health());
-        targets(services).map(health).collect()
+        targets(services, self.address)
+            .map(health)
+            .chain(self.reports(&reported::servers(services)).iter().map(entry))
+            .collect()
     }
 
-    /// Returns the health of each checked backend.
+    /// Returns the health of each checked backend. Of two entries for one backend, the later one applies.
     pub fn health(&self) -> impl Iterator<Item = (ServiceKey, BackendId, Health)> {
-        self.tracked.iter().map(|(id, tracked)| (id.0, id.1, lock(&tracked.status).health()))
+        self.tracked
+            .iter()
+            .map(|(id, tracked)| (id.0, id.1, lock(&tracked.status).health()))
+            .chain(self.reports(&self.servers).into_iter().map(|check| entry(&check)))
+    }
+
+    /// Returns the result of this member's own check of a backend.
+    pub fn own_result(&self, service: ServiceKey, backend: BackendId) -> Option<BackendCheck> {
+        self.tracked.get(&(service, backend)).map(|tracked| lock(&tracked.status).clone())
+    }
+
+    /// Replaces the health of the members' servers that this member does not check. Returns the changes.
+    pub fn set_reports(&mut self, reports: Vec<Report>) -> Vec<HealthChange> {
+        let changes = self.reported.replace(reports, &self.servers);
+        self.publish();
+        changes
+    }
+
+    fn reports(&self, servers: &[Server]) -> Vec<BackendCheck> {
+        servers.iter().filter_map(|server| self.reported.get(server)).collect()
+    }
+
+    fn publish(&self) {
+        let reported = self.reports(&self.servers);
+        let replaced: HashSet<TargetId> =
+            reported.iter().map(|check| (check.service, check.backend)).collect();
+        let own = self.ordered.iter().filter(|status| {
+            let status = lock(status);
+            !replaced.contains(&(status.service, status.backend))
+        });
+        let reported = reported.into_iter().map(|check| Arc::new(Mutex::new(check)));
+        self.board.0.store(Arc::new(own.cloned().chain(reported).collect()));
     }
 
     /// Takes a peer's results for the backends that are still [`Health::Starting`]. `is_usable` returns `None` if the peer
@@ -160,7 +203,7 @@ impl HealthDriver {
 
     /// Does the part of [`Self::reload`] that can fail, without changing any check.
     pub fn prepare(&mut self, services: &[ServiceSpec]) -> Result<(), HealthError> {
-        if self.thread.is_none() && targets(services).next().is_some() {
+        if self.thread.is_none() && targets(services, self.address).next().is_some() {
             let sockets = tap::open().map_err(HealthError::Sockets)?;
             self.thread =
                 Some(CheckThread::start(sockets, Arc::clone(&self.ports)).map_err(HealthError::Thread)?);
@@ -182,7 +225,7 @@ impl HealthDriver {
         self.prepare(services)?;
         let (mut tracked, mut board) = (HashMap::new(), Vec::new());
         let mut checks: HashMap<Arc<CheckKey>, Vec<Subscriber>> = HashMap::new();
-        for target in targets(services) {
+        for target in targets(services, self.address) {
             let status = match self.tracked.get(&target.id) {
                 Some(old) if *old.key == target.key => Arc::clone(&old.status),
                 _ if is_start => {
@@ -214,7 +257,8 @@ impl HealthDriver {
                 self.running.insert(key, running);
             }
         }
-        self.board.0.store(Arc::new(board));
+        (self.ordered, self.servers) = (board, reported::servers(services));
+        self.publish();
         self.unchecked = services
             .iter()
             .flat_map(|service| {
@@ -303,10 +347,16 @@ impl std::fmt::Debug for HealthDriver {
     }
 }
 
-/// Lists the backends that have a health check.
-fn targets(services: &[ServiceSpec]) -> impl Iterator<Item = Target> {
-    services.iter().flat_map(|service| {
-        service.backends.iter().filter_map(|backend| {
+const fn entry(check: &BackendCheck) -> (ServiceKey, BackendId, Health) {
+    (check.service, check.backend, check.health())
+}
+
+/// Lists the backends that the member with the address `own` checks.
+fn targets(services: &[ServiceSpec], own: IpAddr) -> impl Iterator<Item = Target> {
+    services.iter().flat_map(move |service| {
+        let backends =
+            service.backends.iter().filter(move |backend| backend.member.is_none() || backend.address == own);
+        backends.filter_map(|backend| {
             let (health, key) = (service.health_of(backend)?, service.check_key(backend)?);
             let thresholds = Thresholds { rise: health.rise, fall: health.fall };
             Some(Target { id: (service.key(), key.backend), key, thresholds })

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use phalanx_config::{CheckKey, printable, shown};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -60,20 +60,47 @@ impl Scripts {
             );
             local_errors.record_error(Instant::now(), &cause);
         };
-        let program = shown(&command[0]);
-        let local = |error| CheckFailure::Local(format!("cannot run script {program}: {error}"));
-        let (mut child, mut pipe) = spawn(command, key).map_err(local)?;
-        let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
-        let mut output = Vec::new();
-        let ended = timeout(key.timeout, wait(&mut child, &mut pipe, &mut output)).await;
-        drop(group);
-        // A process in uninterruptible sleep outlives the signal, and keeps its slot.
-        tokio::spawn(async move { drop((child.wait().await, slot)) });
-        let output = quote(output, &pipe);
-        match ended {
-            Ok(status) => verify(status.map_err(local)?, &output),
-            Err(_) => Err(CheckFailure::ScriptTimeout(key.timeout, output)),
-        }
+        let environment = [
+            ("PHALANX_BACKEND", key.backend.ip().to_string()),
+            ("PHALANX_VIP", key.socket.ip().to_string()),
+            ("PHALANX_PORT", key.socket.port().to_string()),
+        ];
+        run(command, &environment, key.timeout, slot).await
+    }
+}
+
+/// Runs a program as a script check does, and returns why it failed. `command` has its path and its arguments.
+pub async fn run_program(
+    command: &[String],
+    environment: &[(&str, String)],
+    limit: Duration,
+) -> Result<(), String> {
+    run(command, environment, limit, ()).await.map_err(|failure| match failure {
+        CheckFailure::Local(cause) => cause,
+        failure => failure.to_string(),
+    })
+}
+
+/// Runs a script, and drops `slot` when its process has ended.
+async fn run(
+    command: &[String],
+    environment: &[(&str, String)],
+    limit: Duration,
+    slot: impl Send + 'static,
+) -> Result<(), CheckFailure> {
+    let program = shown(&command[0]);
+    let local = |error| CheckFailure::Local(format!("cannot run script {program}: {error}"));
+    let (mut child, mut pipe) = spawn(command, environment).map_err(local)?;
+    let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+    let mut output = Vec::new();
+    let ended = timeout(limit, wait(&mut child, &mut pipe, &mut output)).await;
+    drop(group);
+    // A process in uninterruptible sleep outlives the signal, and keeps its slot.
+    tokio::spawn(async move { drop((child.wait().await, slot)) });
+    let output = quote(output, &pipe);
+    match ended {
+        Ok(status) => verify(status.map_err(local)?, &output),
+        Err(_) => Err(CheckFailure::ScriptTimeout(limit, output)),
     }
 }
 
@@ -90,16 +117,14 @@ impl Drop for Group {
 }
 
 /// Starts a script in a new process group, and returns it with the pipe from its standard output and error.
-fn spawn(command: &[String], key: &CheckKey) -> io::Result<(Child, Receiver)> {
+fn spawn(command: &[String], environment: &[(&str, String)]) -> io::Result<(Child, Receiver)> {
     let (writer, reader) = pipe::pipe()?;
     let writer = writer.into_blocking_fd()?;
     let child = Command::new(&command[0])
         .args(&command[1..])
         .env_clear()
         .env("PATH", PATH)
-        .env("PHALANX_BACKEND", key.backend.ip().to_string())
-        .env("PHALANX_VIP", key.socket.ip().to_string())
-        .env("PHALANX_PORT", key.socket.port().to_string())
+        .envs(environment.iter().cloned())
         .stdin(Stdio::null())
         .stdout(writer.try_clone()?)
         .stderr(writer)

@@ -77,7 +77,7 @@ impl Tracker {
     /// A backend that a reload added.
     pub(crate) const ADDED: Self = Self::new(Health::Unknown { in_use: false });
 
-    const fn new(health: Health) -> Self {
+    pub(crate) const fn new(health: Health) -> Self {
         Self { health, streak: 0, next_reply_decides: false }
     }
 

@@ -3,10 +3,12 @@
 //! Each driver watches one part of the kernel's state, passes it to the forwarder, and reports problems as notices.
 
 pub mod drop_after_leave;
+mod hairpin;
 mod interfaces;
 mod local_delivery;
 mod next_hops;
 pub mod node;
+pub mod own_server;
 pub mod path_mtu;
 mod path_mtu_icmp_listener;
 mod poller;
@@ -14,6 +16,7 @@ pub mod pool_blackhole;
 pub mod shared_vips;
 pub mod tc_ingress_monitor;
 
+pub use hairpin::Hairpin;
 pub use interfaces::InterfaceDriver;
 pub use local_delivery::{DeliveryDevice, PLACEHOLDER_ADDRESS, own_backend};
 pub use next_hops::{NextHopDriver, Obstacle, Role, Unreachable, nat_obstacles};

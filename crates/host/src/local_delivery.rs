@@ -129,6 +129,6 @@ fn enable_ipv6(name: &str) -> Result<(), String> {
     })
 }
 
-fn read_sysctl(path: &str) -> Option<i32> {
+pub(crate) fn read_sysctl(path: &str) -> Option<i32> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }

@@ -128,6 +128,7 @@ pub(crate) fn select(
             spare: false,
             site: candidate.target.node.zone.clone(),
             health: None,
+            member: None,
         })
     });
     let mut backends: Vec<BackendSpec> = backends.collect();

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
@@ -40,6 +40,31 @@ impl Netlink {
             NLM_F_CREATE | NLM_F_REPLACE,
         )
         .map(drop)
+    }
+
+    /// Adds an address that the host accepts packets for, but never chooses as a source. `tag` marks its creator, and
+    /// is stored as its metric.
+    pub fn add_passive_address(&mut self, address: &Address, tag: u32) -> Result<()> {
+        let mut message = address_message(address);
+        message.attributes.push(AddressAttribute::RoutePriority(tag));
+        if address.address.is_ipv4() {
+            message.header.scope = AddressScope::Host;
+        } else {
+            let mut lifetimes = CacheInfo::default();
+            (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
+            message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
+        }
+        let operation = || format!("add {} to link {}", address.address, address.index);
+        self.request(&operation, RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
+            .map(drop)
+    }
+
+    /// The addresses that [`Self::add_passive_address`] has added with this tag.
+    pub fn passive_addresses(&mut self, tag: u32) -> Result<Vec<Address>> {
+        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        let replies = self.dump(&|| "list the addresses".to_owned(), request)?;
+        let has_tag = |reply: &RouteNetlinkMessage| matches!(reply, RouteNetlinkMessage::NewAddress(message) if message.attributes.contains(&AddressAttribute::RoutePriority(tag)));
+        Ok(replies.into_iter().filter(has_tag).filter_map(address_of).collect())
     }
 
     /// Removes an address from an interface.

@@ -20,6 +20,7 @@ mod link_settings;
 mod multicast_groups;
 mod neighbour;
 mod nic_offloads;
+mod output_table;
 mod packet_socket;
 mod route;
 mod routed_sender;

@@ -35,6 +35,20 @@ impl Netlink {
         self.set_attribute(index, ipv4(settings), &|| format!("set rp_filter of link {index} to 2"))
     }
 
+    /// Sets an interface's `arp_ignore` to 1: it answers ARP only for its own addresses.
+    pub fn set_arp_ignore(&mut self, index: u32) -> Result<()> {
+        let mut settings = InetDevConf::default();
+        settings.arp_ignore = 1;
+        self.set_attribute(index, ipv4(settings), &|| format!("set arp_ignore of link {index} to 1"))
+    }
+
+    /// Sets an interface's `arp_announce` to 2: its ARP requests name only its own addresses as their sender.
+    pub fn set_arp_announce(&mut self, index: u32) -> Result<()> {
+        let mut settings = InetDevConf::default();
+        settings.arp_announce = 2;
+        self.set_attribute(index, ipv4(settings), &|| format!("set arp_announce of link {index} to 2"))
+    }
+
     /// Sets an interface's `accept_local` to 1.
     pub fn set_accept_local(&mut self, index: u32) -> Result<()> {
         let mut settings = InetDevConf::default();

@@ -154,6 +154,14 @@ pub fn warnings(config: &Config) -> Vec<String> {
             ));
         }
         let is_announced = config.member.route_table.is_some() || config.member.answer_arp;
+        let is_announced =
+            is_announced || config.hooks.iter().any(|hook| hook.advertises && hook.covers(service.address));
+        if service.on_members.is_some() && service.health.is_none() {
+            out.push(format!(
+                "service {}: a member whose server has stopped keeps getting connections: add [service.health]",
+                service.name
+            ));
+        }
         if service.all_down == AllDown::Withdraw && !is_announced {
             out.push(format!(
                 "service {}: all_down = \"withdraw\" has no effect, because this member does not advertise VIPs: set \

@@ -1,18 +1,23 @@
 //! The union of the file's, the applied and the Kubernetes services, and the effect of overrides on it.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_admin::ServiceSource;
-use phalanx_config::{Config, ServiceSpec, backends_digest};
+use phalanx_config::{BackendSpec, Config, ServiceSpec, backends_digest};
 use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
 use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
 
 use crate::applied::make_names_unique;
 use crate::kubernetes::KubernetesServices;
 use crate::protocol::LeftOut;
 use crate::resolution::{resolve, resolve_kubernetes};
+
+/// For each service with `backends = "members"`, the servers of the other members that have it.
+pub type PeerServers = BTreeMap<ServiceKey, Vec<BackendSpec>>;
 
 /// The configured values of the settings that overrides can change.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,6 +30,8 @@ pub struct Configured {
     pub applied: Arc<Vec<ServiceSpec>>,
     /// All services from Kubernetes, including those that are not in force here.
     pub kubernetes: Arc<KubernetesServices>,
+    /// The other members' servers, including those of services that this member lacks.
+    pub peer_servers: Arc<PeerServers>,
     /// One sentence for each applied or Kubernetes service that is not in force as written.
     pub conflicts: Vec<String>,
     /// The digest of `services`, which the member gossips. It ignores overrides, so that members with equal services
@@ -52,11 +59,33 @@ impl Configured {
             weight: file.member.weight,
             applied,
             kubernetes,
+            peer_servers: Arc::default(),
             conflicts,
             left_out,
             first_of_kubernetes,
             from_file: file.services.len(),
         }
+        .with_peer_servers(file, Arc::default())
+    }
+
+    /// Gives the services on the members their backends: this member's server and `peers`. The digest leaves them out,
+    /// because members learn of each other at different times.
+    #[must_use]
+    pub fn with_peer_servers(mut self, file: &Config, peers: Arc<PeerServers>) -> Self {
+        let own = &file.member;
+        for service in self.services.iter_mut().filter(|service| service.on_members.is_some()) {
+            let mut servers = peers.get(&service.key()).cloned().unwrap_or_default();
+            servers.push(BackendSpec::of_member(own.id, own.address, &own.name, &own.site));
+            servers.sort_by_key(|server| server.address);
+            // Commands select a backend by its name, and hosts may share theirs.
+            let is_shared = |name: &str| servers.iter().filter(|server| server.name == name).count() > 1;
+            let named = |server: &BackendSpec| BackendSpec {
+                name: if is_shared(&server.name) { String::new() } else { server.name.clone() },
+                ..server.clone()
+            };
+            service.backends = servers.iter().map(named).collect();
+        }
+        Self { peer_servers: peers, ..self }
     }
 
     /// The services of the configuration file.
@@ -125,6 +154,11 @@ fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec
                 OverrideValue::Weight(weight) => (backend.weight, backend.drain) = (weight, false),
             }
         }
+    }
+    // A drained member's server is drained too.
+    let on_members = services.iter_mut().filter(|service| service.on_members.is_some());
+    for backend in on_members.flat_map(|service| &mut service.backends) {
+        backend.drain |= backend.member.is_some_and(|member| overrides.weight_of(now, member, 1) == 0);
     }
     services
 }

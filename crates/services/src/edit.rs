@@ -13,6 +13,10 @@ use phalanx_forwarder::{BackendKey, ServiceKey};
 use crate::applied::{Applied, definition, describe, identity, parse};
 use crate::history;
 
+const fn has_backends(service: &ServiceSpec) -> bool {
+    service.on_members.is_some() || !service.backends.is_empty()
+}
+
 #[cfg(test)]
 mod tests;
 
@@ -343,7 +347,7 @@ fn at_risk<'a>(
         } else if new.last_port < old.last_port {
             Some(Risk::Narrowed)
         } else {
-            (new.backends.is_empty() && !old.backends.is_empty()).then_some(Risk::Emptied)
+            (!has_backends(new) && has_backends(old)).then_some(Risk::Emptied)
         }
     };
     in_force.filter_map(|service| risk(service).map(|risk| (service.clone(), risk))).collect()

@@ -27,7 +27,7 @@ mod protocol;
 mod resolution;
 mod store;
 
-pub use configured::{Configured, format_value};
+pub use configured::{Configured, PeerServers, format_value};
 pub use driver::{CatalogDriver, Daemon};
 pub use effective::Effective;
 pub use event_store::EventStore;

@@ -156,6 +156,8 @@ impl AdminSource for Fake {
             }],
             lost: vec![LostMember { id: 2, name: String::new(), address: None, lost_ms: 5000 }],
             vips: vec![VipStatus {
+                by_hook: false,
+                awaits_hook: false,
                 address: "192.0.2.1".parse().unwrap(),
                 gateway: false,
                 answered_by: Some(1),
@@ -230,6 +232,8 @@ impl AdminSource for Fake {
         Services {
             catalog: Some(CatalogStatus { etag: "c1".into(), ..CatalogStatus::default() }),
             vips: vec![VipStatus {
+                by_hook: false,
+                awaits_hook: false,
                 address: "192.0.2.1".parse().unwrap(),
                 gateway: false,
                 answered_by: Some(1),
@@ -239,6 +243,7 @@ impl AdminSource for Fake {
             }],
             coverage: (freshness == Freshness::Current).then(|| Coverage { warnings, ..Coverage::default() }),
             services: vec![ServiceStatus {
+                active_members: None,
                 name: "web".into(),
                 source: ServiceSource::File,
                 address: "192.0.2.1".parse().unwrap(),
@@ -259,6 +264,8 @@ impl AdminSource for Fake {
                 traffic: None,
                 usage: Some(usage()),
                 backends: vec![BackendStatus {
+                    member: None,
+                    priority: None,
                     address: "10.0.2.21".parse().unwrap(),
                     port: None,
                     name: None,

@@ -1,5 +1,7 @@
 //! Tests of several evaluators that exchange their offers.
 
+mod member_servers;
+
 use super::*;
 use crate::vip_offer::tests::{address, member};
 

@@ -12,8 +12,12 @@ use phalanx_config::Config;
 
 /// Lists the host settings that currently prevent correct answers. Each message is one sentence without a full stop.
 pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
-    let vips =
-        config.services.iter().filter(|_| config.member.answer_arp).map(|service| (service.address, false));
+    let by_hook = crate::hooks::advertised_by(&config.hooks);
+    let answered = config
+        .services
+        .iter()
+        .filter(|service| config.member.answer_arp && !by_hook.contains(&service.address));
+    let vips = answered.map(|service| (service.address, false));
     let gateways = gateways(&config.services).into_keys().map(|gateway| (gateway, true));
     let addresses: BTreeMap<IpAddr, bool> = vips.chain(gateways).collect();
     if addresses.is_empty() {
@@ -24,7 +28,13 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
         vip_interfaces::find(&mut netlink, &config.forwarder.interfaces, &addresses, &BTreeMap::new())?;
     let own = netlink.addresses()?;
     let assigned = |is_gateway: bool| {
-        own.iter().map(|own| own.address).filter(|own| addresses.get(own) == Some(&is_gateway)).min()
+        // The daemon prepares the interfaces for the VIPs of its own servers.
+        let is_served =
+            |vip: &IpAddr| config.services.iter().any(|one| one.address == *vip && one.on_members.is_some());
+        own.iter()
+            .map(|own| own.address)
+            .filter(|own| addresses.get(own) == Some(&is_gateway) && !is_served(own))
+            .min()
     };
     let vip_assigned = assigned(false).filter(|vip| vip.is_ipv4() && !ignores_arp()).map(|address| {
         format!(

@@ -11,11 +11,11 @@ use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
+use phalanx_host::Hairpin;
 use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
 use phalanx_status::{ChangeLevel, Code, EventKind, Notices, Severity, Subject, notice};
 
-use super::hairpin::Hairpin;
 use super::host_settings_check::off_link_warning;
 use super::protocol::{Elections, Speaker};
 use super::reply_paths::ReplyPaths;

@@ -180,7 +180,12 @@ fn vips(overview: &Overview) -> String {
 }
 
 fn advertisers(vip: &VipStatus) -> String {
-    let protocol = if vip.address.is_ipv4() { "ARP" } else { "NDP" };
+    let protocol = match vip {
+        VipStatus { awaits_hook: true, .. } => "hook, NOT COMPLETED",
+        VipStatus { by_hook: true, .. } => "hook",
+        _ if vip.address.is_ipv4() => "ARP",
+        _ => "NDP",
+    };
     let mut ways: Vec<String> =
         vip.answered_by.iter().map(|id| format!("member {id} ({protocol})")).collect();
     if !vip.routed_by.is_empty() {

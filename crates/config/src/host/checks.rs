@@ -5,7 +5,7 @@
 //! because a member must be able to start before its network is fully up.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use phalanx_flow::Method;
 use phalanx_netlink::RouteKind;
@@ -203,11 +203,7 @@ impl<'a> HostChecks<'a> {
     /// Returns the interface on which this host uses `address` as its source address, if any. An address that the host
     /// merely holds, as for a routing daemon, is never selected as a source.
     fn on_link_source_interface(&self, address: IpAddr) -> Option<String> {
-        let neighbour = match address {
-            IpAddr::V4(v4) => IpAddr::V4(Ipv4Addr::from(u32::from(v4) ^ 1)),
-            IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from(u128::from(v6) ^ 1)),
-        };
-        let route = self.network?.route_to(neighbour)?;
+        let route = self.network?.route_to(source_address::neighbour(address))?;
         (route.kind == RouteKind::Unicast && route.gateway.is_none() && route.source == Some(address))
             .then_some(route.interface)
     }

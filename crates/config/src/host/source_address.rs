@@ -51,11 +51,20 @@ pub fn for_health_check(
     if member.is_ipv4() == vip.is_ipv4() {
         return Some(member);
     }
-    [backend, vip, outside(vip)]
+    // A member that is a backend has the VIP itself, so only the route to a neighbour shows its address on that subnet.
+    [backend, vip, neighbour(vip), outside(vip)]
         .into_iter()
         .filter(|destination| destination.is_ipv4() == vip.is_ipv4())
         .filter_map(route_source)
         .find(|source| *source != vip && (is_routable(*source) || backend.is_loopback()))
+}
+
+/// The address that differs from `address` only in the last bit.
+pub(crate) const fn neighbour(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(v4) => IpAddr::V4(Ipv4Addr::from_bits(v4.to_bits() ^ 1)),
+        IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() ^ 1)),
+    }
 }
 
 /// A documentation address of the family of `address` (RFC 5737, RFC 3849), for looking up the default route. Nothing is sent to it.

@@ -48,6 +48,16 @@ pub enum Active {
     One,
 }
 
+impl Active {
+    /// This value's name in the configuration file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::All => "all",
+            Self::One => "one",
+        }
+    }
+}
+
 /// The value of `service.priority`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use phalanx_flow::{BackendId, Method};
+use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -198,9 +198,26 @@ pub struct BackendSpec {
     pub site: String,
     /// The health check that replaces the service's for this backend. It is boxed because few backends have one.
     pub health: Option<Box<HealthSpec>>,
+    /// With `backends = "members"`, the member whose server this is.
+    pub member: Option<MemberId>,
 }
 
 impl BackendSpec {
+    /// Returns a member's own server.
+    pub fn of_member(id: MemberId, address: IpAddr, name: &str, site: &str) -> Self {
+        Self {
+            address,
+            port: None,
+            name: name.to_owned(),
+            weight: crate::DEFAULT_WEIGHT,
+            drain: false,
+            spare: false,
+            site: site.to_owned(),
+            health: None,
+            member: Some(id),
+        }
+    }
+
     /// Returns the backend's identity within its service.
     pub const fn key(&self) -> BackendKey {
         BackendKey { address: self.address, port: self.port }
@@ -401,6 +418,13 @@ impl ServiceSpec {
     /// Iterates over the health checks of the service and of its backends.
     pub fn checks(&self) -> impl Iterator<Item = &HealthSpec> {
         self.health.iter().chain(self.backends.iter().filter_map(|backend| backend.health.as_deref()))
+    }
+
+    /// Returns the server of a member, if the service is on the members.
+    pub fn server_of(&self, member: MemberId) -> Option<&BackendSpec> {
+        self.on_members
+            .as_ref()
+            .and_then(|_| self.backends.iter().find(|backend| backend.member == Some(member)))
     }
 
     /// Returns the backends that the service's definition lists, which the members are not.

@@ -6,9 +6,7 @@ use phalanx_flow::Method;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
-use crate::{
-    Active, AllDown, BackendSpec, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name,
-};
+use crate::{AllDown, BackendSpec, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
 
 /// The digests of a configuration, which members exchange by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,7 +143,7 @@ fn service(service: &ServiceSpec) -> String {
         service.eject_for.map(|_| "eject".to_owned()),
         // Priorities may differ between the files.
         service.on_members.as_ref().map(|own| {
-            let active = if own.active == Active::One { "one" } else { "all" };
+            let active = own.active.as_str();
             format!(
                 "members {active} {} {}",
                 method_name(service.method),

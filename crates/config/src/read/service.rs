@@ -260,5 +260,6 @@ pub(crate) fn backend(
         spare: section.boolean("spare", false),
         site: section.take("site", values::site).map(|at| at.value).unwrap_or_default(),
         health: health_check::read(section, service, host).map(Box::new),
+        member: None,
     }
 }

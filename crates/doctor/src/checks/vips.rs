@@ -13,8 +13,9 @@ use crate::routes::Routes;
 const NOT_ADVERTISING: &str = "set member.advertise = true and reload when the cluster should take the VIP";
 
 pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()> {
-    let faults: Vec<_> =
-        facts.problems(&[Code::VipNotAdvertised, Code::SplitBrain, Code::MemberNotOnLan]).collect();
+    let faults: Vec<_> = facts
+        .problems(&[Code::VipNotAdvertised, Code::SplitBrain, Code::MemberNotOnLan, Code::HookFails])
+        .collect();
     faults.iter().for_each(|problem| findings.fail_by(problem));
     let vips =
         || facts.vips.iter().filter(|vip| faults.iter().all(|fault| fault.subject.vip != Some(vip.address)));
@@ -24,8 +25,10 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()
     let (mut near, mut far) = (Vec::new(), Vec::new());
     for vip in vips() {
         match queries.remove(&vip.address) {
-            // Nobody need answer ARP for a VIP that members advertise by a route.
-            Some(query) if vip.answered_by.is_some() || vip.routed_by.is_empty() => near.push((vip, query)),
+            // Nobody need answer ARP for a VIP that members advertise by a route or a hook.
+            Some(query) if !vip.by_hook && (vip.answered_by.is_some() || vip.routed_by.is_empty()) => {
+                near.push((vip, query))
+            }
             // A gateway that is not on-link belongs to another LAN's members, or fails the check `host`.
             _ if vip.gateway => {}
             _ => far.push(vip.address),

@@ -30,7 +30,7 @@ use phalanx_host::{NextHopDriver, drop_after_leave};
 use phalanx_membership::{Digest, Event as MemberEvent, MemberState, Metadata, View};
 use phalanx_services::{CatalogHandle, Effective};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::operator_request::{FlowFacts, Reply, Request};
@@ -50,6 +50,7 @@ mod explain;
 pub(super) mod inboxes;
 pub(super) mod leave;
 pub(super) mod links;
+pub(super) mod member_servers;
 mod name_lookup;
 pub(super) mod overrides;
 mod peer_results;
@@ -66,6 +67,7 @@ use events::EventLog;
 use inboxes::{Finished, Inboxes, with_waiting};
 use leave::Leave;
 use links::Links;
+use member_servers::MemberServers;
 use overrides::{Confirmation, OverrideDriver};
 use reachability::Reachability;
 use rebuild::{Rebuild, Rebuilds};
@@ -111,6 +113,7 @@ pub(super) struct ControlDriver {
     pub(super) source: Arc<Source>,
     pub(super) overrides: OverrideDriver,
     pub(super) backends: Backends,
+    pub(super) servers: MemberServers,
     pub(super) rebuilds: Rebuilds,
     pub(super) reachability: Reachability,
     pub(super) advertising: Advertising,
@@ -127,6 +130,7 @@ impl ControlDriver {
     pub(super) async fn run(mut self, mut inboxes: Inboxes, clock: &Handle) -> Ended {
         let mut ran_at = Instant::now();
         let (mut status_at, mut metadata_at) = (ran_at, ran_at);
+        let mut advertised = self.shared.advertiser.subscribe();
         self.start(ran_at);
         loop {
             let sleep = {
@@ -151,10 +155,12 @@ impl ControlDriver {
                 }
                 Some(change) = inboxes.health.recv() => {
                     // The tables are rebuilt once when many backends fail together.
-                    if self.backends.handle_changes(with_waiting(change, &mut inboxes.health)) {
+                    let affects_tables = self.backends.handle_changes(with_waiting(change, &mut inboxes.health));
+                    if self.follow_servers() | affects_tables {
                         self.update_backends();
                     }
                 }
+                Ok(()) = advertised.changed() => self.update_servers(),
                 Some(finished) = inboxes.finished.recv() => self.handle_finished(finished),
                 () = self.catalog.changed() => self.publish_metadata(),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
@@ -167,8 +173,14 @@ impl ControlDriver {
             self.core.handle_timeout(now);
             ran_at = now;
             self.drain(now);
-            let steps = self.leave.sequence.handle_timeout(now);
-            self.take_leave_steps(steps);
+            if self
+                .leave
+                .withdrawn_at
+                .is_some_and(|at| !self.advertising.awaits_successor(&self.file, now - at))
+            {
+                let steps = self.leave.sequence.handle_timeout(now);
+                self.take_leave_steps(steps);
+            }
             // A node's only member has nothing to hand over, and kube-proxy serves the packets once it has gone.
             if self.leave.sequence.is_requested()
                 && self.file.node_name().is_some()
@@ -181,6 +193,7 @@ impl ControlDriver {
                 if self.backends.has_deferred_changes() {
                     self.update_backends();
                 }
+                self.update_servers();
                 self.query_peers(now);
                 self.update_reachability(now);
                 self.exchange_nat_replies(now);
@@ -212,6 +225,7 @@ impl ControlDriver {
     /// Installs this process's first selection of backends, before the first view can make the member active.
     fn start(&mut self, now: Instant) {
         self.overrides.name_services(&self.effective.services);
+        self.follow_servers();
         let selection = self.backends.select(&self.file, &self.effective.services);
         self.core.set_usable(now, &selection.usable);
         self.apply_backends(selection);
@@ -233,6 +247,12 @@ impl ControlDriver {
             } else if leave::has_successor(self.core.view(), local) {
                 *dropping_for = Some(drop_after_leave::install_brief_drop_filter(&self.file, &plan, peers));
             }
+        }
+        if !self.leave.is_hurried {
+            self.advertising.hooks.finish().await;
+        }
+        if matches!(ended, Ended::Left { .. }) {
+            let local = self.file.member.id;
             self.leave.notify_waiters(
                 &self.log.name_of(local),
                 leave::has_successor(self.core.view(), local),
@@ -285,6 +305,7 @@ impl ControlDriver {
         self.catalog.set_view(Arc::clone(&view));
         self.core.handle_view(Instant::now(), view);
         self.exchange_nat_replies(Instant::now());
+        self.update_servers();
     }
 
     fn handle_peer(&mut self, event: PeerEvent) {
@@ -440,14 +461,7 @@ impl ControlDriver {
 
     /// Performs or refuses an operator's action. The reply may be delayed until the action completes.
     fn act(&mut self, action: Action, reply: Reply) {
-        let actions = Actions {
-            local: self.file.member.id,
-            view: self.core.view(),
-            effective: &self.effective,
-            exchange: &self.overrides.exchange,
-            health: self.backends.health(),
-            log: &self.log,
-        };
+        let actions = self.actions();
         let prepared = match action {
             Action::Leave(order) => {
                 return match self.order_leave(&order) {
@@ -479,6 +493,17 @@ impl ControlDriver {
         match prepared {
             Ok((requests, done)) => self.set_overrides(requests, done, reply),
             Err(refusal) => drop(reply.send(Err(refusal))),
+        }
+    }
+
+    fn actions(&self) -> Actions<'_> {
+        Actions {
+            local: self.file.member.id,
+            view: self.core.view(),
+            effective: &self.effective,
+            exchange: &self.overrides.exchange,
+            health: self.backends.health(),
+            log: &self.log,
         }
     }
 
@@ -569,8 +594,7 @@ impl ControlDriver {
     }
 
     fn update_advertising(&mut self, now: Instant) {
-        let (overrides, health) = (self.overrides.current(), self.backends.health());
-        self.advertising.update(now, &self.file, &self.effective, overrides, health, self.core.view());
+        self.advertising.update(now, &self.file, &self.effective, self.backends.health(), self.core.view());
     }
 
     /// Gossips at once if the list of VIPs that this member can advertise has changed.
@@ -645,6 +669,7 @@ impl ControlDriver {
         if self.overrides.poll_changes(now) {
             self.core.set_blocks(self.overrides.current().blocks(now).map(|(block, _)| block).collect());
             self.update_effective(now);
+            self.follow_servers();
             self.update_backends();
             self.publish_metadata();
         }
@@ -659,8 +684,46 @@ impl ControlDriver {
 
     fn update_effective(&mut self, now: Instant) {
         let (configured, lost) = (Arc::clone(&self.effective.configured), self.log.lost_addresses());
-        self.effective =
-            Effective::new(configured, self.file.member.id, self.overrides.current(), now, &lost);
+        let effective = Effective::new(configured, self.file.member.id, self.overrides.current(), now, &lost);
+        self.effective = self.servers.assign_roles(effective);
+    }
+
+    fn update_servers(&mut self) {
+        if self.follow_servers() {
+            self.update_backends();
+        }
+    }
+
+    /// Publishes the state of this member's own servers, and takes in those of its peers. Returns true if the backend
+    /// tables must be updated.
+    fn follow_servers(&mut self) -> bool {
+        let (now, services, view) = (Instant::now(), &self.effective.services, self.core.view());
+        self.servers.prepare_host(&self.file, services, view);
+        let advertiser = &self.shared.advertiser;
+        // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
+        advertiser.set_drained(self.overrides.current().weight_of(now, self.file.member.id, 1) == 0);
+        advertiser.set_servers(self.servers.own(&self.file, services, &self.backends));
+        let changes = self.servers.follow(now, &self.file, services, view, &advertiser.current());
+        if changes.has_new_servers {
+            self.rebuilds.queue_reload(NewSource::PeerServers, oneshot::channel().0);
+        }
+        if changes.has_new_roles {
+            self.update_effective(now);
+        }
+        if changes.has_new_servers || changes.has_new_wait {
+            self.update_join_wait();
+        }
+        changes.reports.is_some_and(|reports| self.backends.set_reports(reports))
+            | changes.has_new_servers
+            | changes.has_new_roles
+    }
+
+    /// Keeps a joining member from becoming active before it picks the backends that its peers do.
+    fn update_join_wait(&self) {
+        let awaits = self.backends.health().awaits_first_results(&self.effective.services)
+            || self.shared.advertiser.current().awaits_offers()
+            || *self.servers.peer_servers() != self.effective.configured.peer_servers;
+        self.membership.command(Command::AwaitsHealthChecks(awaits));
     }
 
     /// Drains the Kubernetes nodes of the lost members, and restores the others.
@@ -709,9 +772,16 @@ impl ControlDriver {
     /// Runs the steps of a reload that can fail before its tables are built, and selects its backends.
     fn begin_reload(&mut self, new: NewSource) -> anyhow::Result<(Reload, Selection)> {
         let (now, local, view) = (Instant::now(), self.file.member.id, self.core.view());
-        let reload = Reload::new(&self.file, &self.effective.configured, new, view)?;
+        let reload =
+            Reload::new(&self.file, &self.effective.configured, new, view, self.servers.peer_servers())?;
         let (configured, lost) = (Arc::clone(&reload.configured), self.log.lost_addresses());
-        let effective = Effective::new(configured, local, self.overrides.current(), now, &lost);
+        let effective = self.servers.assign_roles(Effective::new(
+            configured,
+            local,
+            self.overrides.current(),
+            now,
+            &lost,
+        ));
         let is_joining = view.get(local).is_none_or(|own| own.state == MemberState::Joining);
         let selection = self.backends.select_for_reload(&reload.file, &effective.services, is_joining)?;
         Ok((reload, selection))
@@ -749,6 +819,8 @@ impl ControlDriver {
         let old_file = std::mem::replace(&mut self.file, Arc::clone(&reload.file));
         let old = std::mem::replace(&mut self.effective.configured, Arc::clone(&new));
         self.overrides.handle_reload(now, self.file.member.id, &old, &new, reload.is_of_file);
+        self.servers.set_cookie(reload.keys.cookies().next().unwrap_or_default());
+        self.servers.prepare_host(&self.file, &new.services, self.core.view());
         self.backends.reload_checks(&new.services);
         if !Arc::ptr_eq(&old.kubernetes, &new.kubernetes) {
             self.monitors.handle_kubernetes_change(now);
@@ -756,6 +828,9 @@ impl ControlDriver {
         }
         self.update_effective(now);
         self.apply_backends(selection);
+        if self.follow_servers() {
+            self.rebuilds.request();
+        }
         self.exchange_nat_replies(now);
         self.membership.command(Command::SharedSettings(self.file.shared_settings(&new.services)));
         if reload.is_of_file {
@@ -786,8 +861,7 @@ impl ControlDriver {
             self.overrides.current(),
             &mut self.core,
         );
-        let awaits_checks = self.backends.health().awaits_first_results(&self.effective.services);
-        self.membership.command(Command::AwaitsHealthChecks(awaits_checks));
+        self.update_join_wait();
         self.query_peers(now);
     }
 
@@ -802,6 +876,9 @@ impl ControlDriver {
             has_successor,
             &self.shared.advertiser.current(),
         )?;
+        if !self.leave.sequence.is_requested() && !order.force {
+            self.actions().refuse_last_server(local)?;
+        }
         if !self.leave.sequence.is_requested() && !order.dry_run {
             self.request_leave();
         }
@@ -829,6 +906,7 @@ impl ControlDriver {
                     self.core.begin_leave(Instant::now());
                 }
                 LeaveStep::Hurry => {
+                    self.leave.is_hurried = true;
                     tracing::warn!("second leave request; exiting without waiting for flow transfers");
                     self.core.begin_leave(Instant::now());
                 }

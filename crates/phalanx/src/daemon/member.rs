@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_admin_server::AdminServer;
-use phalanx_advertise::{Advertiser, ClusterProbe, L2Announcer, Routes};
+use phalanx_advertise::{Advertiser, ClusterProbe, Hooks, L2Announcer, Routes};
 use phalanx_config::{Config, ForwarderKind};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::overrides::OverrideExchange;
@@ -30,6 +30,7 @@ use super::control::backends::Backends;
 use super::control::events::EventLog;
 use super::control::leave::Leave;
 use super::control::links::Links;
+use super::control::member_servers::MemberServers;
 use super::control::overrides::OverrideDriver;
 use super::control::reachability::Reachability;
 use super::control::rebuild::Rebuilds;
@@ -99,6 +100,8 @@ impl Member {
         };
         let lease = Arc::new(Lease::default());
         let membership = self.start_membership(metadata.clone(), &lease, &notices, senders.membership)?;
+        let cookie = keys.cookies().next().unwrap_or_default();
+        let servers = MemberServers::start(file, &effective.services, notices.clone(), cookie)?;
         let probes = Arc::new(Probes(Arc::clone(forwarder)));
         let checks = HealthDriver::start(
             file.member.address,
@@ -141,6 +144,7 @@ impl Member {
         let l2_announcer =
             L2Announcer::start(file, &advertiser, &notices).context("cannot answer ARP and NDP")?;
         let advertising = Advertising {
+            hooks: Hooks::start(file, Arc::clone(&advertiser), notices.clone()),
             advertiser,
             routes,
             l2_announcer,
@@ -179,6 +183,7 @@ impl Member {
                 started_ms: wall_ms(),
             },
             backends: Backends::new(checks, notices.clone()),
+            servers,
             rebuilds: Rebuilds::default(),
             reachability: Reachability::new(notices.clone()),
             advertising,

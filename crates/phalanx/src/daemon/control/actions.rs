@@ -15,6 +15,7 @@ use phalanx_membership::View;
 use phalanx_services::Effective;
 
 use super::events::EventLog;
+use super::member_servers::served_only_by;
 use super::name_lookup;
 
 /// Ends a refusal that `force` overrides.
@@ -121,8 +122,10 @@ impl Actions<'_> {
         let takes_none = matches!(value, OverrideValue::Drain | OverrideValue::Weight(0));
         let done = match target {
             Target::Member(id) => {
+                let has_server =
+                    self.effective.services.iter().any(|service| service.server_of(*id).is_some());
                 refuse_if(
-                    deadline.is_some(),
+                    deadline.is_some() && !has_server,
                     "deadline_ms",
                     "a member drain takes no deadline, because its connections move to other members and are not reset; omit it",
                 )?;
@@ -134,6 +137,14 @@ impl Actions<'_> {
                     OverrideValue::Weight(weight) if weight > 0 => {
                         format!(
                             "{name} now has weight {weight}; it takes effect once flows have been transferred"
+                        )
+                    }
+                    _ if has_server => {
+                        let until = deadline.map(|time| format!(" for {}", humantime::format_duration(time)));
+                        format!(
+                            "{name} is draining: its VIPs are moving to other members, and its server gets no new \
+                             connections; existing ones continue{}",
+                            until.unwrap_or_default()
                         )
                     }
                     _ => format!("{name} is draining: its connections are moving to other members"),
@@ -234,11 +245,24 @@ impl Actions<'_> {
                     "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
                 )));
             }
+            if let Some(id) = self.drained_member_of(subject).filter(|_| !is_set) {
+                return Err(Refusal::Conflict(format!(
+                    "{name} is drained with its member; run `phalanx undrain --member {id}`"
+                )));
+            }
             let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
             let result = if is_set { "override cleared" } else { "no override was set" };
             results.push(format!("{name}: {result}; the configuration file applies{file}"));
         }
         Ok((clearing(order, subjects), Done { done: results.join("; "), ..Done::default() }))
+    }
+
+    /// Returns the member whose own server `subject` is, if that member is drained.
+    fn drained_member_of(&self, subject: &Subject) -> Option<MemberId> {
+        let Subject::Backend(key, backend) = subject else { return None };
+        let service = self.effective.services.iter().find(|service| service.key() == *key)?;
+        let id = service.backends.iter().find(|one| one.key() == *backend)?.member?;
+        (self.exchange.overrides().weight_of(std::time::Instant::now(), id, 1) == 0).then_some(id)
     }
 
     /// Clears the overrides of a host's backends, except those that `on_recovery = "manual"` has set.
@@ -335,6 +359,10 @@ impl Actions<'_> {
 
     /// Returns a warning if draining `backends` sends the service's new connections to its spares.
     fn warn_of_spares(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
+        // A standby is there to take over.
+        if service.on_members.is_some() {
+            return None;
+        }
         let mut drained = service.clone();
         drained.backends.retain(|backend| !backends.contains(&backend.key()));
         (self.health.usable(&drained).fallback.spares && !self.health.uses_spares(service.key())).then(|| {
@@ -368,8 +396,18 @@ impl Actions<'_> {
         ))
     }
 
+    /// Refuses to take out the member that has the last usable server of a service.
+    pub(super) fn refuse_last_server(&self, id: MemberId) -> Result<(), Refusal> {
+        let Some(service) = served_only_by(id, &self.effective.services, self.health) else { return Ok(()) };
+        let name = self.log.name_of(id);
+        let reason =
+            format!("{name} has the last usable server of service {service}, so nothing was changed");
+        Err(Refusal::forcible(reason, FORCE_HINT))
+    }
+
     /// Refuses to drain the last member that owns connections.
     fn refuse_last_member(&self, id: MemberId) -> Result<(), Refusal> {
+        self.refuse_last_server(id)?;
         if !self.owners_without(id).is_empty() {
             return Ok(());
         }

@@ -1,11 +1,10 @@
 //! Connects the [`Advertiser`] to the services, gossip and the peers.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use phalanx_advertise::{Advertisements, Advertiser, L2Announcer, Placements, Routes};
+use phalanx_advertise::{Advertisements, Advertiser, Hooks, L2Announcer, Placements, Routes};
 use phalanx_config::Config;
-use phalanx_control::overrides::Overrides;
 use phalanx_flow::MemberId;
 use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, KeyRing, MemberView, Metadata, View};
@@ -24,6 +23,7 @@ pub(crate) struct Advertising {
     pub(crate) routes: Option<Routes>,
     /// The ARP and NDP responder, if `member.answer_arp` is set or a service has a gateway.
     pub(crate) l2_announcer: Option<L2Announcer>,
+    pub(crate) hooks: Hooks,
     pub(crate) peers: Peers,
     pub(crate) notices: Notices,
     /// The services from which the advertiser's placements were computed. Each reload replaces them.
@@ -45,13 +45,12 @@ impl Advertising {
         }
     }
 
-    /// Passes the services, their health and this member's drain to the advertiser.
+    /// Passes the services and their health to the advertiser.
     pub(super) fn update(
         &mut self,
         now: Instant,
         file: &Config,
         effective: &Effective,
-        overrides: &Overrides,
         health: &HealthTable,
         view: &Arc<View>,
     ) {
@@ -65,9 +64,8 @@ impl Advertising {
             Digest(effective.configured.backends_digest),
             health,
         );
+        self.hooks.set(&file.hooks);
         self.advertiser.set_enabled(file.member.advertise);
-        // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
-        self.advertiser.set_drained(overrides.weight_of(now, file.member.id, 1) == 0);
         self.fetch_offers();
         if self.l2_announcer.is_none() {
             self.start_l2_announcer(file, view);
@@ -98,6 +96,13 @@ impl Advertising {
             routes.update(&self.advertiser);
         }
         before
+    }
+
+    /// Returns true while a leaving member must go on forwarding, because its successor's hook has not moved a VIP yet.
+    pub(super) fn awaits_successor(&self, file: &Config, since_withdrawal: Duration) -> bool {
+        let current = self.advertiser.current();
+        let in_time = file.hooks.iter().filter(|hook| hook.advertises && since_withdrawal < hook.timeout);
+        in_time.flat_map(|hook| &hook.addresses).any(|vip| current.awaits_hook(*vip))
     }
 
     /// Starts answering ARP and NDP once a reload has added the first gateway. Without `member.answer_arp` the thread

@@ -9,8 +9,9 @@ use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_control::{Control, Service};
+use phalanx_flow::BackendId;
 use phalanx_flow::backend_slots::RankedBackend;
-use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{
     BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
 };
@@ -97,6 +98,17 @@ impl Backends {
     /// The latest results of the checks.
     pub(super) fn statuses(&self) -> Vec<BackendCheck> {
         self.checks.statuses()
+    }
+
+    /// The latest result of this member's own check of a backend.
+    pub(super) fn own_result(&self, service: ServiceKey, backend: BackendId) -> Option<BackendCheck> {
+        self.checks.own_result(service, backend)
+    }
+
+    /// Replaces the health of the servers that other members check. Returns true if the tables must be rebuilt now.
+    pub(super) fn set_reports(&mut self, reports: Vec<phalanx_health::Report>) -> bool {
+        let changes = self.checks.set_reports(reports);
+        self.handle_changes(changes.into_iter())
     }
 
     /// Returns true if there are changes that affect no table, and wait for the next rebuild.

@@ -23,6 +23,9 @@ const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";
 #[derive(Default)]
 pub(crate) struct Leave {
     pub(super) sequence: LeaveSequence,
+    pub(super) withdrawn_at: Option<Instant>,
+    /// A second request has ended all waiting.
+    pub(super) is_hurried: bool,
     /// The VIPs that no other member could advertise when this one withdrew them.
     abandoned_vips: BTreeSet<IpAddr>,
     /// The admin API clients that wait for the result.
@@ -75,6 +78,7 @@ impl Leave {
         before: &Advertisements,
         services: &[ServiceSpec],
     ) -> &'static [LeaveStep] {
+        self.withdrawn_at = Some(now);
         self.abandoned_vips = before.irreplaceable().collect();
         // A NAT service is lost with its gateway.
         for service in services {

@@ -60,7 +60,8 @@ impl Reachability {
         // In the common case every backend is reachable, and this scan is skipped.
         if fails || !unresolved.is_empty() {
             let checks = if fails { checks_by_service(all, backends) } else { HashMap::new() };
-            for service in all {
+            // All members have the same results for their own servers, so none serves more than another.
+            for service in all.iter().filter(|service| service.on_members.is_none()) {
                 let used = || first_choice(service).filter(|backend| backend.effective_weight() > 0);
                 let missing = || used().map(|backend| unresolved.get(&backend.address).copied());
                 let no_route =
@@ -80,6 +81,7 @@ impl Reachability {
                 }
             }
         }
+        serves_any |= all.iter().any(|service| service.on_members.is_some());
         let all = !serves_any && !services.is_empty();
         Outage { blocked: self.notices.is_unready_except(TOPIC), services, all }
     }

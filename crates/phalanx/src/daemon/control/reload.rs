@@ -8,7 +8,7 @@ use phalanx_admin::ChangeLevel;
 use phalanx_config::{Config, ServiceSpec, unsupported_setting};
 use phalanx_control::Service;
 use phalanx_membership::{KeyRing, View};
-use phalanx_services::{Configured, KubernetesServices};
+use phalanx_services::{Configured, KubernetesServices, PeerServers};
 
 use super::backends::planned;
 use super::events::EventLog;
@@ -18,6 +18,8 @@ pub(super) enum NewSource {
     File(Box<Config>),
     Applied(Arc<Vec<ServiceSpec>>),
     Kubernetes(Arc<KubernetesServices>),
+    /// The peers' servers, which every reload includes.
+    PeerServers,
 }
 
 /// A valid reload, which is not in force yet.
@@ -40,6 +42,7 @@ impl Reload {
         configured: &Configured,
         new: NewSource,
         view: &View,
+        peer_servers: &Arc<PeerServers>,
     ) -> anyhow::Result<Self> {
         let is_of_file = matches!(new, NewSource::File(_));
         let (mut file, mut waiting) = (Arc::clone(file), Vec::new());
@@ -59,10 +62,13 @@ impl Reload {
             }
             NewSource::Applied(new) => applied = new,
             NewSource::Kubernetes(new) => kubernetes = new,
+            NewSource::PeerServers => {}
         }
         let keys =
             KeyRing::new(file.cluster.keys.iter().map(|key| key.0).collect()).context("cluster.key_file")?;
-        let configured = Arc::new(Configured::new(&file, applied, kubernetes));
+        let configured = Arc::new(
+            Configured::new(&file, applied, kubernetes).with_peer_servers(&file, Arc::clone(peer_servers)),
+        );
         Ok(Self {
             planned: planned(&file, &configured.services),
             file,

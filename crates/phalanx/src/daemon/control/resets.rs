@@ -8,7 +8,7 @@ use phalanx_config::{BackendSpec, OnFailure, OnRecovery, Protocol, ServiceSpec};
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Overrides, Subject};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
-use phalanx_flow::{BackendId, Method};
+use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
 use phalanx_health::{BackendCheck, Health, HealthTable};
 
@@ -165,5 +165,14 @@ fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<Ba
             (service.method != Method::Nat).then(|| BackendId::new(address, service.method, service.gue_port))
         }
     };
-    overrides.overdue(now, service.key()).into_iter().filter_map(id).collect()
+    let is_due = |member: MemberId| {
+        overrides.get(now, &Subject::Member(member.0)).and_then(|set| set.resets).is_some_and(|at| at <= now)
+    };
+    let of_members = service.backends.iter().filter(|server| server.member.is_some_and(is_due));
+    overrides
+        .overdue(now, service.key())
+        .into_iter()
+        .chain(of_members.map(BackendSpec::key))
+        .filter_map(id)
+        .collect()
 }

@@ -84,6 +84,8 @@ mod tests {
         ] {
             let (now, reason) = (start + Duration::from_secs(seconds), Some("why".to_owned()));
             let vip = VipStatus {
+                by_hook: false,
+                awaits_hook: false,
                 address,
                 gateway: false,
                 answered_by,

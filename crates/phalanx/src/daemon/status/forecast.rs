@@ -45,11 +45,25 @@ impl Source {
                 [vip] => Some(vip.to_string()),
                 all => Some(format!("{} VIPs", all.len())),
             };
+            let servers = status
+                .services
+                .iter()
+                .filter_map(|service| Some((service.key(), service.server_of(MemberId(id))?)));
+            let on_server = servers
+                .map(|(key, server)| active(&Subject::Backend(key, server.key())))
+                .reduce(|sum, count| sum + count);
+            let then = if has_deadline { " until the deadline" } else { " while its host runs" };
             let text = [
                 Some(format!("{} of member {id} would move to other members", connections(*moved))),
                 (*stay > 0).then(|| format!("{stay} would stay")),
                 Some(format!("{broken} would break")),
                 vips.map(|vips| format!("it would stop advertising {vips}")),
+                on_server.map(|count| {
+                    format!(
+                        "its own server would get no new connections, and keep {}{then}",
+                        connections(count)
+                    )
+                }),
             ];
             (forecast, text.into_iter().flatten().collect::<Vec<_>>().join("; "))
         } else {

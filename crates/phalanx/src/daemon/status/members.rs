@@ -34,7 +34,7 @@ impl Source {
         let rows = status.rows();
         let mut answers: HashMap<MemberId, Vec<IpAddr>> = HashMap::new();
         let advertisements = self.shared.advertiser.current();
-        for address in advertisements.vips() {
+        for address in advertisements.vips().filter(|vip| !advertisements.is_by_hook(*vip)) {
             if let Some(elected) = advertisements.elected(address) {
                 answers.entry(elected).or_default().push(address);
             }

@@ -180,6 +180,10 @@ impl Source {
                 push(&metrics::BACKEND_BYTES, &labels, bytes);
                 push(&metrics::BACKEND_CONNECTIONS, &labels, connections);
             }
+            if service.on_members.is_some() {
+                let holder = self.shared.advertiser.current().holder(service.address);
+                push(&metrics::SERVICE_VIP_HELD, &[&service.name], u64::from(holder == Some(self.local)));
+            }
             let open = status.health.fails_open(service.key());
             push(&metrics::SERVICE_FAIL_OPEN, &[&service.name], u64::from(open));
             push(

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use phalanx_admin::{ClusterProblem, ClusterProblems, Code, Freshness, Subject};
 use phalanx_config::ServiceSpec;
+use phalanx_flow::member::Liveness;
 use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_status::problems::{limited, merged, problem};
@@ -144,6 +145,12 @@ impl Source {
                 let (key, id) = (service.key(), service.backend_id(backend));
                 // An operator has taken a drained backend out, and may have stopped it.
                 if backend.effective_weight() == 0 || !status.health.is_unhealthy(key, id) {
+                    continue;
+                }
+                // A failed member is one problem, also if it is a backend.
+                let is_absent =
+                    |id| status.view.get(id).is_none_or(|member| member.liveness != Liveness::Alive);
+                if backend.member.is_some_and(is_absent) {
                     continue;
                 }
                 let check = checks.get(&(key, id));

@@ -1,4 +1,4 @@
-//! Lets programs on the holder's host use a VIP when no other member can forward for them.
+//! Passes the packets that programs on this host send to a VIP to this member's forwarder.
 //!
 //! ```text
 //!   program ─► host route ─► TUN device ─► hand-off over loopback ─► this member's forwarder ─► backend
@@ -25,9 +25,10 @@ const PACKETS_AT_ONCE: usize = 64;
 
 /// The routes by which local programs reach VIPs, and their TUN device once it has been needed.
 #[derive(Debug)]
-pub(super) struct Hairpin {
+pub struct Hairpin {
     /// The address and port on which this member receives hand-offs (packets passed between members).
     hand_off: SocketAddr,
+    table: u32,
     device: Option<Device>,
     /// The routed VIPs, each with its source address.
     routes: BTreeMap<IpAddr, IpAddr>,
@@ -42,17 +43,28 @@ struct Device {
 }
 
 impl Hairpin {
-    pub(super) const fn new(hand_off: SocketAddr) -> Self {
-        Self { hand_off, device: None, routes: BTreeMap::new(), has_failed: false }
+    /// Creates a hairpin for VIPs that are on a local subnet. This member receives hand-offs at `hand_off`.
+    pub const fn new(hand_off: SocketAddr) -> Self {
+        Self::in_table(hand_off, LOCAL_TABLE)
+    }
+
+    /// Creates a hairpin for any VIPs, with its routes in a table of their own.
+    pub(crate) const fn in_table(hand_off: SocketAddr, table: u32) -> Self {
+        Self { hand_off, table, device: None, routes: BTreeMap::new(), has_failed: false }
+    }
+
+    /// Returns true if the last change of the routes has failed.
+    pub(crate) const fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     /// The descriptor that is readable when [`Self::relay`] has work.
-    pub(super) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+    pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         self.device.as_ref().map(|device| device.tun.as_fd())
     }
 
     /// Routes the `wanted` VIPs, each with its source address, and no others. The next call retries what fails.
-    pub(super) fn set_routes(&mut self, netlink: &mut Netlink, wanted: &BTreeMap<IpAddr, IpAddr>) {
+    pub fn set_routes(&mut self, netlink: &mut Netlink, wanted: &BTreeMap<IpAddr, IpAddr>) {
         if *wanted == self.routes {
             return;
         }
@@ -66,7 +78,7 @@ impl Hairpin {
     }
 
     /// Hands the host's packets to the forwarder. `cookie` authenticates hand-offs.
-    pub(super) fn relay(&mut self, cookie: u64) {
+    pub fn relay(&mut self, cookie: u64) {
         let Some(device) = &self.device else { return };
         let mut datagram = [0; GENEVE_LENGTH + PACKET_BYTES];
         for _ in 0..PACKETS_AT_ONCE {
@@ -75,7 +87,7 @@ impl Hairpin {
                 Ok(length) => length,
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
                 // Somebody has deleted the device. The next call of `set_routes` recreates it.
-                Err(_) => return *self = Self::new(self.hand_off),
+                Err(_) => return *self = Self::in_table(self.hand_off, self.table),
             };
             // The kernel also sends router solicitations and multicast reports through the device.
             let Some(vip) = destination(&packet[..length]).filter(|vip| self.routes.contains_key(vip)) else {
@@ -98,8 +110,9 @@ impl Hairpin {
             Some(device) => device.index,
             None => self.device.insert(Device::open(netlink, self.hand_off.ip())?).index,
         };
+        let table = self.table;
         let route = |vip: IpAddr| Route {
-            table: LOCAL_TABLE,
+            table,
             ..Route::new(vip, if vip.is_ipv4() { 32 } else { 128 }, vec![NextHop::direct(index)])
         };
         let mut result = Ok(());
@@ -113,7 +126,7 @@ impl Hairpin {
                 let hop = netlink.lookup(&Lookup::to(*vip));
                 hop.is_ok_and(|hop| hop.kind == RouteKind::Unicast && hop.gateway.is_none())
             };
-            if !self.routes.contains_key(vip) && is_on_link(netlink) {
+            if !self.routes.contains_key(vip) && (table != LOCAL_TABLE || is_on_link(netlink)) {
                 match netlink.add_route(&Route { source: Some(*source), ..route(*vip) }) {
                     Ok(()) => self.routes.extend([(*vip, *source)]),
                     Err(error) => result = Err(error.into()),

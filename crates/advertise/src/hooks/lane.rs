@@ -1,0 +1,222 @@
+//! Decides which hook of one VIP runs next (sans-io).
+//!
+//! The hooks run one after the other, in the order of the file. One that fails does not hold up the next, and is run
+//! again until it succeeds or the VIP moves. If the VIP moves away and back during a run, nothing more runs.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use phalanx_config::HookConfig;
+
+/// The pause after a first failure. It doubles up to [`MAX_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+
+/// The longest pause, and so the longest that a repaired hook waits.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// One run of a hook's program.
+#[derive(Clone, Debug)]
+pub(super) struct Run {
+    pub(super) hook: HookConfig,
+    takes: bool,
+    pub(super) reason: &'static str,
+}
+
+impl Run {
+    /// The program and its arguments, or nothing if the hook has none for this event.
+    pub(super) fn command(&self) -> &[String] {
+        if self.takes { &self.hook.on_take } else { &self.hook.on_release }.as_deref().unwrap_or_default()
+    }
+
+    pub(super) const fn event(&self) -> &'static str {
+        if self.takes { "take" } else { "release" }
+    }
+
+    pub(super) const fn advertises(&self) -> bool {
+        self.takes && self.hook.advertises
+    }
+}
+
+#[derive(Debug)]
+struct Failure {
+    run: Run,
+    error: String,
+    pause: Duration,
+    retry_at: Instant,
+}
+
+/// The hooks of one VIP.
+#[derive(Debug, Default)]
+pub(super) struct Lane {
+    hooks: Vec<HookConfig>,
+    /// Whether the member has the VIP, and why.
+    wanted: Option<(bool, &'static str)>,
+    /// The state to which the runs below lead.
+    begun: Option<bool>,
+    waiting: VecDeque<Run>,
+    running: Option<Run>,
+    failures: Vec<Failure>,
+}
+
+impl Lane {
+    pub(super) fn has_vip(&self) -> Option<bool> {
+        self.wanted.map(|(has_vip, _)| has_vip)
+    }
+
+    /// Returns true if the member has the VIP, and all hooks that advertise it have succeeded.
+    pub(super) fn is_advertised(&self) -> bool {
+        let failed = self.failures.iter().map(|failure| &failure.run);
+        self.has_vip() == Some(true)
+            && self.begun == Some(true)
+            && !self.waiting.iter().chain(&self.running).chain(failed).any(Run::advertises)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.has_vip() == self.begun
+            && self.waiting.is_empty()
+            && self.running.is_none()
+            && self.failures.is_empty()
+    }
+
+    /// Returns the worst failure that awaits a retry.
+    pub(super) fn failure(&self) -> Option<(&Run, &str)> {
+        let worst = self.failures.iter().min_by_key(|failure| !failure.run.advertises())?;
+        Some((&worst.run, &worst.error))
+    }
+
+    /// Replaces the hooks. A new or changed one runs for the present state.
+    pub(super) fn set_hooks(&mut self, hooks: Vec<HookConfig>) {
+        let before = std::mem::replace(&mut self.hooks, hooks);
+        self.waiting.retain(|run| self.hooks.contains(&run.hook));
+        self.failures.retain(|failure| self.hooks.contains(&failure.run.hook));
+        self.queue("reload", |hook| !before.contains(hook));
+    }
+
+    pub(super) const fn set_vip(&mut self, has_vip: bool, reason: &'static str) {
+        self.wanted = Some((has_vip, reason));
+    }
+
+    /// Runs the hooks that advertise the VIP again, because a peer has run its own.
+    pub(super) fn advertise_again(&mut self) {
+        if !self.waiting.iter().any(Run::advertises) && self.failures.iter().all(|one| !one.run.advertises())
+        {
+            self.queue("conflict", |hook| hook.advertises);
+        }
+    }
+
+    /// Returns the next run, which [`Self::handle_result`] must follow. Without `now`, no failed one is repeated.
+    pub(super) fn poll_run(&mut self, now: Option<Instant>) -> Option<Run> {
+        if self.running.is_some() {
+            return None;
+        }
+        if let Some((has_vip, reason)) = self.wanted.filter(|(has_vip, _)| self.begun != Some(*has_vip)) {
+            self.begun = Some(has_vip);
+            self.waiting.clear();
+            self.failures.clear();
+            self.queue(reason, |_| true);
+        }
+        let due =
+            || self.failures.iter().find(|failure| Some(failure.retry_at) <= now).map(|one| one.run.clone());
+        self.running = self.waiting.pop_front().or_else(due);
+        self.running.clone()
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.failures.iter().map(|failure| failure.retry_at).min()
+    }
+
+    pub(super) fn handle_result(&mut self, now: Instant, run: &Run, result: Result<(), String>) {
+        self.running = None;
+        let earlier = self.failures.extract_if(.., |failure| failure.run.hook == run.hook).last();
+        if let Some(error) = result.err().filter(|_| self.hooks.contains(&run.hook)) {
+            let pause = earlier.map_or(FIRST_PAUSE, |earlier| MAX_PAUSE.min(earlier.pause * 2));
+            self.failures.push(Failure { run: run.clone(), error, pause, retry_at: now + pause });
+        }
+    }
+
+    fn queue(&mut self, reason: &'static str, is_wanted: impl Fn(&HookConfig) -> bool) {
+        let Some(takes) = self.begun else { return };
+        let runs = self.hooks.iter().filter(|hook| is_wanted(hook)).map(|hook| Run {
+            hook: hook.clone(),
+            takes,
+            reason,
+        });
+        self.waiting.extend(runs.filter(|run| !run.command().is_empty()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hook(name: &str, advertises: bool) -> HookConfig {
+        let command = Some(vec![name.to_owned()]);
+        HookConfig {
+            addresses: Vec::new(),
+            on_take: command.clone(),
+            on_release: command,
+            timeout: MAX_PAUSE,
+            advertises,
+        }
+    }
+
+    fn holding(hooks: &[HookConfig]) -> Lane {
+        let mut lane = Lane::default();
+        lane.set_hooks(hooks.to_vec());
+        lane.set_vip(true, "start");
+        lane
+    }
+
+    /// Completes all runs that are due, of which the programs named `bad` fail.
+    fn runs(lane: &mut Lane, now: Instant) -> Vec<String> {
+        let next = || {
+            let run = lane.poll_run(Some(now))?;
+            assert!(lane.poll_run(Some(now)).is_none(), "two programs run at once");
+            lane.handle_result(
+                now,
+                &run,
+                if run.command() == ["bad"] { Err("failed".to_owned()) } else { Ok(()) },
+            );
+            Some(format!("{} {} {}", run.command()[0], run.event(), run.reason))
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn failed_hook_is_repeated_with_growing_pauses_until_the_vip_moves() {
+        let (mut lane, mut now) = (holding(&[hook("bad", false), hook("good", false)]), Instant::now());
+        assert_eq!(runs(&mut lane, now), ["bad take start", "good take start"]);
+        for seconds in [1, 2, 4, 8, 16, 30, 30] {
+            now += Duration::from_secs(seconds);
+            assert_eq!(lane.poll_timeout(), Some(now));
+            assert!(lane.poll_run(None).is_none(), "an exiting member repeats nothing");
+            assert_eq!(runs(&mut lane, now), ["bad take start"]);
+        }
+        lane.set_vip(false, "drain");
+        assert_eq!(runs(&mut lane, now), ["bad release drain", "good release drain"]);
+    }
+
+    #[test]
+    fn release_waits_for_the_running_take() {
+        let (mut lane, now) = (holding(&[hook("a", false)]), Instant::now());
+        let take = lane.poll_run(Some(now)).unwrap();
+        lane.set_vip(false, "leave");
+        assert!(lane.poll_run(Some(now)).is_none());
+        lane.handle_result(now, &take, Ok(()));
+        assert_eq!(runs(&mut lane, now), ["a release leave"]);
+        assert!(lane.is_idle());
+    }
+
+    #[test]
+    fn reload_runs_only_the_changed_hook_and_forgets_the_failure_of_its_predecessor() {
+        let (mut lane, now) = (holding(&[hook("a", false), hook("bad", true)]), Instant::now());
+        runs(&mut lane, now);
+        assert!(lane.failure().is_some() && !lane.is_advertised());
+        lane.set_hooks(vec![hook("a", false), hook("b", true)]);
+        assert_eq!(runs(&mut lane, now), ["b take reload"]);
+        assert!(lane.failure().is_none() && lane.is_advertised());
+        lane.advertise_again();
+        assert!(!lane.is_advertised());
+        assert_eq!(runs(&mut lane, now), ["b take conflict"]);
+    }
+}

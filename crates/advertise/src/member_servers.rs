@@ -1,0 +1,180 @@
+//! What members tell each other about their own servers (`backends = "members"`), and which of them has each VIP (sans-io).
+//!
+//! Each member derives a [`Claim`] to a VIP from its own file and checks, and the highest claim wins. Members whose
+//! files have different priorities thus elect the same member.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
+use phalanx_membership::Digest;
+use serde::{Deserialize, Serialize};
+
+use crate::vip_offer::{Member, VipOffer, octets};
+use crate::vip_state::Link;
+
+/// The state of a member's server for one service. This is a wire format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServerState {
+    /// The service has no health check.
+    Unchecked,
+    /// The check has not decided yet.
+    Undecided {
+        /// The server takes new connections meanwhile.
+        in_use: bool,
+    },
+    /// The server passes its check.
+    Healthy,
+    /// The server fails its check, for this reason.
+    Unhealthy(String),
+    /// Clients cannot use the server, whatever its check says, for this reason.
+    Unreachable(String),
+}
+
+impl ServerState {
+    /// Returns true if the server can take new connections.
+    pub const fn is_usable(&self) -> bool {
+        matches!(self, Self::Unchecked | Self::Healthy | Self::Undecided { in_use: true })
+    }
+}
+
+/// This member's server for one service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OwnServer {
+    /// The service.
+    pub service: ServiceKey,
+    /// The server's state.
+    pub state: ServerState,
+    /// The server is drained, alone or with its member.
+    pub is_drained: bool,
+    /// Only one member takes the service's new connections.
+    pub is_exclusive: bool,
+    /// This member's priority.
+    pub priority: u32,
+    /// The value of `service.preempt`.
+    pub preempt: bool,
+    /// The value of `service.group`.
+    pub group: Option<String>,
+}
+
+/// The part of a member's offer that is about its own servers. This is a wire format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerOffer {
+    /// The state of the member's server, by service.
+    pub states: BTreeMap<ServiceKey, ServerState>,
+    /// The member is leaving, so its servers take no new connections.
+    pub is_leaving: bool,
+    pub(crate) claims: BTreeMap<IpAddr, Claim>,
+}
+
+/// How well a member suits a VIP. The fields are compared in their order. This is a wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    /// The member is ready, and neither drained nor leaving.
+    is_available: bool,
+    /// The number of services in the VIP's group that the member's servers cannot serve.
+    failed: Reverse<usize>,
+    /// The number of those services whose VIP the member cannot advertise.
+    unadvertised: Reverse<usize>,
+    /// The member has the VIP, and `preempt` is false.
+    keeps: bool,
+    pub(crate) priority: u32,
+    /// The member has the VIP. As in VRRP, an equal priority does not take it away.
+    pub(crate) holds: bool,
+    /// A hash of the group and the member's ID, which spreads the VIPs.
+    score: u64,
+}
+
+impl Claim {
+    pub(crate) const fn has_failures(&self) -> bool {
+        self.failed.0 > 0
+    }
+}
+
+/// The facts from which this member's [`ServerOffer`] follows.
+pub(crate) struct Situation<'a> {
+    pub(crate) local: MemberId,
+    pub(crate) servers: &'a [OwnServer],
+    pub(crate) links: &'a BTreeMap<IpAddr, Link>,
+    pub(crate) members: &'a [Member],
+    pub(crate) is_ready: bool,
+    pub(crate) is_leaving: bool,
+    pub(crate) is_drained: bool,
+    /// A peer's offer is yet to arrive, and may claim a VIP.
+    pub(crate) awaits_offers: bool,
+}
+
+/// What moves together: a named group, or else one VIP.
+fn group_of(server: &OwnServer) -> Vec<u8> {
+    server
+        .group
+        .as_ref()
+        .map_or_else(|| octets(server.service.address), |name| format!("group {name}").into())
+}
+
+impl ServerOffer {
+    /// Returns true if the member has `vip`.
+    pub(crate) fn holds(&self, vip: IpAddr) -> bool {
+        self.claims.get(&vip).is_some_and(|claim| claim.holds)
+    }
+
+    /// Returns the offer that succeeds this one. `vips` says what the member can advertise.
+    pub(crate) fn next(&self, situation: &Situation<'_>, vips: &BTreeMap<IpAddr, VipOffer>) -> Self {
+        let mut next =
+            Self { is_leaving: situation.is_leaving && !situation.servers.is_empty(), ..Self::default() };
+        let mut groups: BTreeMap<Vec<u8>, Vec<&OwnServer>> = BTreeMap::new();
+        for server in situation.servers {
+            groups.entry(group_of(server)).or_default().push(server);
+            let state = match situation.links.get(&server.service.address) {
+                Some(Link::Down { interface }) => {
+                    ServerState::Unreachable(format!("its interface {interface} is down or has no carrier"))
+                }
+                _ => server.state.clone(),
+            };
+            next.states.insert(server.service, state);
+        }
+        for (group, servers) in groups {
+            let (first, count) = (servers[0], |test: &dyn Fn(&OwnServer) -> bool| {
+                servers.iter().filter(|one| test(one)).count()
+            });
+            let held = servers.iter().any(|server| self.holds(server.service.address));
+            let has_failed = |server: &OwnServer| match &next.states[&server.service] {
+                // A new service must not move the VIP to whichever member checks it first.
+                ServerState::Undecided { .. } if held => server.is_drained,
+                state => server.is_drained || !state.is_usable(),
+            };
+            let is_unadvertised = |server: &OwnServer| {
+                !vips.get(&server.service.address).is_some_and(|vip| vip.l2 || vip.route)
+            };
+            let claim = |holds: bool| Claim {
+                is_available: situation.is_ready && !situation.is_leaving && !situation.is_drained,
+                failed: Reverse(count(&has_failed)),
+                unadvertised: Reverse(count(&is_unadvertised)),
+                keeps: holds && !first.preempt,
+                priority: first.priority,
+                holds,
+                score: Digest::of(&[&group[..], &situation.local.0.to_be_bytes()].concat()).0,
+            };
+            // While a VIP is being added to the group, some members have no claim to it yet.
+            let of_peers =
+                situation.members.iter().filter(|peer| peer.eligible && peer.id != situation.local);
+            let best = of_peers.filter_map(|peer| {
+                Some((servers.iter().filter_map(|server| peer.claim(server.service.address)).max()?, peer.id))
+            });
+            let may_hold = situation.is_ready && (held || !situation.awaits_offers);
+            let claim = claim(may_hold && best.max() < Some((claim(held), situation.local)));
+            next.claims.extend(servers.iter().map(|server| (server.service.address, claim)));
+        }
+        next
+    }
+}
+
+/// Returns the eligible members that have a claim to `vip`, the best first.
+pub(crate) fn preference(vip: IpAddr, members: &[Member]) -> Vec<MemberId> {
+    let eligible = members.iter().filter(|member| member.eligible);
+    let mut claims: Vec<_> = eligible.filter_map(|member| Some((member.claim(vip)?, member.id))).collect();
+    claims.sort_unstable_by(|one, other| other.cmp(one));
+    claims.into_iter().map(|(_, id)| id).collect()
+}

@@ -1,0 +1,300 @@
+//! Sets this host up as a backend of the services with `backends = "members"`, and undoes that.
+//!
+//! ```text
+//!   client ─► a member's forwarder ─► phx-in, eth0 or phx-decap ─► VIP on lo ─► server
+//!   program on this host ─► rule before the local table ─► hairpin ─► this member's forwarder ─► any member's server
+//! ```
+//! With the VIP on `lo`, the kernel would deliver the host's own connections to its own server, even a failed or drained
+//! one. The hairpin balances them like any others. Its routes end with the process, and the local table then applies.
+
+mod interface_settings;
+mod open_sockets;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use phalanx_config::Config;
+use phalanx_netlink::{Address, Family, Netlink};
+use phalanx_status::{Code, Notices, Severity, notice};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use self::interface_settings::InterfaceSettings;
+use crate::Hairpin;
+use crate::node::TunnelEnd;
+
+/// The interval at which the setup is repaired, because network managers remove what they do not know.
+const REPAIR_EVERY: Duration = Duration::from_secs(2);
+
+/// The longest that the thread waits before it notices a new hairpin device, or that it should end.
+const IDLE_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+
+/// The index of `lo` in every network namespace.
+const LOOPBACK: u32 = 1;
+
+const TOPIC: &str = "this host as a backend";
+
+/// What the services on the members need from this host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Needs {
+    /// The services' VIPs.
+    pub vips: BTreeSet<IpAddr>,
+    /// The members' addresses, if a service uses GUE.
+    pub tunnel_senders: Option<HashSet<IpAddr>>,
+    /// The member has joined, so it knows all services and its forwarder serves them.
+    pub has_joined: bool,
+    /// The cookie that authenticates hand-offs.
+    pub cookie: u64,
+}
+
+/// Owns the setup. Dropping it undoes the setup, except for the VIPs on which the server still has connections.
+pub struct OwnServer {
+    state: Arc<Mutex<State>>,
+    needs: Needs,
+    has_thread: bool,
+}
+
+struct State {
+    netlink: Netlink,
+    notices: Notices,
+    member: IpAddr,
+    /// `forwarder.interfaces`.
+    interfaces: Vec<String>,
+    /// See [`tag`].
+    tag: u32,
+    needs: Needs,
+    settings: InterfaceSettings,
+    hairpin: Hairpin,
+    tunnel_end: Option<TunnelEnd>,
+    /// Why clients' packets do not reach the server, by VIP.
+    obstacles: BTreeMap<IpAddr, String>,
+}
+
+impl OwnServer {
+    /// Changes nothing until [`Self::set_needs`].
+    pub fn new(config: &Config, notices: Notices) -> anyhow::Result<Self> {
+        let state = State {
+            netlink: Netlink::open()?,
+            notices,
+            member: config.member.address,
+            interfaces: config.forwarder.interfaces.clone(),
+            tag: tag(config),
+            needs: Needs::default(),
+            settings: InterfaceSettings::default(),
+            hairpin: Hairpin::in_table(
+                SocketAddr::new(config.member.address, config.cluster.handoff_port),
+                tag(config),
+            ),
+            tunnel_end: None,
+            obstacles: BTreeMap::new(),
+        };
+        Ok(Self { state: Arc::new(Mutex::new(state)), needs: Needs::default(), has_thread: false })
+    }
+
+    /// Changes the host before it returns, so that the first health check finds the VIP.
+    pub fn set_needs(&mut self, needs: Needs) {
+        if needs == self.needs {
+            return;
+        }
+        if !self.has_thread && !needs.vips.is_empty() {
+            let state = Arc::downgrade(&self.state);
+            let thread = std::thread::Builder::new().name("own-server".to_owned());
+            self.has_thread = thread.spawn(move || run(&state)).is_ok();
+        }
+        let mut state = lock(&self.state);
+        state.needs.clone_from(&needs);
+        state.apply();
+        self.needs = needs;
+    }
+
+    /// Returns why clients' packets to `vip` do not reach this host's server.
+    pub fn obstacle(&self, vip: IpAddr) -> Option<String> {
+        lock(&self.state).obstacles.get(&vip).cloned()
+    }
+}
+
+impl Drop for OwnServer {
+    fn drop(&mut self) {
+        if self.needs.vips.is_empty() {
+            return;
+        }
+        // The other members go on forwarding these connections, so that a restart of the daemon breaks none.
+        let in_use = &self.needs.vips & &open_sockets::local_addresses();
+        let State { netlink, tag, needs, settings, .. } = &mut *lock(&self.state);
+        *needs = Needs::default();
+        remove_rules(netlink, *tag);
+        remove_addresses(netlink, *tag, &in_use);
+        if in_use.is_empty() {
+            settings.restore();
+        } else {
+            tracing::info!(
+                vips = in_use.len(),
+                "VIPs stay on lo for the server's open connections (undo with `phalanx detach`)"
+            );
+        }
+    }
+}
+
+/// Removes the VIPs and rules that a member has left on its host. Returns true if there were any.
+pub fn remove(config: &Config) -> bool {
+    Netlink::open().is_ok_and(|mut netlink| {
+        remove_rules(&mut netlink, tag(config))
+            | remove_addresses(&mut netlink, tag(config), &BTreeSet::new())
+    })
+}
+
+/// Returns the metric of this member's addresses, which is also the number of its routing table. It has "PX" in ASCII
+/// and the hand-off port, in which members on one host differ.
+fn tag(config: &Config) -> u32 {
+    0x5058_0000 | u32::from(config.cluster.handoff_port)
+}
+
+/// Relays the host's own packets and repairs the setup, until the [`OwnServer`] is dropped.
+fn run(state: &Weak<Mutex<State>>) {
+    let mut repair_at = Instant::now() + REPAIR_EVERY;
+    while let Some(shared) = state.upgrade() {
+        let mut state = lock(&shared);
+        if repair_at <= Instant::now() && !state.needs.vips.is_empty() {
+            repair_at = Instant::now() + REPAIR_EVERY;
+            state.apply();
+        }
+        let cookie = state.needs.cookie;
+        state.hairpin.relay(cookie);
+        let device = state.hairpin.descriptor().and_then(|device| device.try_clone_to_owned().ok());
+        drop(state);
+        drop(shared);
+        let mut polls: Vec<_> = device.iter().map(|device| PollFd::new(device, PollFlags::IN)).collect();
+        let _ = poll(&mut polls, Some(&IDLE_WAIT));
+    }
+}
+
+impl State {
+    /// Makes the host match the needs, and reports what is missing.
+    fn apply(&mut self) {
+        let addresses = self.netlink.addresses().unwrap_or_default();
+        let shared = self.prepare_interfaces(&addresses).and_then(|()| self.end_tunnels());
+        self.obstacles.clear();
+        for &vip in &self.needs.vips {
+            let address = on_loopback(vip);
+            let obstacle = match &shared {
+                Err(error) => Some(format!("{error:#}")),
+                Ok(()) if addresses.contains(&address) => None,
+                Ok(()) => {
+                    self.netlink.add_passive_address(&address, self.tag).err().map(|error| error.to_string())
+                }
+            };
+            self.obstacles.extend(obstacle.map(|why| (vip, format!("its host is not set up: {why}"))));
+        }
+        let mut problem = self
+            .obstacles
+            .first_key_value()
+            .map(|(vip, why)| format!("this member's server gets no connections to {vip}, because {why}"));
+        // Before it has joined, the member may not know the services for which its predecessor kept a VIP.
+        if self.needs.has_joined {
+            remove_addresses(&mut self.netlink, self.tag, &self.needs.vips);
+            if self.needs.vips.is_empty() {
+                remove_rules(&mut self.netlink, self.tag);
+                self.settings.restore();
+            }
+            let error = self.route_own_connections(&addresses).err();
+            problem = problem.or_else(|| {
+                Some(format!(
+                    "programs on this host reach only its own server through the VIPs: {:#}",
+                    error?
+                ))
+            });
+        }
+        match problem {
+            Some(detail) => notice!(
+                self.notices,
+                TOPIC,
+                Code::HostSetup,
+                Severity::Warning,
+                "cannot set this host up as a backend",
+                &detail
+            ),
+            None => self.notices.clear(TOPIC),
+        }
+    }
+
+    /// Prepares the forwarder's interfaces, and all others on the subnet of an IPv4 VIP. The kernel answers NDP only for
+    /// the addresses of the receiving interface, and has no reverse path filter for IPv6.
+    fn prepare_interfaces(&mut self, addresses: &[Address]) -> anyhow::Result<()> {
+        let vips: Vec<IpAddr> = self.needs.vips.iter().copied().filter(IpAddr::is_ipv4).collect();
+        if vips.is_empty() {
+            return Ok(());
+        }
+        for link in self.netlink.links()?.iter().filter(|link| link.ethernet && !link.loopback) {
+            let is_on_subnet =
+                |own: &Address| own.index == link.index && vips.iter().any(|vip| is_neighbour(own, *vip));
+            if self.interfaces.contains(&link.name) || addresses.iter().any(is_on_subnet) {
+                self.settings.apply(&mut self.netlink, link)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn end_tunnels(&mut self) -> anyhow::Result<()> {
+        let Some(senders) = &self.needs.tunnel_senders else {
+            self.tunnel_end = None;
+            return Ok(());
+        };
+        if self.tunnel_end.is_none() {
+            self.tunnel_end = TunnelEnd::start()?;
+        }
+        if let Some(tunnel_end) = &self.tunnel_end {
+            tunnel_end.accept(senders.clone(), self.needs.vips.iter().copied().collect());
+        }
+        Ok(())
+    }
+
+    fn route_own_connections(&mut self, addresses: &[Address]) -> anyhow::Result<()> {
+        let source = |vip: &IpAddr| {
+            let usable = addresses.iter().filter(|own| {
+                let is_link_local =
+                    matches!(own.address, IpAddr::V6(address) if address.is_unicast_link_local());
+                own.address.is_ipv4() == vip.is_ipv4()
+                    && !(own.address.is_loopback() || is_link_local || self.needs.vips.contains(&own.address))
+            });
+            let best = usable.min_by_key(|own| (!is_neighbour(own, *vip), own.address != self.member))?;
+            Some((*vip, best.address))
+        };
+        let routes: BTreeMap<IpAddr, IpAddr> = self.needs.vips.iter().filter_map(source).collect();
+        self.hairpin.set_routes(&mut self.netlink, &routes);
+        anyhow::ensure!(
+            !self.hairpin.has_failed(),
+            "cannot route them through a TUN device; check /dev/net/tun"
+        );
+        for family in [Family::V4, Family::V6] {
+            if routes.keys().any(|vip| Family::of(*vip) == family) {
+                self.netlink.add_output_table(family, self.tag)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if `vip` is another address in the subnet of `own`.
+fn is_neighbour(own: &Address, vip: IpAddr) -> bool {
+    own.address != vip && IpNet::new(own.address, own.prefix).is_ok_and(|subnet| subnet.contains(&vip))
+}
+
+fn on_loopback(vip: IpAddr) -> Address {
+    Address { index: LOOPBACK, address: vip, prefix: IpNet::from(vip).prefix_len() }
+}
+
+/// Removes this member's VIPs, except those to `keep`. Returns true if it removed any.
+fn remove_addresses(netlink: &mut Netlink, tag: u32, keep: &BTreeSet<IpAddr>) -> bool {
+    let own = netlink.passive_addresses(tag).unwrap_or_default();
+    own.iter().filter(|own| !keep.contains(&own.address) && netlink.delete_address(own).is_ok()).count() > 0
+}
+
+fn remove_rules(netlink: &mut Netlink, tag: u32) -> bool {
+    netlink.delete_output_table(Family::V4, tag) | netlink.delete_output_table(Family::V6, tag)
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}

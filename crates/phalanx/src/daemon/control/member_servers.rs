@@ -1,0 +1,279 @@
+//! Turns the members' own servers into the backends of the services with `backends = "members"`.
+//!
+//! ```text
+//!   own check, host setup ─► this member's offer ─► peers
+//!   peers' offers, view ─► Roster ─┬─► which backends exist (a reload)
+//!                                  ├─► their health (reports)
+//!                                  └─► which are leaving or on standby (effective services)
+//! ```
+//! A peer is a backend of a service once its offer says so. A member of an earlier version never is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_advertise::{Advertisements, OwnServer, ServerOffer, ServerState};
+use phalanx_config::{Active, BackendSpec, Config, OnMembers, ServiceSpec};
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{MemberId, Method};
+use phalanx_health::{Health, HealthTable, Report};
+use phalanx_host::own_server::{self, Needs};
+use phalanx_membership::{MemberState, View};
+use phalanx_services::{Effective, PeerServers};
+
+use super::backends::Backends;
+
+/// How long the server of a failed member stays listed, which is as long as the member does.
+const DOWN_KEPT: Duration = Duration::from_secs(24 * 3600);
+
+/// This member's host, and what the member knows of its peers' servers.
+pub(crate) struct MemberServers {
+    host: own_server::OwnServer,
+    /// Authenticates the hand-offs of the host's own packets.
+    cookie: u64,
+    peers: BTreeMap<MemberId, Peer>,
+    /// The results of the last [`Self::follow`].
+    roster: Roster,
+}
+
+/// A peer that has servers.
+struct Peer {
+    server: BackendSpec,
+    /// Its last offer. A restarted peer keeps it until the new one is fetched.
+    offer: ServerOffer,
+    presence: Presence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Joining,
+    Active,
+    Leaving,
+    Suspected,
+    Down { since: Instant },
+}
+
+#[derive(Default)]
+struct Roster {
+    servers: Arc<PeerServers>,
+    reports: Vec<Report>,
+    roles: Roles,
+    awaits_offers: bool,
+}
+
+/// What [`MemberServers::assign_roles`] depends on.
+#[derive(Default, PartialEq, Eq)]
+struct Roles {
+    leaving: BTreeSet<MemberId>,
+    /// For each service with one active member: the members in the order of preference, those with usable servers first.
+    preference: BTreeMap<phalanx_forwarder::ServiceKey, Vec<MemberId>>,
+}
+
+/// What the control task must put in force.
+pub(super) struct Changes {
+    pub(super) has_new_servers: bool,
+    /// The member has begun or ceased to wait for a peer's offer.
+    pub(super) has_new_wait: bool,
+    pub(super) reports: Option<Vec<Report>>,
+    pub(super) has_new_roles: bool,
+}
+
+impl MemberServers {
+    /// Sets the host up for `services`.
+    pub(crate) fn start(
+        file: &Config,
+        services: &[ServiceSpec],
+        notices: phalanx_status::Notices,
+        cookie: u64,
+    ) -> anyhow::Result<Self> {
+        let host = own_server::OwnServer::new(file, notices)?;
+        let mut servers = Self { host, cookie, peers: BTreeMap::new(), roster: Roster::default() };
+        servers.prepare_host(file, services, &View::default());
+        Ok(servers)
+    }
+
+    pub(super) const fn set_cookie(&mut self, cookie: u64) {
+        self.cookie = cookie;
+    }
+
+    /// The peers' servers, which may not be in force yet.
+    pub(super) const fn peer_servers(&self) -> &Arc<PeerServers> {
+        &self.roster.servers
+    }
+
+    pub(super) fn prepare_host(&mut self, file: &Config, services: &[ServiceSpec], view: &View) {
+        let has_tunnels = on_members(services).any(|(service, _)| service.method == Method::Gue);
+        let members = view.members.iter().map(|member| member.address.ip()).chain([file.member.address]);
+        self.host.set_needs(Needs {
+            vips: on_members(services).map(|(service, _)| service.address).collect(),
+            tunnel_senders: has_tunnels.then(|| members.collect()),
+            has_joined: view.get(file.member.id).is_some_and(|own| own.state != MemberState::Joining),
+            cookie: self.cookie,
+        });
+    }
+
+    /// Describes this member's own servers, by the latest results of its checks.
+    pub(super) fn own(&self, file: &Config, services: &[ServiceSpec], backends: &Backends) -> Vec<OwnServer> {
+        let describe = |(service, settings): (&ServiceSpec, &OnMembers)| {
+            let server = service.server_of(file.member.id)?;
+            let check = backends.own_result(service.key(), service.backend_id(server));
+            let state = check.map_or(ServerState::Unchecked, |check| match check.health() {
+                Health::Healthy => ServerState::Healthy,
+                Health::Unhealthy => ServerState::Unhealthy(check.reason().unwrap_or_default()),
+                undecided => ServerState::Undecided { in_use: undecided.is_usable() },
+            });
+            Some(OwnServer {
+                service: service.key(),
+                state: self.host.obstacle(service.address).map_or(state, ServerState::Unreachable),
+                is_drained: server.effective_weight() == 0,
+                is_exclusive: settings.active == Active::One,
+                priority: settings.priority.of(&file.member.name, file.member.address),
+                preempt: settings.preempt,
+                group: settings.group.clone(),
+            })
+        };
+        on_members(services).filter_map(describe).collect()
+    }
+
+    /// Follows the view and the offers.
+    pub(super) fn follow(
+        &mut self,
+        now: Instant,
+        file: &Config,
+        services: &[ServiceSpec],
+        view: &View,
+        offers: &Advertisements,
+    ) -> Changes {
+        self.update_peers(now, file.member.id, view, offers);
+        let (mut servers, mut reports) = (PeerServers::new(), Vec::new());
+        let mut roles = Roles::default();
+        for (id, peer) in &self.peers {
+            for (service, state) in &peer.offer.states {
+                servers.entry(*service).or_default().push(peer.server.clone());
+                let report = |(health, reason)| Report {
+                    service: *service,
+                    address: peer.server.address,
+                    health,
+                    reason,
+                };
+                reports.extend(peer.health(*id, state).map(report));
+            }
+            roles.leaving.extend((peer.presence == Presence::Leaving).then_some(*id));
+        }
+        let own = offers.own_servers();
+        for (service, state) in &own.states {
+            if let ServerState::Unreachable(reason) = state {
+                reports.push(Report {
+                    service: *service,
+                    address: file.member.address,
+                    health: Health::Unhealthy,
+                    reason: reason.clone(),
+                });
+            }
+        }
+        roles.leaving.extend(own.is_leaving.then_some(file.member.id));
+        for (service, _) in on_members(services).filter(|(_, settings)| settings.active == Active::One) {
+            let mut members = offers.preference(service.address);
+            let state = |id: &MemberId| offers.servers(*id)?.states.get(&service.key());
+            members.sort_by_key(|id| !state(id).is_some_and(ServerState::is_usable));
+            roles.preference.insert(service.key(), members);
+        }
+        let before = std::mem::replace(
+            &mut self.roster,
+            Roster { servers: Arc::new(servers), reports, roles, awaits_offers: offers.awaits_offers() },
+        );
+        let Roster { servers, reports, roles, awaits_offers } = &self.roster;
+        Changes {
+            has_new_servers: *servers != before.servers,
+            has_new_wait: *awaits_offers != before.awaits_offers,
+            reports: (*reports != before.reports).then(|| reports.clone()),
+            has_new_roles: *roles != before.roles,
+        }
+    }
+
+    /// Drains the servers of leaving members. Where one member is active, the others' servers become spares.
+    pub(super) fn assign_roles(&self, mut effective: Effective) -> Effective {
+        let Roles { leaving, preference } = &self.roster.roles;
+        for service in Arc::make_mut(&mut effective.services) {
+            let Some(settings) = &service.on_members else { continue };
+            for server in &mut service.backends {
+                server.drain |= server.member.is_some_and(|id| leaving.contains(&id));
+            }
+            if settings.active == Active::One {
+                let preferred = preference.get(&service.key()).into_iter().flatten();
+                let mut candidates =
+                    preferred.filter_map(|id| service.server_of(*id)).chain(&service.backends);
+                let active =
+                    candidates.find(|server| server.effective_weight() > 0).map(|server| server.address);
+                service.backends.iter_mut().for_each(|server| server.spare = Some(server.address) != active);
+            }
+        }
+        effective
+    }
+
+    fn update_peers(&mut self, now: Instant, local: MemberId, view: &View, offers: &Advertisements) {
+        for member in view.members.iter().filter(|member| member.id != local) {
+            let known = self.peers.remove(&member.id).map(|peer| peer.offer);
+            let offer = offers.servers(member.id).cloned().or(known).filter(|offer| !offer.states.is_empty());
+            let Some(offer) = offer else { continue };
+            let presence = match member.state {
+                MemberState::Joining => Presence::Joining,
+                MemberState::Leaving => Presence::Leaving,
+                MemberState::Active if member.liveness != Liveness::Alive => Presence::Suspected,
+                MemberState::Active if offer.is_leaving => Presence::Leaving,
+                MemberState::Active => Presence::Active,
+            };
+            let metadata = &member.metadata;
+            let server =
+                BackendSpec::of_member(member.id, member.address.ip(), &metadata.name, &metadata.site);
+            self.peers.insert(member.id, Peer { server, offer, presence });
+        }
+        // The connections of a member that has left continue, as those of any removed backend do.
+        self.peers.retain(|id, peer| match peer.presence {
+            _ if view.get(*id).is_some() => true,
+            _ if view.members.iter().any(|member| member.address.ip() == peer.server.address) => false,
+            Presence::Leaving => false,
+            Presence::Down { since } => now.saturating_duration_since(since) < DOWN_KEPT,
+            Presence::Joining | Presence::Active | Presence::Suspected => {
+                peer.presence = Presence::Down { since: now };
+                true
+            }
+        });
+    }
+}
+
+impl Peer {
+    /// Returns the health of a server of member `id` and the reason for it, or `None` if it is usable without a check.
+    fn health(&self, id: MemberId, state: &ServerState) -> Option<(Health, String)> {
+        Some(match (self.presence, state) {
+            (Presence::Suspected, _) => (Health::Unhealthy, format!("member {id} is not responding")),
+            (Presence::Down { .. }, _) => (Health::Unhealthy, format!("member {id} is down")),
+            (Presence::Joining, _) => (Health::Unknown { in_use: false }, String::new()),
+            (_, ServerState::Unhealthy(reason) | ServerState::Unreachable(reason)) => {
+                (Health::Unhealthy, reason.clone())
+            }
+            (_, ServerState::Undecided { in_use }) => (Health::Unknown { in_use: *in_use }, String::new()),
+            (_, ServerState::Healthy) => (Health::Healthy, "health check passed".to_owned()),
+            (_, ServerState::Unchecked) => return None,
+        })
+    }
+}
+
+/// Returns the name of a service for which only the server of member `id` takes new connections.
+pub(in crate::daemon) fn served_only_by<'a>(
+    id: MemberId,
+    services: &'a [ServiceSpec],
+    health: &HealthTable,
+) -> Option<&'a str> {
+    let (service, _) = on_members(services).find(|(service, _)| {
+        let usable = service.backends.iter().filter(|server| {
+            server.effective_weight() > 0 && health.is_usable(service.key(), service.backend_id(server))
+        });
+        usable.map(|server| server.member).eq([Some(id)])
+    })?;
+    Some(&service.name)
+}
+
+fn on_members(services: &[ServiceSpec]) -> impl Iterator<Item = (&ServiceSpec, &OnMembers)> {
+    services.iter().filter_map(|service| Some((service, service.on_members.as_ref()?)))
+}

@@ -87,7 +87,7 @@ function confirmBlock({ verb, prefix, service }) {
  * @param {number} id
  * @returns {Confirmation | null}
  */
-function confirmMember({ members, status, label }, verb, id) {
+function confirmMember({ members, status, services, label }, verb, id) {
   const member = members.members.find((member) => member.id === id);
   if (!member) return null;
   const { weight } = member;
@@ -98,7 +98,9 @@ function confirmMember({ members, status, label }, verb, id) {
     case "drain":
       return {
         title: `Drain ${name}?`, button: "Drain", fields: ["lasts", "author"], weight,
-        effects: [`The other members take over its ${connections}.`, "It still accepts packets, and hands them off to the other members."],
+        effects: [`The other members take over its ${connections}.`, "It still accepts packets, and hands them off to the other members.",
+          ...(services.some((service) => service.backends.some((backend) => backend.member === id))
+            ? ["Its VIPs move, and its own server gets no new connections. The open ones continue."] : [])],
       };
     case "undrain":
       return { title: `Undrain ${name}?`, button: "Undrain", fields: ["author"], weight, effects: [undrainEffect(member.overridden)] };

@@ -210,7 +210,7 @@ export function memberState(member, members) {
  */
 export function backendState(backend) {
   const state = healthState(backend);
-  return backend.spare ? { ...state, text: `spare, ${state.text}` } : state;
+  return backend.spare ? { ...state, text: `${backend.member === undefined ? "spare" : "standby"}, ${state.text}` } : state;
 }
 
 /**
@@ -255,15 +255,19 @@ export function overridden(override, label, source = "file") {
 }
 
 /**
- * Describes how a service's VIP is advertised: by ARP or NDP, and to routers.
+ * Describes how a service's VIP is advertised: by ARP, NDP or a hook, and to routers.
  * @param {ServiceStatus} service
  * @param {Label} label
+ * @param {Overview["vips"][number]} [vip]
  * @returns {{ tone: Tone, text: string }[]}
  */
-export function advertisements(service, label) {
+export function advertisements(service, label, vip) {
   /** @type {{ tone: Tone, text: string }[]} */
   const found = [];
-  if (service.answered_by !== undefined) {
+  if (service.answered_by !== undefined && vip?.by_hook) {
+    const hook = `the hook of member ${label(service.answered_by)}`;
+    found.push(vip.awaits_hook ? { tone: "bad", text: `${hook} has not advertised the VIP yet` } : { tone: "good", text: `${hook} advertises the VIP` });
+  } else if (service.answered_by !== undefined) {
     const protocol = service.address.includes(":") ? "NDP" : "ARP";
     found.push({ tone: "good", text: `member ${label(service.answered_by)} answers ${protocol} for the VIP` });
   }

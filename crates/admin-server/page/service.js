@@ -23,8 +23,10 @@ const SOURCES = { file: "this member's configuration file", api: "the cluster's 
  * @returns {Tree[]}
  */
 export function serviceFacts(snapshot, service) {
-  const states = [...(service.takeover ? [model.takeoverState(service.takeover)] : []), ...model.advertisements(service, snapshot.label)];
-  return [element("p", {}, `${model.settings(service)}; defined by ${SOURCES[service.source]}`), ...states.map((state) => element("p", {}, badge(state)))];
+  const vip = snapshot.status.vips.find((vip) => vip.address === service.address);
+  const members = service.active_members === undefined ? "" : `; on the members, ${service.active_members} active`;
+  const states = [...(service.takeover ? [model.takeoverState(service.takeover)] : []), ...model.advertisements(service, snapshot.label, vip)];
+  return [element("p", {}, `${model.settings(service)}${members}; defined by ${SOURCES[service.source]}`), ...states.map((state) => element("p", {}, badge(state)))];
 }
 
 /**
@@ -40,7 +42,7 @@ export function backendList(snapshot, service) {
     .sort((a, b) => Number(hasProblem(b.state.tone)) - Number(hasProblem(a.state.tone)));
   const folded = rows.slice(BACKENDS_SHOWN);
   const troubled = folded.filter(({ state }) => hasProblem(state.tone)).length;
-  const mayAdd = snapshot.actions.taken && service.source === "api";
+  const mayAdd = snapshot.actions.taken && service.source === "api" && service.active_members === undefined;
   return [
     element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(model.usableBackends(service)),
       mayAdd && element("span", { class: "controls" }, actionButton(`to ${service.name}`, { "data-service": service.name }, "add"))),
@@ -115,12 +117,12 @@ function backendTable({ actions, label }, service, rows, totals) {
 const checkTime = (ms) => (ms === undefined ? "-" : `${ms < 10 ? ms.toFixed(1) : number(Math.round(ms))} ms`);
 
 /**
- * Returns the actions that apply to a backend. Only the backends of applied services can be removed here.
+ * Returns the actions that apply to a backend. Only the listed backends of applied services can be removed here.
  * @param {model.ServiceStatus} service
  * @param {model.BackendStatus} backend
  * @returns {import('./actions.js').Verb[]}
  */
 function backendVerbs(service, backend) {
   if (backend.removed) return [];
-  return service.source === "api" ? [...verbs(backend), "remove"] : verbs(backend);
+  return service.source === "api" && backend.member === undefined ? [...verbs(backend), "remove"] : verbs(backend);
 }

@@ -11,7 +11,9 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd as _, BorrowedFd};
 
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffHeader, hand_off_bytes};
-use phalanx_netlink::{Lookup, Netlink, NextHop, Route, RouteKind, Tun};
+use phalanx_netlink::{Address, Lookup, Netlink, NextHop, Route, RouteKind, Tun};
+
+use crate::PLACEHOLDER_ADDRESS;
 
 /// The device's name. The kernel fills in the first free number.
 const DEVICE: &str = "phx-vip%d";
@@ -93,6 +95,11 @@ impl Hairpin {
             let Some(vip) = destination(&packet[..length]).filter(|vip| self.routes.contains_key(vip)) else {
                 continue;
             };
+            // A connection from the VIP itself began without the hairpin, so it belongs to this host's server.
+            if source(&packet[..length]) == Some(vip) {
+                let _ = device.tun.send(&packet[..length]);
+                continue;
+            }
             let family = if vip.is_ipv4() { 4 } else { 6 };
             header.copy_from_slice(&hand_off_bytes(&HandOffHeader::new(1, 0, cookie), family));
             if let Err(error) = device.socket.send_to(&datagram[..GENEVE_LENGTH + length], self.hand_off) {
@@ -143,8 +150,21 @@ impl Device {
         socket.set_nonblocking(true)?;
         let tun = Tun::open(DEVICE)?;
         let index = netlink.link(tun.name())?.index;
+        // The device returns some packets to the kernel, which have a local source.
+        netlink.add_address(&Address { index, address: PLACEHOLDER_ADDRESS.into(), prefix: 32 })?;
+        netlink.set_accept_local(index)?;
+        netlink.set_loose_reverse_path(index)?;
         netlink.set_up(index)?;
         Ok(Self { tun, index, socket })
+    }
+}
+
+/// Returns the source address of an IP packet.
+fn source(packet: &[u8]) -> Option<IpAddr> {
+    match packet.first()? >> 4 {
+        4 => Some(IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?)),
+        6 => Some(IpAddr::from(*packet.get(8..)?.first_chunk::<16>()?)),
+        _ => None,
     }
 }
 

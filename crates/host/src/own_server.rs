@@ -41,12 +41,21 @@ const TOPIC: &str = "this host as a backend";
 pub struct Needs {
     /// The services' VIPs.
     pub vips: BTreeSet<IpAddr>,
+    /// The VIPs of other services whose backend on this host has been out of service. If they are on `lo`, they get only
+    /// the hairpin.
+    pub bypassed: BTreeSet<IpAddr>,
     /// The members' addresses, if a service uses GUE.
     pub tunnel_senders: Option<HashSet<IpAddr>>,
     /// The member has joined, so it knows all services and its forwarder serves them.
     pub has_joined: bool,
     /// The cookie that authenticates hand-offs.
     pub cookie: u64,
+}
+
+impl Needs {
+    fn is_empty(&self) -> bool {
+        self.vips.is_empty() && self.bypassed.is_empty()
+    }
 }
 
 /// Owns the setup. Dropping it undoes the setup, except for the VIPs on which the server still has connections.
@@ -98,7 +107,7 @@ impl OwnServer {
         if needs == self.needs {
             return;
         }
-        if !self.has_thread && !needs.vips.is_empty() {
+        if !self.has_thread && !needs.is_empty() {
             let state = Arc::downgrade(&self.state);
             let thread = std::thread::Builder::new().name("own-server".to_owned());
             self.has_thread = thread.spawn(move || run(&state)).is_ok();
@@ -109,6 +118,11 @@ impl OwnServer {
         self.needs = needs;
     }
 
+    /// Returns the host's addresses.
+    pub fn addresses(&self) -> BTreeSet<IpAddr> {
+        lock(&self.state).netlink.addresses().unwrap_or_default().iter().map(|own| own.address).collect()
+    }
+
     /// Returns why clients' packets to `vip` do not reach this host's server.
     pub fn obstacle(&self, vip: IpAddr) -> Option<String> {
         lock(&self.state).obstacles.get(&vip).cloned()
@@ -117,7 +131,7 @@ impl OwnServer {
 
 impl Drop for OwnServer {
     fn drop(&mut self) {
-        if self.needs.vips.is_empty() {
+        if self.needs.is_empty() {
             return;
         }
         // The other members go on forwarding these connections, so that a restart of the daemon breaks none.
@@ -156,7 +170,7 @@ fn run(state: &Weak<Mutex<State>>) {
     let mut repair_at = Instant::now() + REPAIR_EVERY;
     while let Some(shared) = state.upgrade() {
         let mut state = lock(&shared);
-        if repair_at <= Instant::now() && !state.needs.vips.is_empty() {
+        if repair_at <= Instant::now() && !state.needs.is_empty() {
             repair_at = Instant::now() + REPAIR_EVERY;
             state.apply();
         }
@@ -174,7 +188,9 @@ impl State {
     /// Makes the host match the needs, and reports what is missing.
     fn apply(&mut self) {
         let addresses = self.netlink.addresses().unwrap_or_default();
-        let shared = self.prepare_interfaces(&addresses).and_then(|()| self.end_tunnels());
+        let bypassed = self.needs.bypassed.iter().filter(|vip| addresses.contains(&on_loopback(**vip)));
+        let vips: BTreeSet<IpAddr> = self.needs.vips.iter().chain(bypassed).copied().collect();
+        let shared = self.prepare_interfaces(&vips, &addresses).and_then(|()| self.end_tunnels());
         self.obstacles.clear();
         for &vip in &self.needs.vips {
             let address = on_loopback(vip);
@@ -194,11 +210,11 @@ impl State {
         // Before it has joined, the member may not know the services for which its predecessor kept a VIP.
         if self.needs.has_joined {
             remove_addresses(&mut self.netlink, self.tag, &self.needs.vips);
-            if self.needs.vips.is_empty() {
+            if vips.is_empty() {
                 remove_rules(&mut self.netlink, self.tag);
                 self.settings.restore();
             }
-            let error = self.route_own_connections(&addresses).err();
+            let error = self.route_own_connections(&vips, &addresses).err();
             problem = problem.or_else(|| {
                 Some(format!(
                     "programs on this host reach only its own server through the VIPs: {:#}",
@@ -221,8 +237,8 @@ impl State {
 
     /// Prepares the forwarder's interfaces, and all others on the subnet of an IPv4 VIP. The kernel answers NDP only for
     /// the addresses of the receiving interface, and has no reverse path filter for IPv6.
-    fn prepare_interfaces(&mut self, addresses: &[Address]) -> anyhow::Result<()> {
-        let vips: Vec<IpAddr> = self.needs.vips.iter().copied().filter(IpAddr::is_ipv4).collect();
+    fn prepare_interfaces(&mut self, vips: &BTreeSet<IpAddr>, addresses: &[Address]) -> anyhow::Result<()> {
+        let vips: Vec<IpAddr> = vips.iter().copied().filter(IpAddr::is_ipv4).collect();
         if vips.is_empty() {
             return Ok(());
         }
@@ -250,18 +266,22 @@ impl State {
         Ok(())
     }
 
-    fn route_own_connections(&mut self, addresses: &[Address]) -> anyhow::Result<()> {
+    fn route_own_connections(
+        &mut self,
+        vips: &BTreeSet<IpAddr>,
+        addresses: &[Address],
+    ) -> anyhow::Result<()> {
         let source = |vip: &IpAddr| {
             let usable = addresses.iter().filter(|own| {
                 let is_link_local =
                     matches!(own.address, IpAddr::V6(address) if address.is_unicast_link_local());
                 own.address.is_ipv4() == vip.is_ipv4()
-                    && !(own.address.is_loopback() || is_link_local || self.needs.vips.contains(&own.address))
+                    && !(own.address.is_loopback() || is_link_local || vips.contains(&own.address))
             });
             let best = usable.min_by_key(|own| (!is_neighbour(own, *vip), own.address != self.member))?;
             Some((*vip, best.address))
         };
-        let routes: BTreeMap<IpAddr, IpAddr> = self.needs.vips.iter().filter_map(source).collect();
+        let routes: BTreeMap<IpAddr, IpAddr> = vips.iter().filter_map(source).collect();
         self.hairpin.set_routes(&mut self.netlink, &routes);
         anyhow::ensure!(
             !self.hairpin.has_failed(),

@@ -14,6 +14,7 @@ mod doctor;
 mod each_change;
 mod environment;
 mod failover_report;
+mod floating_ip;
 mod handshakes;
 mod health;
 mod hosts;

@@ -433,6 +433,8 @@ test("a service shows how its VIP is advertised", () => {
   const [web, old] = pages(snapshot({ services }));
   assert.match(text([web ?? ""]), /member 2 answers ARP for the VIP not advertised to routers by this member: this member is not ready/);
   assert(!/ARP|advertised/.test(text([old ?? ""])));
+  const hooked = { address: "192.0.2.1", gateway: false, by_hook: true, awaits_hook: true, answered_by: 2, routed_by: [], advertised: false, reason: null };
+  assert.deepEqual(model.advertisements(service("web", [], { answered_by: 2 }), String, hooked), [{ tone: "bad", text: "the hook of member 2 has not advertised the VIP yet" }]);
   assert.equal(model.advertisements(service("web", [], { announcement: { announced: true, reason: null } }), String)[0]?.tone, "good");
   const members = { members: [member(1, { answers_for: ["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"] })] };
   assert.match(text(memberTable(snapshot({ members }), ALL)), /answers ARP for 192\.0\.2\.1, 192\.0\.2\.2, 192\.0\.2\.3, and 1 more/);

@@ -16,12 +16,14 @@ struct Setting {
     set: fn(&mut Netlink, u32) -> phalanx_netlink::Result<()>,
 }
 
-const SETTINGS: [Setting; 3] = [
+const SETTINGS: [Setting; 4] = [
     // Only the elected member may answer ARP for a VIP.
     Setting { name: "arp_ignore", is_right: |value| value != 0, set: Netlink::set_arp_ignore },
     // A request with a VIP as its sender would teach the neighbours this host's MAC address.
     Setting { name: "arp_announce", is_right: |value| value == 2, set: Netlink::set_arp_announce },
-    // Another member's server replies from a VIP, whose route leads into the hairpin. Strict mode would drop that.
+    // In this host's own connections, other members forward packets from its address, and their servers reply from a VIP.
+    Setting { name: "accept_local", is_right: |value| value != 0, set: Netlink::set_accept_local },
+    // Strict mode drops a packet from a local address in spite of `accept_local`.
     Setting { name: "rp_filter", is_right: |value| value != 1, set: Netlink::set_loose_reverse_path },
 ];
 

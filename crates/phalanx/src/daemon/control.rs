@@ -861,6 +861,9 @@ impl ControlDriver {
             self.overrides.current(),
             &mut self.core,
         );
+        let outside_kubernetes =
+            &self.effective.services[..self.effective.configured.outside_kubernetes().len()];
+        self.servers.bypass_failed_server(outside_kubernetes, self.backends.health());
         self.update_join_wait();
         self.query_peers(now);
     }

@@ -6,7 +6,7 @@ mod failover;
 mod gateway;
 mod host_setup;
 mod host_traffic;
-mod network;
+pub(crate) mod network;
 mod translation;
 
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! The network of the NAT tests. Every interface has an IPv4 and an IPv6 address.
+//! The network of the NAT and floating IP tests. Every interface has an IPv4 and an IPv6 address.
 //!
 //! ```text
 //!            subnet 0          subnet 1     eth0         eth1    subnet 2
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
-pub(super) use phalanx_integration::ip;
+pub(crate) use phalanx_integration::ip;
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer, switch_offloads_off};
 
 /// The MTU between the members leaves room for hand-offs.
@@ -22,15 +22,15 @@ const MTU: u32 = 1500;
 
 /// The addresses of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Family {
+pub(crate) enum Family {
     V4,
     V6,
 }
 
-pub(super) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 impl Family {
-    pub(super) fn address(self, subnet: u8, host: u8) -> IpAddr {
+    pub(crate) fn address(self, subnet: u8, host: u8) -> IpAddr {
         match self {
             Self::V4 => [10, 0, subnet, host].into(),
             Self::V6 => Ipv6Addr::new(0xfd00, subnet.into(), 0, 0, 0, 0, 0, host.into()).into(),
@@ -41,54 +41,54 @@ impl Family {
         if matches!(self, Self::V4) { 24 } else { 64 }
     }
 
-    pub(super) fn subnet(self, subnet: u8) -> String {
+    pub(crate) fn subnet(self, subnet: u8) -> String {
         format!("{}/{}", self.address(subnet, 0), self.prefix())
     }
 
-    pub(super) fn client(self) -> IpAddr {
+    pub(crate) fn client(self) -> IpAddr {
         self.address(0, 2)
     }
 
-    pub(super) fn router(self) -> IpAddr {
+    pub(crate) fn router(self) -> IpAddr {
         self.address(1, 1)
     }
 
-    pub(super) fn member(self, id: u32) -> IpAddr {
+    pub(crate) fn member(self, id: u32) -> IpAddr {
         self.address(1, 10 + id as u8)
     }
 
     /// The VIP is in the members' subnet, so that they can advertise it by ARP and NDP too.
-    pub(super) fn vip(self) -> IpAddr {
+    pub(crate) fn vip(self) -> IpAddr {
         self.address(1, 100)
     }
 
-    pub(super) fn gateway(self) -> IpAddr {
+    pub(crate) fn gateway(self) -> IpAddr {
         self.address(2, 1)
     }
 
-    pub(super) fn near(self) -> IpAddr {
+    pub(crate) fn near(self) -> IpAddr {
         self.address(2, 21)
     }
 
-    pub(super) fn far(self) -> IpAddr {
+    pub(crate) fn far(self) -> IpAddr {
         self.address(3, 21)
     }
 }
 
-pub(super) struct Network {
-    pub(super) client: Netns,
-    pub(super) router: Netns,
-    pub(super) members: Vec<Arc<Netns>>,
-    pub(super) near: Netns,
-    pub(super) inner_router: Netns,
-    pub(super) far: Netns,
-    pub(super) switch: Netns,
+pub(crate) struct Network {
+    pub(crate) client: Netns,
+    pub(crate) router: Netns,
+    pub(crate) members: Vec<Arc<Netns>>,
+    pub(crate) near: Netns,
+    pub(crate) inner_router: Netns,
+    pub(crate) far: Netns,
+    pub(crate) switch: Netns,
     /// A veth receives from XDP only while it has a program itself.
     _pass_programs: Vec<OwnedFd>,
 }
 
 impl Network {
-    pub(super) fn build(members: u32, forwarder: ForwarderKind) -> Self {
+    pub(crate) fn build(members: u32, forwarder: ForwarderKind) -> Self {
         let [client, near, far, switch] = ["client", "near", "far", "switch"].map(|name| host(name, false));
         let [router, inner_router] = ["router", "inner"].map(|name| host(name, true));
         let members: Vec<_> = (1..=members).map(|id| Arc::new(host(&format!("member{id}"), true))).collect();
@@ -139,14 +139,14 @@ impl Network {
     }
 
     /// Makes the router send the packets for the VIP, and for the backends' own addresses, to one member.
-    pub(super) fn route_vip(&self, family: Family, member: u32) {
+    pub(crate) fn route_vip(&self, family: Family, member: u32) {
         for to in [family.vip().to_string(), family.subnet(2), family.subnet(3)] {
             ip(&self.router, &format!("route replace {to} via {}", family.member(member)));
         }
     }
 
     /// Returns the member to which the near backend sends its replies.
-    pub(super) fn gateway_member(&self, family: Family) -> Option<u32> {
+    pub(crate) fn gateway_member(&self, family: Family) -> Option<u32> {
         let entry = ip(&self.near, &format!("neighbour show {}", family.gateway()));
         let mac = |member: &Netns| member.netlink().unwrap().link("eth1").unwrap().mac.unwrap().to_string();
         self.members.iter().zip(1..).find(|(member, _)| entry.contains(&mac(member))).map(|(_, id)| id)

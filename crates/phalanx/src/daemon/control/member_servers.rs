@@ -9,6 +9,7 @@
 //! A peer is a backend of a service once its offer says so. A member of an earlier version never is.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,10 @@ pub(crate) struct MemberServers {
     host: own_server::OwnServer,
     /// Authenticates the hand-offs of the host's own packets.
     cookie: u64,
+    /// The host's addresses at the start, by which a listed backend is recognised as its own server.
+    addresses: BTreeSet<IpAddr>,
+    /// See [`Needs::bypassed`].
+    bypassed: BTreeSet<IpAddr>,
     peers: BTreeMap<MemberId, Peer>,
     /// The results of the last [`Self::follow`].
     roster: Roster,
@@ -87,7 +92,14 @@ impl MemberServers {
         cookie: u64,
     ) -> anyhow::Result<Self> {
         let host = own_server::OwnServer::new(file, notices)?;
-        let mut servers = Self { host, cookie, peers: BTreeMap::new(), roster: Roster::default() };
+        let mut servers = Self {
+            addresses: host.addresses(),
+            bypassed: BTreeSet::new(),
+            host,
+            cookie,
+            peers: BTreeMap::new(),
+            roster: Roster::default(),
+        };
         servers.prepare_host(file, services, &View::default());
         Ok(servers)
     }
@@ -101,11 +113,28 @@ impl MemberServers {
         &self.roster.servers
     }
 
+    /// Finds the services that list this host's server, while it is unhealthy or drained. The host's own connections to
+    /// them are balanced from then on, also after it has recovered, because some have gone to other backends.
+    pub(super) fn bypass_failed_server(&mut self, services: &[ServiceSpec], health: &HealthTable) {
+        let before = std::mem::take(&mut self.bypassed);
+        for service in services.iter().filter(|service| service.method != Method::Nat) {
+            let mut own =
+                service.listed_backends().iter().filter(|backend| self.addresses.contains(&backend.address));
+            let is_bypassed = own.any(|backend| {
+                before.contains(&service.address)
+                    || backend.effective_weight() == 0
+                    || health.is_unhealthy(service.key(), service.backend_id(backend))
+            });
+            self.bypassed.extend(is_bypassed.then_some(service.address));
+        }
+    }
+
     pub(super) fn prepare_host(&mut self, file: &Config, services: &[ServiceSpec], view: &View) {
         let has_tunnels = on_members(services).any(|(service, _)| service.method == Method::Gue);
         let members = view.members.iter().map(|member| member.address.ip()).chain([file.member.address]);
         self.host.set_needs(Needs {
             vips: on_members(services).map(|(service, _)| service.address).collect(),
+            bypassed: self.bypassed.clone(),
             tunnel_senders: has_tunnels.then(|| members.collect()),
             has_joined: view.get(file.member.id).is_some_and(|own| own.state != MemberState::Joining),
             cookie: self.cookie,

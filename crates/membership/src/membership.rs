@@ -158,6 +158,8 @@ pub struct Membership {
 
     pings: VecDeque<Ping>,
     lease: Option<Instant>,
+    /// See [`Self::set_keeps_lease_in_pair`].
+    keeps_lease_in_pair: bool,
     /// The send time of the latest acknowledged probe.
     last_acked_probe: Option<Instant>,
     /// [`Event::ProbesUnanswered`] was emitted, and no probe has been acknowledged since.
@@ -286,6 +288,7 @@ impl Membership {
             warned_shared: BTreeMap::new(),
             pings: VecDeque::new(),
             lease: None,
+            keeps_lease_in_pair: false,
             last_acked_probe: None,
             probes_unanswered: false,
             frozen: None,

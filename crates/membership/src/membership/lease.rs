@@ -70,6 +70,29 @@ impl Membership {
         }
     }
 
+    /// Sets whether the lease lasts until the only peer is confirmed down, so that new connections never pause.
+    ///
+    /// Two members that lose each other both act for all rows until their leases expire, and again once each has confirmed
+    /// the other down. Keeping the lease joins the two periods.
+    pub const fn set_keeps_lease_in_pair(&mut self, keeps: bool) {
+        self.keeps_lease_in_pair = keeps;
+    }
+
+    /// Extends a valid lease while the only peer is suspected. The extension is bounded, because a peer that is still
+    /// heard but acknowledges nothing is never confirmed down.
+    pub(super) fn keep_lease_in_pair(&mut self, now: Instant) {
+        let (timing, members) = (&self.config.timing, &self.view.members);
+        let suspects_peer =
+            members.len() == 2 && members.iter().any(|one| one.id != self.config.id && one.suspected);
+        if self.keeps_lease_in_pair
+            && suspects_peer
+            && let Some((until, acked)) =
+                self.lease.as_mut().filter(|until| now < **until).zip(self.last_acked_probe)
+        {
+            *until = (*until).max((now + timing.lease / 2).min(acked + timing.confirm_after + timing.lease));
+        }
+    }
+
     pub(super) fn check_reachability(&mut self, now: Instant) {
         let renewed_late = |until| now + self.config.timing.lease / 2 >= until;
         if !self.probes_unanswered && self.lease.is_some_and(renewed_late) {

@@ -30,6 +30,7 @@ impl Membership {
                 break;
             }
         }
+        self.keep_lease_in_pair(now);
         // The lease needs no probes if there are no peers except joiners, since no other member can own our rows.
         let own = self.config.id;
         let is_new = |member: &MemberView| member.known && member.state == MemberState::Joining;

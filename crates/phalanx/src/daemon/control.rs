@@ -864,6 +864,8 @@ impl ControlDriver {
         let outside_kubernetes =
             &self.effective.services[..self.effective.configured.outside_kubernetes().len()];
         self.servers.bypass_failed_server(outside_kubernetes, self.backends.health());
+        let has_servers = outside_kubernetes.iter().any(|service| service.on_members.is_some());
+        self.membership.command(Command::KeepsLeaseInPair(has_servers));
         self.update_join_wait();
         self.query_peers(now);
     }

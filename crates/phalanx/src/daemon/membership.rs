@@ -70,6 +70,8 @@ pub enum Command {
     Preallocated,
     /// See [`Membership::set_awaits_health_checks`].
     AwaitsHealthChecks(bool),
+    /// See [`Membership::set_keeps_lease_in_pair`].
+    KeepsLeaseInPair(bool),
     /// Reports that this member has done its part of a membership change. See [`Membership::report_done`].
     Done(Digest),
     /// Leaves the cluster. See [`Membership::leave`].
@@ -279,6 +281,7 @@ impl Worker {
             Command::BeginLeave => self.membership.begin_leave(now),
             Command::Preallocated => self.membership.report_table_reserved(now),
             Command::AwaitsHealthChecks(awaits) => self.membership.set_awaits_health_checks(now, awaits),
+            Command::KeepsLeaseInPair(keeps) => self.membership.set_keeps_lease_in_pair(keeps),
             Command::Done(name) => self.membership.report_done(now, name),
             Command::Leave => self.membership.leave(now),
             Command::Keys(keys) => {

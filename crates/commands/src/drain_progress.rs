@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use phalanx_admin::{BackendKey, BackendStatus, MemberStatus, Members, ServiceStatus, Services};
+use phalanx_admin::{BackendKey, BackendStatus, MemberNames, MemberStatus, Members, ServiceStatus, Services};
 use phalanx_config::counted;
 
 /// The state of a drain. Each variant has a sentence for the operator.
@@ -152,8 +152,12 @@ impl DrainProgress {
         let progress = Self::of_member(members, id);
         let (Self::Done(_), Some(member)) = (&progress, find_member(members, id)) else { return progress };
         let id = member.id;
+        let names: MemberNames =
+            members.members.iter().map(|member| (member.id, member.name.as_str())).collect();
+        let label = |id: u32| names.get(id).map_or_else(|| id.to_string(), str::to_owned);
+        let name = label(id);
         if let Some(vip) = services.vips.iter().find(|vip| vip.awaits_hook) {
-            let (address, holder) = (vip.address, vip.answered_by.unwrap_or_default());
+            let (address, holder) = (vip.address, label(vip.answered_by.unwrap_or_default()));
             return Self::Waiting(format!("the hook of member {holder} has not advertised {address} yet"));
         }
         let is_own = |backend: &&BackendStatus| backend.member == Some(id);
@@ -170,7 +174,7 @@ impl DrainProgress {
             served().map(|(service, _)| service).find(|service| service.answered_by == Some(id))
         {
             return Self::Uncertain(format!(
-                "member {id} still has {}, because no other member can advertise it",
+                "member {name} still has {}, because no other member can advertise it",
                 vip.address
             ));
         }
@@ -179,7 +183,7 @@ impl DrainProgress {
         let resets_in_ms = member.overridden.as_ref().and_then(|set| set.resets_in_ms);
         if open > 0 && resets_in_ms == Some(0) {
             return Self::Done(format!(
-                "member {id} can be stopped: it has reached its drain deadline, and the rest of its server's connections \
+                "member {name} can be stopped: it has reached its drain deadline, and the rest of its server's connections \
                  ({open}) end with their next packet"
             ));
         }
@@ -187,13 +191,13 @@ impl DrainProgress {
             match DrainedBackend::of(service, backend.key()).progress(services, elapsed_ms) {
                 Self::Done(_) => {}
                 Self::Waiting(_) => {
-                    return Self::Waiting(format!("the server of member {id} has {connections}"));
+                    return Self::Waiting(format!("the server of member {name} has {connections}"));
                 }
                 other => return other,
             }
         }
         Self::Done(format!(
-            "member {id} can be stopped: its VIPs have moved, and its server has no connections"
+            "member {name} can be stopped: its VIPs have moved, and its server has no connections"
         ))
     }
 

@@ -95,12 +95,6 @@ impl Pair {
         until("the daemon has exited", || self.has_left(id));
     }
 
-    /// Cuts a machine's cable, and kills its daemon.
-    fn power_off(&mut self, id: u32) {
-        ip(&self.network.switch, &format!("link set port1-1{id} down"));
-        self.kill(id);
-    }
-
     /// Starts a server on each member, which replies with the member's ID.
     fn servers(&self) -> [Option<Server>; 2] {
         MEMBERS.map(|id| Some(self.server(id)))

@@ -17,8 +17,11 @@ fn dead_machine(forwarder: ForwarderKind, lines: &str) {
     pair.until_held_by(1);
     let survivors: Vec<_> =
         open(&pair.network.client).into_iter().filter(|(_, machine)| *machine == 2).collect();
-    pair.power_off(1);
+    let mut switch = pair.network.switch.netlink().unwrap();
+    let port = switch.link("port1-11").unwrap().index;
     let died = Instant::now();
+    switch.set_down(port).unwrap();
+    pair.member_mut(1).pause().unwrap();
     // A probe ends before its SYN would be retransmitted.
     let probe = |vip| {
         std::thread::sleep(Duration::from_millis(20));

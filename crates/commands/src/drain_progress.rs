@@ -154,10 +154,9 @@ impl DrainProgress {
         let id = member.id;
         let names: MemberNames =
             members.members.iter().map(|member| (member.id, member.name.as_str())).collect();
-        let label = |id: u32| names.get(id).map_or_else(|| id.to_string(), str::to_owned);
-        let name = label(id);
+        let name = names.label(id);
         if let Some(vip) = services.vips.iter().find(|vip| vip.awaits_hook) {
-            let (address, holder) = (vip.address, label(vip.answered_by.unwrap_or_default()));
+            let (address, holder) = (vip.address, names.label(vip.answered_by.unwrap_or_default()));
             return Self::Waiting(format!("the hook of member {holder} has not advertised {address} yet"));
         }
         let is_own = |backend: &&BackendStatus| backend.member == Some(id);

@@ -134,6 +134,10 @@ export interface VipStatus {
   address: string;
   /** True if the address is the floating gateway of NAT backends. */
   gateway: boolean;
+  /** True if a hook advertises the VIP instead of ARP or NDP. `answered_by` is then the member that runs it. */
+  by_hook: boolean;
+  /** True while that hook has not succeeded. */
+  awaits_hook: boolean;
   /** The member that answers ARP or NDP requests for the VIP, or null if none does. */
   answered_by: number | null;
   /** The members that advertise the VIP by a route. Members before version 0.3 are not listed. */
@@ -160,6 +164,8 @@ export interface ServiceStatus {
   protocol: string;
   /** `l2`, `ipip`, `gue` or `nat`. */
   method: string;
+  /** `all` or `one`: the members that take new connections. Present only if the backends are the members. */
+  active_members?: string;
   /** The floating gateway of the NAT backends, if there is one. */
   gateway?: string;
   /** The length of the client's prefix that selects the backend. Present only with client affinity. */
@@ -212,6 +218,10 @@ export interface BackendStatus {
   port?: number;
   /** The backend's name, if it has one. */
   name?: string;
+  /** The member whose own server this is. Present only if the service's backends are the members. `health` is then that member's result, and `spare` means that it is on standby. */
+  member?: number;
+  /** That member's priority for the VIP, unless it is unknown. */
+  priority?: number;
   /** The effective weight, from the configuration or an override. */
   weight: number;
   /** True if the backend gets no new flows, because it is drained by the configuration or an override, or was removed. */
@@ -450,7 +460,7 @@ export interface Order {
   member?: number;
   /** The weight, for `/v1/weight`. */
   weight?: number;
-  /** The time after which the remaining connections of a drained backend are reset. */
+  /** The time after which the remaining connections of a drained backend, or of a drained member's own server, are reset. */
   deadline_ms?: number;
   /** The time after which the override expires and the configuration files apply again. */
   for_ms?: number;

@@ -3,7 +3,7 @@
 #![allow(unused_qualifications, reason = "the code that `IntoResponses` derives has them")]
 
 use phalanx_admin::EditResult;
-use utoipa::openapi::schema::{ArrayItems, KnownFormat, Schema, SchemaFormat};
+use utoipa::openapi::schema::{AdditionalProperties, ArrayItems, KnownFormat, Schema, SchemaFormat};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{self, Content, Ref, RefOr, ResponseBuilder};
 use utoipa::{Modify, OpenApi};
@@ -144,6 +144,9 @@ fn name_formats(schema: &mut RefOr<Schema>) {
                 object.format = Some(SchemaFormat::Custom(name.to_owned()));
             }
             object.properties.values_mut().for_each(name_formats);
+            if let Some(AdditionalProperties::RefOr(values)) = object.additional_properties.as_deref_mut() {
+                name_formats(values);
+            }
         }
         Schema::Array(array) => {
             if let ArrayItems::RefOrSchema(items) = &mut array.items {

@@ -258,10 +258,7 @@ mod tests {
     fn lost_member_drains_its_node_only_in_kubernetes_services() {
         let mut service = of_kubernetes(82);
         let node = service.backends[0].address;
-        service.backends.push(phalanx_config::BackendSpec {
-            address: [10, 0, 2, 22].into(),
-            ..service.backends[0].clone()
-        });
+        service.backends.push(BackendSpec { address: [10, 0, 2, 22].into(), ..service.backends[0].clone() });
         let mut configured = with_kubernetes(vec![service.clone()], vec![vec![node]]);
         configured.services[0].backends = service.backends;
         let effective = configured.effective(&Overrides::default(), Instant::now(), &[node]);

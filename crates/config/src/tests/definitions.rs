@@ -59,6 +59,15 @@ address = "192.0.2.1"
 port = "all"
 method = "l2"
 health = { kind = "tcp", port = 21 }
+[[service]]
+name = "members"
+address = "192.0.2.2"
+port = 80
+backends = "members"
+active = "one"
+priority = 150
+preempt = false
+group = "front"
 "#;
 
 fn web() -> Value {

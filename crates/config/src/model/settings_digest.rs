@@ -141,6 +141,15 @@ fn service(service: &ServiceSpec) -> String {
         (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
         service.has_manual_recovery().then(|| "manual".to_owned()),
         service.eject_for.map(|_| "eject".to_owned()),
+        // Priorities may differ between the files.
+        service.on_members.as_ref().map(|own| {
+            let active = own.active.as_str();
+            format!(
+                "members {active} {} {}",
+                method_name(service.method),
+                own.group.as_deref().unwrap_or_default()
+            )
+        }),
         (!denied.is_empty()).then(|| format!("denied {:016x}", digest("denied", &denied))),
         service.is_stateless.then(|| "stateless".to_owned()),
     ];

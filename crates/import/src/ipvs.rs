@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use phalanx_config::Protocol;
 
+use crate::floating::Group;
 use crate::notes::{At, Location};
 
 #[derive(Default)]
@@ -18,6 +19,9 @@ pub(crate) struct Director {
     pub(crate) floating: Vec<FloatingAddress>,
     /// The machines' own addresses, as far as VRRP names them.
     pub(crate) peers: Vec<At<IpAddr>>,
+    /// True if the machines run the servers themselves. Only then are there `groups`.
+    pub(crate) is_on_members: bool,
+    pub(crate) groups: Vec<Group>,
 }
 
 pub(crate) struct FloatingAddress {

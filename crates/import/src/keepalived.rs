@@ -9,17 +9,19 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use crate::Options;
 use crate::files::Files;
 use crate::ipvs::{self, Director};
-use crate::notes::{At, Notes, Refusal};
+use crate::notes::{At, Location, Notes, Refusal};
+use crate::{Options, floating, limits};
 
 mod checks;
 mod defaults;
 mod frontends;
 mod http_check;
 mod includes;
+mod instances;
 mod loops;
+mod notify;
 mod parser;
 mod passwords;
 mod preprocessor;
@@ -48,7 +50,14 @@ pub(crate) fn read(
     let mut reader = Reader { notes, passwords, refusal: None };
     let mut director = Director::default();
     virtual_server::read_all(&root, &mut director, &mut reader)?;
-    vrrp::read_all(&root, &options.marks, &mut director, &mut reader);
+    let instances = vrrp::read_all(&root, &options.marks, &mut director, &mut reader);
+    director.is_on_members = !instances.is_empty() && floating::applies(&director, options);
+    if director.is_on_members {
+        let (count, file) = (director.floating.len(), Location::file(path));
+        limits::check(count, limits::MAX_ADDRESSES_ON_MEMBERS, "floating addresses", &file)?;
+        director.floating.iter_mut().for_each(|floating| floating.is_vip = true);
+        director.groups = instances::read(&root, instances, &mut reader);
+    }
     unused::note(&root, &mut reader);
     reader.refusal.map_or(Ok(director), Err)
 }
@@ -126,7 +135,7 @@ impl Reader<'_> {
         statement.dismiss();
     }
 
-    /// Like [`Self::leave_out`], for the entry of a group, which stands for services but has no keyword.
+    /// Like [`Self::leave_out`], for a statement that stands for services or a check without the keyword of one.
     fn leave_out_entry(&mut self, entry: &Statement, why: &str) {
         self.refuse_if(entry.has_variable(), entry);
         self.notes.lost(&entry.location, entry.label(), why);

@@ -6,6 +6,8 @@
 //! ipvsadm ────┘
 //! ```
 //!
+//! Where the machines run the servers themselves, `floating` takes the place of `convert`.
+//!
 //! Three rules hold for every input:
 //!
 //! - The configuration reader accepts the output on the given host, because it has judged every part of it.
@@ -20,6 +22,7 @@ use phalanx_config::Environment;
 
 mod convert;
 mod files;
+mod floating;
 mod gateway;
 mod ipvs;
 mod ipvsadm;
@@ -65,6 +68,8 @@ pub struct Options {
     pub config_id: String,
     /// Leaves out all sections but the services.
     pub services_only: bool,
+    /// The only real server of each virtual server is the machine itself.
+    pub on_members: bool,
 }
 
 /// The load balancer that is being replaced.
@@ -129,11 +134,18 @@ fn run(
     } else {
         keepalived::read(&text, input.path, options, files, notes)?
     };
-    if director.virtual_servers.is_empty() && director.unusable == 0 {
-        return Err(file.refuse(
-            "found neither a virtual_server nor a rule of ipvsadm-save; a file with only VRRP has no services to import",
-        ));
+    if director.is_on_members {
+        return floating::import(&director, options, host, &file, notes);
     }
+    if director.virtual_servers.is_empty() && director.unusable == 0 {
+        return Err(
+            file.refuse("found neither a virtual_server nor a vrrp_instance, nor a rule of ipvsadm-save")
+        );
+    }
+    if options.on_members {
+        return Err(Refusal::of_options("--on-members needs a keepalived file with a vrrp_instance"));
+    }
+    floating::note_possible_pair(&director, notes);
     let mut services = convert::services(&director, options, notes)?;
     let member = member::settings(&director, &services, options, host, notes)?;
     let validator = Validator::new(render::header(&member, options), host);

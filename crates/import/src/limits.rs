@@ -19,6 +19,9 @@ pub(crate) const MAX_ENTRIES: usize = 150_000;
 /// The most bytes of text in the checks of all backends. Each service of a virtual server has a copy.
 pub(crate) const MAX_CHECK_BYTES: usize = 50_000_000;
 
+/// The most floating addresses of machines that run the servers themselves. Each has its own script checks.
+pub(crate) const MAX_ADDRESSES_ON_MEMBERS: usize = 256;
+
 /// The most distinct notes: three for each of XDP's 32,767 backends.
 pub(crate) const MAX_NOTES: usize = 100_000;
 

@@ -20,7 +20,18 @@ pub(crate) fn settings(
     host: &dyn Environment,
     notes: &mut Notes,
 ) -> Result<Member, Refusal> {
-    let used = used_addresses(services);
+    settings_for(director, services, &used_addresses(services), options, host, notes)
+}
+
+/// Like [`settings`], for members that advertise the addresses in `used`.
+pub(crate) fn settings_for(
+    director: &Director,
+    services: &[Service],
+    used: &HashSet<IpAddr>,
+    options: &Options,
+    host: &dyn Environment,
+    notes: &mut Notes,
+) -> Result<Member, Refusal> {
     let floating = || director.floating.iter().filter(|floating| used.contains(&floating.address));
     let mut named: Vec<&At<String>> = floating().filter_map(|floating| floating.interface.as_ref()).collect();
     let mut member = Member {
@@ -55,7 +66,7 @@ pub(crate) fn settings(
         }
     }
     if member.seeds.is_empty() {
-        let own = host.network().and_then(|network| own_address(network, director, &named, &used));
+        let own = host.network().and_then(|network| own_address(network, director, &named, used));
         if own.is_some_and(is_previous) {
             return Err(Refusal::of_options(
                 "this host is the previous load balancer: name the members with --seeds",

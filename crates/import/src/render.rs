@@ -10,6 +10,8 @@ use crate::Options;
 use crate::ipvs::{Check, HttpProbe, Method, Probe};
 use crate::service::{Backend, Service};
 
+pub(crate) mod floating;
+
 /// The settings of the `[member]` and `[forwarder]` sections.
 #[derive(Clone)]
 pub(crate) struct Member {

@@ -50,6 +50,9 @@ pub struct ImportArgs {
     /// Print only the services, for `phalanx apply` on an existing cluster. No key is created.
     #[arg(long)]
     services_only: bool,
+    /// Each director lists only itself as a real server, as in a database pair. A file with only VRRP needs no option.
+    #[arg(long)]
+    on_members: bool,
 }
 
 /// Prints the configuration to stdout and the notes to stderr. The exit status is 2 if there is no configuration.
@@ -80,6 +83,7 @@ fn import(args: ImportArgs) -> Result<String, String> {
         marks: args.fwmark,
         config_id: args.config_id.unwrap_or_else(short_host_name),
         services_only: args.services_only,
+        on_members: args.on_members,
     };
     let outcome =
         phalanx_import::import(Input { path: &path, bytes: &bytes }, &options, &Disk, &System::default());

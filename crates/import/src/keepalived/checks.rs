@@ -9,9 +9,9 @@ use crate::ipvs::{self, Check, Probe};
 use crate::notes::At;
 
 /// The valid values of `interval`, `timeout` and `fall`.
-const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
-const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(60);
-const MAX_FALL: u32 = 100;
+pub(super) const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
+pub(super) const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(60);
+pub(super) const MAX_FALL: u32 = 100;
 
 /// Reads the check of a real server.
 pub(super) fn read(real: &Statement, server: &Statement, reader: &mut Reader<'_>) -> Option<At<Check>> {
@@ -132,7 +132,7 @@ fn is_inhibited(real: &Statement, server: &Statement, reader: &mut Reader<'_>) -
 }
 
 /// Reads a time that cannot be 0.
-fn seconds(scope: Scope<'_>, keyword: &str, reader: &mut Reader<'_>) -> Option<At<Duration>> {
+pub(super) fn seconds(scope: Scope<'_>, keyword: &str, reader: &mut Reader<'_>) -> Option<At<Duration>> {
     time(scope, keyword, Duration::from_micros(1), reader)
 }
 
@@ -150,7 +150,7 @@ fn time(scope: Scope<'_>, keyword: &str, least: Duration, reader: &mut Reader<'_
 }
 
 /// Limits a time to the `range` of its `field`.
-fn limited(
+pub(super) fn limited(
     written: &At<Duration>,
     field: &str,
     range: &RangeInclusive<Duration>,

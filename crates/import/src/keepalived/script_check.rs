@@ -1,4 +1,4 @@
-//! Reads the command of a `MISC_CHECK`.
+//! Reads the command of a `MISC_CHECK`, a `vrrp_script` or a notify script.
 //!
 //! keepalived unquotes the first argument of `misc_path`, splits the result into words, and runs those without a shell
 //! (`misc_path_handler` in `check_misc.c`).
@@ -18,6 +18,19 @@ const DYNAMIC_WRAPPER: [&str; 4] = ["/bin/sh", "-c", "\"$@\"; test $? -ne 1", "s
 
 pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
     let path = checker.last(&["misc_path"]).ok_or("it has no misc_path")?;
+    let mut command = command(path, reader)?;
+    if let Some(dynamic) = checker.last(&["misc_dynamic"]) {
+        let what = "misc_dynamic: only exit status 1 fails the check, as before, but no status sets the weight, so \
+                    status 2 no longer stops new connections";
+        reader.notes.changed(&dynamic.location, what);
+        command.splice(..0, DYNAMIC_WRAPPER.map(str::to_owned));
+    }
+    Ok(Probe::Script(command))
+}
+
+/// Reads the command that is the first argument of `path`.
+pub(super) fn command(path: &Statement, reader: &mut Reader<'_>) -> Result<Vec<String>, &'static str> {
+    let is_hook = path.keyword.starts_with("notify");
     let (location, [written, ignored @ ..]) = (&path.location, path.arguments()) else {
         return Err("its command is empty");
     };
@@ -28,7 +41,7 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
     let program = command.first().ok_or("its command is empty")?;
     if reader.passwords.in_command(&command) {
         return Err(
-            "its command seems to have a password, which is never copied; add the check, and let the script \
+            "its command seems to have a password, which is never copied; add it yourself, and let the script \
                     read the password from a file",
         );
     }
@@ -38,8 +51,12 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
         reader.notes.review(location, what);
     }
     if !ignored.is_empty() {
-        let why = "keepalived ignores them too, unless the whole command is in quotes";
-        reader.notes.left_out(location, "the arguments of misc_path", why);
+        let why = if is_hook {
+            "they name a user and a group, unless the whole command is in quotes, and hooks run with the daemon's"
+        } else {
+            "keepalived ignores them too, unless the whole command is in quotes"
+        };
+        reader.notes.left_out(location, format!("the arguments of {}", path.keyword), why);
     }
     if let Some(file) = opened_file(&command) {
         // Only bash knows /dev/tcp, which is the usual reason for this form.
@@ -53,21 +70,17 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
         if !program.starts_with('/') {
             let what = "the program has no absolute path, so env searches for it: if it is missing, the check fails, \
                         while keepalived skips the check";
-            reader.notes.changed(location, what);
+            if !is_hook {
+                reader.notes.changed(location, what);
+            }
             command.insert(0, PATH_SEARCH.to_owned());
         }
-    }
-    if let Some(dynamic) = checker.last(&["misc_dynamic"]) {
-        let what = "misc_dynamic: only exit status 1 fails the check, as before, but no status sets the weight, so \
-                    status 2 no longer stops new connections";
-        reader.notes.changed(&dynamic.location, what);
-        command.splice(..0, DYNAMIC_WRAPPER.map(str::to_owned));
     }
     reader.notes.review(
         location,
         "install the script on every member, where it needs a #! line and runs with the daemon's user and sandbox",
     );
-    Ok(Probe::Script(command))
+    Ok(command)
 }
 
 /// Returns the path in `</PATH`, which tests whether a file can be opened (`check_script_secure` in `notify.c`).

@@ -6,6 +6,10 @@ use super::quoting;
 /// The keywords whose argument keeps its quotes and escapes, for [`quoting`].
 const ESCAPED: &[&str] = &["misc_path", "regex"];
 
+/// Likewise, but only at the start of a statement, because they are also likely as names.
+const SCRIPTS: &[&str] =
+    &["script", "notify", "notify_master", "notify_backup", "notify_fault", "notify_stop"];
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Token {
     Word(String),
@@ -55,7 +59,9 @@ pub(super) fn tokenize(line: &str, passwords: &mut Passwords) -> Result<Vec<Toke
         if starts_template(rest) {
             return Err(Template);
         }
-        let is_escaped = ESCAPED.iter().any(|keyword| previous.eq_ignore_ascii_case(keyword));
+        let is_first = matches!(tokens[..], [_] | [.., Token::Open, _]) && !rest.starts_with('{');
+        let mut escaped = ESCAPED.iter().chain(if is_first { SCRIPTS } else { &[] });
+        let is_escaped = escaped.any(|keyword| previous.eq_ignore_ascii_case(keyword));
         let (token, length, has_slip) = match rest.chars().next() {
             None => return Ok(tokens),
             Some('}') => (Token::Close, 1, false),

@@ -93,7 +93,10 @@ const CHANGES: &[(&[&str], &str)] = &[
     ),
     (&["use_vmac", "vmac_*"], "a VIP has the MAC address of the member that advertises it"),
     (&["unicast_*"], "the seeds come from the first instance that has peers"),
-    (&["notify*", "quorum_up", "quorum_down"], "Phalanx runs no hooks; alert on its metrics or its log"),
+    (
+        &["notify*", "quorum_up", "quorum_down"],
+        "only a VIP that moves can run a hook; otherwise alert on the metrics or the log",
+    ),
     (&["quorum", "hysteresis"], "a service uses its regular backends as long as one is healthy"),
     (&["uthreshold", "lthreshold"], "backends have no connection limit"),
     (&["ops"], "the datagrams of a UDP flow stay with one backend"),

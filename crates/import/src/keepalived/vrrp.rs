@@ -11,19 +11,27 @@ use crate::notes::At;
 /// The most floating addresses: a VIP and a gateway for each of a member's 2,048 VIPs. Each NAT service searches them for its gateway.
 const MAX_ADDRESSES: usize = 4096;
 
+/// An instance with its addresses.
+pub(super) struct Addresses<'a> {
+    pub(super) block: &'a Statement,
+    pub(super) addresses: Vec<At<IpAddr>>,
+}
+
 /// Reads all instances. The virtual servers must have been read.
-pub(super) fn read_all(
-    root: &Statement,
+pub(super) fn read_all<'a>(
+    root: &'a Statement,
     marks: &[FirewallMark],
     director: &mut Director,
     reader: &mut Reader<'_>,
-) {
+) -> Vec<Addresses<'a>> {
     let frontends = director.virtual_servers.iter().flat_map(|server| &server.frontends);
     let vips: HashSet<IpAddr> = frontends
         .filter_map(|at| if let Frontend::Socket(address, _) = at.value { Some(address) } else { None })
         .chain(marks.iter().map(|marked| marked.address))
         .collect();
+    let mut instances = Vec::new();
     for instance in root.all(&["vrrp_instance"]) {
+        let before = director.floating.len();
         instance.argument(0);
         let interface = reader.name(instance.last(&["interface"]));
         for list in instance.all(&["virtual_ipaddress", "virtual_ipaddress_excluded"]) {
@@ -46,7 +54,10 @@ pub(super) fn read_all(
         if director.peers.is_empty() {
             director.peers = peers(instance, reader);
         }
+        let addresses = director.floating[before..].iter().map(|one| one.location.with(one.address));
+        instances.push(Addresses { block: instance, addresses: addresses.collect() });
     }
+    instances
 }
 
 /// Reads `ADDRESS[/PREFIX] [dev INTERFACE] …`.

@@ -108,7 +108,7 @@ fn broken_and_huge_input_is_refused() {
         (1..40).map(|level| format!("$A{level}=${{A{0}}}${{A{0}}}\n", level - 1)).collect();
     for (text, reason) in [
         (String::new(), "neither a virtual_server nor"),
-        ("vrrp_instance a {\n}".to_owned(), "only VRRP"),
+        ("vrrp_instance a {\n}".to_owned(), "no VRRP instance has an address"),
         ("a\n\0".to_owned(), "k.conf:2: error: found a NUL byte"),
         (" ".repeat(16_000_001), "larger than 16 MB"),
         ("a { ".repeat(1000), "nested more than 16 deep"),

@@ -1,0 +1,319 @@
+//! Converts the addresses of machines that run the servers themselves to services on the members.
+//!
+//! VRRP moves a whole address, so each gets a TCP and a UDP service for all ports. The virtual server of a database pair
+//! adds a service for its own port, with its check.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use phalanx_config::{Environment, Protocol};
+
+use crate::ipvs::{Check, Director, Frontend, Ports, Probe, VirtualServer};
+use crate::notes::{At, Location, Notes, Refusal};
+use crate::validate::Validator;
+use crate::{Imported, Options, member, render};
+
+/// The longest `timeout` of a check.
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The instances that move together: a sync group, or one instance.
+pub(crate) struct Group {
+    pub(crate) priority: u32,
+    pub(crate) preempt: bool,
+    pub(crate) trackers: Vec<At<Tracker>>,
+    pub(crate) hooks: Vec<At<Hook>>,
+    pub(crate) instances: Vec<Instance>,
+}
+
+pub(crate) struct Instance {
+    pub(crate) addresses: Vec<At<IpAddr>>,
+    pub(crate) trackers: Vec<At<Tracker>>,
+    pub(crate) hooks: Vec<At<Hook>>,
+}
+
+/// A `vrrp_script`.
+#[derive(Clone)]
+pub(crate) struct Tracker {
+    pub(crate) command: Vec<String>,
+    pub(crate) interval: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) rise: u32,
+    pub(crate) fall: u32,
+    /// With 0, a failure gives the address up. `None` stands for a reversed weight.
+    pub(crate) weight: Option<i32>,
+}
+
+pub(crate) struct Hook {
+    pub(crate) on_take: Option<Vec<String>>,
+    pub(crate) on_release: Option<Vec<String>>,
+}
+
+/// A service on the members, as it appears in the output.
+#[derive(Clone, Copy)]
+pub(crate) struct Service<'a> {
+    pub(crate) address: &'a At<IpAddr>,
+    pub(crate) protocol: Protocol,
+    pub(crate) ports: Ports,
+    pub(crate) group: &'a Group,
+    /// The lowest of the addresses that move together, if there are several. Unlike an instance's name, it is the same
+    /// in the files of all machines.
+    pub(crate) leader: Option<IpAddr>,
+    pub(crate) health: Option<Health<'a>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Health<'a> {
+    Tracker(&'a Tracker),
+    RealServer(&'a Check),
+}
+
+/// Returns true if the machines themselves are the servers. Only a loopback address shows that of a real server.
+pub(crate) fn applies(director: &Director, options: &Options) -> bool {
+    let is_local =
+        |server: &VirtualServer| matches!(&server.real_servers[..], [only] if only.address.is_loopback());
+    options.on_members || director.unusable == 0 && director.virtual_servers.iter().all(is_local)
+}
+
+/// Notes a director that may be one of a database pair.
+pub(crate) fn note_possible_pair(director: &Director, notes: &mut Notes) {
+    let has_one = |server: &VirtualServer| server.real_servers.len() == 1;
+    if let Some(first) = director.virtual_servers.first()
+        && !director.floating.is_empty()
+        && director.virtual_servers.iter().all(has_one)
+    {
+        let what = "there is only one real server: if each director lists itself, import with --on-members";
+        notes.review_traffic(&first.location, what);
+    }
+}
+
+pub(crate) fn import(
+    director: &Director,
+    options: &Options,
+    host: &dyn Environment,
+    file: &Location,
+    notes: &mut Notes,
+) -> Result<Imported, Refusal> {
+    if options.previous.is_some() {
+        return Err(Refusal::of_options(
+            "--previous does not apply where the members run the servers themselves",
+        ));
+    }
+    if let Some(server) = director.virtual_servers.iter().find(|server| server.real_servers.len() != 1) {
+        return Err(server
+            .location
+            .refuse("--on-members needs exactly one real server here, which is the machine itself"));
+    }
+    let vips: HashSet<IpAddr> = director.floating.iter().map(|floating| floating.address).collect();
+    let member = member::settings_for(director, &[], &vips, options, host, notes)?;
+    let mut output = Output {
+        validator: Validator::new(render::header(&member, options), host),
+        services_only: options.services_only,
+        body: String::new(),
+        keys: HashSet::new(),
+        left_out: director.unusable,
+        notes,
+    };
+    let own_ports = output.own_ports(director, &vips);
+    for group in &director.groups {
+        output.group(group, &own_ports);
+    }
+    let Output { validator, body, keys, left_out, notes, .. } = output;
+    if keys.is_empty() {
+        return Err(file.refuse(
+            "no VRRP instance has an address that can be imported; the notes above give the reasons",
+        ));
+    }
+    if member.is_alone && !options.services_only {
+        let what = format!(
+            "the only seed is this host ({}): name all machines with --seeds, or each takes the VIP",
+            member.seeds[0]
+        );
+        notes.review_traffic(file, what);
+    }
+    let whole = validator.document(&body).map_err(|reason| file.refuse(reason))?;
+    let toml = if options.services_only { body.trim_start().to_owned() } else { whole };
+    Ok(Imported { toml, services: keys.len(), left_out })
+}
+
+/// A port of a VIP that a virtual server has.
+struct OwnPort {
+    address: At<IpAddr>,
+    protocol: Protocol,
+    ports: Ports,
+    check: Option<Check>,
+}
+
+struct Output<'a> {
+    validator: Validator<'a>,
+    services_only: bool,
+    body: String,
+    /// The services in `body`.
+    keys: HashSet<(IpAddr, Protocol, Ports)>,
+    left_out: usize,
+    notes: &'a mut Notes,
+}
+
+impl Output<'_> {
+    fn own_ports(&mut self, director: &Director, vips: &HashSet<IpAddr>) -> Vec<OwnPort> {
+        let mut found = Vec::new();
+        for server in &director.virtual_servers {
+            let real = &server.real_servers[0];
+            for At { value: frontend, location } in &server.frontends {
+                let (address, port) = match *frontend {
+                    Frontend::Socket(address, port) if vips.contains(&address) => (address, port),
+                    _ => {
+                        self.lose(location, "the virtual server", "no VRRP instance has its address");
+                        continue;
+                    }
+                };
+                if ![0, port].contains(&real.port) {
+                    let what = format!("ports are not translated, so the server must listen on port {port}");
+                    self.notes.review_traffic(&real.location, what);
+                }
+                let check = real.check.as_ref().map(|At { value: check, location }| {
+                    let what =
+                        "the check goes to this machine's server on the VIP, and the VIP moves when it fails";
+                    self.notes.changed(location, what);
+                    let port = check.port.or(Some(real.port).filter(|port| *port != 0)).or(Some(port));
+                    let ends_connections = check.ends_connections && server.protocol == Protocol::Tcp;
+                    Check { address: Some(address), port, ends_connections, ..check.clone() }
+                });
+                let ports = if port == 0 { Ports::All } else { Ports::One(port) };
+                found.push(OwnPort {
+                    address: location.with(address),
+                    protocol: server.protocol,
+                    ports,
+                    check,
+                });
+            }
+        }
+        found
+    }
+
+    fn group(&mut self, group: &Group, own_ports: &[OwnPort]) {
+        let all: Vec<IpAddr> =
+            group.instances.iter().flat_map(|one| &one.addresses).map(|at| at.value).collect();
+        let leader = all.iter().copied().min().filter(|_| all.len() > 1);
+        let mut first_of_group = None;
+        for instance in &group.instances {
+            let tracker = combined(group.trackers.iter().chain(&instance.trackers).collect(), self.notes);
+            let mut first = None;
+            for address in &instance.addresses {
+                let health = tracker.as_ref().map(Health::Tracker);
+                let whole =
+                    Service { address, protocol: Protocol::Tcp, ports: Ports::All, group, leader, health };
+                if self.address(whole, own_ports) {
+                    first.get_or_insert(address.value);
+                }
+            }
+            self.hooks(&instance.hooks, first);
+            first_of_group = first_of_group.or(first);
+        }
+        self.hooks(&group.hooks, first_of_group);
+    }
+
+    /// Adds the services of an address, and returns true if it has any.
+    fn address(&mut self, whole: Service<'_>, own_ports: &[OwnPort]) -> bool {
+        let At { value: address, location } = whole.address;
+        let problem = if self.keys.contains(&(*address, Protocol::Tcp, Ports::All)) {
+            Some("an earlier line has it".to_owned())
+        } else {
+            self.validator.document(&render::floating::service(&whole)).err()
+        };
+        if let Some(why) = problem {
+            self.lose(location, &format!("address {address}"), &why);
+            return false;
+        }
+        for own in own_ports.iter().filter(|own| own.address.value == *address) {
+            let health = own.check.as_ref().map(Health::RealServer).or(whole.health);
+            let service =
+                Service { address: &own.address, protocol: own.protocol, ports: own.ports, health, ..whole };
+            match self.validator.document(&render::floating::service(&service)) {
+                Ok(_) => self.add(&service),
+                Err(why) => self.lose(&own.address.location, "the virtual server", &why),
+            }
+        }
+        self.add(&whole);
+        self.add(&Service { protocol: Protocol::Udp, ..whole });
+        let what = "the address carries only TCP and UDP, and is on lo on every member: a program or script that looks \
+                    for it there cannot tell the active machine";
+        self.notes.review(location, what);
+        true
+    }
+
+    fn add(&mut self, service: &Service<'_>) {
+        if self.keys.insert((service.address.value, service.protocol, service.ports)) {
+            self.body += &render::floating::service(service);
+            if self.services_only && service.health.is_some_and(Health::is_script) {
+                let what =
+                    "`phalanx apply` refuses script checks, so put this service into the configuration file";
+                self.notes.review(&service.address.location, what);
+            }
+        }
+    }
+
+    /// keepalived runs a script once for all addresses of its block, so its hook follows only `first`.
+    fn hooks(&mut self, hooks: &[At<Hook>], first: Option<IpAddr>) {
+        for hook in hooks {
+            let text = first.map(|address| render::floating::hook(hook, address));
+            let text = text.ok_or_else(|| "none of its addresses is left".to_owned());
+            match text.and_then(|text| self.validator.document(&text).map(|_| text)) {
+                Ok(text) => self.body += &text,
+                Err(why) => self.notes.lost(&hook.location, "the notify script", why),
+            }
+            if self.services_only {
+                self.notes.review(&hook.location, "only the configuration file can have a hook");
+            }
+        }
+    }
+
+    fn lose(&mut self, location: &Location, what: &str, why: &str) {
+        self.notes.lost(location, what, why);
+        self.left_out += 1;
+    }
+}
+
+impl Health<'_> {
+    const fn is_script(self) -> bool {
+        matches!(self, Self::Tracker(_) | Self::RealServer(Check { probe: Probe::Script(_), .. }))
+    }
+}
+
+/// Returns one script that passes if all of `trackers` do.
+fn combined(trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Option<Tracker> {
+    for tracker in trackers.iter().filter(|tracker| tracker.value.weight != Some(0)) {
+        let what = "a script's weight is not added to the priority: the VIP always goes to a member whose script passes";
+        notes.changed(&tracker.location, what);
+    }
+    let (first, others) = trackers.split_first()?;
+    let mut all = first.value.clone();
+    for At { value: other, location } in others.iter().copied() {
+        let what = "an instance's scripts become one check, with their shortest interval, lowest fall and highest rise";
+        notes.changed(location, what);
+        all.interval = all.interval.min(other.interval);
+        all.timeout = (all.timeout + other.timeout).min(MAX_TIMEOUT);
+        (all.rise, all.fall) = (all.rise.max(other.rise), all.fall.min(other.fall));
+        // The check withdraws the VIP only if each script does.
+        all.weight = if all.weight == Some(0) { other.weight } else { all.weight };
+    }
+    if !others.is_empty() {
+        let commands: Vec<String> = trackers.into_iter().map(|one| shell_words(&one.value.command)).collect();
+        all.command = shell(commands.join(" && "));
+    }
+    Some(all)
+}
+
+/// Returns a command that has the shell run `script`.
+pub(crate) fn shell(script: String) -> Vec<String> {
+    vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
+}
+
+/// Returns the text that a shell splits into exactly these words.
+pub(crate) fn shell_words(words: &[String]) -> String {
+    let quoted = words.iter().map(|word| {
+        let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/_-.:".contains(&byte));
+        if is_plain && !word.is_empty() { word.clone() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    });
+    quoted.collect::<Vec<_>>().join(" ")
+}

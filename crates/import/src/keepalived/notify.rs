@@ -1,0 +1,55 @@
+//! Converts the notify scripts of a VRRP instance or a sync group to hooks.
+
+use super::statement::Statement;
+use super::{Reader, script_check};
+use crate::floating::{Hook, shell, shell_words};
+use crate::notes::At;
+
+/// The reasons for a release that stand for VRRP's states FAULT and STOP, as patterns of the shell. All others are BACKUP.
+const FAULT: &str = "unhealthy|unavailable";
+const STOP: &str = "leave|removed";
+
+/// Returns the hooks in keepalived's order: the script of the state, and then the generic one, which gets `kind`, the
+/// block's name, the state and `priority` as arguments.
+pub(super) fn read(block: &Statement, kind: &str, priority: u32, reader: &mut Reader<'_>) -> Vec<At<Hook>> {
+    let [master, backup, fault, stop, generic] =
+        ["notify_master", "notify_backup", "notify_fault", "notify_stop", "notify"].map(|keyword| {
+            let statement = block.first(&[keyword])?;
+            let command = script_check::command(statement, reader);
+            let command = command.inspect_err(|why| reader.leave_out_entry(statement, why)).ok()?;
+            Some(statement.location.with(command))
+        });
+    let mut hooks = Vec::new();
+    if let Some(first) = [&master, &backup, &fault, &stop].into_iter().flatten().next() {
+        let command = |script: &Option<At<Vec<String>>>| script.as_ref().map(|at| at.value.clone());
+        // keepalived goes from FAULT to BACKUP, but a member releases a VIP only once.
+        let fault = command(&fault).or_else(|| command(&backup));
+        let on_release = by_reason([fault, command(&stop), command(&backup)]);
+        hooks.push(first.location.with(Hook { on_take: command(&master), on_release }));
+    }
+    if let Some(At { value: command, location }) = generic {
+        let name = block.argument(0).unwrap_or_default();
+        let with = |state: &str| {
+            let arguments = [kind, name, state, &priority.to_string()].map(str::to_owned);
+            Some([&command[..], &arguments].concat())
+        };
+        let on_release = by_reason(["FAULT", "STOP", "BACKUP"].map(with));
+        hooks.push(location.with(Hook { on_take: with("MASTER"), on_release }));
+    }
+    for hook in &hooks {
+        let what = "a notify script becomes a hook, which is repeated until it exits with status 0, and runs only when \
+                    the member starts, takes the VIP or releases it: not when a standby fails, recovers or stops";
+        reader.notes.changed(&hook.location, what);
+    }
+    hooks
+}
+
+/// Returns a command that runs the one for FAULT, STOP or BACKUP, by the reason for the release.
+fn by_reason(commands: [Option<Vec<String>>; 3]) -> Option<Vec<String>> {
+    if commands.iter().all(|command| *command == commands[0]) {
+        return commands[0].clone();
+    }
+    let [fault, stop, backup] = commands
+        .map(|command| command.map(|words| format!("exec {}", shell_words(&words))).unwrap_or_default());
+    Some(shell(format!("case $PHALANX_REASON in {FAULT}) {fault};; {STOP}) {stop};; *) {backup};; esac")))
+}

@@ -1,0 +1,143 @@
+//! Files with only VRRP, and database pairs.
+
+use std::process::Command;
+
+use phalanx_config::{Active, OnMembers, Priority};
+
+use super::*;
+
+/// An instance with the address 10.0.1.100 on line 3, and these lines, which start on line 5.
+fn instance(lines: &str) -> String {
+    format!("vrrp_instance web {{\nvirtual_ipaddress {{\n10.0.1.100/24\n}}\n{lines}\n}}\n")
+}
+
+/// [`instance`] that tracks a script with these lines, which start on line 8.
+fn tracked(lines: &str) -> String {
+    instance("track_script { alive }") + &format!("vrrp_script alive {{\n{lines}\n}}\n")
+}
+
+fn pair(real_server: &str) -> String {
+    instance("nopreempt")
+        + &format!(
+            "virtual_server 10.0.1.100 3306 {{\nprotocol TCP\nlb_kind DR\nreal_server {real_server} 3306 {{\n\
+             notify_down /bin/stop-keepalived\nTCP_CHECK {{\n}}\n}}\n}}\n"
+        )
+}
+
+fn settings(imported: &Accepted) -> Vec<OnMembers> {
+    imported.config.services.iter().map(|service| service.on_members.clone().unwrap()).collect()
+}
+
+/// Returns what a command prints, or `None` if it fails.
+fn run(command: &[String], reason: &str) -> Option<String> {
+    let output =
+        Command::new(&command[0]).args(&command[1..]).env("PHALANX_REASON", reason).output().unwrap();
+    output.status.success().then(|| String::from_utf8(output.stdout).unwrap().trim().to_owned())
+}
+
+#[test]
+fn address_becomes_tcp_and_udp_on_one_member_at_a_time() {
+    let imported = accepted(instance("priority 150\nnopreempt"));
+    assert_eq!(imported.names(), ["tcp-10.0.1.100-all", "udp-10.0.1.100-all"]);
+    let expected =
+        OnMembers { active: Active::One, priority: Priority::Own(150), preempt: false, group: None };
+    assert_eq!(settings(&imported), [expected.clone(), expected]);
+    imported.has("answer_arp = true").has("advertise = false").notes(0, "or each takes the VIP");
+
+    let imported = accepted(instance("state MASTER\nnopreempt\npreempt_delay 30"));
+    assert_eq!(settings(&imported)[0], OnMembers { active: Active::One, ..OnMembers::default() });
+    imported.notes(6, "ignores it with state MASTER").notes(7, "left out: preempt_delay");
+}
+
+#[test]
+fn addresses_of_an_instance_and_of_a_sync_group_move_together() {
+    let other = |name: &str, addresses: &str| {
+        format!("vrrp_instance {name} {{\npriority 90\nvirtual_ipaddress {{\n{addresses}\n}}\n}}\n")
+    };
+    let text = instance("")
+        + &other("inner", "10.0.0.1")
+        + &other("alone", "10.0.1.101")
+        + &other("two", "2001:db8::2\n2001:db8::1")
+        + "vrrp_sync_group both {\ngroup {\nweb\ninner\n}\nnotify /bin/echo\n}\n";
+    let imported = accepted(text);
+    let groups: Vec<String> =
+        settings(&imported).into_iter().step_by(2).map(|one| one.group.unwrap_or_default()).collect();
+    assert_eq!(groups, ["with-10.0.0.1", "with-10.0.0.1", "", "with-2001_db8__1", "with-2001_db8__1"]);
+    imported.notes(7, "priority and nopreempt of the first").is_silent_on("left out");
+    let [hook] = &imported.config.hooks[..] else { panic!("{}", imported.toml) };
+    assert_eq!(hook.addresses.len(), 1);
+    assert_eq!(run(hook.on_take.as_ref().unwrap(), "").unwrap(), "GROUP both MASTER 0");
+}
+
+#[test]
+fn tracked_script_becomes_the_check() {
+    accepted(tracked("script \"/bin/pidof haproxy\"\ninterval 2\nfall 3")).is_silent_on("weight").has(
+        "all_down = \"withdraw\"\n\n[service.health]\nkind = \"script\"\ncommand = [\"/bin/pidof\", \"haproxy\"]\n\
+         interval = \"2s\"\ntimeout = \"2s\"\nrise = 1\nfall = 3",
+    );
+    accepted(tracked("script 'pidof haproxy'\nweight -20"))
+        .has("command = [\"/usr/bin/env\", \"pidof\", \"haproxy\"]")
+        .lacks("all_down")
+        .notes(7, "weight is not added");
+    accepted(tracked("script /bin/true").replace("{ alive }", "{ alive weight 2 }")).lacks("all_down");
+    accepted(tracked("script /bin/true\nweight 2 reverse")).lacks("health").notes(5, "reversed");
+    accepted(tracked("script \"/bin/check --password=hunter2\"")).lacks("hunter2").notes(7, "password");
+    accepted(instance("track_script { absent }")).lacks("health").notes(5, "no vrrp_script has this name");
+    accepted(instance("track_process { haproxy }")).notes(5, "left out: track_process");
+}
+
+#[test]
+fn several_scripts_must_all_pass() {
+    let passes = |second: &str| {
+        let text =
+            tracked(r#"script "/bin/echo \"it's; \" $HOME""#).replace("{ alive }", "{\nalive\nsecond\n}");
+        let toml = accepted(text + &format!("vrrp_script second {{\nscript {second}\n}}")).toml;
+        let document: toml::Table = toml.parse().unwrap();
+        run(&document["service"][0]["health"]["command"].clone().try_into::<Vec<String>>().unwrap(), "")
+    };
+    assert_eq!(passes("/bin/true").unwrap(), "it's;  $HOME");
+    assert_eq!(passes("/bin/false"), None);
+}
+
+#[test]
+fn notify_scripts_run_for_their_states() {
+    let runs = |lines: &str| {
+        let hook = accepted(instance(lines)).config.hooks.remove(0);
+        let released =
+            ["handover", "unhealthy", "leave"].map(|why| run(hook.on_release.as_ref().unwrap(), why));
+        let taken = hook.on_take.and_then(|command| run(&command, "start"));
+        [taken].into_iter().chain(released).map(Option::unwrap_or_default).collect::<Vec<_>>().join(",")
+    };
+    let all =
+        ["master", "backup", "fault", "stop"].map(|state| format!("notify_{state} \"/bin/echo {state}\""));
+    assert_eq!(runs(&all.join("\n")), "master,backup,fault,stop");
+    assert_eq!(runs(&all[1]), ",backup,backup,");
+    let expected = ["MASTER", "BACKUP", "FAULT", "STOP"].map(|state| format!("INSTANCE web {state} 100"));
+    assert_eq!(runs("notify /bin/echo"), expected.join(","));
+}
+
+#[test]
+fn director_that_lists_only_itself_becomes_a_service_on_the_members() {
+    let on_members = Options { on_members: true, ..options() };
+    for imported in [accepted(pair("127.0.0.1")), accepted_with(pair("10.0.1.11"), &on_members)] {
+        assert_eq!(imported.names(), ["tcp-10.0.1.100-3306", "tcp-10.0.1.100-all", "udp-10.0.1.100-all"]);
+        assert!(settings(&imported).iter().all(|one| one.active == Active::One && !one.preempt));
+        imported
+            .has("all_down = \"refuse\"\n\n[service.health]\nkind = \"tcp\"\nport = 3306")
+            .has("on_failure = \"reset\"")
+            .notes(11, "the VIP moves by itself");
+    }
+    let unchanged = accepted(pair("10.0.1.11"));
+    assert_eq!(unchanged.notes(7, "--on-members").backends(), ["10.0.1.11"]);
+    let refusal = outcome(DIRECT_ROUTING.as_bytes(), &on_members).result.unwrap_err();
+    assert!(refusal.message.contains("exactly one real server"), "{refusal}");
+}
+
+#[test]
+fn unusable_addresses_are_left_out() {
+    let imported = accepted(instance("virtual_ipaddress {\n127.0.0.2\n10.0.1.100\n}"));
+    assert_eq!(imported.notes(6, "left out: address").notes(7, "an earlier line").names().len(), 2);
+    assert!(refusal(instance("").replace("10.0.1.100", "VIP")).contains("no VRRP instance has an address"));
+    let many = (0..300).map(|host| format!("2001:db8::{host}")).collect::<Vec<_>>().join("\n");
+    assert!(refusal(instance("").replace("10.0.1.100/24", &many)).contains("more than 256"));
+}

@@ -36,7 +36,8 @@ pub use error::StartError;
 use filter::Selection;
 use filter::ingress::Ingress;
 pub use filter::ingress::{
-    cancel_drop_after_leaving, detach, drop_after_leaving, drop_senders_after_leaving,
+    STATIC_POD_HANDOFF_PORT, cancel_drop_after_leaving, detach, drop_after_leaving,
+    drop_senders_after_leaving,
 };
 use interfaces::Interfaces;
 use worker::{Worker, WorkerState};

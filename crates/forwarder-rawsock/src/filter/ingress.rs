@@ -29,6 +29,10 @@ const MAX_CHAIN: u32 = 128;
 /// The handles of the temporary filters that a member installs when it leaves.
 const LEFT_HANDLE: u32 = 0x5048_4c5a;
 const LEFT_SENDERS_HANDLE: u32 = 0x5048_4c5b;
+/// The hand-off port of the control plane's static pod, which shares its interfaces with a member of the DaemonSet.
+pub const STATIC_POD_HANDOFF_PORT: u16 = 7952;
+/// What that member adds to its handles. The other replaces every filter with the usual ones, in all releases.
+const STATIC_POD_OFFSET: u32 = 0x10;
 /// The most senders in one filter, which compares them one by one. It is the kernel's default limit of neighbours
 /// (`gc_thresh3`).
 const MAX_SENDERS: usize = 1024;
@@ -130,17 +134,24 @@ impl Ingress {
         let name = self.name(DropKind::Member);
         let programs = self.tcx.as_ref().and_then(|tcx| tcx.programs(index).ok()).unwrap_or_default();
         let mut before = Vec::new();
+        // The filters of another member on this host accept no packet, so their order does not matter.
         for program in programs {
             if program.name == name {
                 return Ok(Some(before));
             }
-            before.push(format!("the tcx program {} (id {})", program.name, program.id));
+            if !program.name.starts_with("phx_drop_") {
+                before.push(format!("the tcx program {} (id {})", program.name, program.id));
+            }
         }
         for filter in self.filters(index)? {
-            if is_member_handle(filter.handle) {
+            if is_member_handle(filter.handle.wrapping_sub(self.offset())) {
                 return Ok(Some(before));
             }
-            before.push(format!("the tc filter of kind {} with priority {}", filter.kind, filter.priority));
+            let usual = [filter.handle, filter.handle.wrapping_sub(STATIC_POD_OFFSET)];
+            if !usual.into_iter().any(is_member_handle) {
+                before
+                    .push(format!("the tc filter of kind {} with priority {}", filter.kind, filter.priority));
+            }
         }
         Ok(None)
     }
@@ -178,10 +189,11 @@ impl Ingress {
         }
         self.netlink.ensure_clsact(index)?;
         let mut previous = self.filters(index)?;
-        previous.retain(|filter| is_member_handle(filter.handle));
-        let first = HANDLES.into_iter().find(|handle| previous.iter().all(|filter| filter.handle != *handle));
+        previous.retain(|filter| is_member_handle(filter.handle.wrapping_sub(self.offset())));
+        let handles = HANDLES.map(|handle| handle + self.offset());
+        let first = handles.into_iter().find(|handle| previous.iter().all(|filter| filter.handle != *handle));
         let (mut added, mut priority) = (Vec::new(), 1);
-        for (handle, program) in chain(first.unwrap_or(HANDLES[0])).zip(programs) {
+        for (handle, program) in chain(first.unwrap_or(handles[0])).zip(programs) {
             match self.add_filter(BpfFilter { index, priority, handle, program }) {
                 Ok(taken) => priority = taken,
                 Err(error) => {
@@ -237,10 +249,10 @@ impl Ingress {
     }
 
     fn delete_filters(&mut self, index: u32, which: impl Fn(u32) -> bool) -> Result<()> {
-        let hand_off = self.hand_off;
+        let (hand_off, offset) = (self.hand_off, self.offset());
         let mine = |filter: &Filter| {
             // The kernel does not list the instructions of an eBPF filter, so only its handle can be checked.
-            which(filter.handle)
+            which(filter.handle.wrapping_sub(offset))
                 && filter.program.as_ref().is_none_or(|program| Selection::hands_off_to(hand_off, program))
         };
         let found: Vec<Filter> = self.filters(index)?.into_iter().filter(mine).collect();
@@ -265,6 +277,11 @@ impl Ingress {
             }
             true
         })
+    }
+
+    /// What this member adds to the usual handles.
+    const fn offset(&self) -> u32 {
+        if self.hand_off.1 == STATIC_POD_HANDOFF_PORT { STATIC_POD_OFFSET } else { 0 }
     }
 
     /// The name of a program. The kernel allows 15 characters, so the member is identified by a 24-bit hash (FNV-1a) of
@@ -339,6 +356,7 @@ fn install_temporary(
     life: Duration,
 ) -> io::Result<()> {
     let mut ingress = Ingress::open(hand_off).map_err(io::Error::other)?;
+    let handle = handle + ingress.offset();
     for name in interfaces {
         // Skip an interface that no longer exists.
         let Ok(link) = ingress.netlink.link(name) else { continue };

@@ -30,7 +30,7 @@ const FALLBACK_TUNNELS: [&str; 2] = ["tunl0", "ip6tnl0"];
 /// the host, and `ip6tnl0` drops packets from a local address (`ip6_tnl_rcv_ctl` in net/ipv6/ip6_tunnel.c).
 pub(crate) const OWN_TUNNEL_SOURCE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 
-/// Creates the veth pair when a backend is on this host, and removes it on drop.
+/// Creates the veth pair when a backend is on this host, and removes it on drop unless another member uses it.
 #[derive(Debug, Default)]
 pub(crate) struct OwnBackend {
     device: Option<DeliveryDevice>,
@@ -59,9 +59,11 @@ impl OwnBackend {
 
 impl Drop for OwnBackend {
     fn drop(&mut self) {
-        if self.device.take().is_some()
+        if self.device.is_some()
             && let Ok(mut netlink) = Netlink::open()
+            && !is_shared(&mut netlink)
         {
+            self.device = None;
             remove_pair(&mut netlink);
         }
     }
@@ -85,6 +87,14 @@ pub(crate) fn accept_own_checks_from_tunnels(netlink: &mut Netlink) -> phalanx_n
 /// Removes what a member has set up for a backend on its host. Returns true if there was anything.
 pub fn remove() -> bool {
     Netlink::open().is_ok_and(|mut netlink| remove_pair(&mut netlink) | second_mac::remove(&mut netlink))
+}
+
+/// Returns true if another member on this host uses the pair too. Each has a packet socket for IPv4 on [`OUT`].
+fn is_shared(netlink: &mut Netlink) -> bool {
+    let Ok(index) = netlink.link(OUT).map(|link| link.index.to_string()) else { return false };
+    // The columns are sk, RefCnt, Type, Proto and Iface (`packet_seq_show` in net/packet/af_packet.c).
+    let sockets = std::fs::read_to_string("/proc/thread-self/net/packet").unwrap_or_default();
+    sockets.lines().filter(|line| line.split_whitespace().skip(3).take(2).eq(["0800", &index])).count() > 1
 }
 
 fn remove_pair(netlink: &mut Netlink) -> bool {

@@ -79,6 +79,13 @@ pub enum Command {
     ///
     /// Exit status: 0 if a configuration was printed, 2 if the input was refused.
     Import(Box<crate::import::ImportArgs>),
+    /// Write a static pod that gives the API servers of a kubeadm cluster a VIP.
+    ///
+    /// Run it on the first control plane node with --first, before `kubeadm init`, and copy its files to the others. Running it
+    /// again replaces the pod and its configuration, and keeps the secrets.
+    ///
+    /// Exit status: 0 if the files were written, 2 if not.
+    StaticPod(Box<crate::static_pod::StaticPodArgs>),
     /// Generate a cluster key file, and print a new hash seed.
     Keygen {
         /// The key file to create. It must not exist yet.
@@ -134,6 +141,7 @@ pub fn main() -> ExitCode {
         ),
         Command::Init(args) => crate::init::command(args),
         Command::Import(args) => crate::import::command(*args),
+        Command::StaticPod(args) => crate::static_pod::command(&args),
         Command::Keygen { file } => keygen(&file),
         Command::Operator(command) => command.run(),
         Command::Completions { shell } => print(&completions(shell)),

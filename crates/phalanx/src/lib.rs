@@ -11,6 +11,7 @@ mod init;
 mod limits;
 pub mod logging;
 mod malloc_arenas;
+mod static_pod;
 
 use phalanx_commands::{messages, output};
 #[cfg(feature = "lab")]

@@ -3,6 +3,7 @@
 mod check_services;
 mod daemon_commands;
 mod import_command;
+mod static_pod;
 mod surface;
 
 use std::path::{Path, PathBuf};

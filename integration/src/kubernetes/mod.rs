@@ -12,6 +12,7 @@ mod node;
 mod outside;
 mod pods;
 mod routing;
+mod vip_cluster;
 mod worker;
 
 use std::fs::{self, File};
@@ -32,6 +33,7 @@ use self::node::Node;
 pub use self::node::ProxyMode;
 pub use self::pods::{ECHO_PORT, Pod, Pods, State, TRAFFIC_PORT, pod_number};
 pub use self::routing::{Routes, Routing};
+pub use self::vip_cluster::{VipCluster, Watch};
 use self::worker::Worker;
 use crate::{KillOnDrop, PrintLogsOnPanic, ip, kept_directory, within};
 

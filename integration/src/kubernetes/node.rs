@@ -42,7 +42,10 @@ impl Node {
         scratch: &Path,
     ) -> Self {
         let home = scratch.join(&host.name);
-        fs::create_dir_all(home.join("cni")).unwrap();
+        let manifests = home.join("kubernetes/manifests");
+        for directory in [&home.join("cni"), &manifests] {
+            fs::create_dir_all(directory).unwrap();
+        }
         let write = |file: &str, text: String| fs::write(home.join(file), text).unwrap();
         let ranges = pod_subnets(index).map(|subnet| json!([{"subnet": subnet}]));
         let ipam = json!({"type": "host-local", "ranges": ranges});
@@ -52,7 +55,7 @@ impl Node {
             json!({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}).to_string(),
         );
         write("containerd.toml", containerd_settings(&home));
-        write("kubelet.json", kubelet_settings());
+        write("kubelet.json", kubelet_settings(&manifests));
         let common = format!("--kubeconfig {}", directory.join("admin.kubeconfig").display());
         write(
             "kubelet.arguments",
@@ -158,11 +161,12 @@ fn containerd_settings(home: &Path) -> String {
 }
 
 /// The kubelet takes the machine as it is: with its swap, its cgroups, its limits and its full disks.
-fn kubelet_settings() -> String {
+fn kubelet_settings(manifests: &Path) -> String {
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
         "enableServer": false,
+        "staticPodPath": manifests,
         "authentication": {"webhook": {"enabled": false}},
         "authorization": {"mode": "AlwaysAllow"},
         "protectKernelDefaults": true,

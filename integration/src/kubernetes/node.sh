@@ -41,7 +41,7 @@ for path in /proc/sys/{fs/file-max,kernel/pid_max,vm/swappiness} /sys/module; do
 done
 mount --bind /dev/null /dev/kmsg
 
-for directory in lib log; do mkdir "$directory" && mount --bind "$directory" "/var/$directory"; done
+for directory in lib log; do mkdir -p "$directory" && mount --bind "$directory" "/var/$directory"; done
 mount --types tmpfs tmpfs /run
 mount --make-rshared /
 

@@ -5,6 +5,7 @@
 mod addresses;
 mod client;
 mod configuration;
+mod control_plane_vip;
 mod disruption;
 mod members;
 mod networks;

@@ -124,6 +124,9 @@ pub(crate) fn import(
             "no VRRP instance has an address that can be imported; the notes above give the reasons",
         ));
     }
+    let what = "stop keepalived on a machine before you start its member, which takes the packets for the addresses \
+                even without advertising them";
+    notes.review_traffic(file, what);
     if member.is_alone && !options.services_only {
         let what = format!(
             "the only seed is this host ({}): name all machines with --seeds, or each takes the VIP",

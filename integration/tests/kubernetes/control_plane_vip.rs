@@ -144,7 +144,7 @@ fn healthy_servers(cluster: &VipCluster, member: usize) -> Vec<Vec<usize>> {
         };
         ALL.into_iter().filter(is_healthy).collect()
     };
-    items(&services).iter().map(healthy).collect()
+    items(&services["services"]).iter().map(healthy).collect()
 }
 
 /// Returns the node to which the router sends the packets for the IPv4 VIP.

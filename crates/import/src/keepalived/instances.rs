@@ -99,7 +99,13 @@ fn preempt(block: &Statement, reader: &mut Reader<'_>) -> bool {
             );
             true
         }
-        statement => statement.is_none(),
+        Some(statement) => {
+            let what = "nopreempt keeps a machine from taking the VIP, but preempt = false lets it keep the VIP: set \
+                        that on all machines, also on those whose file lacks nopreempt";
+            reader.notes.review_traffic(&statement.location, what);
+            false
+        }
+        None => true,
     }
 }
 

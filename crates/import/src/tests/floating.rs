@@ -43,6 +43,7 @@ fn address_becomes_tcp_and_udp_on_one_member_at_a_time() {
         OnMembers { active: Active::One, priority: Priority::Own(150), preempt: false, group: None };
     assert_eq!(settings(&imported), [expected.clone(), expected]);
     imported.has("answer_arp = true").has("advertise = false").notes(0, "or each takes the VIP");
+    imported.notes(6, "set that on all machines");
 
     let imported = accepted(instance("state MASTER\nnopreempt\npreempt_delay 30"));
     assert_eq!(settings(&imported)[0], OnMembers { active: Active::One, ..OnMembers::default() });

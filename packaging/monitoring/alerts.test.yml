@@ -10,6 +10,7 @@ tests:
       - { series: 'phalanx_cluster_unprotected_flows{instance="a"}', values: "40x40" }
       - { series: 'phalanx_flows{instance="a", state="established"}', values: "9000x40" }
       - { series: 'phalanx_lease_valid{instance="a"}', values: "1x40" }
+      - { series: 'phalanx_bgp_drops_total{instance="a", peer="gateway"}', values: "0x20 1x20" }
       - { series: 'phalanx_echoes_lost_total{instance="a", member="2"}', values: "0x9 1x30" }
       - { series: 'phalanx_change_pending{instance="a"}', values: "0 1 1 0x37" }
       - { series: 'phalanx_service_fail_open{instance="a", service="web"}', values: "0x40" }
@@ -35,6 +36,7 @@ tests:
       - { series: 'phalanx_cluster_unprotected_flows{instance="a"}', values: "7x40" }
       - { series: 'phalanx_flows{instance="a", state="established"}', values: "90x40" }
       - { series: 'phalanx_lease_valid{instance="a"}', values: "0x40" }
+      - { series: 'phalanx_bgp_drops_total{instance="a", peer="gateway"}', values: "0+1x40" }
       - { series: 'phalanx_echoes_lost_total{instance="a", member="2"}', values: "0+10x40" }
       - { series: 'phalanx_change_pending{instance="a"}', values: "1x40" }
       - { series: 'phalanx_service_fail_open{instance="a", service="web"}', values: "1x40" }
@@ -51,7 +53,7 @@ tests:
     promql_expr_test:
       - expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
         eval_time: 9m
-        exp_samples: [{ labels: "{}", value: 16 }]
+        exp_samples: [{ labels: "{}", value: 17 }]
   - name: a problem raises one alert with its severity, and so do retried handshakes during a flood
     interval: 15s
     input_series:

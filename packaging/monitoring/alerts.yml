@@ -21,6 +21,13 @@ groups:
         annotations:
           summary: "More than 5 % of the clients of {{ $labels.service }} get no reply from backend {{ $labels.backend }}"
           description: "Check the backend's routes to the clients, its firewall and its load."
+      - alert: PhalanxBgpFlapping
+        # A peering that stays down raises PhalanxProblem.
+        expr: increase(phalanx_bgp_drops_total[15m]) > 3
+        labels: { severity: warning }
+        annotations:
+          summary: "The BGP session of {{ $labels.instance }} with {{ $labels.peer }} keeps failing"
+          description: "`phalanx events` has the reason for each failure. If it is BFD, check the link or raise bfd_interval."
       - alert: PhalanxMemberLost
         expr: max(phalanx_members{state="down"}) > 0
         for: 1m

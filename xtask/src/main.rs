@@ -119,6 +119,8 @@ enum Bench {
     Services,
     /// Time, CPU time and bytes to apply 1,000 services to ten members, and to change one backend. Needs root and nft.
     Catalog,
+    /// Time until 1,000 VIPs have reached four BGP routers. Needs root and BIRD.
+    Bgp,
     /// Time until a change in Kubernetes is in force, and a member's memory, with 500 Services. Needs root and the
     /// programs that `.ci/full kubernetes` installs.
     Kubernetes,
@@ -221,6 +223,7 @@ fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
         Bench::Checks => "checks",
         Bench::Services => "services",
         Bench::Catalog => "catalog",
+        Bench::Bgp => "bgp",
         Bench::Kubernetes => "kubernetes_scale",
         Bench::Transfer => "transfer",
         Bench::Ranking => {

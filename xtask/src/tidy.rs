@@ -26,6 +26,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-membership", &["phalanx-flow"]),
     ("phalanx-replication", &["phalanx-flow"]),
     ("phalanx-catalog", &[]),
+    ("phalanx-bgp", &[]),
     ("phalanx-netlink", &[]),
     ("phalanx-admin", &["phalanx-config", "phalanx-forwarder"]),
     ("phalanx-admin-server", &["phalanx-admin", "phalanx-config"]),
@@ -80,6 +81,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "phalanx-advertise",
         &[
             "phalanx-admin",
+            "phalanx-bgp",
             "phalanx-config",
             "phalanx-flow",
             "phalanx-forwarder",
@@ -155,8 +157,14 @@ const ARROWS: &[(&str, &[&str])] = &[
 const EVERYTHING: &[&str] = &["*"];
 
 /// The core crates, which do no I/O and take time and randomness as arguments.
-const CORES: &[&str] =
-    &["phalanx-flow", "phalanx-membership", "phalanx-replication", "phalanx-catalog", "phalanx-control"];
+const CORES: &[&str] = &[
+    "phalanx-flow",
+    "phalanx-membership",
+    "phalanx-replication",
+    "phalanx-catalog",
+    "phalanx-control",
+    "phalanx-bgp",
+];
 
 /// Crates that a core crate must not depend on, even for tests.
 const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "socket2", "mio", "axum", "hyper"];

@@ -110,7 +110,7 @@ export interface Override {
 
 /** The state of the responding member's route advertisement for a VIP. */
 export interface Announcement {
-  /** Whether the member's routing table currently has a route to the VIP, for a routing daemon to advertise. */
+  /** Whether the member advertises the VIP over an established BGP peering, or has a route to it in `route_table`. */
   announced: boolean;
   /** The reason, if the VIP is not advertised. */
   reason: string | null;
@@ -176,7 +176,7 @@ export interface ServiceStatus {
   refuses: boolean;
   /** True if new flows go to the spare backends, because no regular one is usable. */
   uses_spares: boolean;
-  /** Whether this member advertises the VIP to routers. Present only if `route_table` is configured. */
+  /** Whether this member advertises the VIP to routers. Present only with `[bgp]` or `route_table`. */
   announcement?: Announcement;
   /** The member that answers ARP and NDP requests for the VIP, if any (`answer_arp`). */
   answered_by?: number;
@@ -438,7 +438,7 @@ export interface Actions {
   token?: string;
 }
 
-/** The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the whole cluster. */
+/** The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend, a member or a site, and applies to the whole cluster. */
 export interface Order {
   /** The backend's name or address, or `ADDRESS:PORT` for one NAT backend. An address stands for all of the service's backends on it. */
   backend?: string;
@@ -448,6 +448,8 @@ export interface Order {
   host?: string;
   /** A member's id, instead of a backend. */
   member?: number;
+  /** A site's name, instead of a backend, for `/v1/drain` and `/v1/undrain`. Its members withdraw their routes and own no connections. Since version 0.4. */
+  site?: string;
   /** The weight, for `/v1/weight`. */
   weight?: number;
   /** The time after which the remaining connections of a drained backend are reset. */
@@ -520,6 +522,8 @@ export interface Overview {
   lost: LostMember[];
   /** The VIPs and the members that advertise them, sorted by address. */
   vips: VipStatus[];
+  /** The responding member's BGP peerings. Absent if it has none. */
+  peerings?: BgpPeering[];
   /** The number of services. */
   services: number;
   /** The number of backends, summed over the services. */
@@ -530,6 +534,8 @@ export interface Overview {
   unhealthy: UnhealthyBackend[];
   /** The overrides in force. */
   overrides: OverrideStatus[];
+  /** The drained sites, sorted by name. Absent if there are none. */
+  drained_sites?: DrainedSite[];
   /** The blocked prefixes, the latest first. Absent before version 0.4. */
   blocks: BlockStatus[];
   /** The services that are being taken over from another load balancer. Absent if there are none. */
@@ -807,6 +813,8 @@ export interface Subject {
   vip?: string;
   /** An interface of the reporting members. */
   interface?: string;
+  /** A BGP peer of the reporting members, as `peerings` in `/v1/status` names it. */
+  bgp_peer?: string;
 }
 
 /** The response of `/v1/events`. */
@@ -941,6 +949,42 @@ export interface TopClient {
   half_open: number;
   /** Connections that have ended, and whose records linger. */
   closed: number;
+}
+
+/** One of the responding member's BGP peerings. */
+export interface BgpPeering {
+  /** The peer's `address` in the configuration file, followed by its port if that is not 179. */
+  peer: string;
+  /** The router's address, or null until the default gateway is found. */
+  address: string | null;
+  /** The router's AS number. */
+  asn: number;
+  /** True while the session is established. */
+  established: boolean;
+  /** When `established` last changed, in milliseconds since the Unix epoch. */
+  since_ms: number;
+  /** Why the session is down, with the router's own reason if it gave one. Null while it is established, and during the first attempt. */
+  reason: string | null;
+  /** True while the session carries IPv4 routes. */
+  ipv4: boolean;
+  /** True while the session carries IPv6 routes. */
+  ipv6: boolean;
+  /** The number of routes that the router was given. Its policy may reject them. */
+  routes: number;
+  /** How often an established session has ended, since the peer's settings last changed. */
+  drops: number;
+  /** Whether BFD is up, or null if the peer has none. */
+  bfd: boolean | null;
+  /** Why BFD is down, or null. */
+  bfd_reason: string | null;
+}
+
+/** A site whose members advertise no routes and own no connections. */
+export interface DrainedSite {
+  /** The site's name. */
+  site: string;
+  /** Who has drained it, and until when. */
+  overridden: Override;
 }
 
 /** The request for `/v1/block` and `/v1/unblock`. It applies to the whole cluster. */

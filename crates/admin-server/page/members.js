@@ -37,6 +37,8 @@ import { abbreviate, compareNames, roughDuration } from "./units.js";
  * @property {number | null} uptime_ms
  * @property {number | null} losses
  * @property {string[]} answers the VIPs for which it answers ARP or NDP
+ * @property {string[]} peerings a description of each BGP peering, which only the responding member has
+ * @property {string} siteDrain the description of its site's drain, or empty
  * @property {model.MemberStatus | null} member `null` for a lost member
  */
 
@@ -78,6 +80,8 @@ function rows({ members, status, label }) {
       uptime_ms: reports.get(member.id)?.uptime_ms ?? null,
       losses: hasBackups ? member.unprotected_flows : null,
       answers: member.answers_for ?? [],
+      peerings: member.id === members.local ? (status.peerings ?? []).map(model.peering) : [],
+      siteDrain: model.overridden(status.drained_sites?.find(({ site }) => site === member.site)?.overridden ?? null, label),
       member,
     })),
     ...model.lost(members).map((gone) => ({
@@ -93,6 +97,8 @@ function rows({ members, status, label }) {
       uptime_ms: null,
       losses: null,
       answers: [],
+      peerings: [],
+      siteDrain: "",
       member: null,
     })),
   ];
@@ -158,5 +164,7 @@ function memberRow(row, hasActions, label) {
       : controls(`member ${row.name}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.isLocal ? [/** @type {const} */ ("leave")] : [])])),
   );
   const answers = row.answers.length > 0 ? `answers ${protocol} for ${abbreviate(row.answers)}` : "";
-  return [shown, ...notes(String(row.id), hasActions ? 8 : 7, answers, model.overridden(member?.overridden ?? null, label))];
+  const remarks = [answers, ...row.peerings];
+  const overrides = [row.siteDrain && `site ${row.site}: ${row.siteDrain}`, model.overridden(member?.overridden ?? null, label)];
+  return [shown, ...notes(String(row.id), hasActions ? 8 : 7, remarks.filter(Boolean).join("; "), overrides.filter(Boolean).join("; "))];
 }

@@ -255,6 +255,15 @@ export function overridden(override, label, source = "file") {
 }
 
 /**
+ * Describes a BGP peering of the responding member.
+ * @param {import('./api').BgpPeering} peering
+ */
+export function peering({ peer, address, established, reason, routes, bfd }) {
+  const state = established ? `established, ${routes} ${routes === 1 ? "route" : "routes"}` : reason === null ? "connecting" : `down: ${reason}`;
+  return `BGP with ${address ?? peer} is ${state}${established && bfd !== null ? `, BFD ${bfd ? "up" : "down"}` : ""}`;
+}
+
+/**
  * Describes how a service's VIP is advertised: by ARP or NDP, and to routers.
  * @param {ServiceStatus} service
  * @param {Label} label

@@ -27,6 +27,7 @@
 //!
 //! Invariant: the drivers depend on this crate, so it contains no HTTP code.
 
+mod bgp_types;
 mod block_types;
 mod catalog_interface;
 mod catalog_types;
@@ -48,6 +49,7 @@ mod takeover_types;
 mod top_types;
 pub mod types;
 
+pub use bgp_types::{BgpPeering, DrainedSite};
 pub use block_types::{BlockOrder, BlockStatus};
 pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
 pub use catalog_types::{

@@ -109,6 +109,12 @@ metrics! {
     TAKEOVER_CONNECTIONS = Gauge "phalanx_takeover_connections" ["service"] "Connections of the whole cluster that go to the service's previous load balancer";
     TAKEOVER_QUIET = Gauge "phalanx_takeover_quiet_seconds" ["service"] "Time for which the cluster has received the VIP's traffic and sent none to the previous load balancer";
     TAKEOVER_SAFE = Gauge "phalanx_takeover_safe" ["service"] "1 if the service no longer needs its previous load balancer, else 0";
+    /// Only members with `[bgp]` have the BGP metrics. `peer` is the `address` in the file.
+    BGP_ESTABLISHED = Gauge "phalanx_bgp_established" ["peer"] "1 while the BGP session with the router is established, else 0";
+    BGP_ROUTES = Gauge "phalanx_bgp_advertised_routes" ["peer"] "Routes that this member has given to the router";
+    BGP_DROPS = Counter "phalanx_bgp_drops" ["peer"] "Established BGP sessions that have ended";
+    /// Only for peers with `bfd = true`.
+    BFD_UP = Gauge "phalanx_bfd_up" ["peer"] "1 while the BFD session with the router is up, else 0";
     /// Only members with `[kubernetes]` have the Kubernetes metrics.
     KUBERNETES_SYNCED = Gauge "phalanx_kubernetes_synced" [] "1 once this process has read all Services, EndpointSlices and Nodes, else 0";
     /// While it is 0, the member forwards by the last state.

@@ -15,8 +15,8 @@ pub struct Actions {
     pub token: Option<String>,
 }
 
-/// The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the
-/// whole cluster.
+/// The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend, a member or a site, and applies
+/// to the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Order {
@@ -34,6 +34,10 @@ pub struct Order {
     /// A member's id, instead of a backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<u32>,
+    /// A site's name, instead of a backend, for `/v1/drain` and `/v1/undrain`. Its members withdraw their routes and own no
+    /// connections. Since version 0.4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// The weight, for `/v1/weight`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,

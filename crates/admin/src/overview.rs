@@ -6,6 +6,7 @@ use phalanx_forwarder::BackendKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::bgp_types::{BgpPeering, DrainedSite};
 use crate::block_types::BlockStatus;
 use crate::catalog_types::CatalogStatus;
 use crate::problem_types::ClusterProblems;
@@ -38,6 +39,9 @@ pub struct Overview {
     pub lost: Vec<LostMember>,
     /// The VIPs and the members that advertise them, sorted by address.
     pub vips: Vec<VipStatus>,
+    /// The responding member's BGP peerings. Absent if it has none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peerings: Vec<BgpPeering>,
     /// The number of services.
     pub services: u32,
     /// The number of backends, summed over the services.
@@ -49,6 +53,9 @@ pub struct Overview {
     pub unhealthy: Vec<UnhealthyBackend>,
     /// The overrides in force.
     pub overrides: Vec<OverrideStatus>,
+    /// The drained sites, sorted by name. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drained_sites: Vec<DrainedSite>,
     /// The blocked prefixes, the latest first. Absent before version 0.4.
     #[serde(default)]
     pub blocks: Vec<BlockStatus>,

@@ -123,6 +123,13 @@ codes! {
     AdvertisingFails = "advertising_fails" Warning
         "The kernel refuses a route, a socket or a multicast group that a member needs to advertise VIPs"
         "Remove the cause that the problem names, such as a missing capability";
+    /// See [BGP](../set-up/bgp.md#when-a-peering-is-down).
+    BgpPeeringDown = "bgp_peering_down" Warning
+        "A member's BGP session with a router is down, so that router sends it no traffic"
+        "Compare the `[[bgp.peer]]` with the router's settings for this member, starting from the reason that the problem names";
+    BfdDown = "bfd_down" Warning
+        "BGP is established but BFD is down, so the router notices a hung member only after the hold time"
+        "Enable single-hop BFD for this member on the router and let UDP port 3784 pass, or set `bfd = false`";
     MemberNotOnLan = "member_not_on_lan" Warning
         "Broadcasts do not pass between two members of one LAN, so both advertise its VIPs"
         "Check both members' switch ports: VLAN, port isolation and ARP suppression";

@@ -63,6 +63,9 @@ pub struct Subject {
     /// An interface of the reporting members.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
+    /// A BGP peer of the reporting members, as `peerings` in `/v1/status` names it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bgp_peer: Option<String>,
 }
 
 impl ProblemSeverity {

@@ -141,7 +141,7 @@ pub struct Override {
 /// The state of the responding member's route advertisement for a VIP.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Announcement {
-    /// Whether the member's routing table currently has a route to the VIP, for a routing daemon to advertise.
+    /// Whether the member advertises the VIP over an established BGP peering, or has a route to it in `route_table`.
     pub announced: bool,
     /// The reason, if the VIP is not advertised.
     pub reason: Option<String>,
@@ -228,7 +228,7 @@ pub struct ServiceStatus {
     /// True if new flows go to the spare backends, because no regular one is usable.
     #[serde(default)]
     pub uses_spares: bool,
-    /// Whether this member advertises the VIP to routers. Present only if `route_table` is configured.
+    /// Whether this member advertises the VIP to routers. Present only with `[bgp]` or `route_table`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announcement: Option<Announcement>,
     /// The member that answers ARP and NDP requests for the VIP, if any (`answer_arp`).

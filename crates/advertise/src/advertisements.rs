@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_admin::VipStatus;
+use phalanx_admin::{Announcement, VipStatus};
 use phalanx_config::Placement;
 use phalanx_flow::MemberId;
 
@@ -33,6 +33,8 @@ pub(crate) struct Advertisement {
     pub(crate) l2: Option<Result<(), Reason>>,
     /// Whether this member can advertise a route to the VIP. `None` without `member.route_table`, and for a gateway.
     pub(crate) route: Option<Result<(), Reason>>,
+    /// Whether this member advertises the VIP over an established peering. `None` without `[bgp]`, and for a gateway.
+    pub(crate) bgp: Option<Result<(), Reason>>,
     pub(crate) elected: Option<MemberId>,
     pub(crate) routed_by: Vec<MemberId>,
     /// This member advertises the VIP.
@@ -63,7 +65,7 @@ impl Advertisements {
         let peers = || self.members.iter().filter(|member| member.id != local && member.eligible);
         self.vips.iter().any(|(&address, vip)| {
             let is_placed = !matches!(self.placements.get(&address), Some(Placement::Barred(_)));
-            let has_link = vip.route.is_some() || self.offer.on_link.contains(&address) || vip.advertised;
+            let has_link = vip.routed().is_some() || self.offer.on_link.contains(&address) || vip.advertised;
             is_placed
                 && has_link
                 && peers().any(|peer| peer.vip(address).is_some_and(|vip| vip.agreed))
@@ -106,6 +108,20 @@ impl Advertisements {
     /// Returns true if this member advertises any VIP.
     pub fn advertises_any(&self) -> bool {
         self.vips.values().any(|vip| vip.advertised)
+    }
+
+    /// Returns true if this member advertises `address` by BGP.
+    pub fn is_on_bgp(&self, address: IpAddr) -> bool {
+        self.vips.get(&address).is_some_and(|vip| vip.bgp == Some(Ok(())))
+    }
+
+    /// Reports whether this member advertises a VIP to routers. It is `None` unless the member is configured to.
+    pub fn announcement(&self, address: IpAddr) -> Option<Announcement> {
+        let verdict = self.vips.get(&address)?.routed()?;
+        Some(Announcement {
+            announced: verdict.is_ok(),
+            reason: verdict.as_ref().err().map(Reason::to_string),
+        })
     }
 
     /// The VIPs and gateways that would become unreachable without this member.
@@ -181,7 +197,9 @@ impl Advertisements {
         let noun = noun(vip.is_gateway);
         match (vip.obstacle(), &vip.l2, vip.elected) {
             (Some(reason), ..) => reason.to_string(),
-            (None, None, _) => "this member has neither member.answer_arp nor member.route_table".to_owned(),
+            (None, None, _) => {
+                "this member has none of member.answer_arp, member.route_table and [bgp]".to_owned()
+            }
             (None, Some(_), Some(other)) if self.offer.drained => {
                 format!("this member is drained, and member {other} answers for the {noun}")
             }
@@ -192,9 +210,14 @@ impl Advertisements {
 }
 
 impl Advertisement {
+    /// Returns the better of the verdicts for BGP and for a kernel route.
+    fn routed(&self) -> Option<&Result<(), Reason>> {
+        [&self.bgp, &self.route].into_iter().flatten().min_by_key(|verdict| verdict.is_err())
+    }
+
     /// Returns the reason why none of the configured methods can be used.
     fn obstacle(&self) -> Option<&Reason> {
-        match (&self.l2, &self.route) {
+        match (&self.l2, self.routed()) {
             (Some(Err(_)) | None, Some(Err(reason))) | (Some(Err(reason)), None) => Some(reason),
             _ => None,
         }

@@ -27,7 +27,7 @@ use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
 use crate::vip_offer::{Member, Offer};
-use crate::vip_state::Link;
+use crate::vip_state::{Link, Peerings};
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -81,6 +81,7 @@ impl Advertiser {
             disabled: !config.member.advertise,
             answer_arp: config.member.answer_arp,
             refused_routes: config.member.route_table.map(|_| BTreeMap::new()),
+            peerings: config.bgp.as_ref().map(|_| Peerings::default()),
             ..Inputs::default()
         };
         let mut evaluator = Evaluator::new(config.member.id, inputs.services.clone());
@@ -141,6 +142,11 @@ impl Advertiser {
     /// Sets whether an override has drained this member.
     pub fn set_drained(&self, drained: bool) {
         self.change(|state| replace(&mut state.inputs.drained, drained));
+    }
+
+    /// Sets whether an override has drained this member's site.
+    pub fn set_site_drained(&self, drained: bool) {
+        self.change(|state| replace(&mut state.inputs.site_drained, drained));
     }
 
     /// Applies `member.advertise`. While it is false, all VIPs and gateways are withdrawn.
@@ -220,6 +226,10 @@ impl Advertiser {
 
     pub(crate) fn set_lacks_default_route(&self, lacks: bool) {
         self.change(|state| replace(&mut state.inputs.lacks_default_route, lacks));
+    }
+
+    pub(crate) fn set_peerings(&self, peerings: Option<Peerings>) {
+        self.change(|state| replace(&mut state.inputs.peerings, peerings));
     }
 
     pub(crate) fn set_refused_routes(&self, refused: BTreeMap<IpAddr, String>) {

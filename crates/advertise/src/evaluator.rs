@@ -14,7 +14,7 @@ use crate::announcer_election::elect;
 use crate::backend_monitor::Backends;
 use crate::gateway_groups::Groups;
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
-use crate::vip_state::{Facts, Link, Method, Reason, VipEvent, VipState, can_advertise};
+use crate::vip_state::{Facts, Link, Method, Peerings, Reason, VipEvent, VipState, can_advertise};
 use crate::{DeferenceCause, Placements, Standing};
 
 /// Everything that determines which VIPs this member advertises.
@@ -23,6 +23,8 @@ pub(crate) struct Inputs {
     pub(crate) ready: bool,
     pub(crate) leaving: bool,
     pub(crate) drained: bool,
+    /// An override has drained this member's site, so it advertises no routes.
+    pub(crate) site_drained: bool,
     /// `member.advertise` is false.
     pub(crate) disabled: bool,
     /// `member.answer_arp`. Gateways are advertised without it.
@@ -43,6 +45,8 @@ pub(crate) struct Inputs {
     pub(crate) links: BTreeMap<IpAddr, Link>,
     /// The routes that the kernel refused, with its errors. `None` without `member.route_table`.
     pub(crate) refused_routes: Option<BTreeMap<IpAddr, String>>,
+    /// `None` without `[bgp]`.
+    pub(crate) peerings: Option<Peerings>,
     /// The members of the membership view, including this member.
     pub(crate) members: Vec<Member>,
 }
@@ -84,8 +88,8 @@ pub(crate) struct Evaluator {
     offer: Arc<Offer>,
 }
 
-/// The results of [`can_advertise`] for ARP or NDP, and for a route.
-type Verdicts = [Option<Result<(), Reason>>; 2];
+/// The results of [`can_advertise`] for ARP or NDP, for a kernel route, and for BGP.
+type Verdicts = [Option<Result<(), Reason>>; 3];
 
 impl Evaluator {
     pub(crate) fn new(local: MemberId, initial: BTreeMap<IpAddr, Digest>) -> Self {
@@ -116,7 +120,8 @@ impl Evaluator {
         for (address, services) in inputs.addresses() {
             let facts = self.advance(inputs, address, services);
             let of_vip = judge(inputs, address, self.link(inputs, address), &facts);
-            let [l2, route] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
+            let [l2, route, bgp] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
+            let route = route || bgp;
             let services = services.unwrap_or(Digest(0));
             offer
                 .vips
@@ -217,7 +222,7 @@ impl Evaluator {
         address: IpAddr,
         verdicts: Verdicts,
     ) -> Advertisement {
-        let [l2, route] = verdicts;
+        let [l2, route, bgp] = verdicts;
         let unheard = match self.link(inputs, address) {
             Link::Up { unheard } | Link::Guessed { unheard } => unheard,
             _ => &BTreeSet::new(),
@@ -231,7 +236,7 @@ impl Evaluator {
         let elected = elect(address, groups.of(address), heard.clone())
             .filter(|id| !members.iter().any(|member| member.id == *id && lacks_vip(member)));
         let is_successor = |member: &&Member| member.id != self.local && member.eligible;
-        let (answers, routes) = (elected == Some(self.local), route == Some(Ok(())));
+        let (answers, routes) = (elected == Some(self.local), route == Some(Ok(())) || bgp == Some(Ok(())));
         let is_last_to_answer = answers && !heard.filter(is_successor).any(|peer| peer.can_answer(address));
         let is_last_to_route =
             routes && members.iter().filter(is_successor).all(|peer| peer.routes(address) == Some(false));
@@ -241,6 +246,7 @@ impl Evaluator {
             is_gateway: inputs.gateways.contains_key(&address),
             l2,
             route,
+            bgp,
             elected,
             routed_by: routed_by.map(|member| member.id).collect(),
             advertised: answers || routes,
@@ -249,8 +255,8 @@ impl Evaluator {
     }
 }
 
-/// Applies [`can_advertise`] to each advertising method (ARP and NDP, or routes) that this member is configured for.
-/// A gateway always uses the first, and never the second.
+/// Applies [`can_advertise`] to each advertising method (ARP and NDP, kernel routes, BGP) that this member is configured
+/// for. A gateway always uses the first, and never the others.
 fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Verdicts {
     let l2 = || match (can_advertise(facts, Method::L2(link)), inputs.placements.get(&address)) {
         (Err(Reason::OffSubnet), Some(Placement::Interfaces(names))) => {
@@ -259,13 +265,19 @@ fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Ve
         (Err(Reason::OffSubnet), Some(_)) => Err(Reason::OffPoolSubnet),
         (verdict, _) => verdict,
     };
-    let route = |refused: &BTreeMap<IpAddr, String>| {
+    let can_route = || {
         can_advertise(facts, Method::Route)?;
+        if inputs.site_drained { Err(Reason::SiteDrained) } else { Ok(()) }
+    };
+    let bgp = |peerings: Peerings| can_route().and_then(|()| peerings.carry(address));
+    let route = |refused: &BTreeMap<IpAddr, String>| {
+        can_route()?;
         refused.get(&address).map_or(Ok(()), |error| Err(Reason::RouteRefused(error.clone())))
     };
     [
         (inputs.answer_arp || inputs.gateways.contains_key(&address)).then(l2),
         inputs.refused_routes.as_ref().filter(|_| inputs.services.contains_key(&address)).map(route),
+        inputs.peerings.filter(|_| inputs.services.contains_key(&address)).map(bgp),
     ]
 }
 

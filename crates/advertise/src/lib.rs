@@ -1,6 +1,6 @@
-//! Makes VIPs reachable: the [`L2Announcer`] answers ARP and NDP on a LAN, and [`Routes`] installs the kernel routes that
-//! BIRD or FRR advertise. Both follow the [`Advertiser`], which decides what this member can advertise
-//! (docs/contributing/design/advertising.md).
+//! Makes VIPs reachable: the [`L2Announcer`] answers ARP and NDP on a LAN, the [`BgpSpeaker`] talks to routers, and
+//! [`Routes`] installs the kernel routes that BIRD or FRR advertise. All follow the [`Advertiser`], which decides what
+//! this member can advertise (docs/contributing/design/advertising.md).
 //!
 //! The floating gateway of NAT backends is treated as a VIP that is advertised only by ARP or NDP, whatever the state
 //! of the backends.
@@ -9,6 +9,7 @@ mod advertisements;
 mod advertiser;
 mod announcer_election;
 mod backend_monitor;
+mod bgp_speaker;
 mod cluster_probe;
 mod evaluator;
 mod gateway_groups;
@@ -21,6 +22,7 @@ mod vip_state;
 
 pub use advertisements::Advertisements;
 pub use advertiser::{Advertiser, Fetch, Placements};
+pub use bgp_speaker::{BgpSpeaker, GRACEFUL_FOR};
 pub use cluster_probe::{ClusterProbe, Ping};
 pub use l2_announcer::{L2Announcer, VipQuery, obstacles};
 pub use open_connections::watch_connections;

@@ -13,7 +13,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 
+use phalanx_bgp::Families;
 use phalanx_flow::MemberId;
 
 use crate::backend_monitor::Backends;
@@ -81,12 +83,36 @@ pub enum Link {
     },
 }
 
+/// The state of this member's BGP peerings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Peerings {
+    /// The number of peers that apply to this member.
+    pub(crate) count: usize,
+    /// The families that the established sessions carry.
+    pub(crate) families: Families,
+}
+
+impl Peerings {
+    /// Returns whether a route to `address` reaches a router.
+    pub(crate) fn carry(self, address: IpAddr) -> Result<(), Reason> {
+        Err(Reason::NoPeering(match address {
+            _ if self.families.includes(address) => return Ok(()),
+            _ if self.count == 0 => "no bgp.peer applies to this member",
+            _ if self.families == Families::default() => "no BGP peering is established",
+            IpAddr::V4(_) => {
+                "no established BGP peering carries IPv4; add an IPv4 peer, or enable extended next hops on the router"
+            }
+            IpAddr::V6(_) => "no established BGP peering carries IPv6; add a peer with an IPv6 address",
+        }))
+    }
+}
+
 /// A way to advertise a VIP, with the facts that only it depends on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Method<'a> {
     /// The VIP is advertised by ARP or NDP.
     L2(&'a Link),
-    /// A kernel route for a routing daemon.
+    /// A route, by BGP or in the kernel for a routing daemon.
     Route,
 }
 
@@ -123,6 +149,9 @@ pub(crate) enum Reason {
     Backends(Backends),
     /// The kernel refused the VIP's route, with this error.
     RouteRefused(String),
+    /// No router would get the route, for this reason.
+    NoPeering(&'static str),
+    SiteDrained,
 }
 
 /// Returns whether this member can advertise a VIP by `method` now.
@@ -176,6 +205,8 @@ impl fmt::Display for Reason {
             ),
             Self::Backends(backends) => backends.fmt(f),
             Self::RouteRefused(error) => f.write_str(error),
+            Self::NoPeering(why) => f.write_str(why),
+            Self::SiteDrained => f.write_str("this member's site is drained"),
         }
     }
 }

@@ -56,9 +56,13 @@ pub(crate) fn author() -> String {
 
 /// The arguments of `phalanx drain`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_arg("backend", |backend| backend.required_unless_present("site")))]
 pub struct Drain {
     #[command(flatten)]
     subject: Subject,
+    /// Drain all members of a site instead: they withdraw their routes, and their connections move to other sites.
+    #[arg(long, conflicts_with_all = ["backend", "host", "member", "deadline"])]
+    site: Option<String>,
     /// Reset the backend's remaining connections after this time, for example 30m.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     deadline: Option<Duration>,
@@ -74,9 +78,13 @@ pub struct Drain {
 
 /// The arguments of `phalanx undrain`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_arg("backend", |backend| backend.required_unless_present("site")))]
 pub struct Undrain {
     #[command(flatten)]
     subject: Subject,
+    /// Clear the drain of a site instead.
+    #[arg(long, conflicts_with_all = ["backend", "host", "member"])]
+    site: Option<String>,
     #[command(flatten)]
     daemon: Daemon,
 }
@@ -106,14 +114,18 @@ struct Bounds {
     daemon: Daemon,
 }
 
-/// Drains a backend or a member on the whole cluster.
+/// Drains a backend, a member or a site on the whole cluster.
 pub(crate) async fn drain(
-    Drain { subject, deadline, wait, dry_run, bounds }: Drain,
+    Drain { subject, site, deadline, wait, dry_run, bounds }: Drain,
 ) -> anyhow::Result<ExitCode> {
     let Daemon { connection, json } = &bounds.daemon;
     let client = connection.for_action()?;
-    let order =
-        Order { deadline_ms: deadline.map(millis), dry_run, ..bounds.limit(subject.order(&client).await?) };
+    let order = Order {
+        site,
+        deadline_ms: deadline.map(millis),
+        dry_run,
+        ..bounds.limit(subject.order(&client).await?)
+    };
     if !wait {
         return set(&client, "/v1/drain", &order, *json).await;
     }
@@ -153,9 +165,9 @@ pub(crate) async fn reload(Daemon { connection, json }: &Daemon) -> anyhow::Resu
 }
 
 /// Clears an override, so that the configured values apply again.
-pub(crate) async fn undrain(Undrain { subject, daemon }: Undrain) -> anyhow::Result<ExitCode> {
+pub(crate) async fn undrain(Undrain { subject, site, daemon }: Undrain) -> anyhow::Result<ExitCode> {
     let client = daemon.connection.for_action()?;
-    set(&client, "/v1/undrain", &subject.order(&client).await?, daemon.json).await
+    set(&client, "/v1/undrain", &Order { site, ..subject.order(&client).await? }, daemon.json).await
 }
 
 /// Sets a weight on the whole cluster.

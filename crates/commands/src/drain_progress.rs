@@ -140,6 +140,26 @@ impl DrainProgress {
         }
     }
 
+    /// A site is drained once its members have no routes and own no rows.
+    pub(crate) fn of_site(status: &phalanx_admin::Overview, members: &Members, site: &str) -> Self {
+        let there = || members.members.iter().filter(|member| member.site == site);
+        let has_routes =
+            there().any(|member| status.vips.iter().any(|vip| vip.routed_by.contains(&member.id)));
+        if status.drained_sites.iter().all(|drained| drained.site != site) {
+            Self::Failed(format!("the drain of site {site} was cleared or has expired"))
+        } else if members.members.iter().all(|member| member.weight == 0) {
+            Self::Failed(format!("site {site} keeps its connections, because no other member can own them"))
+        } else if has_routes {
+            Self::Waiting(format!("site {site} still advertises routes"))
+        } else if members.pending_view.is_some()
+            || there().any(|member| member.weight > 0 || member.rows_owned > 0)
+        {
+            Self::Waiting(format!("the connections of site {site} are moving to other sites"))
+        } else {
+            Self::Done(format!("site {site} advertises no routes and owns no connections"))
+        }
+    }
+
     /// Evaluates the drain of the member that has this ID or IPv4 address.
     pub(crate) fn of_member(members: &Members, id: u32) -> Self {
         let by_address =

@@ -23,6 +23,7 @@ enum Drained {
     /// A host's name, and its backends in each of its services.
     Host(String, Vec<DrainedBackend>),
     Member(u32),
+    Site(String),
 }
 
 /// Waits for the drain that `order` has just begun, and returns a sentence that describes its end.
@@ -39,7 +40,9 @@ pub(crate) async fn after_order(client: &Client, order: &Order) -> anyhow::Resul
                 found.with_context(|| format!("the drain of {backend} was cleared or has expired"))?,
             )
         }
-        (None, None) => Drained::Member(order.member.unwrap_or_default()),
+        (None, None) => {
+            order.site.clone().map_or(Drained::Member(order.member.unwrap_or_default()), Drained::Site)
+        }
     };
     wait(client, &drained, began).await
 }
@@ -62,6 +65,11 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
             Drained::Host(host, backends) => {
                 DrainProgress::of_host(&get(client, SERVICES).await?, host, backends, elapsed_ms)
             }
+            Drained::Site(site) => DrainProgress::of_site(
+                &get(client, "/v1/status").await?,
+                &get(client, "/v1/members").await?,
+                site,
+            ),
             Drained::Member(id) => DrainProgress::of_member(&get(client, "/v1/members").await?, *id),
         };
         let line = match progress {

@@ -117,7 +117,7 @@ state_dir = {state_dir}
 # On a LAN: one member answers ARP and NDP for each VIP.
 {answer_arp}
 
-# With ECMP: the kernel routing table from which BIRD or FRR advertises the VIPs.
+# With ECMP: the kernel routing table from which BIRD or FRR advertises the VIPs. Or add [bgp] instead.
 {route_table}
 
 [cluster]

@@ -43,6 +43,7 @@ pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
+pub use model::bgp::{BgpConfig, BgpPeer, Community, Password, PeerAddress, RouteAttributes};
 pub use model::check_load::CheckKey;
 pub use model::claims::Claims;
 pub use model::definition::{
@@ -53,7 +54,7 @@ pub use model::dns_query::{DnsQuery, RecordType};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
 pub use model::kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
-pub use model::old_members::{ignores_blocks, unsupported_setting};
+pub use model::old_members::{ignores_blocks, ignores_site_drains, unsupported_setting};
 pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;
 pub use model::server_name::server_name;
@@ -82,6 +83,8 @@ pub const TRANSFER_PORT: u16 = 7947;
 pub const HANDOFF_PORT: u16 = 6081;
 /// Default UDP port of a GUE decapsulator, as assigned by IANA.
 pub const GUE_PORT: u16 = 6080;
+/// Default TCP port of a BGP peer.
+pub const BGP_PORT: u16 = 179;
 /// Default port of the admin API.
 pub const ADMIN_PORT: u16 = 7980;
 /// Default Unix socket of the admin API, in the directory that phalanx.service creates.
@@ -114,6 +117,8 @@ pub struct Config {
     pub admin: AdminConfig,
     /// Settings of the daemon's log.
     pub log: LogConfig,
+    /// Settings of the BGP speaker, if the file has the section.
+    pub bgp: Option<BgpConfig>,
     /// Settings of the Kubernetes controller, if the file has the section.
     pub kubernetes: Option<KubernetesConfig>,
     /// What the member's Kubernetes Node contributes to `member`.

@@ -32,7 +32,7 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 44] = [
+const CRATES: [&str; 45] = [
     "aya",
     "aya_obj",
     "hyper_rustls",
@@ -48,6 +48,7 @@ const CRATES: [&str; 44] = [
     "phalanx_admin",
     "phalanx_admin_server",
     "phalanx_advertise",
+    "phalanx_bgp",
     "phalanx_catalog",
     "phalanx_config",
     "phalanx_control",

@@ -9,6 +9,7 @@ use phalanx_membership::{Digest, SharedSettings};
 use crate::fixtures::{FakeHost, SMALL, good, parse};
 use crate::*;
 
+mod bgp;
 mod counting_allocator;
 mod definitions;
 mod health_checks;

@@ -1,6 +1,6 @@
 //! Cluster-wide overrides, which operators set at runtime and which take precedence over the configuration files.
 //!
-//! An override is a small record about one backend, member or blocked prefix. Members exchange all their records and keep the latest
+//! An override is a small record about one backend, member, site or blocked prefix. Members exchange all their records and keep the latest
 //! for each subject (last writer wins), so the order and repetition of exchanges do not matter. Neither a reload nor a
 //! restart removes an override. It ends when it expires, or when a later record restores the file's value. A backend's
 //! record follows the identity of its service, so a rename does not affect it either.
@@ -11,6 +11,7 @@
 mod blocks;
 mod exchange;
 mod names;
+mod sites;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ pub use blocks::MAX_BLOCKS;
 pub use exchange::{OverrideEvent, OverrideExchange};
 use names::ServiceNames;
 use wire::WireSubject;
-pub use wire::{WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides};
+pub use wire::{WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireSite};
 
 /// The most records kept, including inactive ones. Operators set only a few; this bounds the memory that a faulty peer
 /// can consume.
@@ -38,7 +39,7 @@ pub const MAX_NAME: usize = 64;
 /// The maximum duration of an override.
 pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The backend, member or prefix that an override applies to.
+/// The backend, member, site or prefix that an override applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// A backend, by its service's identity and its own.
@@ -47,6 +48,8 @@ pub enum Subject {
     Member(u32),
     /// A prefix of clients, in one service or in all.
     Block(Block),
+    /// A site, by its name.
+    Site(String),
 }
 
 /// The value of an override.
@@ -54,7 +57,8 @@ pub enum Subject {
 pub enum OverrideValue {
     /// The configuration file's value applies. This clears an earlier override.
     File,
-    /// A backend takes no new connections. A member owns no connections at all.
+    /// A backend takes no new connections. A member owns no connections at all. A site's members also
+    /// advertise no routes.
     Drain,
     /// This weight replaces the file's.
     Weight(u32),
@@ -153,6 +157,7 @@ impl Overrides {
                 format!("backend {backend} of service {}", self.names.name(*service))
             }
             Subject::Member(id) => format!("member {id}"),
+            Subject::Site(name) => format!("site {name}"),
             Subject::Block(Block { service: None, prefix }) => format!("{prefix} in all services"),
             Subject::Block(Block { service: Some(service), prefix }) => {
                 format!("{prefix} in service {}", self.names.name(*service))
@@ -196,7 +201,8 @@ impl Overrides {
 
     /// Merges another member's records.
     pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Merged {
-        let changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
+        let mut changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
+        changed.extend(self.merge_sites(now, std::mem::take(&mut received.sites)));
         let mut merged = Merged { changed, ..Merged::default() };
         for (record, identity, port) in received.into_entries() {
             let WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } = record;
@@ -274,6 +280,16 @@ impl Overrides {
                 Subject::Member(id) => {
                     wire.records.push(encode(WireSubject::Member(id)));
                     wire.identities.push(None);
+                    continue;
+                }
+                Subject::Site(ref name) => {
+                    wire.sites.push(WireSite {
+                        name: name.clone(),
+                        version: record.version,
+                        is_drained: record.value == OverrideValue::Drain,
+                        author: record.author.clone(),
+                        ends_in_ms: record.ends.map(left),
+                    });
                     continue;
                 }
                 Subject::Block(block) => {
@@ -375,7 +391,7 @@ impl Overrides {
         let service = |subject: &Subject| match subject {
             Subject::Backend(service, _) => Some(*service),
             Subject::Block(block) => block.service,
-            Subject::Member(_) => None,
+            Subject::Member(_) | Subject::Site(_) => None,
         };
         let needed: BTreeSet<ServiceKey> = self.records.keys().filter_map(service).collect();
         self.names.prune(|service| needed.contains(service));

@@ -1,6 +1,7 @@
 //! The checks. Each adds its results to a [`Findings`](crate::findings::Findings), and returns an error if it cannot run.
 
 pub(crate) mod backends;
+pub(crate) mod bgp;
 pub(crate) mod channels;
 pub(crate) mod clocks;
 pub(crate) mod firewall;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use phalanx_admin::{ClusterProblem, Code, VipStatus};
+use phalanx_admin::{BgpPeering, ClusterProblem, Code, VipStatus};
 use phalanx_config::{BackendSpec, Config, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
@@ -28,6 +28,8 @@ pub struct Facts {
     pub checks: Vec<BackendCheck>,
     /// The VIPs and gateways.
     pub vips: Vec<VipStatus>,
+    /// The BGP peerings, or `None` without `[bgp]`.
+    pub peerings: Option<Vec<BgpPeering>>,
     /// `member.advertise`.
     pub advertises: bool,
     /// The member's own problems.

@@ -28,10 +28,10 @@ use findings::Findings;
 
 /// Runs this member's checks in parallel. It blocks for up to 5 s.
 pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) -> Vec<DoctorCheck> {
-    use checks::{backends, channels, clocks, firewall, host, mtu, source_filter, vips};
+    use checks::{backends, bgp, channels, clocks, firewall, host, mtu, source_filter, vips};
     type Check<'a> = &'a (dyn Fn(&Facts, &mut Findings) -> anyhow::Result<()> + Sync);
 
-    let all: [(&str, &str, Check<'_>); 10] = [
+    let all: [(&str, &str, Check<'_>); _] = [
         ("gossip", "gossip between each pair of members, in both directions", &channels::gossip),
         ("quic", "replication between each pair of members, in both directions", &channels::quic),
         ("handoffs", "small and full-size hand-offs between each pair of members", &channels::hand_offs),
@@ -43,6 +43,10 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
             backends::check(facts, forwarder, findings)
         }),
         ("vips", "members, and no other hosts, answer for each VIP", &vips::check),
+        (bgp::NAME, "each member's BGP and BFD sessions", &|facts, findings| {
+            bgp::check(facts, findings);
+            Ok(())
+        }),
         ("clocks", "the members' clocks agree within a second", &clocks::check),
         ("firewall", "each member's firewall passes gossip and QUIC", &firewall::check),
         ("host", "each member's sysctls and interfaces", &host::check),
@@ -67,6 +71,10 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
                 });
                 findings.into_check()
             };
-        threads.map(join).into()
+        threads
+            .into_iter()
+            .map(join)
+            .filter(|check| check.name != bgp::NAME || facts.peerings.is_some())
+            .collect()
     })
 }

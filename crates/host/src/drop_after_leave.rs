@@ -38,8 +38,7 @@ pub fn install_brief_drop_filter(
     plan: &Plan,
     l2_peers: Option<BTreeSet<[u8; 6]>>,
 ) -> Duration {
-    let duration =
-        if config.member.route_table.is_some() { NODE_ROUTE_DURATION } else { UNKNOWN_SENDER_DURATION };
+    let duration = if config.advertises_routes() { NODE_ROUTE_DURATION } else { UNKNOWN_SENDER_DURATION };
     let (hand_off, peers) =
         ((config.member.address, config.cluster.handoff_port), l2_peers.into_iter().flatten());
     match drop_after_leaving(

@@ -63,6 +63,10 @@ pub enum Action {
     MuteSite(u32, Duration),
     /// Crashes all members of a site.
     CrashSite(u32),
+    /// Drains a site for the given time, so that its members withdraw their routes.
+    DrainSite(u32, Duration),
+    /// Kills the BGP daemon of a site's router, and starts it again.
+    RestartRouter(u32),
     /// Routes the packets of a site's clients to another site for the given time.
     Reroute(u32, Duration),
     /// Cuts the link on which clients' packets reach a member, for the given time. The member still reaches the other
@@ -148,6 +152,10 @@ impl fmt::Display for Action {
                 write!(f, "mute site {id} for {}", humantime::format_duration(*length))
             }
             Self::CrashSite(id) => write!(f, "crash site {id}"),
+            Self::DrainSite(id, length) => {
+                write!(f, "drain site {id} for {}", humantime::format_duration(*length))
+            }
+            Self::RestartRouter(id) => write!(f, "restart router {id}"),
             Self::Reroute(id, length) => {
                 write!(f, "reroute {id} for {}", humantime::format_duration(*length))
             }
@@ -194,6 +202,8 @@ impl Action {
             Self::CutSite(..) => "cut site",
             Self::MuteSite(..) => "mute site",
             Self::CrashSite(_) => "crash site",
+            Self::DrainSite(..) => "drain site",
+            Self::RestartRouter(_) => "restart router",
             Self::Reroute(..) => "reroute",
             Self::CutClientLink(..) => "cut client link",
             Self::ChangeServices(change) => change.as_str(),
@@ -204,12 +214,14 @@ impl Action {
 
     /// Returns the kind of an action from its [`fmt::Display`] text.
     pub fn kind_of(words: &str) -> Option<&'static str> {
-        const KINDS: [&str; 28] = [
+        const KINDS: [&str; 30] = [
             "kill",
             "cut client link",
             "cut site",
             "mute site",
             "crash site",
+            "drain site",
+            "restart router",
             "reroute",
             "crash backend",
             "crash",
@@ -265,6 +277,7 @@ impl Action {
             | Self::Undrain(_)
             | Self::CutSite(..)
             | Self::MuteSite(..)
+            | Self::DrainSite(..)
             | Self::CrashSite(_) => true,
             Self::AddBackend(_)
             | Self::DrainBackend(_)
@@ -278,6 +291,7 @@ impl Action {
             | Self::ChangeServices(_)
             | Self::ChangeCatalog(_)
             | Self::Environment(..)
+            | Self::RestartRouter(_)
             | Self::Reroute(..) => false,
         }
     }
@@ -320,6 +334,8 @@ mod tests {
             Action::CutSite(1, length),
             Action::MuteSite(1, length),
             Action::CrashSite(1),
+            Action::DrainSite(1, length),
+            Action::RestartRouter(1),
             Action::Reroute(1, length),
             Action::CutClientLink(None, length),
             Action::CutClientLink(Some(1), length),

@@ -1,7 +1,9 @@
-//! Runs BIRD on each router and member host. A router forwards to the members that advertise the VIP.
+//! Runs BIRD on each router, and optionally on each member's host. A router forwards to the members that advertise the
+//! VIP.
 //!
 //! ```text
-//!   member ── route in table 100 ──► its BIRD ══ BGP, BFD ══► the router's BIRD ──► one route, a next hop for each member
+//!   member ══════════════════════════════════════ BGP, BFD ══► the router's BIRD ──► one route, a next hop for each member
+//!   member ── route in table 100 ──► its BIRD ══ BGP, BFD ══►
 //! ```
 
 use std::fmt::Write as _;
@@ -11,18 +13,19 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result};
 
+use super::member::site_name;
 use super::netns::Netns;
 use super::network::{Host, World, clients_of};
 
-/// Lines that the `[member]` section needs for BGP.
+/// Lines that the `[member]` section needs for BIRD on the member's host.
 pub const MEMBER_LINES: &str = "route_table = 100\n";
 
-/// The member's BIRD configuration, exactly as docs/set-up/bgp.md shows it.
+/// The member's BIRD configuration, exactly as docs/set-up/routing-daemon.md shows it.
 const MEMBER: &str = include_str!("bird/member.conf");
 const MEMBER_ADDRESS: &str = "10.0.1.11";
 const ROUTER_ADDRESS: &str = "10.0.1.1";
 
-/// Replaces [`EXPORT`] on the members of a reserve site, as docs/set-up/sites.md shows.
+/// Replaces [`EXPORT`] on the members of a reserve site, as the same page shows.
 const RESERVE: &str = include_str!("bird/reserve.conf");
 const EXPORT: &str = "export all;";
 
@@ -34,18 +37,26 @@ const PROGRAMS: [&str; 2] = ["bird", "/usr/sbin/bird"];
 pub struct Birds(Vec<Bird>);
 
 impl Birds {
-    /// Starts BIRD on each router and member host, with configurations and logs in `directory`.
-    pub fn start(world: &World, directory: &Path) -> Result<Self> {
+    /// Starts BIRD on each router, and if asked on each member's host, with configurations and logs in `directory`.
+    pub fn start(world: &World, directory: &Path, on_members: bool) -> Result<Self> {
         let program = program()?;
         let mut birds = Vec::new();
         for (site, router) in world.routers().enumerate() {
             birds.push(Bird::start(program, router, directory, &routers(world, site))?);
         }
-        for host in &world.members {
+        for host in world.members.iter().filter(|_| on_members) {
             let text = members(host, world.options.ipv6, is_in_reserve(world, host.site));
             birds.push(Bird::start(program, &host.netns, directory, &text)?);
         }
         Ok(Self(birds))
+    }
+
+    /// Kills the BIRD of the router of the site with this index, and starts it again.
+    pub fn restart_router(&mut self, world: &World, site: usize, directory: &Path) -> Result<()> {
+        let router = world.routers().nth(site).context("the site has no router")?;
+        self.0.retain(|bird| bird.host != router.name());
+        self.0.push(Bird::start(program()?, router, directory, &routers(world, site))?);
+        Ok(())
     }
 
     /// Removes the processes that have exited, and returns a message for each.
@@ -103,6 +114,21 @@ fn program() -> Result<&'static str> {
         .into_iter()
         .find(runs)
         .context("the bgp topology needs BIRD, which is not installed: apt-get install bird2")
+}
+
+/// Returns the `[bgp]` section that all members share. Its BFD timers are those of the members' BIRD.
+pub fn speaker_section(world: &World) -> String {
+    let gateway = if world.options.ipv6 { "gateway6" } else { "gateway" };
+    let peer = format!(
+        "[[bgp.peer]]\naddress = \"{gateway}\"\nasn = 65000\nbfd = true\nbfd_interval = \"100ms\"\nbfd_multiplier = 5\n"
+    );
+    let reserve = world
+        .options
+        .reserve_site
+        .filter(|_| world.options.sites > 1)
+        .map(|number| site_name(number as usize - 1));
+    let reserve = reserve.map(|site| format!("{peer}sites = [\"{site}\"]\nprepend = 2\n"));
+    format!("\n[bgp]\nasn = 65001\n{}{peer}", reserve.unwrap_or_default())
 }
 
 /// Returns the number of next hops to the VIP that each site's router should have while the first `members` members
@@ -174,10 +200,9 @@ mod tests {
 
     #[test]
     fn manual_shows_the_configuration_that_the_lab_runs() {
-        let manual = include_str!("../../../docs/set-up/bgp.md");
+        let manual = include_str!("../../../docs/set-up/routing-daemon.md");
         assert!(manual.contains(&format!("## BIRD\n\n```text\n{MEMBER}```\n")), "{MEMBER}");
         assert!(manual.contains(MEMBER_LINES) && MEMBER.contains(EXPORT));
-        let sites = include_str!("../../../docs/set-up/sites.md");
-        assert!(sites.contains(&format!("```text\n{RESERVE}```\n")), "{RESERVE}");
+        assert!(manual.contains(&format!("```text\n{RESERVE}```\n")), "{RESERVE}");
     }
 }

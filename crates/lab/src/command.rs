@@ -40,6 +40,10 @@ pub struct LabArgs {
     /// down. Needs --topology bgp.
     #[arg(long, value_name = "SITE")]
     reserve_site: Option<u32>,
+    /// With --topology bgp, let the members advertise through `route_table` and a BIRD on each host, instead of speaking
+    /// BGP themselves. --upgrade-from implies it.
+    #[arg(long)]
+    member_bird: bool,
     /// The members' forwarder; xdp needs root.
     #[arg(long, default_value = "rawsock", value_parser = parse_forwarder, value_name = "rawsock|xdp")]
     forwarder: ForwarderKind,
@@ -143,7 +147,8 @@ pub struct LabArgs {
     catalog: bool,
     /// Apply no events. If this flag, events and --duration are all absent, the lab adds a backend after 2 s, drains
     /// backend 1 after 5 s, and kills member 2 after 9 s. With --topology bgp, member 3 also leaves after 14 s, and all
-    /// backends fail their health checks from 19 s to 25 s.
+    /// backends fail their health checks from 19 s to 25 s. With three sites it has a hung member, a router
+    /// restart, a site drain and a site crash instead of those two.
     #[arg(long)]
     no_events: bool,
     /// Print the report as JSON.
@@ -198,6 +203,12 @@ impl LabArgs {
                 {
                     match self.upgrade_from {
                         Some(_) => scenario::upgrade_scenario(self.backends),
+                        None if self.topology == Topology::Bgp
+                            && self.sites >= 3
+                            && members >= 2 * self.sites =>
+                        {
+                            scenario::anycast_scenario(self.backends)
+                        }
                         None if self.topology == Topology::Bgp => {
                             scenario::bgp_scenario(members, self.backends)
                         }
@@ -218,6 +229,7 @@ impl LabArgs {
             site_loss: self.site_loss,
             site_mtu: self.site_mtu,
             reserve_site: self.reserve_site,
+            member_bird: self.member_bird,
             forwarder: self.forwarder,
             method: self.method,
             affinity: self.affinity,

@@ -30,6 +30,9 @@ pub struct EventReport {
     pub connect_p99_ms: Option<f64>,
     /// The longest time to connect, in milliseconds.
     pub connect_max_ms: Option<f64>,
+    /// With BGP, the time until the router stopped using the members that the event took out, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub withdrawn_ms: Option<f64>,
     /// The number of connections that broke after this event.
     pub broken: u64,
 }

@@ -39,6 +39,8 @@ pub struct LabOptions {
     pub site_mtu: Option<u32>,
     /// The number of a reserve site, which receives client traffic only if the other sites are down.
     pub reserve_site: Option<u32>,
+    /// With BGP, members advertise through `route_table` and a BIRD on their hosts.
+    pub member_bird: bool,
     /// The members' forwarder.
     pub forwarder: ForwarderKind,
     /// The forwarding method to backends. `None` means `l2` on a single segment and `ipip` otherwise.
@@ -130,6 +132,7 @@ impl Default for LabOptions {
             site_loss: 0,
             site_mtu: None,
             reserve_site: None,
+            member_bird: false,
             forwarder: ForwarderKind::Rawsock,
             method: None,
             affinity: false,
@@ -245,9 +248,14 @@ impl LabOptions {
         u64::from(self.connections) + u64::from(self.uploads) + u64::from(self.idle)
     }
 
-    /// Returns true if members advertise the VIP to the router through BIRD.
+    /// Returns true if members advertise the VIP to the router by BGP.
     pub fn uses_bgp(&self) -> bool {
         self.topology == Topology::Bgp && !self.direct
+    }
+
+    /// Returns true if BIRD speaks BGP for the members. Releases before 0.4 cannot do so themselves.
+    pub fn uses_member_bird(&self) -> bool {
+        self.uses_bgp() && (self.member_bird || self.upgrade_from.is_some())
     }
 
     /// Returns true if members answer ARP and NDP for the VIP.

@@ -141,6 +141,11 @@ impl fmt::Display for Report {
             )?;
         }
         writeln!(f)?;
+        for event in self.events.iter().filter(|_| self.chaos.is_none()) {
+            if let Some(millis) = event.withdrawn_ms {
+                writeln!(f, "route withdrawn:       {millis} ms after {}", event.what)?;
+            }
+        }
         if let Some(chaos) = &self.chaos {
             writeln!(f, "{chaos}")?;
         }

@@ -30,6 +30,7 @@ use run_directory::Directory;
 
 mod actions;
 mod backend_changes;
+mod bgp;
 mod broken_connections;
 mod catalog;
 mod chaos;
@@ -72,6 +73,7 @@ pub struct Lab {
     decapsulators: Vec<Decapsulator>,
     /// With BGP, BIRD manages the route to the VIP instead of `router`.
     birds: Option<Birds>,
+    withdrawals: Vec<bgp::Withdrawal>,
     traffic: Option<Traffic>,
     scraper: Scraper,
     router: Routers,
@@ -171,7 +173,10 @@ impl Lab {
         let xdp = options.forwarder == ForwarderKind::Xdp && !options.direct;
         let pins = xdp.then(|| Pins::mount(&directory.path)).transpose()?;
         let mut router = Routers::new(&world, options.router_detect)?;
-        let birds = options.uses_bgp().then(|| Birds::start(&world, &directory.path)).transpose()?;
+        let birds = options
+            .uses_bgp()
+            .then(|| Birds::start(&world, &directory.path, options.uses_member_bird()))
+            .transpose()?;
         let hops = if options.direct { &world.backends } else { &world.members };
         for host in hops.iter().filter(|_| birds.is_none() && !options.uses_arp()) {
             router.add(host, host.next_hop(options.ipv6));
@@ -191,6 +196,7 @@ impl Lab {
             members,
             decapsulators: Vec::new(),
             birds,
+            withdrawals: Vec::new(),
             traffic,
             scraper,
             router,
@@ -414,6 +420,7 @@ impl Lab {
         self.end_mistakes(now)?;
         self.end_link_faults(now)?;
         self.end_site_faults(now);
+        self.poll_withdrawals()?;
         self.poll_environment(now)?;
         self.returning.retain(|(at, _)| *at > now);
         let mut ended = Vec::new();

@@ -44,6 +44,20 @@ pub fn bgp_scenario(members: u32, backends: u32) -> Vec<Event> {
     events
 }
 
+/// The default scenario for the BGP topology with three sites or more, of two members or more each. A member is killed,
+/// another hangs, a router restarts, a site is drained for a while, and a site is lost.
+pub fn anycast_scenario(backends: u32) -> Vec<Event> {
+    let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
+    let mut events = default_scenario(2, backends);
+    events.extend([
+        at(17, Action::Pause(3, DEFAULT_LENGTH)),
+        at(31, Action::RestartRouter(1)),
+        at(39, Action::DrainSite(1, 2 * DEFAULT_LENGTH)),
+        at(57, Action::CrashSite(3)),
+    ]);
+    events
+}
+
 /// The default scenario for `--upgrade-from`. It changes the backends, upgrades every member, and then downgrades one.
 pub fn upgrade_scenario(backends: u32) -> Vec<Event> {
     let mut events = default_scenario(1, backends);
@@ -167,6 +181,12 @@ pub struct ScenarioArgs {
     /// Kill all members of a site and take their links down.
     #[arg(long, value_name = "SITE@TIME")]
     pub crash_site: Vec<When>,
+    /// Drain a site for a length of time, as `phalanx drain --site` does. Needs --topology bgp.
+    #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
+    pub drain_site: Vec<When>,
+    /// Kill BIRD on a site's router, and start it again. Needs --topology bgp.
+    #[arg(long, value_name = "SITE@TIME")]
+    pub restart_router: Vec<When>,
     /// Route the packets of a site's clients to another site for a length of time.
     #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
     pub reroute: Vec<When>,
@@ -241,7 +261,7 @@ pub struct ScenarioArgs {
 impl ScenarioArgs {
     /// Returns the events in chronological order.
     pub fn events(&self) -> Result<Vec<Event>> {
-        let lists: [(&str, &[When]); 47] = [
+        let lists: [(&str, &[When]); _] = [
             ("kill", &self.kill),
             ("crash", &self.crash),
             ("pause", &self.pause),
@@ -267,6 +287,8 @@ impl ScenarioArgs {
             ("cut-sites", &self.cut_sites),
             ("mute-site", &self.mute_site),
             ("crash-site", &self.crash_site),
+            ("drain-site", &self.drain_site),
+            ("restart-router", &self.restart_router),
             ("reroute", &self.reroute),
             ("cut-client-link", &self.cut_client_link),
             ("add-vip", &self.add_vip),
@@ -302,13 +324,14 @@ impl ScenarioArgs {
 }
 
 /// The events that take a length of time.
-const TEMPORARY_EVENTS: [&str; 10] = [
+const TEMPORARY_EVENTS: [&str; 11] = [
     "pause",
     "partition",
     "split",
     "loss",
     "cut-sites",
     "mute-site",
+    "drain-site",
     "reroute",
     "cut-client-link",
     "wrong-key",
@@ -372,6 +395,8 @@ fn event(name: &str, when: When) -> Result<Event> {
         "cut-sites" => Action::CutSite(target?, length),
         "mute-site" => Action::MuteSite(target?, length),
         "crash-site" => Action::CrashSite(target?),
+        "drain-site" => Action::DrainSite(target?, length),
+        "restart-router" => Action::RestartRouter(target?),
         "reroute" => Action::Reroute(target?, length),
         "cut-client-link" => Action::CutClientLink(when.target, length),
         "change-catalog" => Action::ChangeCatalog(target?),
@@ -379,7 +404,8 @@ fn event(name: &str, when: When) -> Result<Event> {
             "unknown event {name:?}: expected kill, crash, pause, join, leave, restart, wrong-key, firewall, \
              upgrade, downgrade, add-backend, \
              drain-backend, crash-backend, fail-backend, mend-backend, reload, enter, partition, split, loss, drain, undrain, \
-             cut-sites, mute-site, crash-site, reroute, cut-client-link, add-vip, add-port, remove-services, \
+             cut-sites, mute-site, crash-site, drain-site, restart-router, reroute, cut-client-link, \
+             add-vip, add-port, remove-services, \
              rename-service, add-check, add-reset-check, change-check, remove-check, change-catalog, or a fault of the \
              environment such as filter-sources"
         ),

@@ -26,7 +26,7 @@ pub enum Topology {
     Lan,
     /// Every member and backend on its own subnet behind the router.
     Routed,
-    /// Like lan (or routed, with several sites), but members advertise the VIP over BGP, using BIRD.
+    /// Like lan (or routed, with several sites), but members advertise the VIP over BGP to a router that runs BIRD.
     Bgp,
     /// Like lan, but members have a second link to a client-side LAN, on which they answer ARP and NDP for the VIP.
     Arp,

@@ -153,12 +153,11 @@ pub fn warnings(config: &Config) -> Vec<String> {
                 service.name
             ));
         }
-        let is_announced = config.member.route_table.is_some() || config.member.answer_arp;
+        let is_announced = config.advertises_routes() || config.member.answer_arp;
         if service.all_down == AllDown::Withdraw && !is_announced {
             out.push(format!(
                 "service {}: all_down = \"withdraw\" has no effect, because this member does not advertise VIPs: set \
-                 member.route_table or \
-                 member.answer_arp",
+                 member.route_table or member.answer_arp, or add [bgp]",
                 service.name
             ));
         }

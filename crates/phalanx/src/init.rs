@@ -63,7 +63,7 @@ pub(crate) fn command(args: InitArgs) -> ExitCode {
         ""
     } else {
         "\nThe members will not advertise VIPs. Unless your routers have static routes to them, set answer_arp or \
-         route_table in the file.\n"
+         route_table in the file, or add [bgp].\n"
     };
     print(&format!(
         "wrote {file} and {key}\n\n\

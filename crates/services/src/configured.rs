@@ -21,6 +21,8 @@ pub struct Configured {
     pub services: Vec<ServiceSpec>,
     /// The member's weight in the configuration file.
     pub weight: u32,
+    /// The member's site.
+    pub(crate) site: String,
     /// All applied services, including those that are not in force here.
     pub applied: Arc<Vec<ServiceSpec>>,
     /// All services from Kubernetes, including those that are not in force here.
@@ -50,6 +52,7 @@ impl Configured {
             backends_digest: backends_digest(&services),
             services,
             weight: file.member.weight,
+            site: file.member.site.clone(),
             applied,
             kubernetes,
             conflicts,
@@ -97,7 +100,7 @@ impl Configured {
     pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
         match subject {
             Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
-            Subject::Block(_) => None,
+            Subject::Block(_) | Subject::Site(_) => None,
             Subject::Backend(key, backend_key) => {
                 let service = self.services.iter().find(|service| service.key() == *key)?;
                 let backend = service.backends.iter().find(|backend| backend.key() == *backend_key)?;

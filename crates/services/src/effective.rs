@@ -33,7 +33,11 @@ impl Effective {
     ) -> Self {
         Self {
             services: Arc::new(configured.effective(overrides, now, lost)),
-            weight: overrides.weight_of(now, local, configured.weight),
+            weight: if overrides.is_site_drained(now, &configured.site) {
+                0
+            } else {
+                overrides.weight_of(now, local, configured.weight)
+            },
             configured,
         }
     }

@@ -92,6 +92,11 @@ impl Readiness {
         }
     }
 
+    /// Returns false while the forwarder has stalled.
+    pub fn is_forwarding(&self) -> bool {
+        self.forwarder.idle_for() <= FORWARDER_DEAD
+    }
+
     /// Lists the reasons not to be ready that no driver can report, because it has stopped or hears nothing.
     pub fn faults(&self) -> Vec<(Code, String)> {
         let status = self.report.load();
@@ -99,7 +104,7 @@ impl Readiness {
         let has_no_lease =
             self.state(&status) == Some(MemberState::Active) && self.lease.missing_for() > self.confirm_after;
         let faults = [
-            (self.forwarder.idle_for() > FORWARDER_DEAD, Code::MemberStalled, "the forwarder has stalled"),
+            (!self.is_forwarding(), Code::MemberStalled, "the forwarder has stalled"),
             (
                 has_no_lease,
                 Code::MemberIsolated,

@@ -182,6 +182,8 @@ impl AdminSource for Fake {
             usage: Some(usage()),
             coverage: Some(Coverage::default()),
             history: vec![Rates::default()],
+            peerings: Vec::new(),
+            drained_sites: Vec::new(),
         }
     }
 

@@ -31,12 +31,16 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("[forwarder]", &["ForwarderConfig"]),
     ("[admin]", &["AdminConfig", "AdminTls"]),
     ("[log]", &["LogConfig"]),
+    ("[bgp]", &["BgpConfig", "RouteAttributes"]),
+    ("[[bgp.peer]]", &["BgpPeer", "RouteAttributes"]),
     ("[kubernetes]", &["KubernetesConfig"]),
     ("[[kubernetes.pool]]", &["AddressPool"]),
     ("[[service]]", &["ServiceDefinition"]),
     ("[[service.backend]]", &["BackendDefinition"]),
     ("[service.health]", &["HealthDefinition"]),
     ("[service.backend.health]", &[]),
+    ("[service.bgp]", &[]),
+    ("[kubernetes.pool.bgp]", &[]),
 ];
 
 /// Begins the comment of a struct's field that the file does not have.

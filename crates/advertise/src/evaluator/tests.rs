@@ -332,3 +332,31 @@ fn barred_member_advertises_by_no_method() {
         [false, true]
     );
 }
+
+#[test]
+fn route_counts_only_over_an_established_peering_of_its_family() {
+    let mut cluster = Cluster::new(2);
+    let peer = |cluster: &mut Cluster, id, ipv4, ipv6| {
+        let inputs = cluster.inputs(id);
+        (inputs.answer_arp, inputs.refused_routes) = (false, None);
+        inputs.peerings = Some(Peerings { count: 1, families: phalanx_bgp::Families { ipv4, ipv6 } });
+    };
+    peer(&mut cluster, 1, true, false);
+    peer(&mut cluster, 2, true, false);
+    assert_eq!((cluster.advertisers(0), cluster.is_irreplaceable(1)), ((0, 2), false));
+    peer(&mut cluster, 2, false, true);
+    assert_eq!((cluster.advertisers(0), cluster.is_irreplaceable(1)), ((0, 1), true));
+    assert!(cluster.settle()[1].note().is_some_and(|note| note.contains("carries IPv4")));
+    peer(&mut cluster, 1, false, false);
+    let unadvertised = cluster.settle()[0].unadvertised();
+    assert!(unadvertised[0].1.ends_with("no BGP peering is established"), "{unadvertised:?}");
+}
+
+#[test]
+fn drained_site_withdraws_routes_but_still_answers_on_its_lan() {
+    let mut cluster = Cluster::new(1);
+    cluster.inputs(1).peerings =
+        Some(Peerings { count: 1, families: phalanx_bgp::Families { ipv4: true, ipv6: false } });
+    cluster.inputs(1).site_drained = true;
+    assert_eq!(cluster.advertisers(0), (1, 0));
+}

@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use phalanx_admin::{
-    ClusterProblem, Code, MemberNames, Overview, Reload, ReloadTrigger, Takeover, TakeoverState, VipStatus,
+    BgpPeering, ClusterProblem, Code, MemberNames, Overview, Reload, ReloadTrigger, Takeover, TakeoverState,
+    VipStatus,
 };
 
 use super::on_call::{problem_count, problem_heading};
@@ -71,8 +72,9 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
             overview.drops.iter().map(|drop| format!("{} {}", drop.packets, drop.reason)).collect();
         let _ = writeln!(out, "packets dropped by this member: {}", drops.join(", "));
     }
-    let _ =
-        write!(out, "\n{}\n{}\n{}", self::members(overview), vips(overview), takeovers(&overview.takeovers));
+    let _ = write!(out, "\n{}\n{}\n", self::members(overview), vips(overview));
+    out += &peerings(&overview.peerings, now_ms);
+    out += &takeovers(&overview.takeovers);
 
     let unhealthy = overview.unhealthy.iter().map(|backend| {
         let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms);
@@ -86,7 +88,10 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         };
         format!("{subject}: {}", overridden(&set.overridden, now_ms))
     });
-    out += &list("overrides", overrides.collect());
+    let sites = overview.drained_sites.iter();
+    let sites =
+        sites.map(|drained| format!("site {}: {}", drained.site, overridden(&drained.overridden, now_ms)));
+    out += &list("overrides", sites.chain(overrides).collect());
     if !overview.blocks.is_empty() {
         let blocks = overview.blocks.iter().map(|block| {
             let scope = block
@@ -192,6 +197,29 @@ fn advertisers(vip: &VipStatus) -> String {
         (true, Some(reason)) => format!("no member ({reason})"),
         (true, None) => "no member".to_owned(),
     }
+}
+
+/// Lists the responding member's BGP peerings, followed by an empty line.
+fn peerings(peerings: &[BgpPeering], now_ms: u64) -> String {
+    if peerings.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![["BGP peer", "AS", "routes", "BFD", "state"].map(str::to_owned).to_vec()];
+    for peering in peerings {
+        let time = rough_duration(now_ms.saturating_sub(peering.since_ms));
+        rows.push(vec![
+            peering.label(),
+            peering.asn.to_string(),
+            peering.routes.to_string(),
+            peering.bfd.map_or("-", |is_up| if is_up { "up" } else { "DOWN" }).to_owned(),
+            match (peering.established, &peering.reason) {
+                (true, _) => format!("established for {time}"),
+                (false, Some(reason)) => format!("DOWN for {time}: {reason}"),
+                (false, None) => "connecting".to_owned(),
+            },
+        ]);
+    }
+    columns(&rows) + "\n"
 }
 
 /// Lists the takeovers by previous load balancer. The services that still need it come first.

@@ -9,7 +9,9 @@ use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{AllDown, CheckTarget, OnFailure, OnRecovery, Protocol, RecordType, printable_toml};
+use crate::{
+    AllDown, CheckTarget, OnFailure, OnRecovery, Protocol, RecordType, RouteAttributes, printable_toml,
+};
 
 /// A document with service definitions, as `phalanx apply` accepts it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -146,6 +148,9 @@ pub struct ServiceDefinition {
     /// Default: no backend is ejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eject_for: Option<String>,
+    /// The attributes of the BGP route to the VIP, default none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bgp: Option<RouteAttributes>,
     /// The health check, default none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthDefinition>,

@@ -1,6 +1,6 @@
 //! Serialises the effective configuration: every field with its value or default, and no secrets.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use serde::{Serialize, Serializer};
 use crate::model::definition::ServiceDefinition;
 use crate::model::to_definition::duration_text;
 use crate::{
-    BackupSite, CacheMode, Config, KubernetesConfig, LogFormat, OwnerSite, PinDir, Replicate, ServiceSpec,
+    BackupSite, BgpConfig, CacheMode, Config, KubernetesConfig, LogFormat, OwnerSite, PinDir, Replicate,
+    RouteAttributes, ServiceSpec,
 };
 
 /// The output of `phalanx check --show`, with sections in the manual's order.
@@ -20,6 +21,8 @@ struct Shown<'a> {
     forwarder: Forwarder<'a>,
     admin: Admin<'a>,
     log: Log<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bgp: Option<Bgp<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kubernetes: Option<Kubernetes<'a>>,
     service: Vec<ServiceDefinition>,
@@ -104,6 +107,61 @@ struct Log<'a> {
 }
 
 #[derive(Serialize)]
+struct Bgp<'a> {
+    asn: u32,
+    router_id: Ipv4Addr,
+    #[serde(flatten)]
+    attributes: &'a RouteAttributes,
+    peer: Vec<Peer<'a>>,
+}
+
+#[derive(Serialize)]
+struct Peer<'a> {
+    address: String,
+    asn: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    local_asn: Option<u32>,
+    port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    password_file: Option<&'a Path>,
+    #[serde(serialize_with = "time")]
+    hold_time: Duration,
+    bfd: bool,
+    #[serde(serialize_with = "time")]
+    bfd_interval: Duration,
+    bfd_multiplier: u8,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    sites: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    node_selector: Vec<String>,
+    #[serde(flatten)]
+    attributes: &'a RouteAttributes,
+}
+
+impl<'a> Bgp<'a> {
+    fn of(config: &'a BgpConfig, router_id: Ipv4Addr) -> Self {
+        let peers = config.peers.iter().map(|peer| Peer {
+            address: peer.address.to_string(),
+            asn: peer.asn,
+            local_asn: peer.local_asn,
+            port: peer.port,
+            source: peer.source,
+            password_file: peer.password_file.as_deref(),
+            hold_time: peer.hold_time,
+            bfd: peer.bfd,
+            bfd_interval: peer.bfd_interval,
+            bfd_multiplier: peer.bfd_multiplier,
+            sites: &peer.sites,
+            node_selector: peer.node_selector.iter().map(ToString::to_string).collect(),
+            attributes: &peer.attributes,
+        });
+        Self { asn: config.asn, router_id, attributes: &config.attributes, peer: peers.collect() }
+    }
+}
+
+#[derive(Serialize)]
 struct Kubernetes<'a> {
     class: &'a str,
     default_class: bool,
@@ -131,6 +189,8 @@ struct Pool<'a> {
     node_selector: Vec<String>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     interfaces: &'a [String],
+    #[serde(skip_serializing_if = "RouteAttributes::is_empty")]
+    bgp: &'a RouteAttributes,
 }
 
 impl<'a> Kubernetes<'a> {
@@ -143,6 +203,7 @@ impl<'a> Kubernetes<'a> {
             nodes: &pool.nodes,
             node_selector: pool.node_selector.iter().map(ToString::to_string).collect(),
             interfaces: &pool.interfaces,
+            bgp: &pool.bgp,
         });
         Self {
             class: &config.class,
@@ -259,6 +320,7 @@ impl Config {
                 },
                 level: &log.level,
             },
+            bgp: self.bgp.as_ref().map(|bgp| Bgp::of(bgp, self.router_id())),
             kubernetes: self.kubernetes.as_ref().map(Kubernetes::of),
             service: services.iter().map(ServiceSpec::effective_definition).collect(),
         }

@@ -8,7 +8,7 @@ use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 
-use crate::{LabelRequirement, Labels};
+use crate::{LabelRequirement, Labels, RouteAttributes};
 
 /// `[kubernetes]`: serves Services of type LoadBalancer. Its presence switches the controller on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,6 +152,8 @@ pub struct AddressPool {
     /// Value: a list of interface names. Default: the interface on the address's subnet, or all of
     /// `forwarder.interfaces` if no member has one.
     pub interfaces: Vec<String>,
+    /// The attributes of the routes to the pool's addresses.
+    pub bgp: RouteAttributes,
 }
 
 impl AddressPool {

@@ -30,6 +30,7 @@ impl ServiceSpec {
             ((0, 4), !self.denied_sources.is_empty(), "denied_sources"),
             ((0, 4), !self.direct_clients.is_empty(), "direct_clients"),
             ((0, 4), self.eject_for.is_some(), "eject_for"),
+            ((0, 4), !self.bgp.is_empty(), "[service.bgp]"),
             ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
             ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
         ];
@@ -64,6 +65,11 @@ pub fn unsupported_setting<'a, 's>(
 /// Returns true if a member of this version ignores the prefixes that `phalanx block` sets.
 pub fn ignores_blocks(version: &str) -> bool {
     release(version).is_some_and(|release| release < (0, 4))
+}
+
+/// Returns true if a member of this version ignores `phalanx drain --site`.
+pub fn ignores_site_drains(version: &str) -> bool {
+    ignores_blocks(version)
 }
 
 fn release(version: &str) -> Option<Release> {
@@ -102,6 +108,7 @@ mod tests {
             ("all_down", |service| service.all_down = AllDown::Refuse),
             ("direct_clients", |service| service.direct_clients = vec![IpAddr::from([10, 0, 0, 9]).into()]),
             ("eject_for", |service| service.eject_for = Some(std::time::Duration::from_secs(30))),
+            ("bgp", |service| service.bgp.med = Some(1)),
             ("denied_sources", |service| service.denied_sources = vec![IpAddr::from([10, 0, 0, 9]).into()]),
             ("name", |service| service.backends[0].name = "web1".to_owned()),
             ("on_recovery", |service| {

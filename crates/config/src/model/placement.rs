@@ -19,7 +19,7 @@ pub struct LabelRequirement {
 }
 
 impl LabelRequirement {
-    fn matches(&self, labels: &Labels) -> bool {
+    pub(crate) fn matches(&self, labels: &Labels) -> bool {
         let has =
             labels.get(&self.key).is_some_and(|own| self.value.as_ref().is_none_or(|value| own == value));
         has != self.is_negated

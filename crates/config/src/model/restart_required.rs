@@ -8,7 +8,7 @@ use crate::Config;
 type CopySetting = fn(&mut Config, &Config);
 
 /// The settings outside the services that a reload applies.
-const RELOADABLE: [(&str, CopySetting); 7] = [
+const RELOADABLE: [(&str, CopySetting); 8] = [
     ("member.name", |to, from| to.member.name.clone_from(&from.member.name)),
     ("member.weight", |to, from| to.member.weight = from.member.weight),
     ("member.advertise", |to, from| to.member.advertise = from.member.advertise),
@@ -17,6 +17,7 @@ const RELOADABLE: [(&str, CopySetting); 7] = [
         to.cluster.keys.clone_from(&from.cluster.keys);
     }),
     ("forwarder.syn_flood_rate", |to, from| to.forwarder.syn_flood_rate = from.forwarder.syn_flood_rate),
+    ("bgp", |to, from| to.bgp.clone_from(&from.bgp)),
     ("kubernetes.ignore_exclusion_label", |to, from| {
         if let Some((to, from)) = to.kubernetes.as_mut().zip(from.kubernetes.as_ref()) {
             to.ignore_exclusion_label = from.ignore_exclusion_label;
@@ -32,6 +33,7 @@ const RELOADABLE: [(&str, CopySetting); 7] = [
 /// Returns true if a reload applies the setting with this name, such as `member.weight`.
 pub fn is_reloadable(setting: &str) -> bool {
     setting.starts_with("service.")
+        || setting.starts_with("bgp.")
         || setting.starts_with("kubernetes.pool.")
         || RELOADABLE.iter().any(|(name, _)| *name == setting)
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::notation::ports_text;
-use crate::{DnsQuery, ExpectedResponse};
+use crate::{DnsQuery, ExpectedResponse, RouteAttributes};
 
 /// The defaults of a service's fields, where they differ from those of the fields' types.
 pub(crate) mod defaults {
@@ -103,6 +103,8 @@ pub struct ServiceSpec {
     pub all_down: AllDown,
     /// The time for which a backend whose handshakes fail is ejected: 5 s to 1 h. By default none is.
     pub eject_for: Option<Duration>,
+    /// The attributes of the BGP route to the VIP, default none.
+    pub bgp: RouteAttributes,
     /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
     pub health: Option<HealthSpec>,
     /// The service's backends, in the order of their definition. Without any, its packets are dropped.
@@ -346,6 +348,7 @@ impl ServiceSpec {
             local_percent: defaults::LOCAL_PERCENT,
             all_down: AllDown::Use,
             eject_for: None,
+            bgp: RouteAttributes::default(),
             health: None,
             backends: Vec::new(),
         }

@@ -12,6 +12,7 @@ use crate::log_levels::{EXPECTED, Levels};
 use crate::lookalike_characters::{describe_stray, shown};
 use crate::model::kubernetes::NodeRole;
 use crate::read::admin::admin;
+use crate::read::bgp;
 use crate::read::hash_seed::hash_seed;
 use crate::read::kubernetes::kubernetes;
 use crate::read::member::{MemberContext, member};
@@ -31,7 +32,7 @@ use crate::{
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
 pub(crate) static SCHEMA: Schema = Schema::new(|| {
-    let all = "[[kubernetes.pool]]\n[[service]]\n[service.health]\n[[service.backend]]";
+    let all = "[[bgp.peer]]\n[[kubernetes.pool]]\n[[service]]\n[service.health]\n[[service.backend]]";
     build_with_known(Path::new(""), all, &EmptyEnvironment, Purpose::Start).1.known
 });
 
@@ -110,6 +111,13 @@ fn config(
     let mut log_section = root.section_or_empty("log");
     let log = log(&mut log_section);
     log_section.finish();
+    let context = bgp::Context {
+        file,
+        site: &member.site,
+        sites: &cluster.sites,
+        has_kubernetes: kubernetes.is_some(),
+    };
+    let bgp = bgp::bgp(&mut root, context);
     let services = services(&mut root, &host);
     if services.is_empty() && member.state_dir.is_none() && kubernetes.is_none() {
         let message = "no service is defined: add a [[service]], or use `phalanx apply` and set member.state_dir to \
@@ -125,6 +133,7 @@ fn config(
         forwarder,
         admin,
         log,
+        bgp,
         kubernetes,
         node,
         services,

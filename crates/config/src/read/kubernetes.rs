@@ -143,6 +143,7 @@ fn pools(kubernetes: &mut Section<'_, '_>) -> Vec<AddressPool> {
             nodes: names(&mut section, "nodes", "the name of a Node", is_subdomain),
             node_selector: values_of(section.short_list("node_selector", label_requirement)),
             interfaces: names(&mut section, "interfaces", "the name of an interface", is_interface),
+            bgp: super::bgp::subsection(&mut section),
         });
         section.finish();
     }
@@ -166,11 +167,11 @@ fn names(
     }))
 }
 
-fn values_of<T>(list: Option<Vec<At<T>>>) -> Vec<T> {
+pub(crate) fn values_of<T>(list: Option<Vec<At<T>>>) -> Vec<T> {
     list.into_iter().flatten().map(|at| at.value).collect()
 }
 
-fn label_requirement(text: &str) -> Result<LabelRequirement, String> {
+pub(crate) fn label_requirement(text: &str) -> Result<LabelRequirement, String> {
     let (key, value, is_negated) = match text.split_once('=') {
         Some((key, value)) => (key.strip_suffix('!').unwrap_or(key), Some(value), key.ends_with('!')),
         None => (text.strip_prefix('!').unwrap_or(text), None, text.starts_with('!')),

@@ -121,6 +121,7 @@ pub(crate) fn service(
         local_percent,
         all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
         eject_for: eject_for.map(|at| at.value),
+        bgp: super::bgp::subsection(section),
         health,
         backends,
     };

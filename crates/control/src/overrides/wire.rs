@@ -2,8 +2,8 @@
 //!
 //! Version 0.2 sends a list of records that identify a service by name. Later versions append a second list with each
 //! record's service identity, which 0.2 ignores as trailing bytes. The records of NAT backends are in a third list,
-//! so that a version without NAT ignores them instead of applying them to every port of the address. Blocks are
-//! in a fourth list, which versions before 0.4 ignore.
+//! so that a version without NAT ignores them instead of applying them to every port of the address. Blocks and
+//! sites are in two more lists, which versions before 0.4 ignore.
 
 use std::net::IpAddr;
 
@@ -26,12 +26,15 @@ pub struct WireOverrides {
     /// The records of blocked prefixes.
     #[serde(default)]
     pub blocks: Vec<WireBlock>,
+    /// The records of sites.
+    #[serde(default)]
+    pub sites: Vec<WireSite>,
 }
 
 impl WireOverrides {
     /// Returns true if there are no records.
     pub const fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.nat.is_empty() && self.blocks.is_empty()
+        self.records.is_empty() && self.nat.is_empty() && self.blocks.is_empty() && self.sites.is_empty()
     }
 
     /// Returns each record with its service's identity and its backend's port, as far as it has them.
@@ -52,7 +55,8 @@ impl WireOverrides {
                 *left = left.saturating_sub(elapsed_ms);
             }
         }
-        for left in self.blocks.iter_mut().filter_map(|block| block.ends_in_ms.as_mut()) {
+        let blocks = self.blocks.iter_mut().map(|block| &mut block.ends_in_ms);
+        for left in blocks.chain(self.sites.iter_mut().map(|site| &mut site.ends_in_ms)).flatten() {
             *left = left.saturating_sub(elapsed_ms);
         }
         self
@@ -99,6 +103,18 @@ pub struct WireBlock {
     pub(super) is_blocked: bool,
     pub(super) author: String,
     /// The time left until the block expires.
+    pub(super) ends_in_ms: Option<u64>,
+}
+
+/// The drain of a site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireSite {
+    pub(super) name: String,
+    pub(super) version: Version,
+    /// False if the record clears an earlier drain.
+    pub(super) is_drained: bool,
+    pub(super) author: String,
+    /// The time left until the drain expires.
     pub(super) ends_in_ms: Option<u64>,
 }
 

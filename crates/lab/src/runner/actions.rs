@@ -15,6 +15,7 @@ impl Lab {
     /// Applies a change or fault to the running cluster.
     pub fn carry_out(&mut self, action: Action) -> Result<()> {
         let begun = Instant::now();
+        self.expect_withdrawal(action)?;
         match action {
             Action::Kill(id) => {
                 let (index, member) = self.member(id)?;
@@ -127,6 +128,8 @@ impl Lab {
             Action::CutSite(number, length) => self.begin_site_fault(SiteFault::Cut, number, length)?,
             Action::MuteSite(number, length) => self.begin_site_fault(SiteFault::Mute, number, length)?,
             Action::CrashSite(number) => self.crash_site(number)?,
+            Action::DrainSite(number, length) => self.drain_site(number, length)?,
+            Action::RestartRouter(number) => self.restart_router(number)?,
             Action::Reroute(number, length) => self.begin_site_fault(SiteFault::Reroute, number, length)?,
             Action::FailBackend(number) => self.set_failing(number, true)?,
             Action::MendBackend(number) => self.set_failing(number, false)?,

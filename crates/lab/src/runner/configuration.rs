@@ -18,6 +18,8 @@ impl Lab {
         let key = self.directory.path.join(self.key_file_of(member.id));
         let weight = if self.drained.contains(&member.id) { 0 } else { WEIGHT };
         let text = file.settings_toml(member.id, self.world.members[index].v4, weight, &key);
+        let speaks_bgp = self.options.uses_bgp() && !self.options.uses_member_bird();
+        let text = if speaks_bgp { text + &bird::speaker_section(&self.world) } else { text };
         let text = if self.options.uses_catalog() {
             member.with_state_dir(&text)
         } else {
@@ -31,7 +33,7 @@ impl Lab {
     /// Returns the current settings and services of the member at `index`.
     pub(super) fn cluster_file(&self, index: usize) -> ClusterFile {
         let (member, host) = (&self.members[index], &self.world.members[index]);
-        let routes = if self.options.uses_bgp() { bird::MEMBER_LINES } else { "" };
+        let routes = if self.options.uses_member_bird() { bird::MEMBER_LINES } else { "" };
         let arp = if self.options.uses_arp() || self.options.uses_nat() { member::ANSWER_ARP } else { "" };
         ClusterFile {
             seeds: self

@@ -28,7 +28,7 @@ pub(super) struct ActiveFault {
 
 impl Lab {
     /// Converts a site's number to its index.
-    fn site_at(&self, number: u32) -> Result<usize> {
+    pub(super) fn site_at(&self, number: u32) -> Result<usize> {
         let count = self.options.sites;
         if count == 1 {
             bail!("this lab has only one site: use --sites to create more");

@@ -3,7 +3,7 @@
 //! ```text
 //!   MembershipEvent ─┐                       ┌─ Control, Rebuilds, Backends ─► forwarder, next hops
 //!   PeerEvent ───────┤                       ├─ OverrideDriver, Reachability, Leave ─► peers, membership
-//!   HealthChange ────┼─► ControlDriver ◄────►├─ Advertising ─► ARP, NDP, routes
+//!   HealthChange ────┼─► ControlDriver ◄────►├─ Advertising ─► ARP, NDP, BGP, routes
 //!   Request ─────────┤    (one task)         └─ EventLog, Monitors ─► log, notices, status
 //!   Finished ────────┘
 //! ```
@@ -58,6 +58,7 @@ pub(super) mod rebuild;
 mod reload;
 pub(super) mod report;
 mod resets;
+mod site_drain;
 
 use actions::Actions;
 use advertising::Advertising;
@@ -222,6 +223,7 @@ impl ControlDriver {
 
     async fn end(self, mut ended: Ended) -> Ended {
         let broken = self.leave.count_broken(&self.file, &self.core, &*self.forwarder);
+        self.advertising.bgp.shut_down().await;
         self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
@@ -462,7 +464,7 @@ impl ControlDriver {
                     result => drop(reply.send(result)),
                 };
             }
-            Action::Drain(order) => match actions.prepare_drain(&order) {
+            Action::Drain(order) => match actions.prepare_drain(&order, &self.shared.advertiser.current()) {
                 Ok((requests, Done { warnings, .. })) if order.dry_run => {
                     let subjects = requests.into_iter().map(|request| request.subject).collect();
                     let has_deadline = order.deadline_ms.is_some();

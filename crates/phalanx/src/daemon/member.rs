@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_admin_server::AdminServer;
-use phalanx_advertise::{Advertiser, ClusterProbe, L2Announcer, Routes};
+use phalanx_advertise::{Advertiser, BgpSpeaker, ClusterProbe, L2Announcer, Routes};
 use phalanx_config::{Config, ForwarderKind};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::overrides::OverrideExchange;
@@ -143,6 +143,7 @@ impl Member {
         let advertising = Advertising {
             advertiser,
             routes,
+            bgp: shared.bgp.clone(),
             l2_announcer,
             peers: peers.clone(),
             notices: notices.clone(),
@@ -252,6 +253,7 @@ impl Member {
         phalanx_advertise::watch_connections(Arc::clone(&advertiser), forwarder);
         Arc::new(DaemonState {
             status: ArcSwap::from_pointee(status),
+            bgp: BgpSpeaker::new(local, Arc::clone(&advertiser), Arc::clone(&readiness), notices.clone()),
             readiness,
             notices: notices.clone(),
             lease,

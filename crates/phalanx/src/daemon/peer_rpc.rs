@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_control::overrides::{WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides};
+use phalanx_control::overrides::{
+    WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireSite,
+};
 use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_flow::{MemberId, Record};
@@ -66,7 +68,7 @@ requests! {
     /// Asks whether the receiver reaches backends of these services. Since version 0.2.
     Serves(Vec<ServiceKey>) -> phalanx_control::self_demotion::Serves;
     /// Carries all of the sender's overrides: see [`WireOverrides`]. Since version 0.2.
-    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>, Appended<Vec<WireBlock>>) -> OverridesReply;
+    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>, Appended<Vec<WireBlock>>, Appended<Vec<WireSite>>) -> OverridesReply;
     /// Asks for the receiver's vote on each of these backends. Since version 0.3.
     Votes(Vec<ServiceBackend>) -> Vec<Vote>;
     /// Asks which VIPs the receiver can advertise. It is sent only to members that gossip an offer.
@@ -237,14 +239,16 @@ impl Peers {
 }
 
 impl From<WireOverrides> for Overrides {
-    fn from(WireOverrides { records, identities, nat, blocks }: WireOverrides) -> Self {
-        Self(records, Appended(identities), Appended(nat), Appended(blocks))
+    fn from(WireOverrides { records, identities, nat, blocks, sites }: WireOverrides) -> Self {
+        Self(records, Appended(identities), Appended(nat), Appended(blocks), Appended(sites))
     }
 }
 
 impl From<Overrides> for WireOverrides {
-    fn from(Overrides(records, Appended(identities), Appended(nat), Appended(blocks)): Overrides) -> Self {
-        Self { records, identities, nat, blocks }
+    fn from(
+        Overrides(records, Appended(identities), Appended(nat), Appended(blocks), Appended(sites)): Overrides,
+    ) -> Self {
+        Self { records, identities, nat, blocks, sites }
     }
 }
 
@@ -256,12 +260,13 @@ pub(super) struct OverridesReply {
     not_stored: Appended<Option<String>>,
     nat: Appended<Vec<WireNatOverride>>,
     blocks: Appended<Vec<WireBlock>>,
+    sites: Appended<Vec<WireSite>>,
 }
 
 impl OverridesReply {
     pub(super) fn new(own: WireOverrides, not_stored: Option<String>) -> Self {
-        let Overrides(records, identities, nat, blocks) = own.into();
-        Self { records, identities, not_stored: Appended(not_stored), nat, blocks }
+        let Overrides(records, identities, nat, blocks, sites) = own.into();
+        Self { records, identities, not_stored: Appended(not_stored), nat, blocks, sites }
     }
 
     /// The reason why the receiver could not store the overrides.
@@ -271,7 +276,7 @@ impl OverridesReply {
 
     /// The receiver's overrides.
     pub(super) fn into_overrides(self) -> WireOverrides {
-        Overrides(self.records, self.identities, self.nat, self.blocks).into()
+        Overrides(self.records, self.identities, self.nat, self.blocks, self.sites).into()
     }
 }
 
@@ -314,7 +319,7 @@ mod tests {
             (PushPull(vec![7]).encode(), &[0, 1, 7][..]),
             (Flow(client, vip, 6).encode(), &[1, 0, 10, 0, 0, 1, 2, 0, 10, 0, 0, 3, 4, 6]),
             (Serves(Vec::new()).encode(), &[2, 0]),
-            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0, 0]),
+            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0, 0, 0]),
             (Votes(Vec::new()).encode(), &[4, 0]),
             (Offer().encode(), &[5]),
             (Usage(vec![9]).encode(), &[6, 1, 9]),

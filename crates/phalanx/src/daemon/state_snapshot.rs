@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use phalanx_advertise::{Advertisements, Advertiser, Routes};
+use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Routes};
 use phalanx_config::{BackendSpec, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{CompletedHandshakes, Control, TableRanking};
@@ -142,6 +142,8 @@ pub struct DaemonState {
     pub completed_handshakes: CompletedHandshakes,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
+    /// The BGP speaker.
+    pub bgp: BgpSpeaker,
     /// Decides which VIPs this member advertises.
     pub advertiser: Arc<Advertiser>,
     /// The state of the Kubernetes controller, if it runs.

@@ -18,6 +18,7 @@ cluster = { name = "a", key_file = "key", hash_seed = "00112233445566778899aabbc
 forwarder = { interfaces = ["eth0"] }
 admin = {}
 log = {}
+bgp = { asn = 65001, peer = [{ address = "10.0.1.1", asn = 65000 }] }
 kubernetes = { pool = [{ name = "a", addresses = ["203.0.113.0/28"] }] }
 
 [[service]]
@@ -58,6 +59,7 @@ backend = [{ address = "10.0.2.22" }]
 /// A file that differs in the settings from which defaults follow.
 const OTHER: &str = r#"
 member = { address = "10.0.1.12", site = "b" }
+bgp = { asn = 65001 }
 forwarder = { interfaces = ["eth0"] }
 
 [cluster]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use phalanx_admin::{Done, Order, Refusal};
+use phalanx_advertise::Advertisements;
 use phalanx_config::{MAX_WEIGHT, Protocol, ServiceSpec};
 use phalanx_control::overrides::{
     MAX_DURATION, MAX_NAME, OverrideExchange, OverrideRequest, OverrideValue, Subject,
@@ -49,13 +50,25 @@ pub(super) struct Actions<'a> {
 }
 
 impl Actions<'_> {
-    pub(super) fn prepare_drain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub(super) fn prepare_drain(
+        &self,
+        order: &Order,
+        vips: &Advertisements,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        if let Some(site) = &order.site {
+            return self.prepare_site_drain(order, site, vips);
+        }
         refuse_if(order.weight.is_some(), "weight", "a drain takes no weight; omit it")?;
         self.prepare_override(order, OverrideValue::Drain)
     }
 
     pub(super) fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
+        refuse_if(
+            order.site.is_some(),
+            "site",
+            "a site has no weight; drain it, or give each member a weight",
+        )?;
         refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
             Refusal::Invalid(
@@ -195,6 +208,9 @@ impl Actions<'_> {
     }
 
     pub(super) fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        if let Some(site) = &order.site {
+            return self.prepare_site_undrain(order, site);
+        }
         for (is_present, field) in [
             (order.weight.is_some(), "weight"),
             (order.deadline_ms.is_some(), "deadline_ms"),
@@ -354,6 +370,7 @@ impl Actions<'_> {
             member.id != id
                 && member.liveness == Liveness::Alive
                 && overrides.weight_of(now, member.id, *weight) > 0
+                && !overrides.is_site_drained(now, &member.metadata.site)
         });
         others.map(|(member, _)| member.id).collect()
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_advertise::{Advertisements, Advertiser, L2Announcer, Placements, Routes};
+use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, L2Announcer, Placements, Routes};
 use phalanx_config::Config;
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::MemberId;
@@ -22,6 +22,7 @@ pub(crate) struct Advertising {
     pub(crate) advertiser: Arc<Advertiser>,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub(crate) routes: Option<Routes>,
+    pub(crate) bgp: BgpSpeaker,
     /// The ARP and NDP responder, if `member.answer_arp` is set or a service has a gateway.
     pub(crate) l2_announcer: Option<L2Announcer>,
     pub(crate) peers: Peers,
@@ -45,7 +46,7 @@ impl Advertising {
         }
     }
 
-    /// Passes the services, their health and this member's drain to the advertiser.
+    /// Passes the services, their health and the drain of this member or its site to the advertiser.
     pub(super) fn update(
         &mut self,
         now: Instant,
@@ -58,6 +59,7 @@ impl Advertising {
         if self.placed.as_ref().is_none_or(|placed| !Arc::ptr_eq(placed, &effective.configured)) {
             self.advertiser
                 .set_placements(placements(file, self.placed.insert(Arc::clone(&effective.configured))));
+            self.bgp.configure(file, &effective.configured.kubernetes.labels, &effective.services);
         }
         self.advertiser.set_services(
             now,
@@ -67,7 +69,9 @@ impl Advertising {
         );
         self.advertiser.set_enabled(file.member.advertise);
         // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
-        self.advertiser.set_drained(overrides.weight_of(now, file.member.id, 1) == 0);
+        let is_site_drained = overrides.is_site_drained(now, &file.member.site);
+        self.advertiser.set_drained(is_site_drained || overrides.weight_of(now, file.member.id, 1) == 0);
+        self.advertiser.set_site_drained(is_site_drained);
         self.fetch_offers();
         if self.l2_announcer.is_none() {
             self.start_l2_announcer(file, view);
@@ -97,6 +101,7 @@ impl Advertising {
         if let Some(routes) = &self.routes {
             routes.update(&self.advertiser);
         }
+        self.bgp.update();
         before
     }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Done, LeaveOrder, Refusal};
-use phalanx_advertise::{Advertisements, WITHDRAWN_FOR};
+use phalanx_advertise::{Advertisements, GRACEFUL_FOR, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec, counted};
 use phalanx_control::Control;
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
@@ -53,8 +53,8 @@ impl Leave {
         if let Some(risk) = vips.loss_risk().filter(|_| !order.force) {
             return Err(Refusal::forcible(
                 format!(
-                    "{risk}, so clients would lose it; nothing was changed; check member.answer_arp or member.route_table \
-                     and `phalanx status` on the other members"
+                    "{risk}, so clients would lose it; nothing was changed; check member.answer_arp, member.route_table \
+                     or [bgp], and `phalanx status` on the other members"
                 ),
                 OR_FORCE_HINT,
             ));
@@ -82,8 +82,11 @@ impl Leave {
                 self.abandoned_vips.insert(service.address);
             }
         }
-        self.sequence
-            .handle_withdrawn(now, if before.advertises_any() { WITHDRAWN_FOR } else { Duration::ZERO })
+        let uses_bgp = before.vips().any(|vip| before.is_on_bgp(vip));
+        let delays = [(uses_bgp, GRACEFUL_FOR), (before.advertises_any(), WITHDRAWN_FOR)];
+        let delay: Duration =
+            delays.into_iter().filter_map(|(applies, delay)| applies.then_some(delay)).sum();
+        self.sequence.handle_withdrawn(now, delay)
     }
 
     /// Counts the connections that break when this member exits, because no other member has acknowledged their

@@ -124,7 +124,7 @@ pub(super) fn overridden_subjects(overrides: &Overrides, now: Instant, order: &O
         order.backend.as_ref().or(order.host.as_ref()).and_then(|name| name.parse::<BackendKey>().ok());
     let is_match = |subject: &&Subject| match subject {
         Subject::Member(id) => order.member == Some(*id),
-        Subject::Block(_) => false,
+        Subject::Block(_) | Subject::Site(_) => false,
         Subject::Backend(service, backend) => {
             name.is_some_and(|name| name.selects(*backend))
                 && order.service.as_ref().is_none_or(|name| name == overrides.service_name(*service))
@@ -143,6 +143,7 @@ pub(super) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, backend) => format!("{} {backend}", overrides.service_name(*service)),
         Subject::Member(id) => format!("--member {id}"),
+        Subject::Site(name) => format!("--site {name}"),
         Subject::Block(Block { service: None, prefix }) => prefix.to_string(),
         Subject::Block(Block { service: Some(service), prefix }) => {
             format!("{prefix} --service {}", overrides.service_name(*service))

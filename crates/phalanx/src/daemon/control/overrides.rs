@@ -135,6 +135,7 @@ impl OverrideDriver {
                 EventSubject::backend(self.current().service_name(*service), *backend)
             }
             Subject::Member(id) => EventSubject::member(*id),
+            Subject::Site(_) => EventSubject::default(),
             Subject::Block(block) => block
                 .service
                 .map(|key| EventSubject::service(self.current().service_name(key)))
@@ -143,18 +144,19 @@ impl OverrideDriver {
         self.history.add(EventKind::Override, level, subject, text);
     }
 
-    /// Logs the runtime override that now applies to a backend or member, and who set it.
+    /// Logs the runtime override that now applies to a backend, member or site, and who set it.
     fn report_override(&self, now: Instant, subject: &Subject) {
         let name = self.current().describe(subject);
         let (service, backend, member) = log_fields(self.current(), subject);
+        let site = if let Subject::Site(name) = subject { Some(name.as_str()) } else { None };
         let active = self.current().get(now, subject);
         let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
-            tracing::info!(service, backend, member, "override cleared");
+            tracing::info!(service, backend, member, site, "override cleared");
             self.record(Info, subject, &format!("{name} has no override; the configuration file applies"));
             return;
         };
         let (value, author, origin) = (format_value(set.value), &set.author, set.version.member);
-        tracing::info!(service, backend, member, value, author, %origin, "override set");
+        tracing::info!(service, backend, member, site, value, author, %origin, "override set");
         self.record(Info, subject, &format!("{name}: {value}, set by {author} on member {origin}"));
     }
 
@@ -300,6 +302,7 @@ fn log_fields<'a>(
         Subject::Backend(service, backend) => {
             (Some(overrides.service_name(*service)), Some(display(*backend)), None)
         }
+        Subject::Site(_) => (None, None, None),
         Subject::Member(id) => (None, None, Some(display(*id))),
         Subject::Block(block) => (block.service.map(|key| overrides.service_name(key)), None, None),
     }

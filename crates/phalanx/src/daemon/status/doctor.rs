@@ -155,6 +155,7 @@ impl Source {
             unresolved: status.unresolved.iter().copied().collect(),
             checks: self.shared.checks.statuses(),
             vips: advertisements.statuses(),
+            peerings: self.shared.bgp.peerings(),
             advertises: advertisements.is_enabled(),
             problems: self.own_problems(),
         }

@@ -12,7 +12,7 @@ use super::Source;
 
 /// An action that was validated and not performed.
 pub(in crate::daemon) struct Rehearsal {
-    /// The backends or the member that would take no new connections.
+    /// The backends, the member or the site that would take no new connections.
     pub(in crate::daemon) subjects: Vec<Subject>,
     /// A deadline would end the backends' remaining connections.
     pub(in crate::daemon) has_deadline: bool,
@@ -26,7 +26,12 @@ impl Source {
         let Rehearsal { subjects, has_deadline, exits, mut warnings } = rehearsal;
         let census = self.census(Freshness::Current).await;
         warnings.extend(census.iter().flat_map(|census| census.coverage(std::time::Instant::now()).warnings));
+        let status = self.shared.status.load_full();
         let active = |subject: &Subject| match (subject, &census) {
+            (Subject::Site(site), Some(census)) => {
+                let members = status.view.members.iter().filter(|member| member.metadata.site == *site);
+                members.filter_map(|member| Some(census.member(member.id)?.1.active)).sum()
+            }
             (_, None) | (Subject::Block(_), _) => 0,
             (Subject::Backend(service, backend), Some(census)) => {
                 census.service(*service).1.get(backend).map_or(0, |usage| usage.active)
@@ -35,7 +40,7 @@ impl Source {
                 census.member(MemberId(*id)).map_or(0, |(_, usage)| usage.active)
             }
         };
-        let (count, status) = (subjects.iter().map(active).sum(), self.shared.status.load());
+        let count = subjects.iter().map(active).sum();
         let connections = |count: u64| counted(count as usize, "connection", "connections");
         let (forecast, text) = if let [Subject::Member(id)] = subjects[..] {
             let forecast = self.forecast_for_member(MemberId(id), count, exits);
@@ -52,6 +57,19 @@ impl Source {
                 vips.map(|vips| format!("it would stop advertising {vips}")),
             ];
             (forecast, text.into_iter().flatten().collect::<Vec<_>>().join("; "))
+        } else if let [Subject::Site(site)] = &subjects[..] {
+            let is_there =
+                |id: &u32| status.view.get(MemberId(*id)).is_some_and(|member| member.metadata.site == *site);
+            let mut routed = self.shared.advertiser.current().statuses();
+            routed.retain(|vip| vip.routed_by.iter().any(is_there));
+            let strands_clients = routed.iter().any(|vip| vip.routed_by.iter().all(is_there));
+            let (moved, broken) = if strands_clients { (0, count) } else { (count, 0) };
+            let text = format!(
+                "{} of site {site} would move to other sites; {broken} would break; it would stop advertising {}",
+                connections(moved),
+                counted(routed.len(), "VIP", "VIPs")
+            );
+            (Forecast { stay: 0, moved, broken, vips: routed.iter().map(|vip| vip.address).collect() }, text)
         } else {
             let backends = match &subjects[..] {
                 [one] => status.overrides.describe(one),

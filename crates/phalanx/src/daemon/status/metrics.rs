@@ -118,6 +118,15 @@ impl Source {
                 push(&metrics::TAKEOVER_QUIET, &labels, takeover.quiet_ms.unwrap_or_default() / 1000);
             }
         }
+        for peering in self.shared.bgp.peerings().unwrap_or_default() {
+            let labels = [&*peering.peer];
+            push(&metrics::BGP_ESTABLISHED, &labels, u64::from(peering.established));
+            push(&metrics::BGP_ROUTES, &labels, peering.routes);
+            push(&metrics::BGP_DROPS, &labels, peering.drops);
+            if let Some(is_up) = peering.bfd {
+                push(&metrics::BFD_UP, &labels, u64::from(is_up));
+            }
+        }
         if let Some(kubernetes) = self.shared.kubernetes.load().as_deref() {
             push(&metrics::KUBERNETES_SYNCED, &[], u64::from(kubernetes.is_synced));
             push(&metrics::KUBERNETES_API_UP, &[], u64::from(kubernetes.is_api_up));

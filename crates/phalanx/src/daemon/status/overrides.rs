@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use phalanx_admin::{BlockStatus, Override};
+use phalanx_admin::{BlockStatus, DrainedSite, Override};
 
 use super::{Source, Status};
 use phalanx_control::overrides::Subject;
@@ -21,6 +21,14 @@ impl Source {
         let mut blocks: Vec<BlockStatus> = blocks.collect();
         blocks.sort_by_key(|block| std::cmp::Reverse(block.overridden.at_ms));
         blocks
+    }
+
+    pub(super) fn drained_sites(&self, status: &Status) -> Vec<DrainedSite> {
+        let describe = |site: &str| {
+            let overridden = self.overridden(status, &Subject::Site(site.to_owned()))?;
+            Some(DrainedSite { site: site.to_owned(), overridden })
+        };
+        status.overrides.drained_sites(Instant::now()).filter_map(describe).collect()
     }
 
     /// Returns the active override of `subject`.

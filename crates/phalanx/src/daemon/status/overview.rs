@@ -26,6 +26,8 @@ impl Source {
             backends: status.services.iter().map(|service| service.backends.len() as u32).sum(),
             unhealthy: overview::unhealthy_backends(&services),
             overrides: overview::overrides(&members, &services),
+            peerings: self.shared.bgp.peerings().unwrap_or_default(),
+            drained_sites: self.drained_sites(&status),
             blocks: self.blocks(&status),
             takeovers: services.services.iter().filter_map(|service| service.takeover.clone()).collect(),
             drops: overview::drops(&counters),

@@ -102,7 +102,13 @@ impl Source {
             takeover: None,
             protocol: service.protocol.as_str().to_owned(),
             method: phalanx_config::method_name(service.method).to_owned(),
-            announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
+            announcement: match (vips.announcement(service.address), &self.shared.routes) {
+                // A kernel route follows the evaluation a moment later.
+                (_, Some(routes)) if !vips.is_on_bgp(service.address) => {
+                    Some(routes.announcement(service.address))
+                }
+                (announcement, _) => announcement,
+            },
             answered_by: vips.elected(service.address).map(|id| id.0),
             fail_open: status.health.fails_open(key),
             refuses: status.health.refuses(key),

@@ -1,0 +1,58 @@
+//! The JSON types of BGP peerings and drained sites.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::types::Override;
+
+/// One of the responding member's BGP peerings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BgpPeering {
+    /// The peer's `address` in the configuration file, followed by its port if that is not 179.
+    pub peer: String,
+    /// The router's address, or null until the default gateway is found.
+    #[schema(value_type = Option<String>)]
+    pub address: Option<IpAddr>,
+    /// The router's AS number.
+    pub asn: u32,
+    /// True while the session is established.
+    pub established: bool,
+    /// When `established` last changed, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// Why the session is down, with the router's own reason if it gave one. Null while it is established, and during
+    /// the first attempt.
+    pub reason: Option<String>,
+    /// True while the session carries IPv4 routes.
+    pub ipv4: bool,
+    /// True while the session carries IPv6 routes.
+    pub ipv6: bool,
+    /// The number of routes that the router was given. Its policy may reject them.
+    pub routes: u64,
+    /// How often an established session has ended, since the peer's settings last changed.
+    pub drops: u64,
+    /// Whether BFD is up, or null if the peer has none.
+    pub bfd: Option<bool>,
+    /// Why BFD is down, or null.
+    pub bfd_reason: Option<String>,
+}
+
+impl BgpPeering {
+    /// Describes the peer for people, as `10.0.1.1` or `gateway (10.0.1.1)`.
+    pub fn label(&self) -> String {
+        match self.address.map(|address| address.to_string()) {
+            Some(address) if !self.peer.starts_with(&address) => format!("{} ({address})", self.peer),
+            _ => self.peer.clone(),
+        }
+    }
+}
+
+/// A site whose members advertise no routes and own no connections.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DrainedSite {
+    /// The site's name.
+    pub site: String,
+    /// Who has drained it, and until when.
+    pub overridden: Override,
+}

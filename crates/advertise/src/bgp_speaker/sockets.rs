@@ -1,0 +1,142 @@
+//! Finds a router's address, and opens the sockets for BGP and BFD.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::os::fd::AsRawFd as _;
+use std::time::Duration;
+
+use phalanx_bgp::BFD_PORT;
+use phalanx_config::{Password, PeerAddress};
+use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, RET};
+use phalanx_netlink::{Family, MAIN_TABLE, Netlink};
+use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+
+/// Every packet has the highest TTL. That reaches distant routers, and passes the check of RFC 5082 and RFC 5881 §5.
+const TTL: u32 = 255;
+
+/// The traffic class of network control, CS6 (RFC 4594 §3.2).
+const NETWORK_CONTROL: u32 = 0xc0;
+
+/// The source ports of BFD (RFC 5881 §4).
+const BFD_SOURCE_PORTS: std::ops::RangeInclusive<u16> = 49_152..=65_535;
+
+/// `struct tcp_md5sig` in include/uapi/linux/tcp.h.
+#[repr(C)]
+struct Md5Signature {
+    address: socket2::SockAddrStorage,
+    flags: u8,
+    prefix_length: u8,
+    key_length: u16,
+    interface: i32,
+    key: [u8; 80],
+}
+
+/// Returns the router's address. An error is a clause.
+pub(super) async fn resolve(address: PeerAddress, port: u16) -> Result<SocketAddr, String> {
+    let (family, name) = match address {
+        PeerAddress::Fixed(address) => return Ok(SocketAddr::new(address, port)),
+        PeerAddress::Gateway => (Family::V4, "IPv4"),
+        PeerAddress::Gateway6 => (Family::V6, "IPv6"),
+    };
+    let routes = tokio::task::spawn_blocking(move || Netlink::open()?.routes(family)).await;
+    let routes = routes.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    // The kernel lists the route with the best metric first.
+    let defaults = routes.iter().filter(|route| route.prefix == 0 && route.table == MAIN_TABLE);
+    let gateway = defaults.flat_map(|route| &route.hops).find_map(|hop| match hop.gateway? {
+        IpAddr::V6(v6) if v6.is_unicast_link_local() => {
+            Some(SocketAddrV6::new(v6, port, 0, hop.index).into())
+        }
+        other => Some(SocketAddr::new(other, port)),
+    });
+    gateway.ok_or_else(|| format!("this host has no {name} default route with a gateway"))
+}
+
+/// Connects to a router. The connection fails once the router has accepted no data for `hold_time` (RFC 9687).
+pub(super) async fn connect(
+    router: SocketAddr,
+    source: Option<IpAddr>,
+    password: Option<&Password>,
+    hold_time: Duration,
+) -> io::Result<TcpStream> {
+    let socket = open(router, Type::STREAM)?;
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_user_timeout(Some(hold_time))?;
+    if let Some(password) = password {
+        sign(&socket, router, password).map_err(|error| context("the kernel refuses TCP MD5", &error))?;
+    }
+    socket
+        .bind(&local(router, source, 0))
+        .map_err(|error| context("the source address is unusable", &error))?;
+    TcpSocket::from_std_stream(socket.into()).connect(router).await
+}
+
+/// Opens the socket that receives one router's BFD packets.
+pub(super) fn bfd_receiver(mut router: SocketAddr, source: Option<IpAddr>) -> io::Result<UdpSocket> {
+    let socket = open(router, Type::DGRAM)?;
+    let ttl_offset = if router.is_ipv4() { 8 } else { 7 };
+    socket.attach_filter(&[
+        SockFilter::new(LD_B_ABS, 0, 0, (libc::SKF_NET_OFF + ttl_offset).cast_unsigned()),
+        SockFilter::new(JEQ, 0, 1, TTL),
+        SockFilter::new(RET, 0, 0, u32::MAX),
+        SockFilter::new(RET, 0, 0, 0),
+    ])?;
+    // All peers share the port. Connecting to port 0 makes the kernel match on the router's address alone
+    // (`compute_score` in net/ipv4/udp.c), so other routers' packets go to other sockets.
+    socket.set_reuse_address(true)?;
+    socket.bind(&local(router, source, BFD_PORT))?;
+    router.set_port(0);
+    socket.connect(&router.into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+/// Opens the socket that sends one session's BFD packets.
+pub(super) fn bfd_sender(router: SocketAddr, source: Option<IpAddr>) -> io::Result<std::net::UdpSocket> {
+    let socket = open(router, Type::DGRAM)?;
+    let mut binds = BFD_SOURCE_PORTS.map(|port| socket.bind(&local(router, source, port)));
+    let is_taken = |result: &io::Result<()>| {
+        result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    };
+    binds.find(|result| !is_taken(result)).unwrap_or_else(|| Err(io::ErrorKind::AddrInUse.into()))?;
+    Ok(socket.into())
+}
+
+fn open(router: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(router), kind.nonblocking(), None)?;
+    if router.is_ipv4() {
+        socket.set_ttl_v4(TTL)?;
+        socket.set_tos_v4(NETWORK_CONTROL)?;
+    } else {
+        socket.set_only_v6(true)?;
+        socket.set_unicast_hops_v6(TTL)?;
+        socket.set_tclass_v6(NETWORK_CONTROL)?;
+    }
+    Ok(socket)
+}
+
+fn local(router: SocketAddr, source: Option<IpAddr>, port: u16) -> SockAddr {
+    let any = if router.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    SocketAddr::new(source.unwrap_or(any), port).into()
+}
+
+/// Makes the kernel sign and verify all segments (RFC 2385).
+fn sign(socket: &Socket, router: SocketAddr, Password(password): &Password) -> io::Result<()> {
+    let mut signature = Md5Signature {
+        address: SockAddr::from(router).as_storage(),
+        flags: 0,
+        prefix_length: 0,
+        key_length: password.len() as u16,
+        interface: 0,
+        key: [0; 80],
+    };
+    signature.key.get_mut(..password.len()).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(password);
+    let (value, size) = ((&raw const signature).cast(), size_of_val(&signature) as libc::socklen_t);
+    // SAFETY: the pointer and length are those of `signature`, which lives through the call.
+    let result =
+        unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MD5SIG, value, size) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+fn context(what: &str, error: &io::Error) -> io::Error {
+    io::Error::other(format!("{what} ({error})"))
+}

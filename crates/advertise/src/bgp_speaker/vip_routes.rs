@@ -1,0 +1,156 @@
+//! Turns the evaluation into the routes that each peer gets (sans-io).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_bgp::{Attributes, Routes};
+use phalanx_config::{Community, Config, RouteAttributes, ServiceSpec};
+
+use crate::vip_state::Reason;
+
+/// How long a route has the graceful shutdown community before a planned withdrawal. Routers use that time to find
+/// another path while this one still works.
+pub const GRACEFUL_FOR: Duration = Duration::from_secs(1);
+
+/// The VIPs that have a route.
+#[derive(Debug, Default)]
+pub(super) struct VipRoutes {
+    /// Each VIP, with the time of its planned withdrawal.
+    vips: BTreeMap<IpAddr, Option<Instant>>,
+    /// The attributes that each VIP has from its services and its pool. The evaluation may still or already have other
+    /// VIPs, which must not be advertised without their communities.
+    attributes: BTreeMap<IpAddr, RouteAttributes>,
+}
+
+impl VipRoutes {
+    pub(super) fn set_attributes(&mut self, config: &Config, services: &[ServiceSpec]) {
+        self.attributes.clear();
+        for service in services.iter().filter(|_| config.bgp.is_some()) {
+            self.attributes.entry(service.address).or_default().merge(&service.bgp);
+        }
+        for (vip, attributes) in &mut self.attributes {
+            if let Some(pool) = config.kubernetes.as_ref().and_then(|kubernetes| kubernetes.pool_of(*vip)) {
+                *attributes = pool.bgp.refined_by(attributes);
+            }
+        }
+    }
+
+    /// Returns true while a planned withdrawal is pending.
+    pub(super) fn is_retiring(&self) -> bool {
+        self.vips.values().any(Option::is_some)
+    }
+
+    /// Follows the verdicts, and returns true if the routes have changed.
+    pub(super) fn update<'a>(
+        &mut self,
+        now: Instant,
+        verdicts: impl Iterator<Item = (IpAddr, &'a Result<(), Reason>)>,
+    ) -> bool {
+        let vips = verdicts.filter_map(|(vip, verdict)| match verdict {
+            // A session sends its routes as soon as it is established.
+            Ok(()) | Err(Reason::NoPeering(_)) => Some((vip, None)),
+            Err(Reason::Leaving | Reason::SiteDrained) => {
+                let until = self.vips.get(&vip)?.unwrap_or(now + GRACEFUL_FOR);
+                (now < until).then_some((vip, Some(until)))
+            }
+            Err(_) => None,
+        });
+        let vips: BTreeMap<_, _> = vips.collect();
+        std::mem::replace(&mut self.vips, vips) != self.vips
+    }
+
+    /// Returns the routes of a peer that has these attributes.
+    pub(super) fn for_peer(&self, common: &RouteAttributes) -> Routes {
+        let shared = Arc::new(convert(common, false));
+        let route = |(vip, until): (&IpAddr, &Option<Instant>)| match (self.attributes.get(vip)?, until) {
+            (own, None) if own.is_empty() => Some((*vip, Arc::clone(&shared))),
+            (own, until) => Some((*vip, Arc::new(convert(&common.refined_by(own), until.is_some())))),
+        };
+        self.vips.iter().filter_map(route).collect()
+    }
+}
+
+fn convert(settings: &RouteAttributes, is_shutting_down: bool) -> Attributes {
+    let RouteAttributes { ref communities, local_pref, med, prepend } = *settings;
+    let mut attributes = Attributes {
+        local_pref,
+        med,
+        prepend: prepend.unwrap_or(0),
+        is_shutting_down,
+        ..Attributes::default()
+    };
+    for community in communities {
+        match *community {
+            Community::Standard(high, low) => {
+                attributes.communities.insert(u32::from(high) << 16 | u32::from(low))
+            }
+            Community::Large(parts) => attributes.large_communities.insert(parts),
+        };
+    }
+    attributes
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_config::{AddressPool, AddressRange, KubernetesConfig};
+    use phalanx_testkit::config::small;
+
+    use super::*;
+
+    #[test]
+    fn only_a_planned_withdrawal_of_an_advertised_route_is_graceful() {
+        let (start, vip, mut routes) = (Instant::now(), IpAddr::from([192, 0, 2, 1]), VipRoutes::default());
+        routes.attributes.insert(vip, RouteAttributes::default());
+        let mut after = |time, verdict| {
+            routes.update(start + time, [(vip, &verdict)].into_iter());
+            routes.for_peer(&RouteAttributes::default()).get(&vip).map(|route| route.is_shutting_down)
+        };
+        assert_eq!(after(Duration::ZERO, Err(Reason::SiteDrained)), None);
+        assert_eq!(after(Duration::ZERO, Ok(())), Some(false));
+        assert_eq!(after(Duration::ZERO, Err(Reason::NotReady)), None);
+        assert_eq!(after(Duration::ZERO, Ok(())), Some(false));
+        assert_eq!(after(Duration::ZERO, Err(Reason::SiteDrained)), Some(true));
+        assert_eq!(after(GRACEFUL_FOR / 2, Err(Reason::Leaving)), Some(true));
+        assert_eq!(after(GRACEFUL_FOR, Err(Reason::Leaving)), None);
+        assert_eq!(after(GRACEFUL_FOR, Err(Reason::Leaving)), None);
+    }
+
+    #[test]
+    fn service_refines_its_pool_and_the_pool_the_peer() {
+        let with = |community, med, local_pref| RouteAttributes {
+            communities: vec![Community::Standard(0, community)],
+            local_pref,
+            med,
+            prepend: Some(1),
+        };
+        let mut config = small("");
+        let (service, mut routes) = (config.services.remove(0), VipRoutes::default());
+        let vip = service.address;
+        let addresses = vec![AddressRange::Prefix(vip.into())];
+        let pools =
+            vec![AddressPool { addresses, bgp: with(2, Some(20), Some(20)), ..AddressPool::default() }];
+        config.kubernetes = Some(KubernetesConfig { pools, ..KubernetesConfig::default() });
+        config.bgp = Some(phalanx_config::BgpConfig {
+            asn: 1,
+            router_id: None,
+            attributes: RouteAttributes::default(),
+            peers: Vec::new(),
+        });
+        let services = [with(3, Some(4), None), with(4, Some(3), None)]
+            .map(|bgp| ServiceSpec { bgp, ..service.clone() });
+        routes.set_attributes(&config, &services);
+        routes.update(Instant::now(), [(vip, &Ok(()))].into_iter());
+        let expected = Attributes {
+            communities: [1, 2, 3, 4].into(),
+            local_pref: Some(20),
+            med: Some(4),
+            prepend: 3,
+            ..Attributes::default()
+        };
+        assert_eq!(*routes.for_peer(&with(1, Some(10), Some(10)))[&vip], expected);
+        routes.set_attributes(&config, &[]);
+        assert_eq!(routes.for_peer(&RouteAttributes::default()).len(), 0, "no route without its attributes");
+    }
+}

@@ -1,0 +1,109 @@
+//! Tests of `[bgp]`, and of the route attributes of services.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use crate::fixtures::{SMALL, good};
+use crate::{Community, Config, DocumentFormat, Labels, RouteAttributes, Validator};
+
+const PEER: &str = "\n[bgp]\nasn = 65001\n[[bgp.peer]]\naddress = \"10.0.1.1\"\nasn = 65000\n";
+
+/// Returns the errors of the small file with `text` appended.
+fn errors(text: &str) -> String {
+    let text = format!("{SMALL}{text}");
+    let (_, findings) = crate::read::from_toml::build_with_known(
+        Path::new("phalanx.toml"),
+        &text,
+        &crate::host::environment::EmptyEnvironment,
+        crate::read::purpose::Purpose::Start,
+    );
+    let errors = findings.errors.iter().filter(|error| error.field.contains("bgp"));
+    errors.map(|error| format!("{error}\n")).collect()
+}
+
+#[test]
+fn mistakes_are_named() {
+    assert_eq!(errors(PEER), "");
+    for (text, words) in [
+        (PEER.replace("asn = 65000", ""), "bgp.peer.asn"),
+        (PEER.replace("65001", "23456"), "four-byte"),
+        (PEER.replace("10.0.1.1", "default"), "\"gateway\""),
+        (PEER.replace("10.0.1.1", "fe80::1"), "link-local"),
+        (format!("{PEER}source = \"fd00::1\""), "address family"),
+        (format!("{PEER}communities = [\"70000:1\"]"), "65535"),
+        (format!("{PEER}hold_time = \"1s\""), "3s"),
+        (format!("{PEER}node_selector = [\"rack=a\"]"), "[kubernetes]"),
+        (format!("{PEER}password_file = \"/no/such/file\""), "/no/such/file"),
+        (format!("{PEER}[[bgp.peer]]\naddress = \"10.0.1.1\"\nasn = 1"), "twice"),
+    ] {
+        assert!(errors(&text).contains(words), "{text}: {}", errors(&text));
+    }
+}
+
+#[test]
+fn password_appears_in_no_output() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("password");
+    let peer = format!("{PEER}password_file = {path:?}\n");
+    std::fs::write(&path, "sesame\n").unwrap();
+    let config = good(&format!("{SMALL}{peer}"));
+    assert_eq!(config.bgp_peers(&Labels::new())[0].password.as_ref().unwrap().0, b"sesame");
+    let output = format!("{config:?}{}{}", config.to_toml().unwrap(), config.to_json().unwrap());
+    assert!(!output.contains("sesame") && !output.contains("115, 101"), "{output}");
+    std::fs::write(&path, "sesame".repeat(20)).unwrap();
+    assert!(errors(&peer).contains("80 bytes") && !errors(&peer).contains("sesame"));
+}
+
+#[test]
+fn peers_are_chosen_by_site_and_label() {
+    let other_site = "sites = [\"far\"]\npassword_file = \"only-there\"\n";
+    let mut config =
+        good(&format!("{SMALL}{PEER}{other_site}[[bgp.peer]]\naddress = \"gateway\"\nasn = 2\n"));
+    let chosen = |config: &Config, labels: &[(&str, &str)]| -> Vec<u32> {
+        let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        config.bgp_peers(&labels).iter().map(|peer| peer.asn).collect()
+    };
+    assert_eq!(chosen(&config, &[]), [2]);
+    config.member.site = "far".to_owned();
+    config.bgp.as_mut().unwrap().peers[1].node_selector =
+        vec![crate::read::kubernetes::label_requirement("rack=a").unwrap()];
+    assert_eq!(chosen(&config, &[("rack", "a")]), [65_000, 2]);
+    assert_eq!(chosen(&config, &[("rack", "b")]), [65_000]);
+}
+
+#[test]
+fn member_without_ipv4_has_a_unicast_router_id() {
+    let mut config = good(&format!("{SMALL}{PEER}"));
+    assert_eq!(config.router_id(), config.member.address);
+    config.member.address = "fd00::1".parse().unwrap();
+    for (id, expected) in [(7, [64, 0, 0, 7]), (0xf000_0001, [176, 0, 0, 1]), (0x0a00_0001, [10, 0, 0, 1])] {
+        config.member.id.0 = id;
+        assert_eq!(config.router_id(), Ipv4Addr::from(expected));
+    }
+}
+
+#[test]
+fn reload_applies_the_section() {
+    let (old, new) = (good(SMALL), good(&format!("{SMALL}{PEER}")));
+    assert_eq!(old.needs_restart(&new), [""; 0]);
+    assert_eq!(old.reloaded(new.clone()).bgp, new.bgp);
+}
+
+#[test]
+fn service_attributes_survive_an_export_and_refine_the_members() {
+    let text = "address = \"192.0.2.1\"\nport = 80\nmethod = \"l2\"\n\
+        bgp = { communities = [\"no-export\", \"1:2:3\"], med = 5, prepend = 1 }";
+    let read = |text: &str, format| Validator::default().service("web", text, format).unwrap().value;
+    let service = read(text, DocumentFormat::Toml);
+    assert_eq!(read(&serde_json::to_string(&service.definition()).unwrap(), DocumentFormat::Json), service);
+    let member = RouteAttributes {
+        communities: vec![Community::Standard(1, 1)],
+        local_pref: Some(7),
+        med: Some(9),
+        prepend: Some(2),
+    };
+    let communities =
+        vec![Community::Standard(1, 1), Community::Standard(65_535, 65_281), Community::Large([1, 2, 3])];
+    let expected = RouteAttributes { communities, local_pref: Some(7), med: Some(5), prepend: Some(3) };
+    assert_eq!(member.refined_by(&service.bgp), expected);
+}

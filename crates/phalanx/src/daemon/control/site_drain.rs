@@ -1,0 +1,113 @@
+//! Validates the drain of a whole site, and turns it into an override.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use phalanx_admin::{Done, Order, Refusal};
+use phalanx_advertise::Advertisements;
+use phalanx_config::{ignores_site_drains, shown};
+use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
+use phalanx_flow::member::Liveness;
+use phalanx_membership::MemberView;
+
+use super::actions::{Actions, FORCE_HINT, author, refuse_if, time};
+use super::name_lookup;
+
+type Prepared = Result<(Vec<OverrideRequest>, Done), Refusal>;
+
+impl Actions<'_> {
+    pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &Advertisements) -> Prepared {
+        refuse_other_fields(order)?;
+        let (lasts, members) = (time(order.for_ms, "for_ms")?, self.members_at(site)?);
+        if let Some(old) = members.iter().find(|member| ignores_site_drains(&member.metadata.version)) {
+            return Err(Refusal::Conflict(format!(
+                "member {} runs version {}, which ignores the drain of a site; nothing was changed; upgrade it first",
+                old.id, old.metadata.version
+            )));
+        }
+        let mut done = Done {
+            done: format!(
+                "site {site} is draining: its members withdraw their routes, and their connections move to other sites"
+            ),
+            ..Done::default()
+        };
+        if let Some(risk) = self.risk_of_draining(site, vips) {
+            if !order.force {
+                return Err(Refusal::forcible(format!("{risk}, so nothing was changed"), FORCE_HINT));
+            }
+            done.warnings.push(risk);
+        }
+        if let Some(time) = lasts {
+            done.done += &format!("; the override expires in {}", humantime::format_duration(time));
+        }
+        Ok((vec![OverrideRequest { lasts, ..request(order, site, OverrideValue::Drain) }], done))
+    }
+
+    pub(super) fn prepare_site_undrain(&self, order: &Order, site: &str) -> Prepared {
+        refuse_other_fields(order)?;
+        refuse_if(order.for_ms.is_some(), "for_ms", "undrain only clears an override; omit it")?;
+        refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
+        // The members of a drained site may all be switched off.
+        let done = if self.exchange.overrides().is_site_drained(Instant::now(), site) {
+            format!("site {site}: override cleared; its members advertise their routes again")
+        } else {
+            self.members_at(site)?;
+            format!("site {site}: no override was set")
+        };
+        Ok((vec![request(order, site, OverrideValue::File)], Done { done, ..Done::default() }))
+    }
+
+    fn members_at(&self, site: &str) -> Result<Vec<&MemberView>, Refusal> {
+        let named = || self.view.members.iter().filter(|member| !member.metadata.site.is_empty());
+        let members: Vec<_> = named().filter(|member| member.metadata.site == site).collect();
+        if !members.is_empty() {
+            return Ok(members);
+        }
+        let known: BTreeSet<String> = named().map(|member| member.metadata.site.clone()).collect();
+        let advice = if known.is_empty() {
+            "no member has member.site".to_owned()
+        } else {
+            format!("the sites are {}", name_lookup::list(&Vec::from_iter(known)))
+        };
+        Err(Refusal::Invalid("site", format!("no member is at site {}; {advice}", shown(site))))
+    }
+
+    /// Describes what clients would lose by the drain.
+    fn risk_of_draining(&self, site: &str, vips: &Advertisements) -> Option<String> {
+        let (now, overrides) = (Instant::now(), self.exchange.overrides());
+        // The members of a site that was just drained may not have gossiped that yet.
+        let stays = |member: &MemberView| {
+            member.liveness == Liveness::Alive
+                && member.metadata.site != site
+                && !overrides.is_site_drained(now, &member.metadata.site)
+        };
+        if !self.view.pending_ranked().any(|(member, weight)| weight > 0 && stays(member)) {
+            return Some(format!("site {site} is the last site that owns connections"));
+        }
+        let is_kept = |id: &u32| self.view.members.iter().any(|member| member.id.0 == *id && stays(member));
+        let mut statuses = vips.statuses().into_iter();
+        let lost = statuses.find(|vip| !vip.routed_by.is_empty() && !vip.routed_by.iter().any(is_kept))?;
+        Some(format!("no other site advertises VIP {}", lost.address))
+    }
+}
+
+fn refuse_other_fields(order: &Order) -> Result<(), Refusal> {
+    let names_more =
+        order.backend.is_some() || order.service.is_some() || order.host.is_some() || order.member.is_some();
+    refuse_if(
+        names_more,
+        "site",
+        "a site stands for all its members; omit the backend, service, host and member",
+    )?;
+    refuse_if(order.weight.is_some(), "weight", "a site has no weight; omit it")?;
+    refuse_if(
+        order.deadline_ms.is_some(),
+        "deadline_ms",
+        "a site's connections move and are not reset; omit it",
+    )
+}
+
+fn request(order: &Order, site: &str, value: OverrideValue) -> OverrideRequest {
+    let subject = Subject::Site(site.to_owned());
+    OverrideRequest { subject, value, author: author(&order.author), lasts: None, deadline: None }
+}

@@ -4,6 +4,7 @@
 //! ones apart, or with `--test-threads=1`; `docs/contributing/testing.md` has the commands. A failing test prints the end of the members' logs,
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
+pub mod bgp_router;
 mod command;
 mod fixture;
 pub mod http;

@@ -5,6 +5,7 @@ mod actions;
 mod advertising;
 mod backend_health;
 mod backend_setup;
+mod bgp;
 mod catalog;
 mod chaos;
 mod cluster;

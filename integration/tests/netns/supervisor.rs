@@ -136,11 +136,11 @@ fn watchdog_is_not_fed_while_a_loop_is_stalled() {
 }
 
 /// A thread of another process that is stopped until this is dropped. The other threads keep running.
-struct Frozen(libc::pid_t);
+pub(crate) struct Frozen(libc::pid_t);
 
 impl Frozen {
     /// Stops the oldest thread with this name. Among threads named after the program, that one runs the control task.
-    fn thread(process: &Path, name: &str) -> Self {
+    pub(crate) fn thread(process: &Path, name: &str) -> Self {
         let threads = std::fs::read_dir(process.join("task")).expect("threads").flatten();
         let thread = threads
             .filter(|thread| {

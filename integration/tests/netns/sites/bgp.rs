@@ -1,12 +1,14 @@
-//! Anycast over several sites with BIRD, as docs/set-up/sites.md describes.
+//! Anycast over several sites by BGP, as docs/set-up/sites.md describes.
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, LabOptions, Topology};
+use phalanx::lab::{Action, LabOptions, Report, Topology, scenario};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, lossless};
 
 fn announced(count: u32, then: &[phalanx::lab::Event]) -> LabOptions {
-    LabOptions { topology: Topology::Bgp, ..super::sites(count, then) }
+    let forwarder_lines = "max_flows = 65536".to_owned();
+    LabOptions { topology: Topology::Bgp, forwarder_lines, ..super::sites(count, then) }
 }
 
 #[test]
@@ -27,4 +29,38 @@ fn partitioned_sites_serve_their_own_clients() {
 fn reserve_site_takes_over_from_a_crashed_site() {
     let options = announced(2, &[at(3.0, Action::CrashSite(1))]);
     lossless(LabOptions { reserve_site: Some(2), ..options });
+}
+
+/// Returns the time until withdrawal of the event that begins with `what`.
+fn withdrawn_ms(report: &Report, what: &str) -> Option<f64> {
+    report.events.iter().find(|event| event.what.starts_with(what)).expect("the event").withdrawn_ms
+}
+
+fn five_faults(forwarder: ForwarderKind) {
+    let events = scenario::anycast_scenario(3);
+    let report = lossless(LabOptions { forwarder, events, duration: None, ..announced(3, &[]) });
+    for what in ["kill", "pause", "drain site", "crash site"] {
+        assert!(withdrawn_ms(&report, what).is_some(), "the router kept its route after {what}");
+    }
+}
+
+#[test]
+fn five_faults_break_nothing_with_rawsock() {
+    five_faults(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn five_faults_break_nothing_with_xdp() {
+    five_faults(ForwarderKind::Xdp);
+}
+
+/// BIRD on a hung member's host keeps BFD up, which is the negative control of the tests above.
+#[test]
+fn route_table_follows_a_site_drain_but_not_a_hung_member() {
+    let length = Duration::from_secs(3);
+    let events = [at(2.0, Action::DrainSite(1, length)), at(9.0, Action::Pause(2, length))];
+    let report = lossless(LabOptions { member_bird: true, ..announced(2, &events) });
+    assert!(withdrawn_ms(&report, "drain site").is_some());
+    // A member that resumes withdraws its routes until it has joined again.
+    assert!(withdrawn_ms(&report, "pause").is_none_or(|millis| millis >= 3000.0));
 }

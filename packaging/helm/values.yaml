@@ -9,12 +9,23 @@
 #     nodes: [node1, node2]        # which nodes advertise it, by name
 #     node_selector: [edge=true]   # and by label
 #     interfaces: [eth1]           # where they answer ARP and NDP
+#     bgp: {communities: ["65000:1"]}
 pools: []
+
+# The section [bgp], with its routers as `peers`. Changes need no restart, unless they name another Secret.
+#   asn: 65001
+#   peers:
+#     - address: gateway           # each node's default gateway, or an address
+#       asn: 65000
+#       bfd: true
+#       node_selector: [rack=a]    # which nodes connect
+#       password_secret: router-a  # a Secret whose key `password` is the TCP MD5 password
+bgp: {}
 
 # The sections of the members' configuration file. A change that needs a restart starts a rolling update.
 config:
   member:
-    # For BGP, set this to false, and add `route_table: 100`.
+    # With `bgp`, set this to false.
     answer_arp: true
   cluster:
     name: kubernetes

@@ -37,9 +37,33 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- fail (printf "pools[%d] has no name: only the first pool may lack one" $index) }}
 {{- end }}
 [[kubernetes.pool]]
-{{- include "phalanx.fields" (mergeOverwrite (dict "name" "default") $pool) }}
+{{- include "phalanx.fields" (mergeOverwrite (dict "name" "default") (omit $pool "bgp")) }}
+{{- with $pool.bgp }}
+[kubernetes.pool.bgp]
+{{- include "phalanx.fields" . }}
+{{- end }}
 {{ end }}
+{{- with .Values.bgp }}
+[bgp]
+{{- include "phalanx.fields" (omit . "peers") }}
+{{ range .peers }}
+[[bgp.peer]]
+{{- include "phalanx.fields" (omit . "password_secret") }}
+{{- with .password_secret }}
+password_file = "/etc/phalanx-bgp/{{ . }}"
+{{- end }}
+{{ end }}
+{{- end }}
 {{ .Values.extraConfig }}
+{{- end }}
+
+{{/* The names of the Secrets with BGP passwords, separated by spaces. */}}
+{{- define "phalanx.bgpSecrets" -}}
+{{- $names := list }}
+{{- range (.Values.bgp | default dict).peers }}
+{{- $names = append $names .password_secret }}
+{{- end }}
+{{- compact $names | uniq | sortAlpha | join " " }}
 {{- end }}
 
 {{/* A digest of the settings that a reload does not apply. */}}

@@ -87,6 +87,9 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/phalanx, readOnly: true}
             - {name: secret, mountPath: /etc/phalanx-secret, readOnly: true}
+            {{- if include "phalanx.bgpSecrets" . }}
+            - {name: bgp, mountPath: /etc/phalanx-bgp, readOnly: true}
+            {{- end }}
             - {name: socket, mountPath: /run/phalanx}
             - {name: state, mountPath: /var/lib/phalanx}
             - {name: tun, mountPath: /dev/net/tun}
@@ -98,6 +101,15 @@ spec:
           secret:
             secretName: {{ .Values.existingSecret | default "phalanx" }}
             defaultMode: 0400
+        {{- with include "phalanx.bgpSecrets" . }}
+        - name: bgp
+          projected:
+            defaultMode: 0400
+            sources:
+              {{- range splitList " " . }}
+              - secret: {name: {{ quote . }}, items: [{key: password, path: {{ quote . }}}]}
+              {{- end }}
+        {{- end }}
         - name: socket
           emptyDir: {}
         # Lets a member restart while the API server is unreachable, or the ConfigMap is invalid.

@@ -28,7 +28,7 @@ use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
 use crate::hook_state::HookOffer;
 use crate::vip_offer::{Member, Offer};
-use crate::vip_state::Link;
+use crate::vip_state::{Link, Peerings};
 use crate::{OwnServer, Standing, hooks};
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.
@@ -90,6 +90,7 @@ impl Advertiser {
             answer_arp: config.member.answer_arp,
             refused_routes: config.member.route_table.map(|_| BTreeMap::new()),
             hook_vips: hooks::advertised_by(&config.hooks),
+            peerings: config.bgp.as_ref().map(|_| Peerings::default()),
             ..Inputs::default()
         };
         let mut evaluator = Evaluator::new(config.member.id, inputs.services.clone());
@@ -182,6 +183,11 @@ impl Advertiser {
         self.change(|state| replace(&mut state.inputs.drained, drained));
     }
 
+    /// Sets whether an override has drained this member's site.
+    pub fn set_site_drained(&self, drained: bool) {
+        self.change(|state| replace(&mut state.inputs.site_drained, drained));
+    }
+
     /// Applies `member.advertise`. While it is false, all VIPs and gateways are withdrawn.
     pub fn set_enabled(&self, enabled: bool) {
         self.change(|state| replace(&mut state.inputs.disabled, !enabled));
@@ -259,6 +265,10 @@ impl Advertiser {
 
     pub(crate) fn set_lacks_default_route(&self, lacks: bool) {
         self.change(|state| replace(&mut state.inputs.lacks_default_route, lacks));
+    }
+
+    pub(crate) fn set_peerings(&self, peerings: Option<Peerings>) {
+        self.change(|state| replace(&mut state.inputs.peerings, peerings));
     }
 
     pub(crate) fn set_refused_routes(&self, refused: BTreeMap<IpAddr, String>) {

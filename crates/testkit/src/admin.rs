@@ -184,6 +184,8 @@ impl AdminSource for Fake {
             usage: Some(usage()),
             coverage: Some(Coverage::default()),
             history: vec![Rates::default()],
+            peerings: Vec::new(),
+            drained_sites: Vec::new(),
         }
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{
-    Active, AllDown, BackendSource, CheckTarget, OnFailure, OnRecovery, Priority, Protocol, RecordType,
+    Active, AllDown, BackendSource, CheckTarget, OnFailure, OnRecovery, Priority, Protocol, RecordType, RouteAttributes,
     printable_toml,
 };
 
@@ -187,6 +187,9 @@ pub struct ServiceDefinition {
     /// Default: no backend is ejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eject_for: Option<String>,
+    /// The attributes of the BGP route to the VIP, default none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bgp: Option<RouteAttributes>,
     /// The health check, default none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthDefinition>,

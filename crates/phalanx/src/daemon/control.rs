@@ -3,7 +3,7 @@
 //! ```text
 //!   MembershipEvent ─┐                       ┌─ Control, Rebuilds, Backends ─► forwarder, next hops
 //!   PeerEvent ───────┤                       ├─ OverrideDriver, Reachability, Leave ─► peers, membership
-//!   HealthChange ────┼─► ControlDriver ◄────►├─ Advertising ─► ARP, NDP, routes
+//!   HealthChange ────┼─► ControlDriver ◄────►├─ Advertising ─► ARP, NDP, BGP, routes
 //!   Request ─────────┤    (one task)         └─ EventLog, Monitors ─► log, notices, status
 //!   Finished ────────┘
 //! ```
@@ -59,6 +59,7 @@ pub(super) mod rebuild;
 mod reload;
 pub(super) mod report;
 mod resets;
+mod site_drain;
 
 use actions::Actions;
 use advertising::Advertising;
@@ -237,6 +238,7 @@ impl ControlDriver {
 
     async fn end(self, mut ended: Ended) -> Ended {
         let broken = self.leave.count_broken(&self.file, &self.core, &*self.forwarder);
+        self.advertising.bgp.shut_down().await;
         self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
@@ -477,7 +479,7 @@ impl ControlDriver {
                     result => drop(reply.send(result)),
                 };
             }
-            Action::Drain(order) => match actions.prepare_drain(&order) {
+            Action::Drain(order) => match actions.prepare_drain(&order, &self.shared.advertiser.current()) {
                 Ok((requests, Done { warnings, .. })) if order.dry_run => {
                     let subjects = requests.into_iter().map(|request| request.subject).collect();
                     let has_deadline = order.deadline_ms.is_some();
@@ -702,7 +704,10 @@ impl ControlDriver {
         self.servers.prepare_host(&self.file, services, view);
         let advertiser = &self.shared.advertiser;
         // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
-        advertiser.set_drained(self.overrides.current().weight_of(now, self.file.member.id, 1) == 0);
+        let overrides = self.overrides.current();
+        let is_site_drained = overrides.is_site_drained(now, &self.file.member.site);
+        advertiser.set_drained(is_site_drained || overrides.weight_of(now, self.file.member.id, 1) == 0);
+        advertiser.set_site_drained(is_site_drained);
         advertiser.set_servers(self.servers.own(&self.file, services, &self.backends));
         let changes = self.servers.follow(now, &self.file, services, view, &advertiser.current());
         if changes.has_new_servers {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_advertise::{Advertisements, Advertiser, Hooks, L2Announcer, Placements, Routes};
+use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Hooks, L2Announcer, Placements, Routes};
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_health::HealthTable;
@@ -21,6 +21,7 @@ pub(crate) struct Advertising {
     pub(crate) advertiser: Arc<Advertiser>,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub(crate) routes: Option<Routes>,
+    pub(crate) bgp: BgpSpeaker,
     /// The ARP and NDP responder, if `member.answer_arp` is set or a service has a gateway.
     pub(crate) l2_announcer: Option<L2Announcer>,
     pub(crate) hooks: Hooks,
@@ -57,6 +58,7 @@ impl Advertising {
         if self.placed.as_ref().is_none_or(|placed| !Arc::ptr_eq(placed, &effective.configured)) {
             self.advertiser
                 .set_placements(placements(file, self.placed.insert(Arc::clone(&effective.configured))));
+            self.bgp.configure(file, &effective.configured.kubernetes.labels, &effective.services);
         }
         self.advertiser.set_services(
             now,
@@ -95,6 +97,7 @@ impl Advertising {
         if let Some(routes) = &self.routes {
             routes.update(&self.advertiser);
         }
+        self.bgp.update();
         before
     }
 

@@ -283,7 +283,7 @@ impl Evaluator {
         let is_standby = !self.offer.servers.holds(address)
             && inputs.servers.iter().any(|server| server.is_exclusive && server.service.address == address);
         let is_waiting =
-            [&l2, &route].into_iter().any(|verdict| matches!(verdict, Some(Err(Reason::NotReady))));
+            [&l2, &route, &bgp].into_iter().any(|verdict| matches!(verdict, Some(Err(Reason::NotReady))));
         Advertisement {
             is_by_hook: inputs.hook_vips.contains(&address),
             is_taken: answers || routes && elected.is_none() && !is_standby,

@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn pause_grows_with_the_table_unless_flows_expire_soon() {
         let pause_ms = |entries, expired, life_s: u64| {
-            Found { entries, expired, shortest_life_ms: Some(life_s * 1_000) }.pause_ms()
+            Found { entries, expired, shortest_life_ms: Some(life_s * 1_000), ..Found::default() }.pause_ms()
         };
         assert_eq!(Found::default().pause_ms(), MIN_PAUSE_MS);
         assert_eq!(pause_ms(5_000, 0, 900), 20_000);

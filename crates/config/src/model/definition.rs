@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{
-    Active, AllDown, BackendSource, CheckTarget, OnFailure, OnRecovery, Priority, Protocol, RecordType, RouteAttributes,
-    printable_toml,
+    Active, AllDown, BackendSource, CheckTarget, OnFailure, OnRecovery, Priority, Protocol, RecordType,
+    RouteAttributes, printable_toml,
 };
 
 /// A document with service definitions, as `phalanx apply` accepts it.

@@ -33,7 +33,8 @@ use crate::{
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
 pub(crate) static SCHEMA: Schema = Schema::new(|| {
-    let all = "[[bgp.peer]]\n[[kubernetes.pool]]\n[[hook]]\n[[service]]\n[service.health]\n[[service.backend]]";
+    let all =
+        "[[bgp.peer]]\n[[kubernetes.pool]]\n[[hook]]\n[[service]]\n[service.health]\n[[service.backend]]";
     build_with_known(Path::new(""), all, &EmptyEnvironment, Purpose::Start).1.known
 });
 

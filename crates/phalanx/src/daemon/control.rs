@@ -585,7 +585,10 @@ impl ControlDriver {
     fn publish_metadata(&mut self) {
         let counters = self.forwarder.counters();
         self.monitors.check_counters(Instant::now(), &counters);
-        self.metadata.weight = self.reachability.demotion.state().weight(self.effective.weight);
+        // As in a leave, the flows move only once their packets enter elsewhere.
+        let is_too_early = self.advertising.is_site_withdrawing(Instant::now());
+        let weight = if is_too_early { self.metadata.weight } else { self.effective.weight };
+        self.metadata.weight = self.reachability.demotion.state().weight(weight);
         self.metadata.name.clone_from(&self.file.member.name);
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
@@ -648,6 +651,8 @@ impl ControlDriver {
             self.core.set_blocks(self.overrides.current().blocks(now).map(|(block, _)| block).collect());
             self.update_effective(now);
             self.update_backends();
+            // A drained site's routes must not wait for the new row table.
+            self.update_advertising(now);
             self.publish_metadata();
         }
         for peer in self.overrides.exchange.poll_peers() {

@@ -148,6 +148,7 @@ impl Member {
             peers: peers.clone(),
             notices: notices.clone(),
             placed: None,
+            site_drained: None,
         };
         advertising.set_keys(keys);
         supervisor::spawn(Arc::clone(&shared.readiness));

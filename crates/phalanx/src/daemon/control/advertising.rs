@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, L2Announcer, Placements, Routes};
+use phalanx_advertise::{
+    Advertisements, Advertiser, BgpSpeaker, GRACEFUL_FOR, L2Announcer, Placements, Routes, WITHDRAWN_FOR,
+};
 use phalanx_config::Config;
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::MemberId;
@@ -29,6 +31,8 @@ pub(crate) struct Advertising {
     pub(crate) notices: Notices,
     /// The services from which the advertiser's placements were computed. Each reload replaces them.
     pub(crate) placed: Option<Arc<Configured>>,
+    /// When this member learned that its site is drained.
+    pub(crate) site_drained: Option<Instant>,
 }
 
 impl Advertising {
@@ -72,6 +76,7 @@ impl Advertising {
         let is_site_drained = overrides.is_site_drained(now, &file.member.site);
         self.advertiser.set_drained(is_site_drained || overrides.weight_of(now, file.member.id, 1) == 0);
         self.advertiser.set_site_drained(is_site_drained);
+        self.site_drained = is_site_drained.then(|| self.site_drained.unwrap_or(now));
         self.fetch_offers();
         if self.l2_announcer.is_none() {
             self.start_l2_announcer(file, view);
@@ -93,6 +98,11 @@ impl Advertising {
     /// Returns the peer to which this member leaves its flows, because that one has the better view of Kubernetes.
     pub(super) fn deferred_to<'a>(&self, view: &'a View) -> Option<&'a MemberView> {
         view.get(MemberId(self.advertiser.current().own_standing()?.deference?.to))
+    }
+
+    /// Returns true while routers may still send packets to this member's drained site.
+    pub(super) fn is_site_withdrawing(&self, now: Instant) -> bool {
+        self.site_drained.is_some_and(|since| now < since + GRACEFUL_FOR + WITHDRAWN_FOR)
     }
 
     /// Withdraws all VIPs permanently. Returns what the member advertised until now.

@@ -610,7 +610,10 @@ impl ControlDriver {
     fn publish_metadata(&mut self) {
         let counters = self.forwarder.counters();
         self.monitors.check_counters(Instant::now(), &counters);
-        self.metadata.weight = self.reachability.demotion.state().weight(self.effective.weight);
+        // As in a leave, the flows move only once their packets enter elsewhere.
+        let is_too_early = self.advertising.is_site_withdrawing(Instant::now());
+        let weight = if is_too_early { self.metadata.weight } else { self.effective.weight };
+        self.metadata.weight = self.reachability.demotion.state().weight(weight);
         self.metadata.name.clone_from(&self.file.member.name);
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
@@ -707,7 +710,7 @@ impl ControlDriver {
         let overrides = self.overrides.current();
         let is_site_drained = overrides.is_site_drained(now, &self.file.member.site);
         advertiser.set_drained(is_site_drained || overrides.weight_of(now, self.file.member.id, 1) == 0);
-        advertiser.set_site_drained(is_site_drained);
+        self.advertising.set_site_drained(now, is_site_drained);
         advertiser.set_servers(self.servers.own(&self.file, services, &self.backends));
         let changes = self.servers.follow(now, &self.file, services, view, &advertiser.current());
         if changes.has_new_servers {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Hooks, L2Announcer, Placements, Routes};
+use phalanx_advertise::{
+    Advertisements, Advertiser, BgpSpeaker, GRACEFUL_FOR, Hooks, L2Announcer, Placements, Routes, WITHDRAWN_FOR,
+};
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_health::HealthTable;
@@ -29,6 +31,8 @@ pub(crate) struct Advertising {
     pub(crate) notices: Notices,
     /// The services from which the advertiser's placements were computed. Each reload replaces them.
     pub(crate) placed: Option<Arc<Configured>>,
+    /// When this member learned that its site is drained.
+    pub(crate) site_drained: Option<Instant>,
 }
 
 impl Advertising {
@@ -89,6 +93,17 @@ impl Advertising {
     /// Returns the peer to which this member leaves its flows, because that one has the better view of Kubernetes.
     pub(super) fn deferred_to<'a>(&self, view: &'a View) -> Option<&'a MemberView> {
         view.get(MemberId(self.advertiser.current().own_standing()?.deference?.to))
+    }
+
+    /// Withdraws the routes while this member's site is drained.
+    pub(super) fn set_site_drained(&mut self, now: Instant, is_drained: bool) {
+        self.advertiser.set_site_drained(is_drained);
+        self.site_drained = is_drained.then(|| self.site_drained.unwrap_or(now));
+    }
+
+    /// Returns true while routers may still send packets to this member's drained site.
+    pub(super) fn is_site_withdrawing(&self, now: Instant) -> bool {
+        self.site_drained.is_some_and(|since| now < since + GRACEFUL_FOR + WITHDRAWN_FOR)
     }
 
     /// Withdraws all VIPs permanently. Returns what the member advertised until now.

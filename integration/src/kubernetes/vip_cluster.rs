@@ -184,15 +184,14 @@ impl VipCluster {
     /// Starts a watch from a port of `host`. Returns `None` if it does not reach an API server.
     pub fn watch(&self, host: &Host, vip: IpAddr, port: u16) -> Option<Watch> {
         let file = self.directory.join(format!("watch-{port}.out"));
-        let url = format!(
-            "https://{}/api/v1/namespaces/default/configmaps?watch=1",
-            SocketAddr::new(vip, API_PORT)
-        );
+        let url =
+            format!("https://{}/api/v1/configmaps?watch=1&resourceVersion=0", SocketAddr::new(vip, API_PORT));
         let mut curl = Command::new("curl");
-        curl.args(["-qsNig", "--noproxy", "*", "--connect-timeout", "20", "--cacert", "server.crt"]);
+        curl.args(["-qsNg", "--noproxy", "*", "--connect-timeout", "20", "--cacert", "server.crt"]);
         curl.args(["--oauth2-bearer", TOKEN, "--local-port", &port.to_string(), &url]);
         let mut client = spawn(&host.netns, curl.current_dir(&self.directory), &file);
-        let has_begun = || fs::read_to_string(&file).unwrap().starts_with("HTTP/2 200");
+        // The watch starts with the API servers' own ConfigMaps.
+        let has_begun = || fs::read_to_string(&file).unwrap().contains("ADDED");
         within(PATIENCE, Duration::from_millis(50), "the watch begins or fails", || {
             has_begun() || client.0.try_wait().unwrap().is_some()
         });
@@ -272,6 +271,16 @@ impl VipCluster {
             Command::new(program).args(arguments.split(' ')).current_dir(&self.directory),
             &log,
         )
+    }
+}
+
+impl Drop for VipCluster {
+    /// Collects the members' logs, which the kubelets keep.
+    fn drop(&mut self) {
+        let script =
+            r#"for node in node?; do cat "$node"/log/pods/*phalanx*/*/*.log >"$0/$node-members.log"; done"#;
+        let _ =
+            Command::new("sh").args(["-c", script]).arg(&self.directory).current_dir(&self.scratch).output();
     }
 }
 

@@ -207,7 +207,7 @@ impl VipCluster {
         let [v4, v6] = Self::vips();
         let request = format!(
             "req -x509 -newkey rsa:2048 -nodes -subj /CN=kubernetes -keyout server.key -out server.crt \
-             -addext subjectAltName=IP:{v4},IP:{v6},IP:10.96.0.1"
+             -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{v4},IP:{v6},IP:10.96.0.1"
         );
         output(Command::new("openssl").args(request.split(' ')).current_dir(&self.directory));
         fs::write(self.directory.join("tokens.csv"), format!("{TOKEN},admin,admin,system:masters\n"))

@@ -160,7 +160,8 @@ listen = "127.0.0.1:{ADMIN_PORT}"
     );
     args.vip.iter().fold(header, |text, vip| {
         let family = if vip.is_ipv4() { 4 } else { 6 };
-        // An API server gives etcd two seconds before it fails /readyz.
+        // An API server gives etcd two seconds before it fails /readyz. Without the resets, a kubelet needs 40 s to give
+        // up on a dead one, which is about when its Node becomes unready.
         text + &format!(
             r#"
 [[service]]
@@ -174,6 +175,7 @@ kind = "https"
 path = "/readyz"
 retry_interval = "250ms"
 timeout = "3s"
+on_failure = "reset"
 "#
         )
     })

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
-    Advertisements, Advertiser, BgpSpeaker, GRACEFUL_FOR, Hooks, L2Announcer, Placements, Routes, WITHDRAWN_FOR,
+    Advertisements, Advertiser, BgpSpeaker, GRACEFUL_FOR, Hooks, L2Announcer, Placements, Routes,
+    WITHDRAWN_FOR,
 };
 use phalanx_config::Config;
 use phalanx_flow::MemberId;

@@ -36,6 +36,9 @@ pub struct BgpPeering {
     pub bfd: Option<bool>,
     /// Why BFD is down, or null.
     pub bfd_reason: Option<String>,
+    /// The interface on which the router sends the VIPs' packets, if the forwarder does not receive on it. Otherwise absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unserved_interface: Option<String>,
 }
 
 impl BgpPeering {

@@ -131,6 +131,10 @@ codes! {
     BgpPeeringDown = "bgp_peering_down" Warning
         "A member's BGP session with a router is down, so that router sends it no traffic"
         "Compare the `[[bgp.peer]]` with the router's settings for this member, starting from the reason that the problem names";
+    /// See [BGP](../set-up/bgp.md#set-it-up).
+    BgpInterfaceUnserved = "bgp_interface_unserved" Critical
+        "A member peers with a router over an interface on which its forwarder does not receive, so the packets that the router sends it are lost"
+        "Add the interface to `forwarder.interfaces`, and restart the member";
     BfdDown = "bfd_down" Warning
         "BGP is established but BFD is down, so the router notices a hung member only after the hold time"
         "Enable single-hop BFD for this member on the router and let UDP port 3784 pass, or set `bfd = false`";

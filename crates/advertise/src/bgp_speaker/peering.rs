@@ -37,6 +37,8 @@ pub(super) struct Spec {
     hold_time: Duration,
     bfd: Option<BfdSettings>,
     member_address: IpAddr,
+    /// The interfaces on which the forwarder receives.
+    interfaces: Vec<String>,
 }
 
 impl Spec {
@@ -54,6 +56,7 @@ impl Spec {
                 .bfd
                 .then_some(BfdSettings { interval: peer.bfd_interval, multiplier: peer.bfd_multiplier }),
             member_address: config.member.address,
+            interfaces: config.forwarder.interfaces.clone(),
         }
     }
 
@@ -151,6 +154,9 @@ impl Peering {
                 if !matches!(&self.bfd, Some(Ok(bfd)) if bfd.local_address() == Some(local.ip())) {
                     self.open_bfd(router);
                 }
+                let interfaces = self.spec.interfaces.clone();
+                let unserved = self.with_bfd(sockets::unserved_interface(local.ip(), router.ip(), interfaces)).await?;
+                self.status.send_modify(|status| status.unserved_interface = unserved);
                 return self.speak(&stream, local.ip()).await;
             }
             // A segment with a wrong or missing signature is dropped without a reply.
@@ -287,6 +293,7 @@ impl Peering {
                 (status.established, status.since_ms) = (reason.is_none(), wall_ms());
             }
             status.routes *= u64::from(status.established);
+            status.unserved_interface.take_if(|_| !status.established);
             (status.ipv4, status.ipv6, status.reason) = (families.ipv4, families.ipv6, reason);
         });
     }

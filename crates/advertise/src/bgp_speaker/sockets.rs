@@ -8,7 +8,7 @@ use std::time::Duration;
 use phalanx_bgp::BFD_PORT;
 use phalanx_config::{Password, PeerAddress};
 use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, RET};
-use phalanx_netlink::{Family, MAIN_TABLE, Netlink};
+use phalanx_netlink::{Family, Link, Lookup, MAIN_TABLE, Netlink};
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
@@ -50,6 +50,25 @@ pub(super) async fn resolve(address: PeerAddress, port: u16) -> Result<SocketAdd
         other => Some(SocketAddr::new(other, port)),
     });
     gateway.ok_or_else(|| format!("this host has no {name} default route with a gateway"))
+}
+
+/// Returns the interface on which the router will send the VIPs' packets, if the forwarder does not receive on it.
+///
+/// That interface is known only if it has the next hop `local` and also leads to the router. Otherwise, as for a source on
+/// a dummy interface, the result is `None`.
+pub(super) async fn unserved_interface(local: IpAddr, router: IpAddr, served: Vec<String>) -> Option<String> {
+    let find = move || {
+        let mut netlink = Netlink::open().ok()?;
+        let index = netlink.addresses().ok()?.iter().find(|address| address.address == local)?.index;
+        let is_link_local = matches!(local, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        let leads_to_router = is_link_local || netlink.lookup(&Lookup::to(router)).ok()?.index == index;
+        let links = netlink.links().ok()?;
+        let link = links.iter().find(|link| link.index == index && !link.loopback && leads_to_router)?;
+        // XDP may run on the ports of a bond or a bridge.
+        let covers = |other: &Link| other.index == index || other.master == Some(index);
+        (!links.iter().any(|other| served.contains(&other.name) && covers(other))).then(|| link.name.clone())
+    };
+    tokio::task::spawn_blocking(find).await.ok()?
 }
 
 /// Connects to a router. The connection fails once the router has accepted no data for `hold_time` (RFC 9687).

@@ -134,6 +134,10 @@ fn in_line(code: &str) -> Option<String> {
     if code.starts_with('[') && !code.contains('=') && !code.ends_with(']') {
         return Some(format!("the section header has no closing ]: {}", shown(code)));
     }
+    // The advice below repeats the value.
+    if code.strip_prefix("password").is_some_and(|rest| !rest.starts_with('_')) {
+        return Some("a password belongs in a file of its own: write password_file = \"PATH\"".to_owned());
+    }
     let Some((key, value)) = code.split_once('=') else {
         return without_equals_sign(code);
     };

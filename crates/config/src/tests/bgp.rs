@@ -52,6 +52,9 @@ fn password_appears_in_no_output() {
     assert!(!output.contains("sesame") && !output.contains("115, 101"), "{output}");
     std::fs::write(&path, "sesame".repeat(20)).unwrap();
     assert!(errors(&peer).contains("80 bytes") && !errors(&peer).contains("sesame"));
+    for line in ["password=sesame", "password sesame", "password = \"sesame\";", "password = \"sesame\""] {
+        assert!(!errors(&format!("{PEER}{line}\n")).contains("sesame"), "{line}");
+    }
 }
 
 #[test]

@@ -133,3 +133,25 @@ fn each_mistake_is_named_and_a_reload_corrects_it() {
     learned(&router, VIP);
     until("the problem ends", || problem(&site, "bgp_peering_down").is_none());
 }
+
+#[test]
+fn peering_on_an_interface_without_the_forwarder_is_a_problem() {
+    let mut site = site(1);
+    let router =
+        BgpRouter::start(Implementation::Bird, &site.world.router, &[Neighbour::new(site.host(1).v4)]);
+    for command in ["link add other type veth peer name far", "link set far up", "link set other up"] {
+        phalanx_integration::ip(&site.host(1).netns, command);
+    }
+    let file = format!("{}{GATEWAY}", site.web());
+    site.configure_with(1, &file, |text| {
+        let line = text.lines().find(|line| line.starts_with("interfaces = ")).expect("interfaces");
+        text.replace(line, "interfaces = [\"other\"]")
+    });
+    site.spawn(1);
+    until_problem(&site, "bgp_interface_unserved", "add it to forwarder.interfaces");
+
+    site.kill(1);
+    site.spawn_all(&file);
+    learned(&router, VIP);
+    assert_eq!(problem(&site, "bgp_interface_unserved"), None);
+}

@@ -162,6 +162,17 @@ pub fn warnings(config: &Config) -> Vec<String> {
                 service.name
             ));
         }
+        let (name, address) = (&config.member.name, config.member.address);
+        if service
+            .on_members
+            .as_ref()
+            .is_some_and(|settings| settings.priority.listed(name, address).is_none())
+        {
+            out.push(format!(
+                "service {}: this member has priority 0, because the table has neither its name {name:?} nor its address {address}",
+                service.name
+            ));
+        }
         if service.all_down == AllDown::Withdraw && !is_announced {
             out.push(format!(
                 "service {}: all_down = \"withdraw\" has no effect, because this member does not advertise VIPs: set \
@@ -336,6 +347,19 @@ mod tests {
     #[test]
     fn example_has_no_warnings() {
         assert_eq!(warnings_with("[member]", "[member]"), [""; 0]);
+        let priority_warnings = |table: &str| {
+            let service = format!(
+                "[[service]]\nname = \"own\"\naddress = \"192.0.2.9\"\nport = 80\nbackends = \"members\"\npriority = {table}\n[[service]]\nname = \"web\""
+            );
+            warnings_with("[[service]]\nname = \"web\"", &service)
+                .iter()
+                .filter(|one| one.contains("priority 0"))
+                .count()
+        };
+        assert_eq!(
+            ["{ mistyped = 150 }", "{ \"10.0.1.11\" = 150 }", "150"].map(priority_warnings),
+            [1, 0, 0]
+        );
     }
 
     #[test]

@@ -77,11 +77,14 @@ impl Default for Priority {
 impl Priority {
     /// Returns the priority of the member with this name and address. An entry for the address takes precedence.
     pub fn of(&self, name: &str, address: IpAddr) -> u32 {
+        self.listed(name, address).unwrap_or(0)
+    }
+
+    /// Like [`Self::of`], but returns `None` if the table lacks the member.
+    pub fn listed(&self, name: &str, address: IpAddr) -> Option<u32> {
         match self {
-            Self::Own(priority) => *priority,
-            Self::ByMember(all) => {
-                all.get(&address.to_string()).or_else(|| all.get(name)).copied().unwrap_or(0)
-            }
+            Self::Own(priority) => Some(*priority),
+            Self::ByMember(all) => all.get(&address.to_string()).or_else(|| all.get(name)).copied(),
         }
     }
 }

@@ -107,6 +107,7 @@ const MODULES: &[&str] = &[
     "path_mtu",
     "query",
     "sentences",
+    "static_pod",
     "wait",
 ];
 

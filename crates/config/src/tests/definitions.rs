@@ -16,6 +16,7 @@ name = "dns"
 address = "2001:db8::1"
 port = 53
 protocol = "udp"
+stateless = true
 method = "gue"
 gue_port = 7
 idle_timeout = "1day 1ms"

@@ -255,7 +255,8 @@ impl ServicePlan {
                 .filter_map(|id| backends.index(id))
                 .collect(),
             refuses: self.refuses,
-            idle: config.idle,
+            // Records from before a service became stateless would keep a drain waiting.
+            idle: if config.is_stateless { Duration::ZERO } else { config.idle },
             linger: config.linger,
             reset_linger: config.reset_linger,
             half_open: config.half_open.max(least_half_open),

@@ -37,4 +37,6 @@ fn datagrams_are_hashed_where_they_enter(variant: Variant) {
         udp_answers(&flows);
         total("phalanx_flows", "established") > 0.0 && total("phalanx_handoffs_total", "out") > 0.0
     });
+    variant.deploy(&site, &site.service("dns", DNS, &format!("{UDP}\nstateless = true")));
+    until("the records have expired", || total("phalanx_flows", "established") == 0.0);
 }

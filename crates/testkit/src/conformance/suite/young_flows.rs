@@ -46,6 +46,8 @@ pub(super) fn only_the_handshake_is_reported(start: &mut Start<'_>) {
         let handed_off = format!("{HANDED} {{{FIN}}}");
         send(&mut *harness, &[SYN, ACK, ACK, ACK, &handed_off, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 A"]);
         assert_eq!(events(&*harness), [(FlowEventKind::Changed, FlowState::Established, true)]);
+        // A reuse within one tick would get a creation time in the future, and not be young.
+        std::thread::sleep(Duration::from_millis(20));
     }
     let forwarder = harness.forwarder();
     let states: Vec<_> = forwarder.young().iter().map(|record| (record.key, record.state)).collect();

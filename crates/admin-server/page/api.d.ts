@@ -174,6 +174,8 @@ export interface ServiceStatus {
   allowed_sources?: string[];
   /** The prefixes from which packets are dropped, apart from the blocks in `/v1/status`. Absent if there are none. */
   denied_sources?: string[];
+  /** True if datagrams are hashed without records, so that the service has no connections to count. Otherwise absent. */
+  stateless?: boolean;
   /** The progress of the takeover from the previous load balancer. Present only with `previous`. */
   takeover?: Takeover;
   /** True if no backend is healthy, so that all of them are used. */
@@ -987,6 +989,8 @@ export interface BgpPeering {
   bfd: boolean | null;
   /** Why BFD is down, or null. */
   bfd_reason: string | null;
+  /** The interface on which the router sends the VIPs' packets, if the forwarder does not receive on it. Otherwise absent. */
+  unserved_interface?: string;
 }
 
 /** A site whose members advertise no routes and own no connections. */

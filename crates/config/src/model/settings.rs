@@ -187,7 +187,7 @@ pub struct ClusterConfig {
     /// Default: `"50ms"`, or `"2ms"` with `owner_site = "entry"`.
     pub replication_interval: Duration,
     /// A TCP connection on its hashed backend is replicated only if it lasts this long. Shorter ones then cost the daemons
-    /// almost no CPU time, but a few connections can break if a crash is followed by a change of backends and a flood.
+    /// almost no CPU time, but a few connections can break if a crash is followed by a change of backends and another fault.
     ///
     /// Default: `"0s"`.
     pub replicate_after: Duration,

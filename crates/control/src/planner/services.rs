@@ -234,7 +234,9 @@ impl ServicePlan {
     ) -> PlanService {
         let config = &self.config;
         let earlier = self.takeover.as_ref().or(self.lost_slots.as_ref());
-        let earlier = earlier.or(self.frozen_slots().filter(|_| !is_flooded));
+        // The handshakes that the latest missing member could not replicate come first. They used its own table.
+        let earlier =
+            earlier.or_else(|| self.frozen_slots().filter(|_| !is_flooded && last_contact.is_none()));
         let least_half_open = if self.takeover.is_some() { TAKEOVER_HALF_OPEN } else { Duration::ZERO };
         PlanService {
             address: config.address,

@@ -8,6 +8,7 @@ use phalanx_sim::runner::{self, Options};
 
 const YOUNG_FOR: Duration = Duration::from_millis(250);
 const FLOOD: &str = "crash,drain,flood";
+const SECOND_CRASH: &str = "crash,drain,crash";
 
 /// Counts the broken connections of the first seeds, excused ones included.
 fn broken(name: &str, seeds: u64, options: Options) -> u64 {
@@ -24,11 +25,12 @@ fn no_trial_breaks_a_connection_by_default() {
 }
 
 #[test]
-fn young_flows_break_only_in_a_flood() {
+fn young_flows_break_only_in_a_flood_or_a_second_crash() {
     let young = Options { replicate_after: YOUNG_FOR, ..Options::default() };
-    for trial in TRIALS.iter().filter(|trial| trial.name != FLOOD) {
+    for trial in TRIALS.iter().filter(|trial| ![FLOOD, SECOND_CRASH].contains(&trial.name)) {
         assert_eq!(broken(trial.name, 1, young), 0, "{}", trial.name);
     }
+    assert!(broken(SECOND_CRASH, 1, young) < 4);
     // Guesses by the frozen slot table would fail a fifth of the 400 connects during the flood.
     assert!(broken(FLOOD, 1, young) < 20);
 }

@@ -85,3 +85,26 @@ fn guess_is_established_only_after_a_loss() {
     cluster.pass(LINGER);
     assert_eq!(state(&mut cluster, 2), Some(FlowState::HalfOpen));
 }
+
+#[test]
+fn frozen_slots_yield_to_those_of_a_newly_missing_member() {
+    let mut cluster = cluster();
+    let miss = |cluster: &mut Cluster| [true, false].map(|is_suspected| cluster.suspect(2, is_suspected));
+    // The backup guesses, and only member 1 has missed a peer.
+    let of_member_2: Vec<u32> = (0..100).filter(|n| cluster.owner_of(*n) == 2).collect();
+    let guesses_first_backend = |cluster: &mut Cluster, nth: usize| {
+        let n = of_member_2[nth];
+        cluster.send_segments(n, &["A"]);
+        cluster.pass(TICK);
+        cluster.forwarder(1).get(&connection(n)).expect("a guess").backend == backend()
+    };
+    miss(&mut cluster);
+    cluster.replace_backend();
+    cluster.set_next_hops();
+    cluster.pass(REMAPPED + 2 * TICK);
+    assert!(guesses_first_backend(&mut cluster, 0));
+    miss(&mut cluster);
+    assert!(!guesses_first_backend(&mut cluster, 1));
+    cluster.pass(REMAPPED + 2 * TICK);
+    assert!(guesses_first_backend(&mut cluster, 2));
+}

@@ -118,16 +118,17 @@ impl ControlPlane {
         self.others.push(self.run(&self.host, command));
     }
 
-    /// The output goes to a `.out` file, because a failing test prints only the members' `.log` files.
     fn run(&self, host: &Host, line: &str) -> KillOnDrop {
-        let (program, arguments) = line.split_once(' ').unwrap();
-        let log = self.directory.join(format!("{program}-{}.out", host.name));
-        spawn(
-            &host.netns,
-            Command::new(program).args(arguments.split(' ')).current_dir(&self.directory),
-            &log,
-        )
+        run_in(&self.directory, host, line)
     }
+}
+
+/// Starts a command line on `host`, in `directory`. The output goes to a `.out` file there, because a failing test prints
+/// only the members' `.log` files.
+pub(super) fn run_in(directory: &Path, host: &Host, line: &str) -> KillOnDrop {
+    let (program, arguments) = line.split_once(' ').unwrap();
+    let log = directory.join(format!("{program}-{}.out", host.name));
+    spawn(&host.netns, Command::new(program).args(arguments.split(' ')).current_dir(directory), &log)
 }
 
 /// Returns a command of kubectl or Helm that acts as the administrator.

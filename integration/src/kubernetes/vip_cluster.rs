@@ -264,13 +264,7 @@ impl VipCluster {
     }
 
     fn run(&self, host: &Host, line: &str) -> KillOnDrop {
-        let (program, arguments) = line.split_once(' ').unwrap();
-        let log = self.directory.join(format!("{program}-{}.out", host.name));
-        spawn(
-            &host.netns,
-            Command::new(program).args(arguments.split(' ')).current_dir(&self.directory),
-            &log,
-        )
+        control_plane::run_in(&self.directory, host, line)
     }
 }
 

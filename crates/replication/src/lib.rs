@@ -27,6 +27,7 @@ mod flow_map;
 pub mod flow_table_trait;
 pub mod hybrid_logical_clock;
 pub mod ranking;
+mod rate_limit;
 pub mod replicator;
 pub mod transfer;
 
@@ -37,6 +38,7 @@ pub use codec::Digests;
 pub use digest::{RowDigest, differing_rows, row_digests};
 pub use flow_table_trait::{FlowVersion, Flows};
 pub use ranking::{Holders, MAX_HOLDERS, Ranking, Survivors};
+pub use rate_limit::RateLimit;
 pub use replicator::{
     Config, Counters, Event, PeerError, Policy, Replicator, TransferProgress, ViewInput, aged,
 };

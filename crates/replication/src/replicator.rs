@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, MemberId, Record, Requester, Upserted};
 
+use crate::RateLimit;
 use crate::codec::{self, Digests, Frame, FrameDecoder, Item, Refusal, Signal};
 use crate::digest::RowDigest;
 use crate::flow_map::FlowMap;
@@ -24,7 +25,6 @@ mod inbound;
 mod outbox;
 mod outgoing_transfers;
 mod peer;
-mod rate_limit;
 mod retransmission;
 mod tombstones;
 mod tuple_reuse;
@@ -36,7 +36,6 @@ use idle_records::IdleFlows;
 pub use outgoing_transfers::TransferProgress;
 use outgoing_transfers::{Chunk, Pacer, Transfer};
 use peer::Peer;
-use rate_limit::FirstPacketLimit;
 use tombstones::CreationTimes;
 pub use types::{Config, Counters, Event, PeerError, Policy, ViewInput};
 use unprotected_flows::Unprotected;
@@ -114,7 +113,10 @@ pub struct Replicator {
     ended: CreationTimes,
     idle: IdleFlows,
     pace: Pacer,
-    first_packets: FirstPacketLimit,
+    /// Limits the flows that are replicated at their first packet: while backends change, while a member is missing, or
+    /// because the flow was unknown. Every packet of a flood looks like one. The others wait for their second packet.
+    /// The rate is far more than the connections that open during a change, and a fiftieth of the throughput.
+    first_packets: RateLimit<4_096>,
     cache_fill: CacheFillGate,
     next_chunk: u64,
     transferring: bool,
@@ -151,7 +153,7 @@ impl Replicator {
             ended: CreationTimes::new(MAX_TOMBSTONES, TOMBSTONE_LIFETIME),
             idle: IdleFlows::default(),
             pace: Pacer::new(now, config.transfer_rate),
-            first_packets: FirstPacketLimit::new(now),
+            first_packets: RateLimit::default(),
             cache_fill: CacheFillGate::new(now),
             next_chunk: 1,
             transferring: false,

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowState, Record, Upserted};
-use phalanx_replication::Flows as _;
+use phalanx_replication::{Flows as _, RateLimit};
 
 use super::Control;
-use super::interval_timer::Interval;
 
 /// The most guesses per second that become established. An ACK flood can thus add less than a tenth of the default
 /// `max_flows` after one loss.
@@ -22,8 +21,7 @@ const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(1);
 /// The rate limit for guesses, and the detection of floods.
 #[derive(Debug, Default)]
 pub(super) struct LastingGuesses {
-    second: Interval,
-    left: u32,
+    limit: RateLimit<GUESSES_PER_SECOND>,
     /// The number of half-open records that the forwarder has evicted, and when it last grew.
     evicted: (u64, Option<Instant>),
 }
@@ -34,15 +32,9 @@ impl Control {
         let record = event.record;
         let is_guess = (event.kind, record.key.protocol) == (FlowEventKind::New, TCP)
             && record.flags.has(FlowFlags::RECOVERED);
-        if !is_guess || !self.planner.has_frozen_slots(&record.key) {
+        if !is_guess || !self.planner.has_frozen_slots(&record.key) || !self.guesses.limit.admit(now) {
             return;
         }
-        if self.guesses.second.is_due(now, Duration::from_secs(1)) {
-            self.guesses.left = GUESSES_PER_SECOND;
-        }
-        let Some(left) = self.guesses.left.checked_sub(1) else { return };
-        self.guesses.left = left;
-
         let established = Record { state: FlowState::Established, update: record.update + 1, ..record };
         if self.with_flows(now).1.upsert(&[established]) == [Upserted::Applied] {
             event.record = established;

@@ -289,6 +289,13 @@ fn combined(trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Option<Tracker> {
         let what = "a script's weight is not added to the priority: the VIP always goes to a member whose script passes";
         notes.changed(&tracker.location, what);
     }
+    if trackers.iter().any(|tracker| tracker.value.weight != Some(0)) {
+        for tracker in trackers.iter().filter(|tracker| tracker.value.weight == Some(0)) {
+            let what = "the VIP stays if this script fails on all members, because its check also runs a script with a \
+                        weight; set all_down = \"withdraw\" to give the VIP up when either fails everywhere";
+            notes.changed(&tracker.location, what);
+        }
+    }
     let (first, others) = trackers.split_first()?;
     let mut all = first.value.clone();
     for At { value: other, location } in others.iter().copied() {

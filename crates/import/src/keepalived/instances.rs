@@ -99,12 +99,7 @@ fn preempt(block: &Statement, reader: &mut Reader<'_>) -> bool {
             );
             true
         }
-        Some(statement) => {
-            let what = "nopreempt keeps a machine from taking the VIP, but preempt = false lets it keep the VIP: set \
-                        that on all machines, also on those whose file lacks nopreempt";
-            reader.notes.review_traffic(&statement.location, what);
-            false
-        }
+        Some(_) => false,
         None => true,
     }
 }

@@ -133,7 +133,12 @@ impl Statement {
     }
 
     /// Returns true if keepalived, which is strict about case and quotes, may not read the statement as this crate does.
-    pub(super) fn is_misspelled(&self) -> bool {
+    /// `parent` is the block that has it.
+    pub(super) fn is_misspelled(&self, parent: &Self) -> bool {
+        // These list names, which may have any case.
+        if parent.keyword == "group" || parent.keyword.starts_with("track_") {
+            return self.has_slip;
+        }
         let keyword = self.keyword.as_str();
         let exact = if CHECKERS.contains(&keyword) {
             keyword.to_ascii_uppercase()

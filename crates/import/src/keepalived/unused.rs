@@ -119,7 +119,7 @@ pub(super) fn note(block: &Statement, reader: &mut Reader<'_>) {
                     let what = format!("the last words of {label}");
                     reader.notes.left_out(location, what, "they are not expected there");
                 }
-                if statement.is_misspelled() {
+                if statement.is_misspelled(block) {
                     reader.notes.review(location, MISSPELLED);
                 }
                 note(statement, reader);

@@ -43,7 +43,6 @@ fn address_becomes_tcp_and_udp_on_one_member_at_a_time() {
         OnMembers { active: Active::One, priority: Priority::Own(150), preempt: false, group: None };
     assert_eq!(settings(&imported), [expected.clone(), expected]);
     imported.has("answer_arp = true").has("advertise = false").notes(0, "or each takes the VIP");
-    imported.notes(6, "set that on all machines");
 
     let imported = accepted(instance("state MASTER\nnopreempt\npreempt_delay 30"));
     assert_eq!(settings(&imported)[0], OnMembers { active: Active::One, ..OnMembers::default() });
@@ -98,6 +97,23 @@ fn several_scripts_must_all_pass() {
     };
     assert_eq!(passes("/bin/true").unwrap(), "it's;  $HOME");
     assert_eq!(passes("/bin/false"), None);
+}
+
+#[test]
+fn script_that_no_longer_withdraws_the_vip_is_noted() {
+    let text = tracked("script /bin/true").replace("{ alive }", "{\nalive\nsecond\n}");
+    let with =
+        |weight| accepted(format!("{text}vrrp_script second {{\nscript /bin/true\nweight {weight}\n}}"));
+    with(-5).lacks("all_down").notes(10, "the VIP stays if this script fails");
+    with(0).has("all_down = \"withdraw\"").is_silent_on("the VIP stays");
+}
+
+#[test]
+fn names_in_lists_are_no_misspelled_keywords() {
+    let text = tracked("script /bin/true") + "vrrp_sync_group g {\ngroup {\nweb\n}\n}\n";
+    accepted(text.replace("web", "VI_1").replace("alive", "chk-HAProxy"))
+        .has("/bin/true")
+        .is_silent_on("spelling");
 }
 
 #[test]

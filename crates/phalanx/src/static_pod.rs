@@ -6,7 +6,7 @@
 use std::fs::{self, File};
 use std::hash::Hasher as _;
 use std::io::{self, Write as _};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -16,7 +16,10 @@ use phalanx_config::{Config, ConfigError, System, keys, printable};
 use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
 use serde_json::json;
 
+use self::options::{Options, option_of};
 use crate::output::{EXIT_USAGE, print, print_error, report_config_errors};
+
+mod options;
 
 const MANIFEST: &str = include_str!("static_pod/manifest.yaml");
 
@@ -27,31 +30,16 @@ const ADMIN_PORT: u16 = 7981;
 
 const KEY_FILE: &str = "cluster.key";
 const SEED_FILE: &str = "hash-seed";
+const OPTIONS_FILE: &str = "options.toml";
 
-/// The options of `phalanx static-pod`.
+/// The arguments of `phalanx static-pod`.
 #[derive(Debug, clap::Args)]
 pub struct StaticPodArgs {
-    /// The API servers' VIP: an unused address on the nodes' LAN. For dual stack, one of each family, separated by a comma.
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', required = true)]
-    vip: Vec<IpAddr>,
-    /// The addresses of the control plane nodes, also of those that will join later, separated by commas.
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', required = true)]
-    seeds: Vec<IpAddr>,
+    #[command(flatten)]
+    options: Options,
     /// This is the first node: create the secrets, unless they exist. The other nodes need a copy of them.
     #[arg(long)]
     first: bool,
-    /// The image of Phalanx.
-    #[arg(long, value_name = "NAME", default_value = concat!("localhost/phalanx:", env!("CARGO_PKG_VERSION")))]
-    image: String,
-    /// The API servers' port.
-    #[arg(long, default_value_t = 6443)]
-    port: u16,
-    /// The interfaces that receive packets for the VIP [default: the one with the node's address]
-    #[arg(long, value_name = "NAME", value_delimiter = ',')]
-    interfaces: Vec<String>,
-    /// The packet forwarder.
-    #[arg(long, value_name = "KIND", value_parser = ["rawsock", "xdp"], default_value = "rawsock")]
-    forwarder: String,
     /// kubeadm's directory. The pod is written to its subdirectory manifests, and the other files to phalanx.
     #[arg(long, value_name = "DIR", default_value = "/etc/kubernetes")]
     kubernetes_dir: PathBuf,
@@ -67,8 +55,13 @@ pub(crate) fn command(args: &StaticPodArgs) -> ExitCode {
     match write_files(args) {
         Ok(text) => print(&text),
         Err(Failure::Invalid(errors)) => {
-            let without_place = |error| ConfigError { file: PathBuf::new(), line: 0, ..error };
-            report_config_errors(&errors.into_iter().map(without_place).collect::<Vec<_>>())
+            let of_option = |error: ConfigError| ConfigError {
+                file: PathBuf::new(),
+                line: 0,
+                field: option_of(&error.field),
+                ..error
+            };
+            report_config_errors(&errors.into_iter().map(of_option).collect::<Vec<_>>())
         }
         Err(Failure::Other(message)) => {
             print_error(&format!("phalanx: {}", printable(&message)));
@@ -81,14 +74,11 @@ pub(crate) fn command(args: &StaticPodArgs) -> ExitCode {
 fn write_files(args: &StaticPodArgs) -> Result<String, Failure> {
     let root = std::path::absolute(&args.kubernetes_dir).map_err(cannot_write(&args.kubernetes_dir))?;
     let (directory, pod) = (root.join("phalanx"), root.join("manifests/phalanx.yaml"));
-    let [file, key_file, seed_file] = ["phalanx.toml", KEY_FILE, SEED_FILE].map(|name| directory.join(name));
-    if args.image.is_empty() || args.image.contains(char::is_whitespace) {
-        return Err(Failure::Other(
-            "--image must name an image, such as REGISTRY/phalanx:VERSION".to_owned(),
-        ));
-    }
+    let [file, key_file, seed_file, options_file] =
+        ["phalanx.toml", KEY_FILE, SEED_FILE, OPTIONS_FILE].map(|name| directory.join(name));
+    let options = &args.options.completed_from(&options_file).map_err(Failure::Other)?;
     let seed = keys::hash_seed().map_err(cannot_write(&seed_file))?;
-    let draft = configuration(args, &format!("hash_seed = \"{seed}\""));
+    let draft = configuration(options, &format!("hash_seed = \"{seed}\""));
     check_draft(&file, &draft, &System::default()).map_err(Failure::Invalid)?;
 
     // A node with secrets of its own would form a second cluster, which claims the same VIP.
@@ -105,15 +95,20 @@ fn write_files(args: &StaticPodArgs) -> Result<String, Failure> {
     if !key_file.exists() {
         keys::generate(&key_file).map_err(cannot_write(&key_file))?;
     }
-    let text = configuration(args, &format!("hash_seed_file = \"{SEED_FILE}\""));
-    for warning in Config::check(&file, &text).map_err(Failure::Invalid)?.warnings {
+    let text = configuration(options, &format!("hash_seed_file = \"{SEED_FILE}\""));
+    let config = Config::check(&file, &text).map_err(Failure::Invalid)?;
+    for warning in &config.warnings {
         print_error(&format!("{warning:#}"));
     }
+    for obstacle in phalanx_advertise::obstacles(&config).unwrap_or_default() {
+        print_error(&format!("warning: {}.", obstacle.trim_start_matches("member.answer_arp: ")));
+    }
+    replace(&options_file, &options.to_toml())?;
     replace(&file, &text)?;
-    replace(&pod, &manifest(args, &directory, &text))?;
+    replace(&pod, &manifest(options, &directory, &text))?;
 
     let [directory, pod] = [directory, pod].map(|path| printable(&path.to_string_lossy()));
-    let endpoint = SocketAddr::new(args.vip[0], args.port);
+    let endpoint = SocketAddr::new(options.vip[0], options.port());
     Ok(format!(
         "wrote {pod} and {directory}\n\n\
          Next steps for a new cluster:\n  \
@@ -123,14 +118,14 @@ fn write_files(args: &StaticPodArgs) -> Result<String, Failure> {
 }
 
 /// Returns the members' configuration. `hash_seed` is the line with that setting.
-fn configuration(args: &StaticPodArgs, hash_seed: &str) -> String {
-    let StaticPodArgs { port, forwarder, .. } = args;
+fn configuration(options: &Options, hash_seed: &str) -> String {
+    let (port, forwarder) = (options.port(), options.forwarder());
     // JSON's lists of strings are valid TOML.
-    let seeds = json!(args.seeds);
-    let interfaces = if args.interfaces.is_empty() {
+    let seeds = json!(options.seeds);
+    let interfaces = if options.interfaces.is_empty() {
         String::new()
     } else {
-        format!("interfaces = {}\n", json!(args.interfaces))
+        format!("interfaces = {}\n", json!(options.interfaces))
     };
     // The pod has no BPF file system, so XDP's state ends with the process.
     let pin_dir = if forwarder == "xdp" { "pin_dir = \"\"\n" } else { "" };
@@ -158,7 +153,7 @@ max_flows = 200000
 listen = "127.0.0.1:{ADMIN_PORT}"
 "#
     );
-    args.vip.iter().fold(header, |text, vip| {
+    options.vip.iter().fold(header, |text, vip| {
         let family = if vip.is_ipv4() { 4 } else { 6 };
         // An API server gives etcd two seconds before it fails /readyz. Without the resets, a kubelet needs 40 s to give
         // up on a dead one, which is about when its Node becomes unready.
@@ -181,18 +176,21 @@ on_failure = "reset"
     })
 }
 
-fn manifest(args: &StaticPodArgs, directory: &Path, configuration: &str) -> String {
+fn manifest(options: &Options, directory: &Path, configuration: &str) -> String {
     let mut digest = siphasher::sip::SipHasher13::new();
     digest.write(configuration.as_bytes());
-    let capabilities =
-        if args.forwarder == "xdp" { "NET_RAW, NET_ADMIN, BPF, PERFMON" } else { "NET_RAW, NET_ADMIN, BPF" };
+    let capabilities = if options.forwarder() == "xdp" {
+        "NET_RAW, NET_ADMIN, BPF, PERFMON"
+    } else {
+        "NET_RAW, NET_ADMIN, BPF"
+    };
     // JSON's strings are valid YAML.
     MANIFEST
         .replace("@DIGEST@", &format!("{:016x}", digest.finish()))
         .replace("@ADMIN_PORT@", &ADMIN_PORT.to_string())
         .replace("@CAPABILITIES@", capabilities)
         .replace("@DIRECTORY@", &json!(directory.to_string_lossy()).to_string())
-        .replace("@IMAGE@", &json!(args.image).to_string())
+        .replace("@IMAGE@", &json!(options.image()).to_string())
 }
 
 /// Replaces a file in one step. The kubelet ignores the temporary file, because its name starts with a dot.

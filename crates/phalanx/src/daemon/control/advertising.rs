@@ -8,6 +8,7 @@ use phalanx_advertise::{
     WITHDRAWN_FOR,
 };
 use phalanx_config::Config;
+use phalanx_control::overrides::Overrides;
 use phalanx_flow::MemberId;
 use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, KeyRing, MemberView, Metadata, View};
@@ -96,10 +97,13 @@ impl Advertising {
         view.get(MemberId(self.advertiser.current().own_standing()?.deference?.to))
     }
 
-    /// Withdraws the routes while this member's site is drained.
-    pub(super) fn set_site_drained(&mut self, now: Instant, is_drained: bool) {
-        self.advertiser.set_site_drained(is_drained);
-        self.site_drained = is_drained.then(|| self.site_drained.unwrap_or(now));
+    /// Gives the VIPs up while this member is drained, and also withdraws the routes while its site is.
+    pub(super) fn follow_drains(&mut self, now: Instant, file: &Config, overrides: &Overrides) {
+        let is_site_drained = overrides.is_site_drained(now, &file.member.site);
+        // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
+        self.advertiser.set_drained(is_site_drained || overrides.weight_of(now, file.member.id, 1) == 0);
+        self.advertiser.set_site_drained(is_site_drained);
+        self.site_drained = is_site_drained.then(|| self.site_drained.unwrap_or(now));
     }
 
     /// Returns true while routers may still send packets to this member's drained site.

@@ -1,0 +1,151 @@
+//! The driver's handling of requests from the admin API, signals and the Kubernetes controller.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
+use phalanx_control::overrides::{OverrideRequest, Subject};
+use phalanx_forwarder::engine::wall_ms;
+
+use crate::daemon::control::actions::Actions;
+use crate::daemon::control::inboxes::Finished;
+use crate::daemon::control::overrides::Confirmation;
+use crate::daemon::control::reload::NewSource;
+use crate::daemon::control::{ControlDriver, ejection, leave};
+use crate::daemon::membership::Command;
+use crate::daemon::operator_request::{FlowFacts, Reply, Request};
+use crate::daemon::peer_rpc;
+use crate::daemon::status::Rehearsal;
+
+impl ControlDriver {
+    pub(in crate::daemon::control) fn handle_request(&mut self, request: Request) {
+        match request {
+            Request::Reload(config, reply) => self.rebuilds.queue_reload(NewSource::File(config), reply),
+            Request::Install(applied, reply) => {
+                self.rebuilds.queue_reload(NewSource::Applied(applied), reply)
+            }
+            Request::Kubernetes(services, reply) => {
+                self.rebuilds.queue_reload(NewSource::Kubernetes(services), reply)
+            }
+            Request::ReloadRefused(error) => self.log.count_refused_reload(&error),
+            Request::Leave => self.request_leave(),
+            Request::Act(action, reply) => self.act(action, reply),
+            Request::Eject(key, failing) => {
+                if let Some(service) = self.effective.services.iter().find(|service| service.key() == key) {
+                    let (now, health) = (Instant::now(), self.backends.health());
+                    let drains = ejection::eject(now, service, &failing, health, self.overrides.current());
+                    self.overrides.exchange.set_yielding(now, self.file.member.id, drains);
+                }
+            }
+            Request::TestPaths(request) => self.membership.command(Command::TestPaths(request)),
+            Request::Explain(key, reply) => {
+                drop(reply.send(FlowFacts::of(
+                    &self.core,
+                    &self.file.cluster,
+                    &self.effective.services,
+                    &key,
+                )));
+            }
+        }
+        self.begin_rebuild();
+    }
+
+    /// Performs or refuses an operator's action. The reply may be delayed until the action completes.
+    fn act(&mut self, action: Action, reply: Reply) {
+        let actions = self.actions();
+        let prepared = match action {
+            Action::Leave(order) => {
+                return match self.order_leave(&order) {
+                    Ok(done) if order.dry_run => {
+                        let subjects = vec![Subject::Member(self.file.member.id.0)];
+                        self.rehearse(
+                            Rehearsal { subjects, has_deadline: false, exits: true, warnings: done.warnings },
+                            reply,
+                        );
+                    }
+                    Ok(_) if order.wait => self.leave.add_waiter(reply),
+                    result => drop(reply.send(result)),
+                };
+            }
+            Action::Drain(order) => match actions.prepare_drain(&order, &self.shared.advertiser.current()) {
+                Ok((requests, Done { warnings, .. })) if order.dry_run => {
+                    let subjects = requests.into_iter().map(|request| request.subject).collect();
+                    let has_deadline = order.deadline_ms.is_some();
+                    return self
+                        .rehearse(Rehearsal { subjects, has_deadline, exits: false, warnings }, reply);
+                }
+                prepared => prepared,
+            },
+            Action::Undrain(order) => actions.prepare_undrain(&order),
+            Action::Weight(order) => actions.prepare_weight(&order),
+            Action::Block(order) => actions.prepare_block(&order),
+            Action::Unblock(order) => actions.prepare_unblock(&order),
+        };
+        match prepared {
+            Ok((requests, done)) => self.set_overrides(requests, done, reply),
+            Err(refusal) => drop(reply.send(Err(refusal))),
+        }
+    }
+
+    fn actions(&self) -> Actions<'_> {
+        Actions {
+            local: self.file.member.id,
+            view: self.core.view(),
+            effective: &self.effective,
+            exchange: &self.overrides.exchange,
+            health: self.backends.health(),
+            log: &self.log,
+        }
+    }
+
+    fn rehearse(&self, rehearsal: Rehearsal, reply: Reply) {
+        let forecast = Arc::clone(&self.source).forecast(rehearsal);
+        tokio::spawn(async move { drop(reply.send(Ok(forecast.await))) });
+    }
+
+    /// Sets overrides, sends them to all members, and replies when they are in force here and each has answered or
+    /// timed out.
+    fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
+        let (now, local) = (Instant::now(), self.file.member.id);
+        done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
+        self.overrides.exchange.set(now, wall_ms(), local, requests);
+        self.drain_overrides(now);
+        let confirmation = Confirmation::new(self.core.view(), local, &self.log);
+        let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
+        let replies = self.links.peers().ask_all(confirmation.members(), request);
+        let (stored, finished) = (self.overrides_in_force(), self.finished.clone());
+        tokio::spawn(async move {
+            let replies = replies.await;
+            done.warnings.extend(confirmation.warnings(stored.await, &replies));
+            let _ = reply.send(Ok(done));
+            let _ = finished.send(Finished::Overrides(replies));
+        });
+    }
+
+    /// Completes when the current overrides are in force, with the result of storing them.
+    pub(super) fn overrides_in_force(&self) -> impl Future<Output = Result<(), String>> + use<> {
+        let (in_force, saved) = (self.rebuilds.in_force(), self.overrides.saved());
+        async move {
+            in_force.await;
+            saved.await
+        }
+    }
+
+    fn order_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
+        let local = self.file.member.id;
+        let has_successor = leave::has_successor(self.core.view(), local);
+        let done = self.leave.check(
+            order,
+            &self.log.name_of(local),
+            has_successor,
+            &self.shared.advertiser.current(),
+        )?;
+        if !self.leave.sequence.is_requested() && !order.force {
+            self.actions().refuse_last_server(local)?;
+        }
+        if !self.leave.sequence.is_requested() && !order.dry_run {
+            self.request_leave();
+        }
+        Ok(done)
+    }
+}

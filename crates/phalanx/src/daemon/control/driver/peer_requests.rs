@@ -1,0 +1,191 @@
+//! The driver's exchange with its peers: their frames and requests, and its own requests and their replies.
+
+use std::time::Instant;
+
+use phalanx_control::peer_replies::{Replies, live_peers};
+use phalanx_flow::{FlowKey, MemberId};
+use phalanx_forwarder::engine::wall_ms;
+
+use crate::daemon::control::inboxes::Finished;
+use crate::daemon::control::{ControlDriver, peer_results, resets};
+use crate::daemon::membership::Command;
+use crate::daemon::peer_rpc::{self, HeldFlow, Incoming, Opaque, OverridesReply};
+use crate::daemon::peers::PeerEvent;
+
+impl ControlDriver {
+    pub(in crate::daemon::control) fn handle_peer(&mut self, event: PeerEvent) {
+        let now = Instant::now();
+        match event {
+            PeerEvent::Connected(peer, link) => {
+                self.links.handle_connected(peer, link);
+                self.core.handle_connected(now, peer);
+                self.overrides.exchange.handle_connected(peer);
+                self.query_peers(now);
+            }
+            PeerEvent::Disconnected(peer, link) => {
+                if self.links.handle_disconnected(peer, link) {
+                    self.core.handle_disconnected(now, peer);
+                    self.overrides.exchange.handle_disconnected(peer);
+                }
+            }
+            PeerEvent::Frame(from, link, bytes) => {
+                self.links.receive(now, from, link, &bytes, &mut self.core)
+            }
+            PeerEvent::Request { from, body, reply } => match Incoming::decode(&body, reply) {
+                Ok(request) => self.answer_peer(now, from, request),
+                Err(error) => tracing::debug!(%error, "cannot decode peer request"),
+            },
+        }
+    }
+
+    fn answer_peer(&mut self, now: Instant, from: MemberId, request: Incoming) {
+        let services = &self.effective.services;
+        match request {
+            Incoming::PushPull(request, reply) => {
+                self.membership.command(Command::PushPull(request.0, reply.into_sender()))
+            }
+            Incoming::Flow(peer_rpc::Flow(client, vip, protocol), reply) => {
+                let key = FlowKey::new(protocol, (client.ip(), client.port()), (vip.ip(), vip.port()));
+                reply.send(&key.and_then(|key| self.forwarder.get(&key)).map(|record| HeldFlow::of(&record)));
+            }
+            Incoming::Serves(request, reply) => {
+                reply.send(&self.reachability.serves(&request.0, services, &self.backends, &self.next_hops));
+            }
+            Incoming::Overrides(request, reply) => {
+                self.overrides.exchange.handle_request(now, request.into());
+                self.drain_overrides(now);
+                let (own, stored) = (self.overrides.current().to_wire(now), self.overrides_in_force());
+                tokio::spawn(async move { reply.send(&OverridesReply::new(own, stored.await.err())) });
+            }
+            Incoming::Votes(request, reply) => {
+                reply.send(&resets::votes(&request.0, services, self.backends.health()))
+            }
+            Incoming::CheckResults(_, reply) => reply.send(&peer_results::of(self.backends.health())),
+            Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
+            Incoming::Usage(request, reply) => self.source.answer_census(request.0, reply),
+            Incoming::Catalog(request, reply) => {
+                self.catalog.handle_request(from, request.0, &self.effective.configured, reply.into_sender())
+            }
+            Incoming::Connections(request, reply) => {
+                self.source.answer_connections(request.0, request.1, reply)
+            }
+            Incoming::TopClients(request, reply) => {
+                self.source.answer_top_clients(request.0, (request.1, request.2), reply)
+            }
+            Incoming::Handshakes(request, reply) => self.source.answer_handshakes(request.0, reply),
+            Incoming::Problems(_, reply) => self.source.answer_problems(reply),
+            Incoming::Events(request, reply) => self.source.answer_events(request.0.0, reply),
+            Incoming::Failover(request, reply) => {
+                reply.send(&self.source.failover_share(MemberId(request.0)))
+            }
+            Incoming::Examine(request, reply) => self.source.answer_examine(request.0, reply),
+            Incoming::DescribeHost(_, reply) => self.source.answer_describe_host(reply),
+            Incoming::WatchProbes(request, reply) => self.source.answer_watch_probes(request.0, reply),
+            Incoming::NatReplies(_, reply) => {
+                reply.send(&self.nat_replies.own_list().map(|(digest, list)| (digest, list.to_vec())));
+            }
+        }
+    }
+
+    pub(in crate::daemon::control) fn handle_finished(&mut self, finished: Finished) {
+        let now = Instant::now();
+        match finished {
+            Finished::PushPull(replies) => {
+                for (with, reply) in replies {
+                    match reply {
+                        Ok(Opaque(state)) => self.membership.command(Command::PushPullReply(state)),
+                        Err(error) => tracing::debug!(%with, %error, "push-pull request failed"),
+                    }
+                }
+            }
+            Finished::Overrides(replies) => {
+                for (peer, reply) in replies {
+                    self.overrides.exchange.handle_reply(
+                        now,
+                        peer,
+                        reply.map(OverridesReply::into_overrides),
+                    );
+                }
+            }
+            Finished::Votes(replies) => {
+                if self.backends.resets.handle_votes(now, &replies, self.overrides.current()) {
+                    self.update_backends();
+                }
+                let has_answered = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
+                let is_member_missing =
+                    has_answered + 1 < self.core.view().members.len() || self.log.lost().next().is_some();
+                let drains = self.backends.poll_drains(is_member_missing);
+                if !drains.is_empty() {
+                    self.overrides.exchange.set(now, wall_ms(), self.file.member.id, drains);
+                    self.overrides.exchange.share();
+                }
+            }
+            Finished::CheckResults(replies) => self.backends.adopt(replies),
+            Finished::Serves(replies) => self.reachability.demotion.handle_replies(replies),
+            Finished::NatReplies(replies) => {
+                for (digest, list) in replies.into_iter().filter_map(|(_, reply)| reply.ok().flatten()) {
+                    self.nat_replies.handle_list(now, digest, list);
+                    self.exchange_nat_replies(now);
+                }
+            }
+            Finished::Rebuild(rebuild) => self.finish_rebuild(*rebuild),
+        }
+    }
+
+    /// Sends a request to `members`. Their replies return through [`Self::handle_finished`].
+    pub(in crate::daemon::control) fn ask<R: peer_rpc::Request + 'static>(
+        &self,
+        members: Vec<MemberId>,
+        request: R,
+        then: fn(Replies<R::Reply>) -> Finished,
+    ) {
+        let (replies, finished) = (self.links.peers().ask_all(members, request), self.finished.clone());
+        tokio::spawn(async move { drop(finished.send(then(replies.await))) });
+    }
+
+    /// Asks the peers about the health of backends, if that is due.
+    pub(in crate::daemon::control) fn query_peers(&mut self, now: Instant) {
+        if let Some(peer) = self.backends.peer_results.poll_peer(&self.links.connected()) {
+            self.ask(vec![peer], peer_rpc::CheckResults(), Finished::CheckResults);
+        }
+        if let Some(backends) = self.backends.resets.poll_query(now) {
+            self.ask(
+                live_peers(self.core.view(), self.file.member.id),
+                peer_rpc::Votes(backends),
+                Finished::Votes,
+            );
+        }
+    }
+
+    pub(in crate::daemon::control) fn update_reachability(&mut self, now: Instant) {
+        let wants_flows = !self.core.leaving() && self.effective.weight > 0;
+        let (services, view) = (&self.effective.services, self.core.view());
+        let outage = self.reachability.find_outage(now, services, &self.backends, &self.next_hops);
+        let before = self.reachability.demotion.state();
+        self.reachability.demotion.handle_outage(now, outage, view, self.file.member.id, wants_flows);
+        if self.reachability.report(before, services, self.backends.health()) {
+            self.publish_metadata();
+        }
+        if let Some((members, services)) = self.reachability.demotion.poll_query(now) {
+            self.ask(members, peer_rpc::Serves(services), Finished::Serves);
+        }
+    }
+
+    /// Gossips a change of this member's list of NAT backends, and requests the peers' unknown lists.
+    pub(in crate::daemon::control) fn exchange_nat_replies(&mut self, now: Instant) {
+        self.nat_replies.set_own(self.core.nat_replies());
+        let others = self.core.view().members.iter().filter(|member| member.id != self.file.member.id);
+        let digests: Vec<_> =
+            others.filter_map(|member| Some((member.id, member.metadata.nat_replies?))).collect();
+        for member in self.nat_replies.handle_digests(now, &digests) {
+            self.ask(vec![member], peer_rpc::NatReplies(), Finished::NatReplies);
+        }
+        if let Some(union) = self.nat_replies.poll_union() {
+            self.core.set_peer_nat_replies(now, union);
+        }
+        if self.metadata.nat_replies != self.nat_replies.digest() {
+            self.metadata.nat_replies = self.nat_replies.digest();
+            self.publish_metadata();
+        }
+    }
+}

@@ -109,6 +109,10 @@ codes! {
     VipConflict = "vip_conflict" Critical
         "A host that is no member claims a VIP or a NAT gateway, so clients may bypass the cluster"
         "Run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it";
+    /// See [address conflicts](../set-up/lan.md#address-conflicts).
+    VipOnInterface = "vip_on_interface" Warning
+        "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"
+        "Stop keepalived or whatever has added the address, and delete it from the interface";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     SplitBrain = "split_brain" Critical
         "Two members that do not see each other advertise the same VIP"

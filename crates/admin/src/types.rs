@@ -178,6 +178,9 @@ pub struct VipStatus {
     /// True while that hook has not succeeded.
     #[serde(default)]
     pub awaits_hook: bool,
+    /// The members with a hook that has yet to succeed since they took or released the VIP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hooks_pending_on: Vec<u32>,
     /// The member that answers ARP or NDP requests for the VIP, or null if none does.
     pub answered_by: Option<u32>,
     /// The members that advertise the VIP by a route. Members before version 0.3 are not listed.

@@ -212,6 +212,7 @@ impl Advertisements {
             gateway: vip.is_gateway,
             by_hook: vip.is_by_hook,
             awaits_hook: self.awaits_hook(*address),
+            hooks_pending_on: self.hooks_pending_on(*address).map(|id| id.0).collect(),
             answered_by: vip.elected.map(|id| id.0),
             routed_by: vip.routed_by.iter().map(|id| id.0).collect(),
             advertised: vip.advertised,

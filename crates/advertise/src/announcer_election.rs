@@ -6,6 +6,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::Digest;
 
 use crate::gateway_groups::Group;
+use crate::member_servers::Ranking;
 use crate::vip_offer::{Member, octets};
 
 /// Returns the one of `members` that answers for `address`. Each VIP has its own ranking, which spreads VIPs over the
@@ -34,7 +35,10 @@ pub(crate) fn elect<'a>(
     // A member that has the VIP without `backends = "members"` may be too old to read claims.
     let all_claim =
         candidates.clone().all(|member| member.offer.is_none() || member.claim(address).is_some());
-    let claim = |member: &Member| member.claim(address).filter(|_| all_claim && group.is_none());
+    let ranking = Ranking::among(candidates.clone().filter_map(|member| member.claim(address)));
+    let claim = |member: &Member| {
+        member.claim(address).filter(|_| all_claim && group.is_none()).map(|claim| ranking.key(claim))
+    };
     candidates
         .max_by_key(|member| {
             (offered(member), routes_replies(member), !member.is_drained(), claim(member), rank(member))

@@ -1,4 +1,4 @@
-//! What the hooks need to know about a VIP, and what members publish about the hooks that advertise one.
+//! What the hooks need to know about a VIP, and what members publish about their hooks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,13 +9,15 @@ use serde::{Deserialize, Serialize};
 use crate::Advertisements;
 use crate::vip_state::Reason;
 
-/// The state of a member's hook that advertises a VIP. This is a wire format.
+/// The state of a member's hooks for a VIP. This is a wire format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HookOffer {
-    /// How often the member has run `on_take`. Each run may have taken the VIP from another member.
+    /// How often the member has run an `on_take` that advertises. Each run may have taken the VIP from another member.
     pub(crate) takes: u32,
-    /// The member has the VIP, and `on_take` has succeeded.
+    /// The member has the VIP, and each `on_take` that advertises has succeeded.
     pub(crate) is_in_place: bool,
+    /// True if all hooks have succeeded in taking the VIP, false if in releasing it, and `None` until then.
+    pub(crate) completed: Option<bool>,
 }
 
 impl Advertisements {
@@ -40,6 +42,19 @@ impl Advertisements {
         let offer = |id| self.member(id)?.offer.as_ref()?.hooks.get(&vip).copied();
         self.is_by_hook(vip)
             && self.elected(vip).is_some_and(|id| !offer(id).is_some_and(|hook| hook.is_in_place))
+    }
+
+    /// Returns the members whose hooks have yet to succeed for the present state of `vip`.
+    pub(crate) fn hooks_pending_on(&self, vip: IpAddr) -> impl Iterator<Item = MemberId> {
+        let pending = self.members.iter().filter(move |member| {
+            let Some(hooks) = member.offer.as_ref().and_then(|offer| offer.hooks.get(&vip)) else {
+                return false;
+            };
+            // A member publishes that its hooks have begun only after it has learned of the election.
+            let is_outdated = |has_vip| self.elected(vip).is_some_and(|id| (id == member.id) != has_vip);
+            member.eligible && hooks.completed.is_none_or(is_outdated)
+        });
+        pending.map(|member| member.id)
     }
 
     /// Returns how often each peer of `local` has taken `vip` by its hook.

@@ -176,12 +176,17 @@ impl Task {
         vip.lane.handle_result(Instant::now(), run, result);
     }
 
-    /// Reports the failed hooks, and tells the peers about those that advertise.
+    /// Reports the failed hooks, and tells the peers how far all have got.
     fn publish(&mut self) {
         let mut offers = BTreeMap::new();
         for (&address, Vip { lane, takes, .. }) in &self.vips {
-            if *takes > 0 {
-                offers.insert(address, HookOffer { takes: *takes, is_in_place: lane.is_advertised() });
+            // A member that cannot tell whether it has the VIP has nothing to run.
+            if let Some(has_vip) = lane.has_vip() {
+                let completed = lane.is_idle().then_some(has_vip);
+                offers.insert(
+                    address,
+                    HookOffer { takes: *takes, is_in_place: lane.is_advertised(), completed },
+                );
             }
             let topic = format!("hook of VIP {address}");
             let Some((run, error)) = lane.failure() else {

@@ -69,27 +69,53 @@ pub struct ServerOffer {
     pub(crate) claims: BTreeMap<IpAddr, Claim>,
 }
 
-/// How well a member suits a VIP. The fields are compared in their order. This is a wire format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// How well a member suits a VIP. This is a wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
+    fitness: Fitness,
+    /// The value of `service.preempt`.
+    preempts: bool,
+    pub(crate) priority: u32,
+    /// The member has the VIP.
+    pub(crate) holds: bool,
+    /// A hash of the group and the member's ID, which spreads the VIPs.
+    score: u64,
+}
+
+/// The part of a [`Claim`] that outweighs any priority. The fields are compared in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Fitness {
     /// The member is ready, and neither drained nor leaving.
     is_available: bool,
     /// The number of services in the VIP's group that the member's servers cannot serve.
     failed: Reverse<usize>,
     /// The number of those services whose VIP the member cannot advertise.
     unadvertised: Reverse<usize>,
-    /// The member has the VIP, and `preempt` is false.
-    keeps: bool,
-    pub(crate) priority: u32,
-    /// The member has the VIP. As in VRRP, an equal priority does not take it away.
-    pub(crate) holds: bool,
-    /// A hash of the group and the member's ID, which spreads the VIPs.
-    score: u64,
 }
 
 impl Claim {
     pub(crate) const fn has_failures(&self) -> bool {
-        self.failed.0 > 0
+        self.fitness.failed.0 > 0
+    }
+}
+
+/// The order among the claims to one VIP.
+#[derive(Clone, Copy)]
+pub(crate) struct Ranking {
+    /// The fitness of the member that has the VIP.
+    held: Option<Fitness>,
+}
+
+impl Ranking {
+    pub(crate) fn among(claims: impl IntoIterator<Item = Claim>) -> Self {
+        Self { held: claims.into_iter().filter(|claim| claim.holds).map(|claim| claim.fitness).max() }
+    }
+
+    /// Returns the key by which the best claim is the greatest. As in VRRP, only a member that preempts takes the VIP
+    /// from one that is as fit, and only with a higher priority.
+    pub(crate) fn key(self, claim: Claim) -> impl Ord + use<> {
+        let contends = claim.holds || claim.preempts || self.held != Some(claim.fitness);
+        (claim.fitness, contends, claim.priority, claim.holds, claim.score)
     }
 }
 
@@ -149,10 +175,12 @@ impl ServerOffer {
                 !vips.get(&server.service.address).is_some_and(|vip| vip.l2 || vip.route)
             };
             let claim = |holds: bool| Claim {
-                is_available: situation.is_ready && !situation.is_leaving && !situation.is_drained,
-                failed: Reverse(count(&has_failed)),
-                unadvertised: Reverse(count(&is_unadvertised)),
-                keeps: holds && !first.preempt,
+                fitness: Fitness {
+                    is_available: situation.is_ready && !situation.is_leaving && !situation.is_drained,
+                    failed: Reverse(count(&has_failed)),
+                    unadvertised: Reverse(count(&is_unadvertised)),
+                },
+                preempts: first.preempt,
                 priority: first.priority,
                 holds,
                 score: Digest::of(&[&group[..], &situation.local.0.to_be_bytes()].concat()).0,
@@ -160,11 +188,12 @@ impl ServerOffer {
             // While a VIP is being added to the group, some members have no claim to it yet.
             let of_peers =
                 situation.members.iter().filter(|peer| peer.eligible && peer.id != situation.local);
-            let best = of_peers.filter_map(|peer| {
-                Some((servers.iter().filter_map(|server| peer.claim(server.service.address)).max()?, peer.id))
+            let of_peers = of_peers.filter_map(|peer| {
+                Some((servers.iter().find_map(|server| peer.claim(server.service.address))?, peer.id))
             });
             let may_hold = situation.is_ready && (held || !situation.awaits_offers);
-            let claim = claim(may_hold && best.max() < Some((claim(held), situation.local)));
+            let best = best_first(of_peers.chain([(claim(held), situation.local)]).collect())[0];
+            let claim = claim(may_hold && best == situation.local);
             next.claims.extend(servers.iter().map(|server| (server.service.address, claim)));
         }
         next
@@ -174,7 +203,11 @@ impl ServerOffer {
 /// Returns the eligible members that have a claim to `vip`, the best first.
 pub(crate) fn preference(vip: IpAddr, members: &[Member]) -> Vec<MemberId> {
     let eligible = members.iter().filter(|member| member.eligible);
-    let mut claims: Vec<_> = eligible.filter_map(|member| Some((member.claim(vip)?, member.id))).collect();
-    claims.sort_unstable_by(|one, other| other.cmp(one));
+    best_first(eligible.filter_map(|member| Some((member.claim(vip)?, member.id))).collect())
+}
+
+fn best_first(mut claims: Vec<(Claim, MemberId)>) -> Vec<MemberId> {
+    let ranking = Ranking::among(claims.iter().map(|(claim, _)| *claim));
+    claims.sort_unstable_by_key(|(claim, id)| Reverse((ranking.key(*claim), *id)));
     claims.into_iter().map(|(_, id)| id).collect()
 }

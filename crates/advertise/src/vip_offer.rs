@@ -42,7 +42,7 @@ pub struct Offer {
     /// The member's own servers.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) servers: ServerOffer,
-    /// The VIPs that the member has ever advertised by a hook.
+    /// The VIPs for which the member has hooks.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) hooks: BTreeMap<IpAddr, HookOffer>,
 }

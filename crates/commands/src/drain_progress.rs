@@ -147,7 +147,7 @@ impl DrainProgress {
         }
     }
 
-    /// Like [`Self::of_member`], and also waits for the member's VIPs to move and for its own server's connections.
+    /// Like [`Self::of_member`], and also waits for the member's VIPs to move, for their hooks, and for its own server's connections.
     pub(crate) fn of_machine(members: &Members, services: &Services, id: u32, elapsed_ms: u64) -> Self {
         let progress = Self::of_member(members, id);
         let (Self::Done(_), Some(member)) = (&progress, find_member(members, id)) else { return progress };
@@ -158,6 +158,15 @@ impl DrainProgress {
         if let Some(vip) = services.vips.iter().find(|vip| vip.awaits_hook) {
             let (address, holder) = (vip.address, names.label(vip.answered_by.unwrap_or_default()));
             return Self::Waiting(format!("the hook of member {holder} has not advertised {address} yet"));
+        }
+        for vip in &services.vips {
+            let is_involved = |member: &&u32| **member == id || vip.answered_by == Some(**member);
+            if let Some(member) = vip.hooks_pending_on.iter().find(is_involved) {
+                let (member, address) = (names.label(*member), vip.address);
+                return Self::Waiting(format!(
+                    "a hook of member {member} has not succeeded for {address} yet"
+                ));
+            }
         }
         let is_own = |backend: &&BackendStatus| backend.member == Some(id);
         let served = || {

@@ -40,6 +40,8 @@ pub(crate) type LastSendError = Arc<Mutex<Option<SendError>>>;
 pub(crate) struct Subscriber {
     pub(crate) status: Arc<Mutex<BackendCheck>>,
     pub(crate) thresholds: Thresholds,
+    /// The backend is the server on this host, which no other member checks.
+    pub(crate) is_own_server: bool,
 }
 
 /// The services that share a check. A reload changes them without interrupting the check.
@@ -103,16 +105,18 @@ impl<N: Network> Task<N> {
             next_hop_waits.by_ref().for_each(drop);
             let is_local = matches!(result, Err(CheckFailure::Local(_)));
             match &result {
-                Err(CheckFailure::Local(cause)) => {
+                Err(CheckFailure::Local(cause))
+                    if lock(&self.subscribers.list).iter().any(|one| !one.is_own_server) =>
+                {
                     self.local_errors.record_error(Instant::now().into_std(), cause)
                 }
                 _ => self.local_errors.record_check(Instant::now().into_std()),
             }
             let mut interval = self.key.interval;
-            for Subscriber { status, thresholds } in &*lock(&self.subscribers.list) {
+            for Subscriber { status, thresholds, is_own_server } in &*lock(&self.subscribers.list) {
                 let mut status = lock(status);
-                // A fault of this host says nothing about the backend, but must end the wait for a first result.
-                let change = if is_local {
+                // A fault of this host says nothing about another, but must end the wait for a first result.
+                let change = if is_local && !is_own_server {
                     status.assume(false)
                 } else {
                     status.record(&result, symptom, began.into_std(), *thresholds)

@@ -50,6 +50,7 @@ struct Target {
     id: TargetId,
     key: CheckKey,
     thresholds: Thresholds,
+    is_own_server: bool,
 }
 
 /// The state of a service's backend, and the check that updates it.
@@ -238,7 +239,11 @@ impl HealthDriver {
             tracked.insert(target.id, Tracked { key: Arc::clone(check.key()), status: Arc::clone(&status) });
             board.push(Arc::clone(&status));
             let subscribers = check.or_insert_with(|| Vec::with_capacity(1));
-            subscribers.push(Subscriber { status, thresholds: target.thresholds });
+            subscribers.push(Subscriber {
+                status,
+                thresholds: target.thresholds,
+                is_own_server: target.is_own_server,
+            });
         }
         self.tracked = tracked;
         self.schedule.set_checks(checks.keys().map(Arc::as_ref));
@@ -256,6 +261,9 @@ impl HealthDriver {
                 let running = self.spawn(thread, &key, subscribers, first_within);
                 self.running.insert(key, running);
             }
+        }
+        if self.running.is_empty() {
+            self.local_errors.clear();
         }
         (self.ordered, self.servers) = (board, reported::servers(services));
         self.publish();
@@ -359,7 +367,12 @@ fn targets(services: &[ServiceSpec], own: IpAddr) -> impl Iterator<Item = Target
         backends.filter_map(|backend| {
             let (health, key) = (service.health_of(backend)?, service.check_key(backend)?);
             let thresholds = Thresholds { rise: health.rise, fall: health.fall };
-            Some(Target { id: (service.key(), key.backend), key, thresholds })
+            Some(Target {
+                id: (service.key(), key.backend),
+                key,
+                thresholds,
+                is_own_server: backend.member.is_some(),
+            })
         })
     })
 }

@@ -50,6 +50,13 @@ impl LocalErrorReporter {
             self.notices.clear(TOPIC);
         }
     }
+
+    /// Clears the notice at once, for when no check is left that could.
+    pub(super) fn clear(&self) {
+        if lock(&self.last).take().is_some() {
+            self.notices.clear(TOPIC);
+        }
+    }
 }
 
 /// Describes `error` if it is caused by this host, and returns `None` if the backend or the network may be at fault.

@@ -5,7 +5,8 @@
 //!   program on this host ─► rule before the local table ─► hairpin ─► this member's forwarder ─► any member's server
 //! ```
 //! With the VIP on `lo`, the kernel would deliver the host's own connections to its own server, even a failed or drained
-//! one. The hairpin balances them like any others. Its routes end with the process, and the local table then applies.
+//! one. The hairpin balances them like any others. Its routes end with the process, and the local table then applies,
+//! except to a VIP with one active member: that is unreachable, because this host's server may be on standby.
 
 mod interface_settings;
 mod open_sockets;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use phalanx_config::Config;
-use phalanx_netlink::{Address, Family, Netlink};
+use phalanx_netlink::{Address, Family, Netlink, Route, RouteKind};
 use phalanx_status::{Code, Notices, Severity, notice};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -34,6 +35,9 @@ const IDLE_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// The index of `lo` in every network namespace.
 const LOOPBACK: u32 = 1;
 
+/// The metric of the unreachable routes, which is above the hairpin's in both families.
+const UNREACHABLE_METRIC: u32 = 4096;
+
 const TOPIC: &str = "this host as a backend";
 
 /// What the services on the members need from this host.
@@ -41,6 +45,8 @@ const TOPIC: &str = "this host as a backend";
 pub struct Needs {
     /// The services' VIPs.
     pub vips: BTreeSet<IpAddr>,
+    /// Those of `vips` that have a service with one active member.
+    pub exclusive: BTreeSet<IpAddr>,
     /// The VIPs of other services whose backend on this host has been out of service. If they are on `lo`, they get only
     /// the hairpin.
     pub bypassed: BTreeSet<IpAddr>,
@@ -137,8 +143,9 @@ impl Drop for OwnServer {
         // The other members go on forwarding these connections, so that a restart of the daemon breaks none.
         let in_use = &self.needs.vips & &open_sockets::local_addresses();
         let State { netlink, tag, needs, settings, .. } = &mut *lock(&self.state);
-        *needs = Needs::default();
-        remove_rules(netlink, *tag);
+        if std::mem::take(needs).exclusive.is_disjoint(&in_use) {
+            remove_rules(netlink, *tag);
+        }
         remove_addresses(netlink, *tag, &in_use);
         if in_use.is_empty() {
             settings.restore();
@@ -203,10 +210,11 @@ impl State {
             };
             self.obstacles.extend(obstacle.map(|why| (vip, format!("its host is not set up: {why}"))));
         }
-        let mut problem = self
+        let problem = self
             .obstacles
             .first_key_value()
             .map(|(vip, why)| format!("this member's server gets no connections to {vip}, because {why}"));
+        let mut result = self.guard_standby();
         // Before it has joined, the member may not know the services for which its predecessor kept a VIP.
         if self.needs.has_joined {
             remove_addresses(&mut self.netlink, self.tag, &self.needs.vips);
@@ -214,14 +222,11 @@ impl State {
                 remove_rules(&mut self.netlink, self.tag);
                 self.settings.restore();
             }
-            let error = self.route_own_connections(&vips, &addresses).err();
-            problem = problem.or_else(|| {
-                Some(format!(
-                    "programs on this host reach only its own server through the VIPs: {:#}",
-                    error?
-                ))
-            });
+            result = result.and(self.route_own_connections(&vips, &addresses));
         }
+        let own_programs =
+            |error| format!("programs on this host reach only its own server through the VIPs: {error:#}");
+        let problem = problem.or_else(|| result.err().map(own_programs));
         match problem {
             Some(detail) => notice!(
                 self.notices,
@@ -266,6 +271,27 @@ impl State {
         Ok(())
     }
 
+    /// Makes the exclusive VIPs unreachable for this host's programs whenever the hairpin is missing.
+    fn guard_standby(&mut self) -> anyhow::Result<()> {
+        for vip in self.needs.vips.difference(&self.needs.exclusive) {
+            let _ = self.netlink.delete_route(&unreachable(*vip, self.tag));
+        }
+        for vip in &self.needs.exclusive {
+            self.netlink.replace_route(&unreachable(*vip, self.tag))?;
+        }
+        self.add_rules(&self.needs.exclusive.iter().copied().collect::<Vec<_>>())
+    }
+
+    /// Puts this member's table before the local one, in the families of `vips`.
+    fn add_rules(&mut self, vips: &[IpAddr]) -> anyhow::Result<()> {
+        for family in [Family::V4, Family::V6] {
+            if vips.iter().any(|vip| Family::of(*vip) == family) {
+                self.netlink.add_output_table(family, self.tag)?;
+            }
+        }
+        Ok(())
+    }
+
     fn route_own_connections(
         &mut self,
         vips: &BTreeSet<IpAddr>,
@@ -287,12 +313,7 @@ impl State {
             !self.hairpin.has_failed(),
             "cannot route them through a TUN device; check /dev/net/tun"
         );
-        for family in [Family::V4, Family::V6] {
-            if routes.keys().any(|vip| Family::of(*vip) == family) {
-                self.netlink.add_output_table(family, self.tag)?;
-            }
-        }
-        Ok(())
+        self.add_rules(&routes.into_keys().collect::<Vec<_>>())
     }
 }
 
@@ -305,10 +326,20 @@ fn on_loopback(vip: IpAddr) -> Address {
     Address { index: LOOPBACK, address: vip, prefix: IpNet::from(vip).prefix_len() }
 }
 
-/// Removes this member's VIPs, except those to `keep`. Returns true if it removed any.
+fn unreachable(vip: IpAddr, table: u32) -> Route {
+    let to_vip = Route::new(vip, IpNet::from(vip).prefix_len(), Vec::new());
+    Route { kind: RouteKind::Unreachable, table, metric: Some(UNREACHABLE_METRIC), ..to_vip }
+}
+
+/// Removes this member's VIPs and their unreachable routes, except those to `keep`. Returns true if it removed any.
 fn remove_addresses(netlink: &mut Netlink, tag: u32, keep: &BTreeSet<IpAddr>) -> bool {
     let own = netlink.passive_addresses(tag).unwrap_or_default();
-    own.iter().filter(|own| !keep.contains(&own.address) && netlink.delete_address(own).is_ok()).count() > 0
+    let mut has_removed = false;
+    for own in own.iter().filter(|own| !keep.contains(&own.address)) {
+        has_removed |= netlink.delete_address(own).is_ok();
+        let _ = netlink.delete_route(&unreachable(own.address, tag));
+    }
+    has_removed
 }
 
 fn remove_rules(netlink: &mut Netlink, tag: u32) -> bool {

@@ -98,6 +98,8 @@ pub struct Route {
     pub table: u32,
     /// The number that identifies the route's creator (`ip route show proto`). It must match to delete the route.
     pub protocol: u8,
+    /// The metric, or `None` for the default. Of two routes to one network, the lower applies. Listed routes lack it.
+    pub metric: Option<u32>,
     /// The preferred source address for locally generated packets.
     pub source: Option<IpAddr>,
     /// Path MTU, in bytes.
@@ -116,6 +118,7 @@ impl Route {
             hops,
             table: MAIN_TABLE,
             protocol: STATIC,
+            metric: None,
             source: None,
             mtu: None,
             advmss: None,
@@ -281,6 +284,7 @@ fn route_message(route: &Route) -> RouteMessage {
     if route.prefix != 0 {
         message.attributes.push(RouteAttribute::Destination(route.destination.into()));
     }
+    message.attributes.extend(route.metric.map(RouteAttribute::Priority));
     if let Some(source) = route.source {
         message.attributes.push(RouteAttribute::PrefSource(source.into()));
     }

@@ -158,6 +158,7 @@ impl AdminSource for Fake {
             vips: vec![VipStatus {
                 by_hook: false,
                 awaits_hook: false,
+                hooks_pending_on: Vec::new(),
                 address: "192.0.2.1".parse().unwrap(),
                 gateway: false,
                 answered_by: Some(1),
@@ -236,6 +237,7 @@ impl AdminSource for Fake {
             vips: vec![VipStatus {
                 by_hook: false,
                 awaits_hook: false,
+                hooks_pending_on: Vec::new(),
                 address: "192.0.2.1".parse().unwrap(),
                 gateway: false,
                 answered_by: Some(1),

@@ -34,6 +34,7 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
         own.iter()
             .map(|own| own.address)
             .filter(|own| addresses.get(own) == Some(&is_gateway) && !is_served(own))
+            .filter(|own| is_gateway || !found.get(own).is_some_and(|segment| segment.is_on_interface))
             .min()
     };
     let vip_assigned = assigned(false).filter(|vip| vip.is_ipv4() && !ignores_arp()).map(|address| {
@@ -48,14 +49,27 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
              member advertises it; remove the address from the interface"
         )
     });
+    let on_interface = on_interface_warning(&found).filter(|_| config.member.advertise).map(|(_, text)| text);
     let off_link = [false, true].map(|gateways| off_link_warning(&addresses, &found, gateways));
-    Ok(off_link.into_iter().chain([vip_assigned, gateway_assigned]).flatten().collect())
+    Ok(off_link.into_iter().chain([on_interface, vip_assigned, gateway_assigned]).flatten().collect())
 }
 
 /// Returns true if the kernel answers ARP only on the interface that has the address (`arp_ignore` in
 /// Documentation/networking/ip-sysctl.rst).
 fn ignores_arp() -> bool {
     std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").is_ok_and(|value| value.trim() != "0")
+}
+
+/// Returns a VIP that is configured on its LAN's interface, as keepalived leaves it, and a warning about that.
+pub(super) fn on_interface_warning(segments: &BTreeMap<IpAddr, Segment>) -> Option<(IpAddr, String)> {
+    let mut found = segments.iter().filter(|(_, segment)| segment.is_on_interface && !segment.is_gateway);
+    let (vip, Segment { name, .. }) = found.next()?;
+    let text = format!(
+        "member.answer_arp: VIP {vip}{} is configured on {name}, so this host's kernel answers for it even while \
+         another member advertises it; stop the program that has added it, or delete it with `ip address del`",
+        and_more(found.count())
+    );
+    Some((*vip, text))
 }
 
 /// Returns a warning about the `gateways`, or else the VIPs, that are on none of this member's segments.

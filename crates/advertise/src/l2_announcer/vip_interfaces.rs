@@ -19,6 +19,8 @@ pub(super) struct Segment {
     pub(super) own: Option<IpAddr>,
     /// The VIP is assigned to this host, which is then a backend.
     pub(super) is_assigned: bool,
+    /// It is assigned to this very interface, so the kernel answers for it whatever `arp_ignore` says.
+    pub(super) is_on_interface: bool,
     /// The interface is up and has a carrier.
     pub(super) is_running: bool,
     /// The address is the floating gateway of NAT backends.
@@ -76,6 +78,7 @@ pub(super) fn find(
                 mac: mac.0,
                 own: subnet.map(|own| own.address).filter(|own| !addresses.contains_key(own)),
                 is_assigned: assigned.contains(address),
+                is_on_interface: own.iter().any(|own| (own.index, own.address) == (link.index, *address)),
                 is_running: is_running(link),
                 is_gateway,
                 is_guessed: index.is_none() && named.is_none(),

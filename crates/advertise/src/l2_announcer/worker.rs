@@ -16,7 +16,7 @@ use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
 use phalanx_status::{ChangeLevel, Code, EventKind, Notices, Severity, Subject, notice};
 
-use super::host_settings_check::off_link_warning;
+use super::host_settings_check::{off_link_warning, on_interface_warning};
 use super::protocol::{Elections, Speaker};
 use super::reply_paths::ReplyPaths;
 use super::warnings::Warnings;
@@ -40,6 +40,7 @@ const PACKET_BYTES: usize = 512;
 
 const TOPIC: &str = "member.answer_arp";
 const GATEWAY_TOPIC: &str = "service.gateway";
+const ON_INTERFACE_TOPIC: &str = "VIP on an interface";
 
 /// The topic of the warning that NAT replies have lost their route.
 const ROUTE_TOPIC: &str = "default route";
@@ -232,6 +233,16 @@ impl Worker {
                 );
             }
             None => self.notices.clear(GATEWAY_TOPIC),
+        }
+        // The only member answers anyway, and one that does not advertise yet may run beside keepalived.
+        match on_interface_warning(&found)
+            .filter(|_| self.view.members.len() > 1 && self.advertisements.is_enabled())
+        {
+            Some((vip, detail)) => {
+                let code = (Code::VipOnInterface, Subject::vip(vip));
+                notice!(self.notices, ON_INTERFACE_TOPIC, code, Severity::Warning, "VIP is configured on an interface", &detail, %vip);
+            }
+            None => self.notices.clear(ON_INTERFACE_TOPIC),
         }
         self.speaker.set_segments(now, found);
         self.check_reply_paths();

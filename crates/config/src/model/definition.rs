@@ -70,8 +70,8 @@ pub struct ServiceDefinition {
     /// Value: 0 to 65535, or a table of these. Default: `100`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<Priority>,
-    /// With `backends = "members"`: if true, a member with a higher priority takes the VIP back. If false, the VIP
-    /// stays until its member fails, leaves or is drained.
+    /// With `backends = "members"`: if true, this member takes the VIP from one with a lower priority. If false, it
+    /// waits until that member fails, leaves or is drained.
     ///
     /// Default: `true`.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -16,7 +16,7 @@ pub struct OnMembers {
     pub active: Active,
     /// Which member is preferred for the VIP.
     pub priority: Priority,
-    /// If true (the default), a member with a higher priority takes the VIP back.
+    /// If true (the default), this member takes the VIP from one with a lower priority.
     pub preempt: bool,
     /// The name of the VIPs that move together, default none.
     pub group: Option<String>,

@@ -73,7 +73,7 @@ fn status() -> Arc<Mutex<BackendCheck>> {
 }
 
 fn subscriber(status: &Arc<Mutex<BackendCheck>>, fall: u32) -> Subscriber {
-    Subscriber { status: Arc::clone(status), thresholds: Thresholds { rise: 2, fall } }
+    Subscriber { status: Arc::clone(status), thresholds: Thresholds { rise: 2, fall }, is_own_server: false }
 }
 
 /// A running task, with `rise = 2` and `fall = 3`. It ends with the test's runtime.

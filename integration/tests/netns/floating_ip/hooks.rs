@@ -73,6 +73,32 @@ fn hooks_run_in_order_with_their_reasons_and_never_delay_a_failover() {
 }
 
 #[test]
+fn drain_waits_for_the_hooks_of_both_members() {
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let _servers = pair.servers();
+    let journals = path(&pair, "hooks-");
+    // The take is the slower one in the first drain, and the release in the second.
+    let record = format!(
+        "test $PHALANX_REASON = start || test $PHALANX_MEMBER_ADDRESS = {} || sleep 5; \
+         echo $PHALANX_EVENT >> {}$PHALANX_MEMBER_ADDRESS",
+        Family::V4.member(1),
+        journals.display()
+    );
+    let sections = services("group = \"pair\"\npriority = { lb1 = 1 }\npreempt = false")
+        + &hook("addresses = [\"10.0.1.100\"]", &record);
+    for id in MEMBERS {
+        pair.configure(id, &sections);
+        pair.spawn(id);
+        pair.until_settled();
+    }
+    for (member, expected) in [("lb1", ["release", "take"]), ("lb2", ["take", "release"])] {
+        pair.run_ok(1, &["drain", "--member", member, "--wait"]);
+        assert_eq!(MEMBERS.map(|id| journal(&pair, id).pop().unwrap()), expected);
+        pair.run_ok(1, &["undrain", "--member", member]);
+    }
+}
+
+#[test]
 fn hook_alone_moves_a_routed_address_and_a_leaving_member_waits_for_it() {
     let mut pair = Pair::new(ForwarderKind::Xdp);
     let _servers = pair.servers();

@@ -1,7 +1,10 @@
 //! Failures, drains and restarts of the members and their servers.
 
 use std::io::ErrorKind;
+use std::process::Command;
 use std::time::Instant;
+
+use phalanx_integration::stdout_of;
 
 use super::*;
 
@@ -230,4 +233,73 @@ fn script_judges_its_own_member() {
     ip(pair.host(2), "link add broken type bridge");
     until_served_by(&pair.network.client, &[1]);
     pair.until_held_by(1);
+}
+
+#[test]
+fn server_whose_script_is_missing_has_failed() {
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let _servers = pair.servers();
+    let scripts = MEMBERS.map(|id| pair.directory.path().join(format!("check-{id}")));
+    for (id, script) in MEMBERS.into_iter().zip(&scripts) {
+        std::os::unix::fs::symlink("/bin/true", script).unwrap();
+        let check = format!("health = {{ kind = \"script\", command = [{script:?}], interval = \"300ms\" }}");
+        pair.configure(id, &services(&format!("{ONE_ACTIVE}\nall_down = \"refuse\"\n{check}")));
+        pair.spawn(id);
+    }
+    pair.until_settled();
+    until_served_by(&pair.network.client, &[1]);
+    std::fs::remove_file(&scripts[0]).unwrap();
+    until_served_by(&pair.network.client, &[2]);
+    assert!(pair.run_ok(2, &["services"]).contains("cannot run script"));
+    std::fs::remove_file(&scripts[1]).unwrap();
+    until("the service refuses", || {
+        let result = pair.network.client.enter(|| connect(vips()[0], Duration::from_secs(1))).unwrap();
+        result.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    });
+    std::os::unix::fs::symlink("/bin/true", &scripts[1]).unwrap();
+    until_served_by(&pair.network.client, &[2]);
+    assert!(!pair.problems(2).contains(&"health_checks_not_run".to_owned()));
+}
+
+#[test]
+fn vip_that_remains_on_an_interface_is_a_problem() {
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let _servers = pair.servers();
+    pair.start(&services(ONE_ACTIVE));
+    for address in ["10.0.1.100/24", "fd00:1::64/64 nodad"] {
+        ip(pair.host(2), &format!("address add dev eth0 {address}"));
+        until("the peer reports it", || pair.problems(1).contains(&"vip_on_interface".to_owned()));
+        ip(pair.host(2), &format!("address del dev eth0 {}", address.trim_end_matches(" nodad")));
+        until("the problem ends", || !pair.problems(1).contains(&"vip_on_interface".to_owned()));
+    }
+}
+
+#[test]
+fn programs_never_reach_a_standby_whose_daemon_is_down() {
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let _servers = pair.servers();
+    let routing = |pair: &Pair| {
+        ["rule", "-6 rule", "route show table all type unreachable"].map(|words| ip(pair.host(1), words))
+    };
+    let before = routing(&pair);
+    pair.start(&services(ONE_ACTIVE));
+    until_served_by(&pair.network.client, &[1]);
+    let on_first = open(&pair.network.client);
+    let assert_unreachable = |pair: &Pair| {
+        assert!(ip(pair.host(1), "address show lo").contains("10.0.1.100"));
+        for vip in vips() {
+            let error = pair.host(1).enter(|| connect(vip, TIMEOUT)).unwrap().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::HostUnreachable);
+        }
+    };
+    pair.stop(1);
+    assert_unreachable(&pair);
+    assert_unbroken(&on_first);
+    pair.spawn(1);
+    pair.until_settled();
+    until_served_by(pair.host(1), &[1]);
+    pair.member_mut(1).kill().unwrap();
+    assert_unreachable(&pair);
+    stdout_of(pair.host(1), Command::new(program()).args(["detach", "--config"]).arg(pair.config_path(1)));
+    assert_eq!(routing(&pair), before);
 }

@@ -66,6 +66,19 @@ fn vip_returns_only_to_a_higher_priority_that_preempts() {
 }
 
 #[test]
+fn preempt_restrains_the_member_that_would_take_the_vip() {
+    for (preferred_preempts, expected) in [(false, 2), (true, 1)] {
+        let mut cluster = with_priorities(&[150, 100, 50], !preferred_preempts);
+        cluster.inputs(1).servers[0] = OwnServer { state: failed(), ..server(0, 150, preferred_preempts) };
+        assert_eq!(holder(&mut cluster, 0), 2);
+        cluster.inputs(1).servers[0].state = ServerState::Healthy;
+        assert_eq!(holder(&mut cluster, 0), expected);
+        cluster.inputs(2).servers[0].state = failed();
+        assert_eq!(holder(&mut cluster, 0), 1, "a failover goes by priority alone");
+    }
+}
+
+#[test]
 fn one_failed_service_moves_its_whole_group_and_a_new_one_moves_nothing() {
     for group in [Some("front".to_owned()), None] {
         let mut cluster = Cluster::new(2);
@@ -104,6 +117,28 @@ fn hook_replaces_arp_and_needs_no_link() {
     }
     assert_eq!(holder(&mut cluster, 0), 2);
     assert!(cluster.settle().iter().all(|own| own.l2_addresses().is_empty() && own.awaits_hook(address(0))));
-    cluster.inputs(2).hook_offers.insert(address(0), HookOffer { takes: 1, is_in_place: true });
+    cluster
+        .inputs(2)
+        .hook_offers
+        .insert(address(0), HookOffer { takes: 1, is_in_place: true, completed: Some(true) });
     assert!(!cluster.settle()[0].awaits_hook(address(0)));
+}
+
+#[test]
+fn hooks_are_pending_until_they_have_run_for_the_elections_result() {
+    let mut cluster = with_priorities(&[150, 100], true);
+    let mut pending = |is_drained: bool, completed: [Option<bool>; 2]| {
+        cluster.inputs(1).drained = is_drained;
+        for (id, completed) in (1..).zip(completed) {
+            cluster
+                .inputs(id)
+                .hook_offers
+                .insert(address(0), HookOffer { completed, ..HookOffer::default() });
+        }
+        cluster.settle()[1].statuses().remove(0).hooks_pending_on
+    };
+    assert_eq!(pending(false, [Some(true), Some(false)]), [0; 0]);
+    assert_eq!(pending(true, [Some(true), Some(false)]), [1, 2]);
+    assert_eq!(pending(true, [None, Some(true)]), [1]);
+    assert_eq!(pending(true, [Some(false), Some(true)]), [0; 0]);
 }

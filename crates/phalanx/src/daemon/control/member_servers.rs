@@ -134,6 +134,9 @@ impl MemberServers {
         let members = view.members.iter().map(|member| member.address.ip()).chain([file.member.address]);
         self.host.set_needs(Needs {
             vips: on_members(services).map(|(service, _)| service.address).collect(),
+            exclusive: on_members(services)
+                .filter_map(|(service, settings)| (settings.active == Active::One).then_some(service.address))
+                .collect(),
             bypassed: self.bypassed.clone(),
             tunnel_senders: has_tunnels.then(|| members.collect()),
             has_joined: view.get(file.member.id).is_some_and(|own| own.state != MemberState::Joining),

@@ -86,6 +86,7 @@ mod tests {
             let vip = VipStatus {
                 by_hook: false,
                 awaits_hook: false,
+                hooks_pending_on: Vec::new(),
                 address,
                 gateway: false,
                 answered_by,

@@ -67,6 +67,29 @@ impl HalfOpen {
         unsafe { self.table.as_ptr().add(number as usize) }
     }
 
+    /// Returns a bit for each position of a set that has a flow.
+    fn occupied(set: *mut HalfOpenSet) -> u8 {
+        (0..SET_FLOWS).fold(0, |bits, position| {
+            // SAFETY: the number is aligned and within the set, and relaxed loads are allowed on read-only memory.
+            let number =
+                unsafe { AtomicU32::from_ptr((&raw mut (*set).numbers).cast::<u32>().add(position)) };
+            bits | u8::from(number.load(Ordering::Relaxed) != 0) << position
+        })
+    }
+
+    /// Loads both cache lines of the flow at one position of a set.
+    fn preload(set: *mut HalfOpenSet, position: usize) {
+        for word in [0, 9] {
+            // SAFETY: as in `read`.
+            let word = unsafe {
+                AtomicU64::from_ptr(
+                    (&raw mut (*set).flows).cast::<HalfOpenFlow>().add(position).cast::<u64>().add(word),
+                )
+            };
+            std::hint::black_box(word.load(Ordering::Relaxed));
+        }
+    }
+
     /// Reads the flow at one position of a set. The read is consistent if its sequence number is the same before and
     /// after.
     fn read(&self, set: *mut HalfOpenSet, position: usize) -> Option<HalfOpenFlow> {
@@ -100,6 +123,12 @@ impl HalfOpen {
     fn make(&self, change: Change) -> bool {
         self.apply.make(&[change]) == [true]
     }
+}
+
+/// Iterates over the numbers of the bits that are set.
+fn positions(bits: u8) -> impl Iterator<Item = usize> {
+    let rest = std::iter::successors(Some(bits), |bits| Some(bits & bits.wrapping_sub(1)));
+    rest.take_while(|bits| *bits != 0).map(|bits| bits.trailing_zeros() as usize)
 }
 
 impl Drop for HalfOpen {
@@ -140,12 +169,16 @@ impl Table for HalfOpen {
     ) -> io::Result<Option<u32>> {
         let first = cursor.unwrap_or(0).min(self.sets);
         let end = first.saturating_add(BATCH).min(self.sets);
-        for number in first..end {
-            for position in 0..SET_FLOWS {
-                if let Some(flow) = self.read(self.set(number), position) {
-                    visitor(&flow.key, &flow.entry);
-                }
-            }
+        // The table is rarely in the CPU's cache. In the first two passes nothing waits for a load, so they overlap.
+        let occupied: Vec<u8> = (first..end).map(|number| Self::occupied(self.set(number))).collect();
+        let flows = || {
+            (first..end)
+                .zip(&occupied)
+                .flat_map(|(number, bits)| positions(*bits).map(move |at| (self.set(number), at)))
+        };
+        flows().for_each(|(set, position)| Self::preload(set, position));
+        for flow in flows().filter_map(|(set, position)| self.read(set, position)) {
+            visitor(&flow.key, &flow.entry);
         }
         Ok((end < self.sets).then_some(end))
     }

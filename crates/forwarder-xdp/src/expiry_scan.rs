@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind};
+use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowState};
 use phalanx_forwarder::FlowTable as _;
 use phalanx_forwarder::engine::entry::{is_visible, lifetime};
 
@@ -22,6 +22,9 @@ const MAX_PAUSE_MS: u64 = 60_000;
 
 /// Within those bounds, the pause for each entry. Reading an entry takes about a microsecond.
 const PAUSE_PER_ENTRY_MS: u64 = 4;
+
+/// Walking this many empty buckets takes as long as reading one entry.
+const BUCKETS_PER_ENTRY: u64 = 500;
 
 /// Flow tables with a smaller total capacity are cheap to walk.
 const SMALL: usize = 1 << 16;
@@ -66,14 +69,14 @@ struct Found {
 
 impl Found {
     /// The pause before the next scan. It stays short relative to the flows' lifetimes, so that expired flows do not
-    /// fill the table, and while many flows expire.
-    fn pause_ms(&self) -> u64 {
+    /// fill the table, and while many flows expire. `empty_ms` is the pause for the table's buckets alone.
+    fn pause_ms(&self, empty_ms: u64) -> u64 {
         let longest = self.shortest_life_ms.map_or(MAX_PAUSE_MS, |life_ms| MAX_PAUSE_MS.min(life_ms / 4));
         let is_productive = self.expired > self.entries / 8;
         if is_productive {
             MIN_PAUSE_MS
         } else {
-            (self.entries * PAUSE_PER_ENTRY_MS).min(longest).max(MIN_PAUSE_MS)
+            (self.entries * PAUSE_PER_ENTRY_MS + empty_ms).min(longest).max(MIN_PAUSE_MS)
         }
     }
 }
@@ -132,7 +135,11 @@ impl XdpForwarder {
         if !has_more.unwrap_or(false) {
             let found = std::mem::take(&mut scan.found);
             let is_cheap = kind == Kind::HalfOpen || self.is_small();
-            scan.next_ms += if is_cheap { SHORT_PAUSE_MS } else { found.pause_ms() };
+            let capacity = if kind == Kind::Cached { self.limits.cached } else { self.limits.flows };
+            // The flows that arrive during the pause may be of any service.
+            let empty_ms = (capacity as u64 / BUCKETS_PER_ENTRY * PAUSE_PER_ENTRY_MS)
+                .min(plan.shortest_lifetime_ms(FlowState::Established) / 4);
+            scan.next_ms += if is_cheap { SHORT_PAUSE_MS } else { found.pause_ms(empty_ms) };
             (scan.walk, scan.count) = (Walk::default(), found.left);
         }
     }
@@ -163,9 +170,10 @@ mod tests {
     #[test]
     fn pause_grows_with_the_table_unless_flows_expire_soon() {
         let pause_ms = |entries, expired, life_s: u64| {
-            Found { entries, expired, shortest_life_ms: Some(life_s * 1_000), ..Found::default() }.pause_ms()
+            Found { entries, expired, shortest_life_ms: Some(life_s * 1_000), ..Found::default() }.pause_ms(0)
         };
-        assert_eq!(Found::default().pause_ms(), MIN_PAUSE_MS);
+        assert_eq!(Found::default().pause_ms(0), MIN_PAUSE_MS);
+        assert_eq!(Found::default().pause_ms(8_000), 8_000);
         assert_eq!(pause_ms(5_000, 0, 900), 20_000);
         assert_eq!(pause_ms(1_000_000, 0, 900), MAX_PAUSE_MS);
         assert_eq!(pause_ms(1_000_000, 0, 40), 10_000);

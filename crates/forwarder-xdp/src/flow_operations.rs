@@ -314,12 +314,12 @@ impl FlowTable for XdpForwarder {
 
     fn release_young(&self, versions: &[FlowVersion]) -> usize {
         // Most flows have ended by now. The mapped table shows that without a system call.
-        let is_unchanged = |&&(key, created_at, update): &&FlowVersion| matches!(self.maps.half_open.get(&key), Ok(Some(entry)) if entry.is_young_version(created_at, update));
-        let changes: Vec<Change> = versions
-            .iter()
-            .filter(is_unchanged)
-            .map(|version| of_version(change::RELEASE, version))
-            .collect();
+        let entries = self.maps.half_open.table.get_all(versions.iter().map(|(key, ..)| key));
+        let unchanged = versions.iter().zip(entries).filter(|((_, created_at, update), entry)| {
+            entry.is_some_and(|entry| entry.is_young_version(*created_at, *update))
+        });
+        let changes: Vec<Change> =
+            unchanged.map(|(version, _)| of_version(change::RELEASE, version)).collect();
         self.maps.apply.make(&changes).into_iter().filter(|made| *made).count()
     }
 

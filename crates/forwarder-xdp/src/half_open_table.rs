@@ -120,6 +120,37 @@ impl HalfOpen {
         None
     }
 
+    /// Looks many flows up. It loads all their sets first, so that the cache misses overlap.
+    pub(crate) fn get_all<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a FlowKey> + Clone,
+    ) -> Vec<Option<FlowEntry>> {
+        let hashes: Vec<u64> = keys.clone().map(|key| flow_hash(self.seed, key)).collect();
+        let sets = || hashes.iter().map(|hash| self.set(set_of(*hash, self.sets)));
+        let tagged: Vec<u8> = sets().zip(&hashes).map(|(set, hash)| Self::tagged(set, *hash)).collect();
+        for (set, bits) in sets().zip(&tagged) {
+            positions(*bits).for_each(|position| Self::preload(set, position));
+        }
+        sets().zip(&tagged).zip(keys).map(|((set, bits), key)| self.find(set, *bits, key)).collect()
+    }
+
+    /// Returns a bit for each position of a set that has the tag of `hash`.
+    fn tagged(set: *mut HalfOpenSet, hash: u64) -> u8 {
+        (0..SET_FLOWS).fold(0, |bits, position| {
+            // SAFETY: the tag is aligned and within the set, and relaxed loads are allowed on read-only memory.
+            let tag = unsafe { AtomicU16::from_ptr((&raw mut (*set).tags).cast::<u16>().add(position)) };
+            bits | u8::from(tag.load(Ordering::Relaxed) == tag_of(hash)) << position
+        })
+    }
+
+    /// Returns the entry of `key`, if it is at one of the positions that `bits` selects.
+    fn find(&self, set: *mut HalfOpenSet, bits: u8, key: &FlowKey) -> Option<FlowEntry> {
+        positions(bits)
+            .filter_map(|at| self.read(set, at))
+            .find(|flow| flow.key == *key)
+            .map(|flow| flow.entry)
+    }
+
     fn make(&self, change: Change) -> bool {
         self.apply.make(&[change]) == [true]
     }
@@ -142,15 +173,7 @@ impl Table for HalfOpen {
     fn get(&self, key: &FlowKey) -> io::Result<Option<FlowEntry>> {
         let hash = flow_hash(self.seed, key);
         let set = self.set(set_of(hash, self.sets));
-        let found = (0..SET_FLOWS).find_map(|position| {
-            // SAFETY: the tag is aligned and within the set, and relaxed loads are allowed on read-only memory.
-            let tag = unsafe { AtomicU16::from_ptr((&raw mut (*set).tags).cast::<u16>().add(position)) };
-            if tag.load(Ordering::Relaxed) != tag_of(hash) {
-                return None;
-            }
-            self.read(set, position).filter(|flow| flow.key == *key)
-        });
-        Ok(found.map(|flow| flow.entry))
+        Ok(self.find(set, Self::tagged(set, hash), key))
     }
 
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()> {

@@ -364,7 +364,10 @@ impl Control {
             let agreed = self.backends.1.filter(|_| !still.is_empty() && still.iter().all(agree));
             self.planner.note_missing(now, newly, agreed);
             self.planner.note_lost_site(&before, &view);
-            if !self.settings.replicate_after.is_zero() {
+            // The setting may differ, as it does while it is being changed.
+            if !self.settings.replicate_after.is_zero()
+                || before.members.iter().any(|member| member.metadata.has_young_flows)
+            {
                 self.planner.freeze_slots(now);
             }
         }

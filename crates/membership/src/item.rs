@@ -75,8 +75,12 @@ pub struct Metadata {
     // Encoded after `catalog`.
     #[serde(skip)]
     pub nat_replies: Option<u32>,
-    /// Its name, at most [`MAX_NAME_BYTES`] bytes. Empty for versions before 0.4, and if the item has no room for it.
+    /// True if it replicates connections only after `replicate_after`, so that its loss leaves some without a record.
     // Encoded after `nat_replies`.
+    #[serde(skip)]
+    pub has_young_flows: bool,
+    /// Its name, at most [`MAX_NAME_BYTES`] bytes. Empty for versions before 0.4, and if the item has no room for it.
+    // Encoded after `has_young_flows`.
     #[serde(skip)]
     pub name: String,
 }
@@ -124,6 +128,7 @@ impl Metadata {
             offer,
             catalog,
             nat_replies,
+            has_young_flows,
             name,
         } = self;
         *weight != other.weight
@@ -138,6 +143,7 @@ impl Metadata {
             || *offer != other.offer
             || *catalog != other.catalog
             || *nat_replies != other.nat_replies
+            || *has_young_flows != other.has_young_flows
             || *name != other.name
     }
 }
@@ -186,14 +192,28 @@ impl Item {
     /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = encode(self);
-        let Metadata { answers, offer, catalog, nat_replies, name, .. } = &self.metadata;
-        let fields = [encode(answers), encode(offer), encode(catalog), encode(nat_replies), encode(name)];
+        let Metadata { answers, offer, catalog, nat_replies, has_young_flows, name, .. } = &self.metadata;
+        let fields = [
+            encode(answers),
+            encode(offer),
+            encode(catalog),
+            encode(nat_replies),
+            encode(has_young_flows),
+            encode(name),
+        ];
         let has_name =
             !name.is_empty() && bytes.len() + fields.iter().map(Vec::len).sum::<usize>() <= MAX_ITEM_BYTES;
         // Absent fields at the end are left out.
-        let last = [answers.is_some(), offer.is_some(), catalog.is_some(), nat_replies.is_some(), has_name]
-            .iter()
-            .rposition(|is_present| *is_present);
+        let last = [
+            answers.is_some(),
+            offer.is_some(),
+            catalog.is_some(),
+            nat_replies.is_some(),
+            *has_young_flows,
+            has_name,
+        ]
+        .iter()
+        .rposition(|is_present| *is_present);
         bytes.extend(fields.into_iter().take(last.map_or(0, |last| last + 1)).flatten());
         bytes
     }
@@ -208,6 +228,8 @@ impl Item {
         item.metadata.catalog = catalog;
         let (nat_replies, more) = postcard::take_from_bytes(more).unwrap_or_default();
         item.metadata.nat_replies = nat_replies;
+        let (has_young_flows, more) = postcard::take_from_bytes(more).unwrap_or_default();
+        item.metadata.has_young_flows = has_young_flows;
         item.metadata.name = postcard::from_bytes(more).unwrap_or_default();
         item.metadata.answers = answers.filter(|exceptions| exceptions.len() <= MAX_EXCEPTIONS);
         Ok(item)
@@ -394,6 +416,7 @@ mod tests {
                 offer: None,
                 catalog: None,
                 nat_replies: None,
+                has_young_flows: false,
                 name: String::new(),
             },
         }
@@ -409,6 +432,7 @@ mod tests {
             has_caught_up: true,
         });
         item.metadata.nat_replies = Some(u32::MAX);
+        item.metadata.has_young_flows = true;
         item
     }
 

@@ -92,6 +92,7 @@ pub(super) fn metadata(config: &Config, effective: &Effective, identity: &Identi
         offer: Some(phalanx_advertise::Offer::default().summary()),
         catalog: None,
         nat_replies: None,
+        has_young_flows: !config.cluster.replicate_after.is_zero(),
         name: config.member.name.clone(),
     }
 }

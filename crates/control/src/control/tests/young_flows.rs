@@ -87,6 +87,22 @@ fn guess_is_established_only_after_a_loss() {
 }
 
 #[test]
+fn guess_lasts_if_only_a_peer_has_young_flows() {
+    for (has_young_flows, expected) in [(true, FlowState::Established), (false, FlowState::HalfOpen)] {
+        let mut cluster = Cluster::settled(LIMIT);
+        let mut view = View::clone(cluster.members[&1].0.view());
+        Arc::make_mut(&mut view.members[1].metadata).has_young_flows = has_young_flows;
+        cluster.show(view);
+        cluster.suspect(2, true);
+        cluster.suspect(2, false);
+        cluster.pass(LINGER);
+        cluster.send_segments(1, &["A"]);
+        cluster.pass(TICK);
+        assert_eq!(cluster.forwarder(1).get(&connection(1)).map(|record| record.state), Some(expected));
+    }
+}
+
+#[test]
 fn frozen_slots_yield_to_those_of_a_newly_missing_member() {
     let mut cluster = cluster();
     let miss = |cluster: &mut Cluster| [true, false].map(|is_suspected| cluster.suspect(2, is_suspected));

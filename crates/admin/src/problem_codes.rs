@@ -202,7 +202,7 @@ codes! {
         "Members have different services on one VIP, so each drops its share of the services that it lacks"
         "Give all members the same services, or use `phalanx apply`";
     BackendsDiffer = "backends_differ" Warning
-        "Members have different backends or weights for a service"
+        "Members have different backends, weights or options for a service"
         "Reload all members with the same services";
     ClockWrong = "clock_wrong" Warning
         "A member's clock differs from the others', or was wrong when it started"

@@ -152,7 +152,7 @@ fn service(
             "there are no real servers, so add backends and set the method",
         );
     }
-    if server.protocol == Protocol::Udp && server.idle_timeout.is_none() {
+    if server.protocol == Protocol::Udp && server.idle_timeout.is_none() && server.one_packet.is_none() {
         // IPVS's default is not copied, because a DNS service would need five times the flow records.
         let why = "flows expire after 1 minute instead of 5, and then keep their backend unless the backends change";
         notes.harmless(&server.location, "UDP", why);

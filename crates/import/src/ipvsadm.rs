@@ -177,6 +177,10 @@ impl Reader<'_> {
         server.granularity =
             rule.parsed("--netmask", ipvs::parse_prefix)?.map(|prefix| location.with(prefix));
         server.one_packet = rule.flag("--ops").then(|| location.clone());
+        // A mark has no protocol, and one-packet scheduling shows which one is meant.
+        if matches!(frontend, Frontend::Mark(_)) && server.one_packet.is_some() {
+            server.protocol = Protocol::Udp;
+        }
         self.indexes.entry((frontend, protocol)).or_insert(self.servers.len());
         self.servers.push(server);
         Ok(())

@@ -142,7 +142,14 @@ fn one_packet_scheduling_becomes_a_stateless_service() {
     with("ops\nprotocol UDP").has("stateless = true").notes(3, "from one client port reach the same backend");
     with("ops\nprotocol TCP").lacks("stateless = true").notes(3, "only to UDP");
     with("protocol UDP").lacks("stateless");
-    accepted("-A -u 192.0.2.1:53 -s sh -o").has("stateless = true").is_silent_on("one-packet");
+    accepted("-A -u 192.0.2.1:53 -s sh -o")
+        .has("stateless = true")
+        .is_silent_on("one-packet")
+        .is_silent_on("expire");
+    let options = Options { marks: vec!["1=192.0.2.1:53".parse().unwrap()], ..options() };
+    accepted_with("-A -f 1 -s rr -o\n-a -f 1 -r 10.0.1.21:0 -g", &options)
+        .has("stateless = true")
+        .has("10.0.1.21");
 }
 
 #[test]

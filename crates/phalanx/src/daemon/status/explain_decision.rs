@@ -56,8 +56,14 @@ pub(super) fn describe(
         return reply;
     }
     let is_stateless = reading.plan.service_of(key).is_some_and(|service| service.is_stateless);
-    if is_stateless && matches!(next.0.verdict, Verdict::Forward(_)) {
-        return format!("the service is stateless: {}", describe(&next));
+    if is_stateless
+        && let Verdict::Forward(to) = next.0.verdict
+        && let Some(backend) = reading.plan.backend(to)
+    {
+        return format!(
+            "the service is stateless, so the flow has no owner: any member sends its datagrams to {}",
+            BackendKey::of(&backend.id)
+        );
     }
     if known {
         return describe(&next);

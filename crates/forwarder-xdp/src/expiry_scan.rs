@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowState};
-use phalanx_forwarder::FlowTable as _;
 use phalanx_forwarder::engine::entry::{is_visible, lifetime};
 
+use crate::abi::change;
 use crate::flow_tables::Walk;
 use crate::maps::{Kind, now_ms};
 use crate::{XdpForwarder, lock, read};
@@ -115,7 +115,7 @@ impl XdpForwarder {
                 expired.push((*key, *entry));
             }
         });
-        self.remove_versions(&ended_young);
+        self.remove_idle(change::REMOVE_YOUNG, &ended_young);
         let names = read(&self.names);
         for (key, entry) in expired {
             // A flow that became established can leave its half-open entry behind, if another CPU held the set's lock

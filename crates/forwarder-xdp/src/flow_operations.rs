@@ -83,6 +83,16 @@ impl XdpForwarder {
         records
     }
 
+    /// Removes the flows that still have these versions, and have been idle for that long. `what` is the kind of change.
+    pub(crate) fn remove_idle(&self, what: u32, flows: &[(FlowVersion, Duration)]) -> Vec<bool> {
+        let now_ms = now_ms();
+        let change = |(version, min_idle): &(FlowVersion, Duration)| {
+            let seen_ms = now_ms.saturating_sub(min_idle.as_millis() as u64);
+            Change { seen_ms, ..of_version(what, version) }
+        };
+        self.maps.apply.make(&flows.iter().map(change).collect::<Vec<_>>())
+    }
+
     fn records_of(&self, entries: &HashMap<FlowKey, FlowEntry>) -> Vec<Record> {
         let now_ms = now_ms();
         let names = read(&self.names);
@@ -155,12 +165,7 @@ impl FlowTable for XdpForwarder {
     }
 
     fn remove_versions(&self, flows: &[(FlowVersion, Duration)]) -> Vec<bool> {
-        let now_ms = now_ms();
-        let change = |(version, min_idle): &(FlowVersion, Duration)| {
-            let seen_ms = now_ms.saturating_sub(min_idle.as_millis() as u64);
-            Change { seen_ms, ..of_version(change::REMOVE_VERSION, version) }
-        };
-        self.maps.apply.make(&flows.iter().map(change).collect::<Vec<_>>())
+        self.remove_idle(change::REMOVE_VERSION, flows)
     }
 
     fn protect(&self, versions: &[FlowVersion]) {

@@ -55,7 +55,7 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
     if change.what == change::RELEASE {
         return release(counters, header, change);
     }
-    if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN)
+    if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN | change::REMOVE_YOUNG)
         && let Some(entry) = flow_tables::find_in_map(&change.key)
     {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
@@ -196,7 +196,7 @@ fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
             }
             false
         }
-        change::REMOVE_VERSION => {
+        change::REMOVE_VERSION | change::REMOVE_YOUNG => {
             if entry.created_at == change.created_at
                 && entry.update == change.update
                 && entry.last_seen_ms <= change.seen_ms

@@ -189,6 +189,8 @@ pub mod change {
     pub const MERGE: u32 = 10;
     /// Moves a young flow to the main flow table and reports it, if its creation time and update counter match.
     pub const RELEASE: u32 = 11;
+    /// Like [`REMOVE_VERSION`], for a young flow. It does not look in the main flow table, which costs a cache miss.
+    pub const REMOVE_YOUNG: u32 = 12;
 }
 
 /// The maximum number of changes in one run of [`APPLY`](super::APPLY).

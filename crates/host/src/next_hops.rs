@@ -104,7 +104,7 @@ impl NextHopDriver {
             monitor,
             local_backend: LocalBackend::start(config, waker.clone(), notices.clone())?,
             nat_host_check: NatHostCheck::new(config.forwarder.interfaces.clone()),
-            resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)),
+            resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)).with_seeds(config),
             client_subnets: ClientSubnets::new(open_netlink()?),
             shared_vips: SharedVips::new(open_netlink()?, config.forwarder.interfaces.clone()),
             path_mtus,

@@ -19,6 +19,7 @@ use super::nat_host_check::NatInterface;
 use super::obstacle::{Obstacle, Role, Unreachable};
 use crate::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
 use crate::path_mtu::cache::PathMtus;
+use phalanx_config::Config;
 use phalanx_config::source_address::{self, NoSource};
 
 /// The interval at which neighbours are probed. With DSR the member sees no replies, and would not notice a changed MAC
@@ -118,6 +119,9 @@ pub(super) struct Resolver {
     /// The links as of the last time that the routes were read.
     links: HashMap<u32, Link>,
     own_backend: OwnBackend,
+    /// The seeds count as members in [`Self::member_macs`]. They forward to a backend on this host even while this member
+    /// cannot join them, and their packets would otherwise be dropped as those of clients.
+    seeds: Vec<Destination>,
     /// This host's addresses. They are read only while replies are translated.
     local_addresses: Option<Vec<IpAddr>>,
 }
@@ -132,8 +136,16 @@ impl Resolver {
             neighbours: HashMap::new(),
             links: HashMap::new(),
             own_backend: OwnBackend::default(),
+            seeds: Vec::new(),
             local_addresses: None,
         }
+    }
+
+    pub(super) fn with_seeds(self, config: &Config) -> Self {
+        let source = Some(config.member.address);
+        let seeds = config.member.seeds.iter().map(|seed| seed.address.ip());
+        let seeds = seeds.map(|address| Destination { address, source, backend: None, is_needed: false });
+        Self { seeds: seeds.collect(), ..self }
     }
 
     /// Looks up the routes to all destinations again.
@@ -141,7 +153,9 @@ impl Resolver {
         self.links.clear();
         self.read_local_addresses(destinations);
         let before = std::mem::take(&mut self.found);
-        for destination in destinations.members.iter().chain(&destinations.backends) {
+        for destination in
+            destinations.members.iter().chain(&destinations.backends).chain(&self.seeds.clone())
+        {
             if !self.found.contains_key(destination) {
                 let found = self.find(destination, &destinations.vips, before.get(destination), now);
                 self.found.insert(*destination, found);
@@ -161,7 +175,9 @@ impl Resolver {
         if self.local_addresses.is_some() != destinations.has_nat_replies {
             self.read_local_addresses(destinations);
         }
-        for destination in destinations.members.iter().chain(&destinations.backends) {
+        for destination in
+            destinations.members.iter().chain(&destinations.backends).chain(&self.seeds.clone())
+        {
             if !self.found.contains_key(destination) {
                 let found = self.find(destination, &destinations.vips, None, now);
                 self.found.insert(*destination, found);
@@ -233,7 +249,7 @@ impl Resolver {
         let is_own = |backend: &Destination| matches!(self.found.get(backend), Some(RouteResult::Own(_)));
         hops.local = LocalState {
             backends: destinations.backends.iter().copied().filter(is_own).collect(),
-            member_macs: self.member_macs(destinations, &members),
+            member_macs: self.member_macs(destinations),
             ipv6_problem: self.own_backend.ipv6_problem().map(str::to_owned),
         };
         // The list stays empty where all tunnels use `member.address`, which saves the packet path a cache line.
@@ -265,12 +281,12 @@ impl Resolver {
 
     /// Returns the MAC addresses of the on-link members. Members behind a router are omitted, because their frames carry
     /// the router's address.
-    fn member_macs(&self, destinations: &Destinations, next_hops: &[Option<NextHop>]) -> Vec<[u8; 6]> {
+    fn member_macs(&self, destinations: &Destinations) -> Vec<[u8; 6]> {
         let is_neighbour = |member: &Destination| matches!(self.found.get(member), Some(RouteResult::Paths(paths)) if paths.iter().all(|path| !path.is_router));
-        let members = destinations.members.iter().zip(next_hops);
+        let members = destinations.members.iter().chain(&self.seeds);
         members
-            .filter(|(member, _)| is_neighbour(member))
-            .filter_map(|(_, next_hop)| Some(next_hop.as_ref()?.destination_mac))
+            .filter(|member| is_neighbour(member))
+            .filter_map(|member| Some(self.choose(member).0?.destination_mac))
             .filter(|mac| *mac != [0; 6])
             .collect()
     }

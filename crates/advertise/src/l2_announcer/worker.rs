@@ -58,6 +58,8 @@ pub(super) struct ThreadState {
 pub(super) struct Worker {
     local: MemberId,
     interfaces: Vec<String>,
+    /// The host is a Kubernetes node.
+    is_node: bool,
     state: Arc<ThreadState>,
     advertiser: Arc<Advertiser>,
     notices: Notices,
@@ -97,6 +99,7 @@ impl Worker {
         Ok(Self {
             local: config.member.id,
             interfaces: config.forwarder.interfaces.clone(),
+            is_node: config.node_name().is_some(),
             state,
             advertisements: Arc::default(),
             advertiser,
@@ -369,7 +372,9 @@ impl Worker {
     fn update_host_access(&mut self) {
         let (speaker, elections) = (&self.speaker, &*self.advertisements);
         let alone = speaker.held().filter(|(vip, segment)| {
-            !segment.is_assigned && !segment.is_gateway && !speaker.has_proxy(*vip, None, elections)
+            // kube-proxy serves a node's own connections. A route would also bypass the pools' blackhole.
+            let is_local = segment.is_assigned || self.is_node && self.placements.contains_key(vip);
+            !is_local && !segment.is_gateway && !speaker.has_proxy(*vip, None, elections)
         });
         let wanted = alone.filter_map(|(vip, segment)| Some((vip, segment.own?))).collect();
         self.hairpin.set_routes(&mut self.netlink, &wanted);

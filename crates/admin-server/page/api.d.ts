@@ -138,6 +138,8 @@ export interface VipStatus {
   by_hook: boolean;
   /** True while that hook has not succeeded. */
   awaits_hook: boolean;
+  /** The members with a hook that has yet to succeed since they took or released the VIP. */
+  hooks_pending_on?: number[];
   /** The member that answers ARP or NDP requests for the VIP, or null if none does. */
   answered_by: number | null;
   /** The members that advertise the VIP by a route. Members before version 0.3 are not listed. */

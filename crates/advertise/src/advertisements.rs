@@ -102,6 +102,12 @@ impl Advertisements {
         self.vips.get(&address)?.elected
     }
 
+    /// Returns true if the member that answers for the address of a Kubernetes Service has had to guess its LAN.
+    pub fn is_lan_guessed(&self, address: IpAddr) -> bool {
+        let elected = self.elected(address).and_then(|id| self.member(id));
+        elected.is_some_and(|member| member.offer.is_some() && !member.knows_lan_of(address))
+    }
+
     /// Returns what `member` has published about its own servers, or `None` if its offer is unknown.
     pub fn servers(&self, member: MemberId) -> Option<&ServerOffer> {
         self.member(member)?.offer.as_ref().map(|offer| &offer.servers)

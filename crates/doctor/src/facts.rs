@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 pub struct Facts {
     /// The member's settings, with the services that are in force.
     pub config: Config,
+    /// The addresses of Kubernetes Services.
+    pub kubernetes_vips: BTreeSet<IpAddr>,
     /// The other members of the view, sorted by ID.
     pub peers: Vec<Peer>,
     /// The members that have failed and not returned.

@@ -4,6 +4,6 @@ mod links;
 mod reset_relay;
 mod tunnel_end;
 
-pub use links::{accept_forwarded_clients, is_behind_router, is_on_link};
+pub use links::{accept_forwarded_clients, default_gateways, is_behind_router, is_on_link};
 pub use reset_relay::ResetRelay;
 pub use tunnel_end::TunnelEnd;

@@ -43,6 +43,8 @@ pub struct Problem {
 pub enum Advertisement {
     /// This member answers ARP or NDP.
     Answered(IpAddr),
+    /// This member answers on all its interfaces, because no member has one in the address's subnet.
+    AnsweredEverywhere(IpAddr),
     /// These members advertise a route.
     Routed(Vec<IpAddr>),
     /// No member advertises it. This is the local member's reason.

@@ -11,7 +11,7 @@ use crate::objects::Port;
 /// What the allocator must not hand out, apart from the addresses of Nodes and Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reserved {
-    /// The addresses of members, backends, gateways and previous load balancers.
+    /// The addresses of members, their routers, backends, gateways and previous load balancers.
     hosts: BTreeSet<IpAddr>,
     vips: BTreeMap<IpAddr, Vec<(Protocol, RangeInclusive<u16>)>>,
 }

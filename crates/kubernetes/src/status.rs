@@ -53,9 +53,14 @@ pub(crate) fn advertising(
                 let message = format!("no member advertises {vip}; on {place}, {why}");
                 return Some(Report::new(service, Reason::NotAdvertised, message));
             }
-            Some(Advertisement::Answered(member)) => {
+            Some(how @ (Advertisement::Answered(member) | Advertisement::AnsweredEverywhere(member))) => {
                 let protocol = if vip.is_ipv4() { "ARP" } else { "NDP" };
-                Some(format!("{vip} is advertised from {} by {protocol}", host(member)))
+                let caveat = if matches!(how, Advertisement::AnsweredEverywhere(_)) {
+                    ", but is in no node's subnet, so it works only if the router has that subnet on the nodes' LAN"
+                } else {
+                    ""
+                };
+                Some(format!("{vip} is advertised from {} by {protocol}{caveat}", host(member)))
             }
             Some(Advertisement::Routed(members)) => {
                 let named = members.iter().take(MAX_NAMED).map(host).collect::<Vec<_>>().join(", ");
@@ -180,6 +185,11 @@ mod tests {
             (
                 Advertisement::Answered(ip("10.0.0.2")),
                 "true Advertised: 192.0.2.1 is advertised from node node2 by ARP",
+            ),
+            (
+                Advertisement::AnsweredEverywhere(ip("10.0.0.2")),
+                "true Advertised: 192.0.2.1 is advertised from node node2 by ARP, but is in no node's subnet, so it works \
+                 only if the router has that subnet on the nodes' LAN",
             ),
             (
                 Advertisement::Routed(vec![ip("10.0.0.1"), ip("10.0.9.9")]),

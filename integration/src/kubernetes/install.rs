@@ -30,6 +30,21 @@ impl Cluster {
         self.apply_chart("upgrade --reuse-values", values);
     }
 
+    /// Returns the error of an upgrade that Helm must refuse.
+    pub fn refused_upgrade(&self) -> String {
+        let arguments = format!("upgrade --reuse-values phalanx {} -n {NAMESPACE}", chart());
+        let mut command = control_plane::client("helm", &self.directory, &arguments);
+        let result = self.network.control.netns.enter(|| command.output()).unwrap().unwrap();
+        assert!(!result.status.success(), "Helm has accepted the upgrade");
+        String::from_utf8_lossy(&result.stderr).into_owned()
+    }
+
+    /// Applies the objects of the installed release again.
+    pub fn restore_release(&self) {
+        fs::write(self.directory.join("release.yaml"), self.helm("get manifest phalanx")).unwrap();
+        self.kubectl("apply -f release.yaml");
+    }
+
     /// Uninstalls the chart, and waits until the members are gone.
     pub fn uninstall(&self) {
         self.helm("uninstall phalanx");
@@ -62,15 +77,18 @@ impl Cluster {
     }
 
     fn apply_chart(&self, command: &str, values: &Value) {
-        let chart = env::var("PHALANX_CHART").unwrap_or_else(|_| format!("{PACKAGING}/helm"));
         fs::write(self.directory.join("values.json"), values.to_string()).unwrap();
-        self.helm(&format!("{command} phalanx {chart} --values values.json"));
+        self.helm(&format!("{command} phalanx {} --values values.json", chart()));
         self.await_members();
     }
 
-    fn helm(&self, arguments: &str) {
+    fn helm(&self, arguments: &str) -> String {
         let mut command =
             control_plane::client("helm", &self.directory, &format!("{arguments} -n {NAMESPACE}"));
-        self.network.control.netns.enter(|| output(&mut command)).unwrap();
+        self.network.control.netns.enter(|| output(&mut command)).unwrap()
     }
+}
+
+fn chart() -> String {
+    env::var("PHALANX_CHART").unwrap_or_else(|_| format!("{PACKAGING}/helm"))
 }

@@ -96,7 +96,9 @@ pub(crate) fn spread(from: &Host, vip: IpAddr, count: usize) -> BTreeMap<u32, us
     });
     let mut pods = BTreeMap::new();
     for _ in 0..count {
-        *pods.entry(ask(from, (vip, ECHO).into(), SOON).expect("a reply").pod).or_default() += 1;
+        let stream = from.netns.connect((vip, ECHO).into(), SOON).expect("a connection");
+        let reply = read_reply(&stream).unwrap_or_else(|| panic!("no reply on {stream:?}"));
+        *pods.entry(reply.pod).or_default() += 1;
     }
     pods
 }

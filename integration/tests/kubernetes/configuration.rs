@@ -6,6 +6,7 @@ use serde_json::json;
 use crate::addresses::reserve_pool;
 use crate::client::{await_tcp, spread};
 use crate::disruption::{finish, start_traffic};
+use crate::members::would_forward;
 use crate::workloads::{
     ECHO, assert_members_had_no_faults, await_address, await_event, create_service, deploy, expose,
 };
@@ -19,6 +20,12 @@ fn single_node_survives_changes_mistakes_and_restarts() {
     let vip = expose(&cluster, "web", &json!({}));
     spread(client, vip, 1);
     let traffic = start_traffic(&cluster, vip, 100, 20);
+    let node = &cluster.network.nodes[0];
+    await_tcp(node, vip, ECHO);
+    assert!(
+        !would_forward(&cluster, node, vip),
+        "conntrack would keep a SYN that precedes kube-proxy's rule"
+    );
     let assert_new_pool_works = |name| {
         create_service(&cluster, name, &json!({"phalanx/pool": "reserve"}), &json!({}));
         await_tcp(client, await_address(&cluster, name), ECHO);

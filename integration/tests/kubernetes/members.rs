@@ -7,11 +7,14 @@ use phalanx::lab::metrics;
 use phalanx_integration::kubernetes::{
     Advertising, Cluster, Host, INITIAL_NODES, NAMESPACE, ProxyMode, eventually, items,
 };
-use phalanx_integration::{SOON, ip, within};
+use phalanx_integration::{SOON, ip, program, within};
 use serde_json::{Value, json};
 
 use crate::client::{ask, spread};
-use crate::workloads::{ECHO, addresses, assert_members_had_no_faults, deploy, expose};
+use crate::workloads::{
+    ECHO, addresses, assert_members_had_no_faults, await_address, await_condition, create_service, deploy,
+    expose,
+};
 
 /// Addresses of the default pool that no Service has.
 const UNASSIGNED: [&str; 2] = ["192.0.2.250", "2001:db8::fa"];
@@ -37,6 +40,44 @@ fn nodes_follow_the_life_of_their_members() {
     stale_member_leaves_its_flows_to_the_others(&cluster, &vips);
     assert_members_had_no_faults(&cluster);
     node_that_goes_after_its_member_is_noticed(&mut cluster, &vips);
+}
+
+#[test]
+fn mistakes_of_an_operator_leave_the_services_working() {
+    let mut cluster = Cluster::start(ProxyMode::Nftables);
+    let pools = "[[kubernetes.pool]]\nname = \"wide\"\naddresses = [\"192.0.2.0/30\"]\nauto_assign = false\n\
+                 [[kubernetes.pool]]\nname = \"typo\"\naddresses = [\"192.0.3.240/32\"]\nauto_assign = false\n";
+    cluster.install(Advertising::Arp, pools);
+    deploy(&cluster, "one", "web", 1, Some("node1"));
+    deploy(&cluster, "two", "web", 1, Some("node2"));
+    let vips = [expose(&cluster, "web", &json!({}))];
+    await_pods(&cluster, &vips, 2);
+
+    for pool in ["wide", "typo"] {
+        create_service(&cluster, pool, &json!({"phalanx/pool": pool}), &json!({}));
+    }
+    assert_eq!(await_address(&cluster, "wide").to_string(), "192.0.2.2", "the router has the first address");
+    await_condition(&cluster, "typo", "Advertised", "is in no node's subnet");
+    cluster.kubectl("delete service typo");
+    let socket = format!("/proc/{}/root/run/phalanx/admin.sock", cluster.member_pid("node3"));
+    // The election of a new VIP takes a moment.
+    eventually("the doctor finds no fault", || {
+        Command::new(program()).args(["doctor", "--socket", &socket]).status().unwrap().success()
+    });
+
+    cluster.kubectl(&format!("-n {NAMESPACE} delete secret phalanx"));
+    assert!(cluster.refused_upgrade().contains("the Secret phalanx is missing"));
+    cluster.restore_release();
+
+    // The member of node 1 returns with another key.
+    let other_key = json!({"stringData": {"cluster.key": "A".repeat(42) + "E="}});
+    cluster.kubectl(&format!("-n {NAMESPACE} patch secret phalanx -p {other_key}"));
+    cluster.kubectl(&format!("-n {NAMESPACE} delete pods --field-selector spec.nodeName=node1"));
+    let problems =
+        || metrics::ask::<Value>(&cluster.network.nodes[0].netns, "/v1/problems").unwrap_or_default();
+    eventually("the member cannot join", || problems().to_string().contains("key"));
+    await_pods(&cluster, &vips, 2);
+    assert!(!is_ready(&cluster.network.nodes[0]));
 }
 
 fn dead_member_takes_its_node_out(cluster: &Cluster, vips: &[IpAddr]) {
@@ -119,13 +160,21 @@ fn await_pods(cluster: &Cluster, vips: &[IpAddr], pods: usize) {
 
 /// Returns, for each family, whether the node would forward a client's packet for an unassigned address of the pool.
 fn forwards_unassigned(cluster: &Cluster, node: &Host) -> [bool; 2] {
-    UNASSIGNED.map(|address| {
-        // The node's own connections always have a route.
-        ip(&node.netns, &format!("route get {address}"));
-        let client = cluster.network.client.address_like(address.parse().unwrap()).to_string();
-        let lookup = ["route", "get", address, "from", &client, "iif", "eth0"];
-        node.netns.enter(|| Command::new("ip").args(lookup).output()).unwrap().unwrap().status.success()
-    })
+    UNASSIGNED.map(|address| would_forward(cluster, node, address.parse().unwrap()))
+}
+
+/// Returns whether the node would forward a client's packet that kube-proxy has not translated.
+pub(crate) fn would_forward(cluster: &Cluster, node: &Host, address: IpAddr) -> bool {
+    // The node's own connections always have a route.
+    ip(&node.netns, &format!("route get {address}"));
+    let lookup =
+        format!("route get {address} from {} iif eth0", cluster.network.client.address_like(address));
+    node.netns
+        .enter(|| Command::new("ip").args(lookup.split(' ')).output())
+        .unwrap()
+        .unwrap()
+        .status
+        .success()
 }
 
 /// Counts the drained backends in the Kubernetes services of the member on `node`.

@@ -185,7 +185,8 @@ impl Conflict {
                 "another host answers ARP for a VIP",
                 format!(
                     "{host} answers ARP for {vip}, so clients may bypass the load balancer; if that host is a backend, \
-                     keep the VIP on lo and set net.ipv4.conf.all.arp_ignore = 1 on it; otherwise remove the address"
+                     keep the VIP on lo and set net.ipv4.conf.all.arp_ignore = 1 on it (with kube-proxy's IPVS mode, \
+                     strictARP); otherwise remove the address"
                 ),
             ),
             _ => (

@@ -50,7 +50,11 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
         )
     });
     let on_interface = on_interface_warning(&found).filter(|_| config.member.advertise).map(|(_, text)| text);
-    let off_link = [false, true].map(|gateways| off_link_warning(&addresses, &found, gateways));
+    // A pool needs no subnet on this host.
+    let mut unplaced = addresses.clone();
+    unplaced
+        .retain(|vip, _| config.kubernetes.as_ref().is_none_or(|settings| settings.pool_of(*vip).is_none()));
+    let off_link = [false, true].map(|gateways| off_link_warning(&unplaced, &found, gateways));
     Ok(off_link.into_iter().chain([on_interface, vip_assigned, gateway_assigned]).flatten().collect())
 }
 

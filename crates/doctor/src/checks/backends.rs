@@ -28,6 +28,9 @@ const TO_OWN_ADDRESS: u16 = 66;
 struct Target {
     backend: BackendId,
     vip: IpAddr,
+    /// Only its own address can be probed. A NAT backend's replies to a member are not translated, and kube-proxy
+    /// answers no pings to a Service's address.
+    hides_vip: bool,
     vip_answers: bool,
     own_address_answers: bool,
 }
@@ -68,6 +71,8 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
                 targets.push(Target {
                     backend: id,
                     vip: service.address,
+                    hides_vip: service.method == Method::Nat
+                        || facts.kubernetes_vips.contains(&service.address),
                     vip_answers: false,
                     own_address_answers: false,
                 });
@@ -82,7 +87,7 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
     let has_result = rounds::run(&mut pings, count);
     for (index, subject, name, unhealthy) in open {
         let target = &pings.targets[index];
-        let Target { vip, vip_answers, own_address_answers, backend } = *target;
+        let Target { vip, hides_vip, vip_answers, own_address_answers, backend } = *target;
         match unhealthy {
             Some(reason) if vip_answers => findings.fail(
                 subject,
@@ -99,7 +104,7 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
             ),
             None if vip_answers => findings.pass(subject, format!("{name} answers pings to {vip}")),
             None if !has_result[index] => findings.untested(subject, format!("{name} was not probed"), NOT_PROBED),
-            None if own_address_answers && target.is_nat() => {
+            None if own_address_answers && hides_vip => {
                 findings.pass(subject, format!("{name} answers pings to its own address"));
             }
             None if own_address_answers => findings.fail(
@@ -117,13 +122,6 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
     Ok(())
 }
 
-impl Target {
-    /// A NAT backend's replies to a member are not translated, so only its own address can be probed.
-    const fn is_nat(&self) -> bool {
-        self.backend.method == Method::Nat as u8
-    }
-}
-
 impl Probes for Pings<'_> {
     fn send(&mut self, index: usize, round: usize) {
         let target = &self.targets[index];
@@ -133,7 +131,7 @@ impl Probes for Pings<'_> {
         let netlink = std::cell::RefCell::new(&mut self.routes.netlink);
         let route_source = |to| netlink.borrow_mut().lookup(&Lookup::to(to)).ok()?.source;
         // A ping that cannot be sent is not answered.
-        if !target.is_nat()
+        if !target.hides_vip
             && let Some(packet) = ping(
                 source_address::for_health_check(self.member, vip, backend.ip(), route_source),
                 vip,
@@ -142,7 +140,7 @@ impl Probes for Pings<'_> {
         {
             let _ = self.forwarder.send_probe(&backend, &packet);
         }
-        if (round > 0 || target.is_nat())
+        if (round > 0 || target.hides_vip)
             && let Some(packet) = ping(route_source(backend.ip()), backend.ip(), TO_OWN_ADDRESS)
         {
             let _ = self.sender.send(&packet);
@@ -160,6 +158,6 @@ impl Probes for Pings<'_> {
 
     fn is_settled(&self, index: usize) -> bool {
         let target = &self.targets[index];
-        target.vip_answers || target.is_nat() && target.own_address_answers
+        target.vip_answers || target.hides_vip && target.own_address_answers
     }
 }

@@ -1,8 +1,8 @@
 //! Finds out what is on a node's own links, and lets other members forward to the node.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use phalanx_config::Config;
+use phalanx_config::{Config, source_address};
 use phalanx_netlink::{Hop, Lookup, Netlink, RouteKind};
 
 use crate::local_delivery::loosen_reverse_path;
@@ -15,6 +15,14 @@ pub fn is_behind_router(netlink: &mut Netlink, address: IpAddr) -> bool {
 /// Returns true if there is a route to `address` without a gateway.
 pub fn is_on_link(netlink: &mut Netlink, address: IpAddr) -> bool {
     route(netlink, address).is_some_and(|hop| hop.gateway.is_none())
+}
+
+/// Returns the gateways of the host's default routes.
+pub fn default_gateways() -> Vec<IpAddr> {
+    let Ok(mut netlink) = Netlink::open() else { return Vec::new() };
+    let outside = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].map(source_address::outside);
+    let routes = outside.into_iter().filter_map(|address| netlink.lookup_route(&Lookup::to(address)).ok());
+    routes.flat_map(|route| route.hops).filter_map(|hop| hop.gateway).collect()
 }
 
 /// Makes a strict reverse path filter loose on the interface that has the member's address, if clients may be on

@@ -72,7 +72,10 @@ impl<'a> Ledger<'a> {
             return Some(format!("Service {} has it under another sharing key", other.key));
         }
         if self.reserved.is_host(address) {
-            return Some("it is the address of a member, or of a host in Phalanx's configuration".to_owned());
+            return Some(
+                "it is the address of a member, a default gateway, or a host in Phalanx's configuration"
+                    .to_owned(),
+            );
         }
         let port = service.port_numbers().find(|port| self.reserved.has_port(address, port))?;
         Some(format!("a service in Phalanx's configuration has its port {}/{}", port.number, port.protocol))

@@ -72,7 +72,7 @@ impl Kubernetes {
         let followed =
             config_map.as_ref().map(|config_map| ConfigMapKey { name: config_map.name.clone(), key });
         let controller =
-            Controller::spawn(settings, identity, Reserved::new(&others, addresses_in(file)), followed)?;
+            Controller::spawn(settings, identity, Reserved::new(&others, known_hosts(file)), followed)?;
         let mut services = directory.as_ref().and_then(|directory| directory.kubernetes_services());
         if services.is_none() && others.is_empty() {
             tracing::info!("waiting for the Kubernetes Services");
@@ -110,7 +110,7 @@ impl Kubernetes {
         }
         let driver = Driver {
             controller: Arc::clone(&self.controller),
-            members: addresses_in(config).collect(),
+            hosts: known_hosts(config).collect(),
             has_services: self.has_services,
             started: Instant::now(),
             refused: None,
@@ -134,8 +134,8 @@ impl Kubernetes {
 
 struct Driver {
     controller: Arc<Controller>,
-    /// The addresses of this member and its seeds.
-    members: Vec<std::net::IpAddr>,
+    /// See [`known_hosts`].
+    hosts: Vec<std::net::IpAddr>,
     has_services: bool,
     started: Instant,
     /// The services that the control task last refused, and when.
@@ -162,7 +162,7 @@ impl Driver {
                 .is_none_or(|(configured, view)| !Arc::ptr_eq(configured, &inputs.0) || *view != inputs.1)
             {
                 let members = status.view.members.iter().map(|member| member.address.ip());
-                let members = members.chain(self.members.iter().copied());
+                let members = members.chain(self.hosts.iter().copied());
                 self.controller.set_reserved(Reserved::new(status.configured.outside_kubernetes(), members));
                 reserved_for = Some(inputs);
             }
@@ -335,8 +335,10 @@ fn services_of(desired: &Desired) -> KubernetesServices {
     }
 }
 
-fn addresses_in(config: &Config) -> impl Iterator<Item = std::net::IpAddr> {
-    config.member.seeds.iter().map(|seed| seed.address.ip()).chain([config.member.address])
+/// Returns the addresses of this member, its seeds and its routers, which a pool may include by mistake.
+fn known_hosts(config: &Config) -> impl Iterator<Item = std::net::IpAddr> {
+    let seeds = config.member.seeds.iter().map(|seed| seed.address.ip());
+    seeds.chain([config.member.address]).chain(phalanx_host::node::default_gateways())
 }
 
 fn report_api_error(notices: &Notices, desired: &Desired) {

@@ -46,6 +46,9 @@ impl VipWatch {
         for vip in vips {
             let routed_by: Vec<IpAddr> = vip.routed_by.into_iter().filter_map(&address_of).collect();
             let advertisement = match vip.answered_by.and_then(&address_of) {
+                Some(member) if self.seen.is_lan_guessed(vip.address) => {
+                    Some(Advertisement::AnsweredEverywhere(member))
+                }
                 Some(member) => Some(Advertisement::Answered(member)),
                 None if !routed_by.is_empty() => Some(Advertisement::Routed(routed_by)),
                 None => {

@@ -150,6 +150,12 @@ impl Source {
         let (status, advertisements) = (self.shared.status.load(), self.shared.advertiser.current());
         Facts {
             config: Config { services: status.services.to_vec(), ..self.doctor.file.clone() },
+            kubernetes_vips: status
+                .configured
+                .kubernetes_services()
+                .iter()
+                .map(|service| service.address)
+                .collect(),
             peers,
             lost: status.lost.iter().map(|(id, address, _)| (*id, *address)).collect(),
             unresolved: status.unresolved.iter().copied().collect(),

@@ -80,6 +80,8 @@ struct State {
     /// See [`tag`].
     tag: u32,
     needs: Needs,
+    /// The VIPs that have an unreachable route.
+    guarded: BTreeSet<IpAddr>,
     settings: InterfaceSettings,
     hairpin: Hairpin,
     tunnel_end: Option<TunnelEnd>,
@@ -97,6 +99,7 @@ impl OwnServer {
             interfaces: config.forwarder.interfaces.clone(),
             tag: tag(config),
             needs: Needs::default(),
+            guarded: BTreeSet::new(),
             settings: InterfaceSettings::default(),
             hairpin: Hairpin::in_table(
                 SocketAddr::new(config.member.address, config.cluster.handoff_port),
@@ -142,8 +145,12 @@ impl Drop for OwnServer {
         }
         // The other members go on forwarding these connections, so that a restart of the daemon breaks none.
         let in_use = &self.needs.vips & &open_sockets::local_addresses();
-        let State { netlink, tag, needs, settings, .. } = &mut *lock(&self.state);
-        if std::mem::take(needs).exclusive.is_disjoint(&in_use) {
+        let State { netlink, tag, needs, guarded, settings, .. } = &mut *lock(&self.state);
+        *needs = Needs::default();
+        for vip in guarded.difference(&in_use) {
+            let _ = netlink.delete_route(&unreachable(*vip, *tag));
+        }
+        if guarded.is_disjoint(&in_use) {
             remove_rules(netlink, *tag);
         }
         remove_addresses(netlink, *tag, &in_use);
@@ -273,7 +280,9 @@ impl State {
 
     /// Makes the exclusive VIPs unreachable for this host's programs whenever the hairpin is missing.
     fn guard_standby(&mut self) -> anyhow::Result<()> {
-        for vip in self.needs.vips.difference(&self.needs.exclusive) {
+        // The previous daemon may have left a route for any of the VIPs.
+        let before = &std::mem::replace(&mut self.guarded, self.needs.exclusive.clone()) | &self.needs.vips;
+        for vip in before.difference(&self.needs.exclusive) {
             let _ = self.netlink.delete_route(&unreachable(*vip, self.tag));
         }
         for vip in &self.needs.exclusive {

@@ -112,7 +112,7 @@ fn script_that_no_longer_withdraws_the_vip_is_noted() {
 fn names_in_lists_are_no_misspelled_keywords() {
     let text = tracked("script /bin/true") + "vrrp_sync_group g {\ngroup {\nweb\n}\n}\n";
     accepted(text.replace("web", "VI_1").replace("alive", "chk-HAProxy"))
-        .has("/bin/true")
+        .has("kind = \"script\"")
         .is_silent_on("spelling");
 }
 

@@ -149,7 +149,7 @@ fn one_packet_scheduling_becomes_a_stateless_service() {
     let options = Options { marks: vec!["1=192.0.2.1:53".parse().unwrap()], ..options() };
     accepted_with("-A -f 1 -s rr -o\n-a -f 1 -r 10.0.1.21:0 -g", &options)
         .has("stateless = true")
-        .has("10.0.1.21");
+        .has("address = \"10.0.1.21\"");
 }
 
 #[test]

@@ -303,3 +303,16 @@ fn programs_never_reach_a_standby_whose_daemon_is_down() {
     stdout_of(pair.host(1), Command::new(program()).args(["detach", "--config"]).arg(pair.config_path(1)));
     assert_eq!(routing(&pair), before);
 }
+
+#[test]
+fn removed_service_leaves_no_route_for_an_address_that_the_operator_has_added() {
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let _servers = pair.servers();
+    ip(pair.host(1), "address add 10.0.1.100/32 dev lo");
+    pair.start(&services(ONE_ACTIVE));
+    let is_guarded = |pair: &Pair| ip(pair.host(1), "route show table all type unreachable").contains("10.0.1.100");
+    assert!(is_guarded(&pair));
+    pair.configure(1, "");
+    pair.run_ok(1, &["reload"]);
+    until("the route is removed", || !is_guarded(&pair));
+}

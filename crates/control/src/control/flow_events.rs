@@ -34,6 +34,10 @@ impl Control {
                 self.hold_young_flow(now, &event.record);
                 continue;
             }
+            // A backup that had the flow in its cache would store it as an urgent record, and so end the batching.
+            if event.kind == FlowEventKind::CacheFill && event.record.flags.has(FlowFlags::YOUNG) {
+                continue;
+            }
             // A flow that we record in place of a suspected owner is an orphan here (not in our rows): its owner and
             // backups keep it.
             if matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved)

@@ -310,7 +310,8 @@ fn removed_service_leaves_no_route_for_an_address_that_the_operator_has_added() 
     let _servers = pair.servers();
     ip(pair.host(1), "address add 10.0.1.100/32 dev lo");
     pair.start(&services(ONE_ACTIVE));
-    let is_guarded = |pair: &Pair| ip(pair.host(1), "route show table all type unreachable").contains("10.0.1.100");
+    let is_guarded =
+        |pair: &Pair| ip(pair.host(1), "route show table all type unreachable").contains("10.0.1.100");
     assert!(is_guarded(&pair));
     pair.configure(1, "");
     pair.run_ok(1, &["reload"]);

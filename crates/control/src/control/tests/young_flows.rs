@@ -48,6 +48,20 @@ fn short_connections_send_nothing_and_are_counted_and_expire() {
 }
 
 #[test]
+fn young_connection_that_enters_at_its_backup_is_not_stored_there() {
+    let mut cluster = cluster();
+    cluster.configure(|settings| settings.replicate_after = 20 * TICK);
+    cluster.pass(TICK);
+    let backup = 3 - cluster.owner_of(0);
+    for flags in std::iter::once("S").chain(["A"; 15]) {
+        let packet = frame(&format!("ip4 198.51.100.0>192.0.2.1 tcp 1024>80 {flags}"));
+        assert!(cluster.carry(backup, packet).1);
+        cluster.pass(TICK);
+    }
+    assert_eq!(cluster.copies(0), 1);
+}
+
+#[test]
 fn change_of_backends_replicates_open_and_half_closed_connections() {
     let mut cluster = cluster();
     cluster.send_segments(0, &["S", "A", "FA"]);

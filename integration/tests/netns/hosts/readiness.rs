@@ -223,7 +223,14 @@ fn exported_metrics_match_the_manual() {
     let (mut lab, _servers) = start(2, keep.path(), CHECKED);
     let connection = lab.world().client.connect(lab.world().target(), CONNECT).expect("a connection");
     // These exist only with a setting that this site lacks. The tests of that setting read them.
-    let optional = ["phalanx_takeover_", "phalanx_kubernetes_", "phalanx_admin_certificate_"];
+    let optional = [
+        "phalanx_takeover_",
+        "phalanx_kubernetes_",
+        "phalanx_admin_certificate_",
+        "phalanx_bgp_",
+        "phalanx_bfd_",
+        "phalanx_service_vip_held",
+    ];
     let mut documented = documented();
     documented.retain(|name| !optional.iter().any(|prefix| name.starts_with(prefix)));
     assert!(documented.len() > 60, "cannot parse the manual's tables: {documented:?}");

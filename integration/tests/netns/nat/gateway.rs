@@ -76,7 +76,9 @@ fn gateway_leaves_a_member_that_has_lost_its_default_route() {
         route("del");
         until("the gateway moves", || site.network.gateway_member(family) == Some(other(holder)));
         connection.assert_echoes(100, "the gateway has moved");
-        assert!(site.ask(holder, "/v1/status")["warnings"].to_string().contains("lost its default route"));
+        until("the member warns", || {
+            site.ask(holder, "/v1/status")["warnings"].to_string().contains("lost its default route")
+        });
         route("add");
         until("the gateway returns", || site.elected(1, family) == Some(holder));
     }

@@ -50,7 +50,7 @@ impl Advertisements {
             let Some(hooks) = member.offer.as_ref().and_then(|offer| offer.hooks.get(&vip)) else {
                 return false;
             };
-            // A member publishes that its hooks have begun only after it has learned of the election.
+            // A member that has not seen the election's result yet still publishes its previous state.
             let is_outdated = |has_vip| self.elected(vip).is_some_and(|id| (id == member.id) != has_vip);
             member.eligible && hooks.completed.is_none_or(is_outdated)
         });

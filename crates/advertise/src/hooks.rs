@@ -176,7 +176,7 @@ impl Task {
         vip.lane.handle_result(Instant::now(), run, result);
     }
 
-    /// Reports the failed hooks, and tells the peers how far all have got.
+    /// Reports the failed hooks, and publishes the state of each VIP's hooks to the peers.
     fn publish(&mut self) {
         let mut offers = BTreeMap::new();
         for (&address, Vip { lane, takes, .. }) in &self.vips {

@@ -364,7 +364,7 @@ impl Control {
             let agreed = self.backends.1.filter(|_| !still.is_empty() && still.iter().all(agree));
             self.planner.note_missing(now, newly, agreed);
             self.planner.note_lost_site(&before, &view);
-            // The setting may differ, as it does while it is being changed.
+            // Members have different values of `replicate_after` while an operator changes it.
             if !self.settings.replicate_after.is_zero()
                 || before.members.iter().any(|member| member.metadata.has_young_flows)
             {

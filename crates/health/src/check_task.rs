@@ -115,7 +115,7 @@ impl<N: Network> Task<N> {
             let mut interval = self.key.interval;
             for Subscriber { status, thresholds, is_own_server } in &*lock(&self.subscribers.list) {
                 let mut status = lock(status);
-                // A fault of this host says nothing about another, but must end the wait for a first result.
+                // A local error says nothing about a remote backend, but must end the wait for a first result.
                 let change = if is_local && !is_own_server {
                     status.assume(false)
                 } else {

@@ -51,7 +51,7 @@ impl LocalErrorReporter {
         }
     }
 
-    /// Clears the notice at once, for when no check is left that could.
+    /// Clears the notice at once. Call it when the last check is removed, because only a check ends the quiet period.
     pub(super) fn clear(&self) {
         if lock(&self.last).take().is_some() {
             self.notices.clear(TOPIC);

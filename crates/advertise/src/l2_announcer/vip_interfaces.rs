@@ -19,7 +19,7 @@ pub(super) struct Segment {
     pub(super) own: Option<IpAddr>,
     /// The VIP is assigned to this host, which is then a backend.
     pub(super) is_assigned: bool,
-    /// It is assigned to this very interface, so the kernel answers for it whatever `arp_ignore` says.
+    /// The VIP is assigned to this interface, so the kernel answers for it regardless of `arp_ignore`.
     pub(super) is_on_interface: bool,
     /// The interface is up and has a carrier.
     pub(super) is_running: bool,

@@ -237,7 +237,7 @@ impl Worker {
             }
             None => self.notices.clear(GATEWAY_TOPIC),
         }
-        // The only member answers anyway, and one that does not advertise yet may run beside keepalived.
+        // A lone member has no peer to conflict with. One that does not advertise may run beside keepalived.
         match on_interface_warning(&found)
             .filter(|_| self.view.members.len() > 1 && self.advertisements.is_enabled())
         {

@@ -135,7 +135,7 @@ impl Statement {
     /// Returns true if keepalived, which is strict about case and quotes, may not read the statement as this crate does.
     /// `parent` is the block that has it.
     pub(super) fn is_misspelled(&self, parent: &Self) -> bool {
-        // These list names, which may have any case.
+        // The entries of these blocks are names that the user has chosen, not keywords.
         if parent.keyword == "group" || parent.keyword.starts_with("track_") {
             return self.has_slip;
         }

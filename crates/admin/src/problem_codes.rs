@@ -3,12 +3,18 @@
 //! A code never changes its meaning, and is never removed. `cargo xtask reference` writes `docs/reference/problems.md`
 //! from this table.
 
+use std::time::Duration;
+
 use crate::problem_types::ProblemSeverity;
 
-/// Each entry has the code, the lowest severity, the meaning and the remedy. Its doc comment is what the manual adds, with
-/// links relative to `docs/reference`.
+/// Each entry has the code, the lowest severity, its delays in seconds, the meaning and the remedy. Its doc comment is what
+/// the manual adds, with links relative to `docs/reference`.
 macro_rules! codes {
-    ($($(#[doc = $details:literal])* $id:ident = $code:literal $severity:ident $meaning:literal $remedy:literal;)*) => {
+    ($(
+        $(#[doc = $details:literal])*
+        $id:ident = $code:literal $severity:ident $(raise_after $raise:literal)? $(clear_after $clear:literal)?
+        $meaning:literal $remedy:literal;
+    )*) => {
         /// The kind of a problem.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Code {
@@ -25,6 +31,8 @@ macro_rules! codes {
                     $(Self::$id => CodeDefinition {
                         name: $code,
                         severity: ProblemSeverity::$severity,
+                        raise_after: Duration::from_secs(0 $(+ $raise)?),
+                        clear_after: Duration::from_secs(0 $(+ $clear)?),
                         meaning: $meaning,
                         remedy: $remedy,
                         details: concat!($($details),*),
@@ -42,6 +50,10 @@ pub struct CodeDefinition {
     pub name: &'static str,
     /// The lowest severity. A problem that makes its member not ready is always critical.
     pub severity: ProblemSeverity,
+    /// How long a condition must last to be a problem. Some also occur in passing: during a start, a failover or an edit.
+    pub raise_after: Duration,
+    /// How long a condition must be absent for its problem to end, so that an intermittent one is reported once.
+    pub clear_after: Duration,
     /// What is wrong, as a sentence without a full stop.
     pub meaning: &'static str,
     /// What the operator should do, as a sentence without a full stop.
@@ -65,12 +77,12 @@ codes! {
         "A backend fails its health checks, and gets no new connections"
         "Repair the server, or its setup for the VIP";
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy).
-    ServiceHandshakesFail = "service_handshakes_fail" Critical
+    ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
         "Clients' SYNs reach a service, but their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
-    BackendHandshakesFail = "backend_handshakes_fail" Critical
+    BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
         "Handshakes with one backend do not complete, while those with others do"
         "Drain the backend, and compare its routes, firewall and VIP with those of a backend that works";
     /// It has [`on_recovery = "manual"`](../operate/failed-backends.md#databases).
@@ -82,7 +94,7 @@ codes! {
         "No backend of a service is healthy, so all of them are used"
         "Repair the backends; `phalanx services` shows why their checks fail";
     /// See [failed backends](../operate/failed-backends.md).
-    ServiceHasNoBackend = "service_has_no_backend" Critical
+    ServiceHasNoBackend = "service_has_no_backend" Critical raise_after 5
         "A service has no usable backend, so it serves no new connections"
         "Repair, undrain or add a backend";
     /// See [failed backends](../operate/failed-backends.md).
@@ -93,13 +105,13 @@ codes! {
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";
     /// See [blocking clients](../operate/security.md#block-clients).
-    BlocksIgnored = "blocks_ignored" Warning
+    BlocksIgnored = "blocks_ignored" Warning raise_after 5
         "A member runs a version without `phalanx block`, so blocked clients can still connect through it"
         "Upgrade that member, or block the clients on the router";
     NoNextHop = "no_next_hop" Warning
         "A member has no route or neighbour for a backend, another member or a previous load balancer"
         "Start the destination's host, or correct the route to it";
-    HealthChecksNotRun = "health_checks_not_run" Warning
+    HealthChecksNotRun = "health_checks_not_run" Warning clear_after 30
         "A member cannot run some health checks, so those backends keep their last state"
         "Correct the fault on the member, such as a missing script or too few open files";
 
@@ -117,7 +129,7 @@ codes! {
     SplitBrain = "split_brain" Critical
         "Two members that do not see each other advertise the same VIP"
         "Let gossip and hand-offs pass between them in both directions, and give them the same key";
-    VipNotAdvertised = "vip_not_advertised" Critical
+    VipNotAdvertised = "vip_not_advertised" Critical raise_after 5
         "No member advertises a VIP, although some are configured to"
         "Remove the cause that the problem names; `phalanx status` shows it for each member";
     /// For a gateway, see [NAT](../set-up/nat.md#warnings).
@@ -132,17 +144,17 @@ codes! {
         "A hook's program fails or exceeds its time limit when a member takes or releases a VIP"
         "Repair the program; the member runs it again within 30 seconds";
     /// See [BGP](../set-up/bgp.md#when-a-peering-is-down).
-    BgpPeeringDown = "bgp_peering_down" Warning
+    BgpPeeringDown = "bgp_peering_down" Warning raise_after 4 clear_after 1
         "A member's BGP session with a router is down, so that router sends it no traffic"
         "Compare the `[[bgp.peer]]` with the router's settings for this member, starting from the reason that the problem names";
     /// See [BGP](../set-up/bgp.md#set-it-up).
     BgpInterfaceUnserved = "bgp_interface_unserved" Critical
         "A member peers with a router over an interface on which its forwarder does not receive, so the packets that the router sends it are lost"
         "Add the interface to `forwarder.interfaces`, and restart the member";
-    BfdDown = "bfd_down" Warning
+    BfdDown = "bfd_down" Warning raise_after 5
         "BGP is established but BFD is down, so the router notices a hung member only after the hold time"
         "Enable single-hop BFD for this member on the router and let UDP port 3784 pass, or set `bfd = false`";
-    MemberNotOnLan = "member_not_on_lan" Warning
+    MemberNotOnLan = "member_not_on_lan" Warning raise_after 2
         "Broadcasts do not pass between two members of one LAN, so both advertise its VIPs"
         "Check both members' switch ports: VLAN, port isolation and ARP suppression";
 
@@ -153,14 +165,14 @@ codes! {
         "A member has failed, and its connections have failed over"
         "Restart it, or let its gossip pass if it is running, and change no other member until the rest are safe to lose";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
-    MemberCannotJoin = "member_cannot_join" Critical
+    MemberCannotJoin = "member_cannot_join" Critical raise_after 10
         "A member has not joined its cluster, and takes no traffic"
         "Remove what it waits for, such as a firewall or a wrong key";
-    MemberStalled = "member_stalled" Critical
+    MemberStalled = "member_stalled" Critical raise_after 5
         "A member's forwarder or control task has stopped running"
         "Give the daemon CPU time, or restart it";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
-    MemberIsolated = "member_isolated" Critical
+    MemberIsolated = "member_isolated" Critical raise_after 5
         "Half or more of a member's peers do not respond to it"
         "Check that member's links, and that its firewall passes gossip and hand-offs (UDP ports 7946 and 6081 by default)";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
@@ -172,11 +184,11 @@ codes! {
         "A seed or a peer has another key, cluster name or cluster-wide setting, or receives none of a member's gossip"
         "Give all members the same `[cluster]` section and key, and let gossip pass (UDP port 7946 by default)";
     /// See [the ports](../set-up/hosts.md#requirements).
-    TransferPortBlocked = "transfer_port_blocked" Critical
+    TransferPortBlocked = "transfer_port_blocked" Critical raise_after 5
         "Gossip reaches a member but QUIC does not, so the connections that the two share have no backup"
         "Let `cluster.transfer_port` (UDP port 7947 by default) pass between the members in both directions";
     /// See [the ports](../set-up/hosts.md#requirements).
-    HandOffsBlocked = "handoffs_blocked" Critical
+    HandOffsBlocked = "handoffs_blocked" Critical raise_after 5
         "Gossip reaches a member but hand-offs do not"
         "Let `cluster.handoff_port` (UDP port 6081 by default) pass between the members in both directions";
     /// See [MTU](../set-up/mtu.md).
@@ -187,21 +199,21 @@ codes! {
     PathMtuBlackHole = "path_mtu_black_hole" Critical
         "The path to a member or a backend drops full-size packets without an ICMP error, so uploads hang"
         "Raise the MTU of every switch port on the path, or lower it on the members' interfaces or routes";
-    PeerSlow = "peer_slow" Warning
+    PeerSlow = "peer_slow" Warning clear_after 60
         "A member answers probes so late that it may be taken for dead"
         "Give both daemons more CPU time, or set `profile = \"wan\"` if the latency is normal";
     /// See [a join or leave does not finish](../on-call/symptoms.md#a-join-or-leave-does-not-finish).
-    TransferIncomplete = "transfer_incomplete" Warning
+    TransferIncomplete = "transfer_incomplete" Warning clear_after 60
         "A join, leave or new weight took effect before every member had its flow records"
         "Read the log of the member that the problem names";
     SettingsDiffer = "settings_differ" Warning
         "A cluster-wide setting differs between members"
         "Give all members the same value, and reload or restart them";
     /// See [services in the configuration file](../operate/services.md#services-in-the-configuration-file).
-    ServicesDiffer = "services_differ" Critical
+    ServicesDiffer = "services_differ" Critical raise_after 5
         "Members have different services on one VIP, so each drops its share of the services that it lacks"
         "Give all members the same services, or use `phalanx apply`";
-    BackendsDiffer = "backends_differ" Warning
+    BackendsDiffer = "backends_differ" Warning raise_after 5
         "Members have different backends, weights or options for a service"
         "Reload all members with the same services";
     ClockWrong = "clock_wrong" Warning
@@ -211,15 +223,15 @@ codes! {
     // Load.
 
     /// See [overload](../operate/sizing.md#overload).
-    ReplicationBehind = "replication_behind" Warning
+    ReplicationBehind = "replication_behind" Warning raise_after 3
         "Connections open faster than the members replicate them, so the newest have no backup"
         "Add members or CPUs";
     /// See [the flow table](../operate/sizing.md#the-flow-table).
-    FlowTableFull = "flow_table_full" Warning
+    FlowTableFull = "flow_table_full" Warning clear_after 60
         "A member's flow table is full, so new connections have no record"
         "Raise `forwarder.max_flows`, and restart the member";
     /// [Leave the backends unchanged](../operate/security.md#syn-floods) meanwhile.
-    SynFlood = "syn_flood" Warning
+    SynFlood = "syn_flood" Warning clear_after 5
         "SYNs arrive faster than `forwarder.syn_flood_rate`"
         "Filter the flood upstream, or raise the rate if the traffic is legitimate";
 
@@ -254,7 +266,7 @@ codes! {
         "A member has refused its configuration file, and could not restart with it"
         "Run `phalanx check`, correct the file, and reload";
     /// See [lagging members](../operate/services.md#lagging-members).
-    CatalogLags = "catalog_lags" Warning
+    CatalogLags = "catalog_lags" Warning raise_after 5
         "A member does not have the latest applied services in force and on disk"
         "Remove the cause that the problem names; the member catches up by itself";
     /// See [partitions](../operate/services.md#partitions).

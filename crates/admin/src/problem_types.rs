@@ -1,5 +1,6 @@
 //! The JSON types of `/v1/problems`.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -102,5 +103,21 @@ impl Subject {
     /// An interface of the reporting member.
     pub fn interface(name: &str) -> Self {
         Self { interface: Some(name.to_owned()), ..Self::default() }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { member, service, backend, vip, interface, bgp_peer } = self;
+        let parts = [
+            member.map(|id| format!("member {id}")),
+            backend.as_ref().map(|backend| format!("backend {backend}")),
+            service.as_ref().map(|service| format!("service {service}")),
+            vip.map(|vip| format!("VIP {vip}")),
+            interface.as_ref().map(|interface| format!("interface {interface}")),
+            bgp_peer.as_ref().map(|peer| format!("BGP peer {peer}")),
+        ];
+        let parts: Vec<String> = parts.into_iter().flatten().collect();
+        if parts.is_empty() { f.write_str("this member") } else { f.write_str(&parts.join(" of ")) }
     }
 }

@@ -22,8 +22,7 @@ pub struct Members {
     pub view_digest: String,
     /// During a planned membership change, the digest that the view will have afterwards.
     pub pending_view: Option<String>,
-    /// Settings that are allowed but unwise, one sentence each. Examples are differing backend lists and an unsuitable
-    /// profile.
+    /// The details of this member's problems, except those that other fields show, such as unhealthy backends.
     pub warnings: Vec<String>,
     /// The members, sorted by id.
     pub members: Vec<MemberStatus>,

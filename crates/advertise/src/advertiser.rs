@@ -127,7 +127,7 @@ impl Advertiser {
     /// Checks the member's readiness, and returns the result. Call it four times per second.
     pub fn poll(&self, now: Instant) -> Arc<Advertisements> {
         self.change(|state| {
-            let is_ready = self.readiness.condition().obstacles.is_empty();
+            let is_ready = self.readiness.current().obstacles.is_empty();
             state.unready_since = (!is_ready).then(|| state.unready_since.unwrap_or(now));
             let in_grace = |since| state.inputs.ready && now.saturating_duration_since(since) < UNREADY_GRACE;
             let ready = state.unready_since.is_none_or(in_grace);

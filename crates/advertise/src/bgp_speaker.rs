@@ -16,7 +16,7 @@ use phalanx_admin::{BgpPeering, ChangeLevel};
 use phalanx_bgp::Families;
 use phalanx_config::{Config, Labels, RouteAttributes, ServiceSpec};
 use phalanx_flow::MemberId;
-use phalanx_status::{Code, EventKind, Notices, Readiness, Severity, Subject, notice};
+use phalanx_status::{Code, EventKind, Problems, Readiness, Reporter, Severity, Subject, condition};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -42,8 +42,6 @@ const UPDATE_EVERY: Duration = Duration::from_millis(100);
 /// How long an exiting member waits for its last messages to be sent.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 
-const THREAD_TOPIC: &str = "BGP thread";
-
 /// This member's BGP speaker, which is idle without `[bgp]`. Clones share it.
 #[derive(Clone)]
 pub struct BgpSpeaker(Arc<Mutex<Speaker>>);
@@ -52,7 +50,9 @@ struct Speaker {
     member: MemberId,
     advertiser: Arc<Advertiser>,
     readiness: Arc<Readiness>,
-    notices: Notices,
+    problems: Problems,
+    peer_reporter: Reporter,
+    thread_reporter: Reporter,
     /// The runtime of the peers' tasks, once the file has had `[bgp]`.
     runtime: Option<Handle>,
     /// `None` without `[bgp]`.
@@ -81,13 +81,15 @@ impl BgpSpeaker {
         member: MemberId,
         advertiser: Arc<Advertiser>,
         readiness: Arc<Readiness>,
-        notices: Notices,
+        problems: Problems,
     ) -> Self {
         Self(Arc::new(Mutex::new(Speaker {
             member,
             advertiser,
             readiness,
-            notices,
+            peer_reporter: problems.reporter(),
+            thread_reporter: problems.reporter(),
+            problems,
             runtime: None,
             peers: None,
             routes: VipRoutes::default(),
@@ -101,7 +103,7 @@ impl BgpSpeaker {
     pub fn configure(&self, config: &Config, labels: &Labels, services: &[ServiceSpec]) {
         let mut speaker = self.lock();
         if config.bgp.is_some() && speaker.runtime.is_none() {
-            speaker.runtime = start_thread(&speaker.notices);
+            speaker.runtime = start_thread(&speaker.thread_reporter);
             if speaker.runtime.is_some() {
                 tokio::spawn(self.clone().follow());
             }
@@ -155,26 +157,33 @@ impl Speaker {
             });
             self.peers = Some(peers.collect());
         }
-        for peer in old {
-            peer.problems.clear(&self.notices);
-        }
     }
 
     fn start_peer(&self, spec: Spec) -> Option<Peer> {
         let (routes, wanted) = watch::channel(Arc::default());
         let (peering, status) =
-            Peering::new(spec.clone(), wanted, Arc::clone(&self.readiness), self.notices.clone());
-        let (task, problems) = (self.runtime.as_ref()?.spawn(peering.run()), PeerProblems::new(spec.name()));
-        Some(Peer { spec, attributes: RouteAttributes::default(), routes, status, task, problems })
+            Peering::new(spec.clone(), wanted, Arc::clone(&self.readiness), self.problems.clone());
+        let task = self.runtime.as_ref()?.spawn(peering.run());
+        Some(Peer {
+            spec,
+            attributes: RouteAttributes::default(),
+            routes,
+            status,
+            task,
+            problems: PeerProblems::default(),
+        })
     }
 
     fn update(&mut self, has_new_settings: bool) {
-        let (now, mut families) = (Instant::now(), Families::default());
+        let now = Instant::now();
+        let mut families = Families::default();
+        let mut conditions = Vec::new();
         for peer in self.peers.iter_mut().flatten() {
             let status = peer.status.borrow().clone();
             families = Families { ipv4: families.ipv4 || status.ipv4, ipv6: families.ipv6 || status.ipv6 };
-            peer.problems.update(now, &status, &self.notices);
+            conditions.extend(peer.problems.update(now, &status));
         }
+        self.peer_reporter.report(now, conditions);
         self.advertiser
             .set_peerings(self.peers.as_ref().map(|peers| Peerings { count: peers.len(), families }));
         let advertisements = self.advertiser.poll(now);
@@ -192,7 +201,7 @@ impl Speaker {
     }
 
     fn log_changes(&mut self, verdicts: &BTreeMap<IpAddr, &Result<(), Reason>>) {
-        let (member, history) = (self.member, self.notices.history());
+        let (member, history) = (self.member, self.problems.history());
         let record = |text: String| history.add(EventKind::Vip, ChangeLevel::Info, Subject::default(), &text);
         for vip in self.logged.extract_if(.., |vip| !matches!(verdicts.get(vip), Some(Ok(())))) {
             let reason = match verdicts.get(&vip) {
@@ -213,25 +222,16 @@ impl Speaker {
 }
 
 /// Starts the thread of the peers' tasks, which runs until the process exits.
-fn start_thread(notices: &Notices) -> Option<Handle> {
+fn start_thread(reporter: &Reporter) -> Option<Handle> {
     let started = tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
         let handle = runtime.handle().clone();
         let run = move || runtime.block_on(std::future::pending::<()>());
         std::thread::Builder::new().name("bgp".to_owned()).spawn(run).map(|_| handle)
     });
-    match &started {
-        Ok(_) => notices.clear(THREAD_TOPIC),
-        Err(error) => {
-            let detail = format!("this member cannot start its BGP thread ({error}); reload it to try again");
-            notice!(
-                notices,
-                THREAD_TOPIC,
-                Code::AdvertisingFails,
-                Severity::Warning,
-                "cannot speak BGP",
-                &detail
-            );
-        }
-    }
+    let failure = started.as_ref().err().map(|error| {
+        let detail = format!("this member cannot start its BGP thread ({error}); reload it to try again");
+        condition!(Code::AdvertisingFails, Severity::Warning, "cannot speak BGP", detail)
+    });
+    reporter.report(Instant::now(), failure);
     started.ok()
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use phalanx_config::{Config, HookConfig, shown};
 use phalanx_flow::MemberId;
 use phalanx_health::run_program;
-use phalanx_status::{ChangeLevel, Code, EventKind, Notices, Severity, Subject, notice};
+use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -36,13 +36,14 @@ pub struct Hooks {
 
 impl Hooks {
     /// Spawns the task.
-    pub fn start(config: &Config, advertiser: Arc<Advertiser>, notices: Notices) -> Self {
+    pub fn start(config: &Config, advertiser: Arc<Advertiser>, problems: Problems) -> Self {
         let (hooks, receiver) = watch::channel(config.hooks.clone());
         let task = Task {
             local: config.member.id,
             address: config.member.address,
             advertiser: Arc::clone(&advertiser),
-            notices,
+            reporter: problems.reporter(),
+            problems,
             vips: BTreeMap::new(),
             running: JoinSet::new(),
         };
@@ -74,7 +75,8 @@ struct Task {
     local: MemberId,
     address: IpAddr,
     advertiser: Arc<Advertiser>,
-    notices: Notices,
+    problems: Problems,
+    reporter: Reporter,
     vips: BTreeMap<IpAddr, Vip>,
     running: JoinSet<(IpAddr, Run, Result<(), String>)>,
 }
@@ -171,7 +173,7 @@ impl Task {
             tracing::info!(vip = %address, %program, event, reason, "hook succeeded");
             let text =
                 format!("member {} ran hook {program} to {event} VIP {address} ({reason})", self.local);
-            self.notices.history().add(EventKind::Vip, ChangeLevel::Info, Subject::vip(address), &text);
+            self.problems.history().add(EventKind::Vip, ChangeLevel::Info, Subject::vip(address), &text);
         }
         vip.lane.handle_result(Instant::now(), run, result);
     }
@@ -179,6 +181,7 @@ impl Task {
     /// Reports the failed hooks, and publishes the state of each VIP's hooks to the peers.
     fn publish(&mut self) {
         let mut offers = BTreeMap::new();
+        let mut failures = Vec::new();
         for (&address, Vip { lane, takes, .. }) in &self.vips {
             // A member that cannot tell whether it has the VIP has nothing to run.
             if let Some(has_vip) = lane.has_vip() {
@@ -188,11 +191,7 @@ impl Task {
                     HookOffer { takes: *takes, is_in_place: lane.is_advertised(), completed },
                 );
             }
-            let topic = format!("hook of VIP {address}");
-            let Some((run, error)) = lane.failure() else {
-                self.notices.clear(&topic);
-                continue;
-            };
+            let Some((run, error)) = lane.failure() else { continue };
             let (code, effect) = if run.advertises() {
                 (Code::VipNotAdvertised, ", so clients may not reach it")
             } else {
@@ -200,8 +199,10 @@ impl Task {
             };
             let (program, event) = (shown(&run.command()[0]), run.event());
             let detail = format!("hook {program} fails to {event} VIP {address}{effect}: {error}");
-            notice!(self.notices, &topic, (code, Subject::vip(address)), Severity::Warning, "hook failed", &detail, vip = %address, %program, event);
+            let failure = condition!((code, Subject::vip(address)), Severity::Warning, "hook failed", detail, vip = %address, %program, event);
+            failures.push(failure.at_once());
         }
+        self.reporter.report(Instant::now(), failures);
         self.advertiser.set_hook_offers(offers);
         let current = self.advertiser.current();
         self.vips.retain(|address, vip| current.vips.contains_key(address) || !vip.lane.is_idle());

@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 use phalanx_config::Config;
 use phalanx_membership::{KeyRing, View};
 use phalanx_netlink::Waker;
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 
 use crate::Advertiser;
 
@@ -50,13 +50,13 @@ impl L2Announcer {
     pub fn start(
         config: &Config,
         advertiser: &Arc<Advertiser>,
-        notices: &Notices,
+        problems: &Problems,
     ) -> anyhow::Result<Option<Self>> {
         if !advertiser.needs_l2_announcer() {
             return Ok(None);
         }
         let state = Arc::<ThreadState>::default();
-        let worker = Worker::open(config, Arc::clone(&state), Arc::clone(advertiser), notices.clone())?;
+        let worker = Worker::open(config, Arc::clone(&state), Arc::clone(advertiser), problems.clone())?;
         let waker = worker.waker();
         let thread = std::thread::Builder::new().name("neighbours".to_owned()).spawn(move || worker.run())?;
         Ok(Some(Self { state, waker, thread: Some(thread) }))

@@ -20,7 +20,7 @@ use crate::advertisements::Advertisements;
 use crate::advertiser::{Advertiser, POLL_INTERVAL, UNUSED_VIP};
 use crate::vip_state::Reason;
 use phalanx_config::Config;
-use phalanx_status::{Code, EventKind, Notices, Severity, Subject, notice};
+use phalanx_status::{Code, EventKind, Problems, Reporter, Severity, Subject, condition};
 
 /// The route protocol number by which routing daemons recognize the routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
@@ -35,8 +35,6 @@ const RENEW_EVERY: Duration = Duration::from_secs(10);
 /// How long a leaving member keeps serving after it has withdrawn its VIPs, so that routers can converge.
 pub const WITHDRAWN_FOR: Duration = Duration::from_secs(1);
 
-const TOPIC: &str = "VIP routes";
-
 /// Maps each VIP to the reason why it is withdrawn, or to `None` if it should have a route.
 type VipStates = BTreeMap<IpAddr, Option<String>>;
 
@@ -50,7 +48,8 @@ struct Table {
     netlink: Netlink,
     device: Tun,
     table: u32,
-    notices: Notices,
+    problems: Problems,
+    reporter: Reporter,
     /// The VIPs for which a kernel route is installed.
     installed: BTreeSet<IpAddr>,
     /// The desired state of each VIP when the kernel's routes were last reconciled.
@@ -64,14 +63,15 @@ struct Table {
 
 impl Routes {
     /// Creates the device, without any routes yet. Returns `None` unless `member.route_table` is set.
-    pub fn open(config: &Config, notices: Notices) -> phalanx_netlink::Result<Option<Self>> {
+    pub fn open(config: &Config, problems: Problems) -> phalanx_netlink::Result<Option<Self>> {
         let Some(table) = config.member.route_table else { return Ok(None) };
         let table = Table {
             member: config.member.id,
             netlink: Netlink::open()?,
             device: Tun::open(DEVICE)?,
             table,
-            notices,
+            reporter: problems.reporter(),
+            problems,
             installed: BTreeSet::new(),
             vip_states: Arc::default(),
             advertisements: Arc::default(),
@@ -136,20 +136,16 @@ impl Table {
             return;
         }
         self.renewed = now;
-        match self.change(vip_states) {
-            Ok(()) => self.notices.clear(TOPIC),
-            Err(detail) => {
-                notice!(
-                    self.notices,
-                    TOPIC,
-                    Code::AdvertisingFails,
-                    Severity::Warning,
-                    "cannot update VIP routes",
-                    &detail,
-                    table = self.table
-                );
-            }
-        }
+        let failure = self.change(vip_states).err().map(|detail| {
+            condition!(
+                Code::AdvertisingFails,
+                Severity::Warning,
+                "cannot update VIP routes",
+                detail,
+                table = self.table
+            )
+        });
+        self.reporter.report(now, failure);
     }
 
     fn change(&mut self, vip_states: &VipStates) -> Result<(), String> {
@@ -228,7 +224,7 @@ impl Table {
     fn log_advertised(&self, vip: IpAddr) {
         let Self { member, table, .. } = *self;
         tracing::info!(%vip, %member, via = "route", table, "VIP advertised");
-        self.notices.history().add(
+        self.problems.history().add(
             EventKind::Vip,
             ChangeLevel::Info,
             Subject::default(),
@@ -239,7 +235,7 @@ impl Table {
     fn log_withdrawn(&self, vip: IpAddr, reason: &str) {
         let Self { member, table, .. } = *self;
         tracing::info!(%vip, %member, via = "route", table, reason, "VIP withdrawn");
-        self.notices.history().add(
+        self.problems.history().add(
             EventKind::Vip,
             ChangeLevel::Info,
             Subject::default(),

@@ -104,13 +104,14 @@ impl<N: Network> Task<N> {
             let Some((result, symptom)) = checked else { continue };
             next_hop_waits.by_ref().for_each(drop);
             let is_local = matches!(result, Err(CheckFailure::Local(_)));
-            match &result {
-                Err(CheckFailure::Local(cause))
-                    if lock(&self.subscribers.list).iter().any(|one| !one.is_own_server) =>
-                {
-                    self.local_errors.record_error(Instant::now().into_std(), cause)
-                }
-                _ => self.local_errors.record_check(Instant::now().into_std()),
+            if let Err(CheckFailure::Local(cause)) = &result
+                && lock(&self.subscribers.list).iter().any(|one| !one.is_own_server)
+            {
+                self.local_errors.record_error(
+                    Instant::now().into_std(),
+                    cause,
+                    self.key.interval + self.key.timeout,
+                );
             }
             let mut interval = self.key.interval;
             for Subscriber { status, thresholds, is_own_server } in &*lock(&self.subscribers.list) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use phalanx_config::{CheckKey, CheckTarget, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -104,19 +104,19 @@ pub struct HealthDriver {
 
 impl HealthDriver {
     /// Starts the checks, with `address` as their source. All backends are checked at once, and are [`Health::Starting`] until then.
-    /// Local problems that prevent checks are reported in `notices`.
+    /// Local problems that prevent checks are reported in `problems`.
     pub fn start(
         address: IpAddr,
         services: &[ServiceSpec],
         sender: Arc<dyn ProbeSender>,
         changes: mpsc::UnboundedSender<HealthChange>,
-        notices: Notices,
+        problems: Problems,
     ) -> Result<Self, HealthError> {
         let mut driver = Self {
             sender,
             changes,
             address,
-            local_errors: Arc::new(LocalErrorReporter::new(notices)),
+            local_errors: Arc::new(LocalErrorReporter::new(problems)),
             ports: Arc::default(),
             schedule: Arc::new(Schedule::new(tokio::time::Instant::now())),
             scripts: Scripts::default(),
@@ -261,9 +261,6 @@ impl HealthDriver {
                 let running = self.spawn(thread, &key, subscribers, first_within);
                 self.running.insert(key, running);
             }
-        }
-        if self.running.is_empty() {
-            self.local_errors.clear();
         }
         (self.ordered, self.servers) = (board, reported::servers(services));
         self.publish();

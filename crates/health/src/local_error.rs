@@ -1,61 +1,34 @@
 //! Detects and reports local errors that prevent health checks and say nothing about the backend.
 
 use std::io;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::lock;
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
-/// The notice is cleared after this long without a local error. One success is not enough, because some checks may
-/// succeed throughout.
-const QUIET_PERIOD: Duration = Duration::from_secs(30);
-
-const TOPIC: &str = "health checks";
-
-/// Reports local errors in a single notice, however many checks they affect.
+/// Reports local errors as a single problem, however many checks they affect.
 #[derive(Debug, Default)]
-pub(super) struct LocalErrorReporter {
-    notices: Notices,
-    last: Mutex<Option<Instant>>,
-}
+pub(super) struct LocalErrorReporter(Reporter);
 
 impl LocalErrorReporter {
-    pub(super) fn new(notices: Notices) -> Self {
-        Self { notices, last: Mutex::default() }
+    pub(super) fn new(problems: Problems) -> Self {
+        Self(problems.reporter())
     }
 
-    /// Records that a local error prevented a check.
-    pub(super) fn record_error(&self, now: Instant, cause: &str) {
-        *lock(&self.last) = Some(now);
+    /// Records that a local error prevented a check, which runs again within `period`. A success does not end the
+    /// problem, because some checks may succeed throughout.
+    pub(super) fn record_error(&self, now: Instant, cause: &str, period: Duration) {
         let detail = format!(
             "this member cannot run all of its health checks, so the affected backends keep their last state: {cause}"
         );
-        notice!(
-            self.notices,
-            TOPIC,
-            Code::HealthChecksNotRun,
+        let code = Code::HealthChecksNotRun;
+        let error = condition!(
+            code,
             Severity::Warning,
             "cannot run health checks",
-            &detail,
-            reason = cause
+            detail,
+            reason = cause.to_owned()
         );
-    }
-
-    /// Records that a health check ran, whatever its result.
-    pub(super) fn record_check(&self, now: Instant) {
-        let mut last = lock(&self.last);
-        if last.is_some_and(|last| now.duration_since(last) >= QUIET_PERIOD) {
-            *last = None;
-            self.notices.clear(TOPIC);
-        }
-    }
-
-    /// Clears the notice at once. Call it when the last check is removed, because only a check ends the quiet period.
-    pub(super) fn clear(&self) {
-        if lock(&self.last).take().is_some() {
-            self.notices.clear(TOPIC);
-        }
+        self.0.report_once(now, error.clear_after(code.definition().clear_after.max(period * 2)));
     }
 }
 
@@ -84,16 +57,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notice_is_cleared_after_a_quiet_period() {
-        let notices = Notices::default();
-        let local_errors = LocalErrorReporter::new(notices.clone());
+    fn problem_lasts_until_the_check_has_run_again() {
+        let problems = Problems::default();
         let start = Instant::now();
-        local_errors.record_check(start);
-        local_errors.record_error(start, "no ports");
-        local_errors.record_check(start + QUIET_PERIOD / 2);
-        assert!(notices.of(Severity::Warning)[0].ends_with("state: no ports"));
-        local_errors.record_check(start + QUIET_PERIOD);
-        assert_eq!(notices.of(Severity::Warning), [""; 0]);
+        let period = Duration::from_secs(60);
+        LocalErrorReporter::new(problems.clone()).record_error(start, "no ports", period);
+        problems.handle_timeout(start + period);
+        assert!(problems.of(Severity::Warning)[0].ends_with("state: no ports"));
+        problems.handle_timeout(start + period * 2);
+        assert_eq!(problems.of(Severity::Warning), [""; 0]);
     }
 
     #[test]

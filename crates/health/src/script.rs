@@ -58,7 +58,7 @@ impl Scripts {
             let cause = format!(
                 "{MAX_RUNNING} scripts are running and others wait; raise their interval or lower their timeout"
             );
-            local_errors.record_error(Instant::now(), &cause);
+            local_errors.record_error(Instant::now(), &cause, key.interval + key.timeout);
         };
         let environment = [
             ("PHALANX_BACKEND", key.backend.ip().to_string()),
@@ -173,7 +173,7 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use phalanx_status::{Notices, Severity};
+    use phalanx_status::{Problems, Severity};
     use phalanx_testkit::config::checked;
 
     use super::*;
@@ -245,12 +245,12 @@ mod tests {
 
     #[tokio::test]
     async fn script_waits_for_a_slot_without_failing() {
-        let (scripts, notices) = (Scripts::default(), Notices::default());
+        let (scripts, problems) = (Scripts::default(), Problems::default());
         let taken = scripts.slots.acquire_many(MAX_RUNNING as u32).await.unwrap();
         let (command, key) = (["/bin/true".to_owned()], key(Duration::from_secs(2)));
-        let reporter = LocalErrorReporter::new(notices.clone());
+        let reporter = LocalErrorReporter::new(problems.clone());
         let release = async {
-            until(|| !notices.of(Severity::Warning).is_empty()).await;
+            until(|| !problems.of(Severity::Warning).is_empty()).await;
             drop(taken);
         };
         tokio::join!(scripts.run(&command, &key, &reporter), release).0.unwrap();

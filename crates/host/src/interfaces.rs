@@ -3,7 +3,7 @@
 //! This runs on a dedicated thread because the forwarder binds to interfaces synchronously. It subscribes only to link
 //! and address events, so frequent route and neighbour changes do not wake it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use phalanx_config::Config;
 use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
 use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
-use phalanx_status::{Code, Notices, Severity, Subject, notice};
+use phalanx_status::{Code, Condition, Problems, Severity, Subject, condition};
 
 /// The polling interval when no event arrives. Offload settings change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,9 +28,6 @@ const PARTITION_AFTER: Duration = Duration::from_secs(1);
 /// before it has rejoined, and it would guess the backends of existing connections.
 const REJOIN_DELAY: Duration = Duration::from_secs(2);
 
-/// The topic of the operator warning about `member.address`.
-const ADDRESS_TOPIC: &str = "member.address";
-
 /// Owns the thread that monitors the forwarder's interfaces.
 pub struct InterfaceDriver {
     stop: Arc<AtomicBool>,
@@ -40,30 +37,32 @@ pub struct InterfaceDriver {
 
 impl InterfaceDriver {
     /// Starts monitoring the forwarder's interfaces and the member's address.
-    pub fn start(forwarder: Arc<dyn Forwarder>, config: &Config, notices: Notices) -> anyhow::Result<Self> {
+    pub fn start(
+        forwarder: Arc<dyn Forwarder>,
+        config: &Config,
+        problems: &Problems,
+    ) -> anyhow::Result<Self> {
         let (interfaces, address) = (config.forwarder.interfaces.len(), config.member.address);
         let mut monitor = Monitor::open_for_links().context("cannot subscribe to interface events")?;
         let mut netlink = Netlink::open().context("cannot open a netlink socket for interfaces")?;
         let waker = monitor.waker();
+        let reporter = problems.reporter();
         let essential = config.node_name().and_then(|_| interface_with(&mut netlink, address));
         let essential = essential.filter(|name| config.forwarder.interfaces.contains(name));
         let stop = Arc::<AtomicBool>::default();
         let thread = std::thread::Builder::new().name("interfaces".to_owned()).spawn({
             let stop = Arc::clone(&stop);
             move || {
-                let mut reported = InterfaceNotices { essential, ..InterfaceNotices::default() };
+                let mut outages = Outages { essential, ..Outages::default() };
                 while !stop.load(Ordering::Relaxed) {
                     let faults = forwarder.follow_interfaces();
                     let is_local = has_address(&mut netlink, address);
-                    reported.update(
-                        &notices,
-                        &faults,
-                        &forwarder.slow_interfaces(),
-                        interfaces,
-                        Instant::now(),
-                    );
-                    report_address(&notices, address, is_local);
-                    let is_healthy = faults.is_empty() && reported.rejoining.is_empty() && is_local;
+                    let now = Instant::now();
+                    let mut conditions = outages.update(now, &faults, interfaces);
+                    conditions.extend(forwarder.slow_interfaces().into_iter().map(slow));
+                    conditions.extend((!is_local).then(|| address_missing(address)));
+                    reporter.report(now, conditions);
+                    let is_healthy = faults.is_empty() && outages.rejoining.is_empty() && is_local;
                     let wait = if is_healthy { POLL_INTERVAL } else { RETRY };
                     if let Err(error) = monitor.wait(wait) {
                         tracing::warn!(%error, "cannot read interface events");
@@ -86,33 +85,22 @@ impl Drop for InterfaceDriver {
     }
 }
 
-/// The operator warnings about interfaces that are currently active.
+/// The interfaces that keep the member from being ready.
 #[derive(Default)]
-struct InterfaceNotices {
+struct Outages {
     /// On a Kubernetes node, the interface with the member's address. The others may have been chosen by default, so
     /// the member stays ready without them.
     essential: Option<String>,
-    /// The interfaces that have a notice about a fault, or about rejoining after one.
-    faulty: BTreeSet<String>,
-    /// The interfaces that have an active operator warning about slow forwarding.
-    slow: BTreeSet<String>,
     /// Unavailable interfaces, and since when.
     unavailable: BTreeMap<String, Instant>,
     /// Interfaces that returned within the last [`REJOIN_DELAY`], and when.
     rejoining: BTreeMap<String, Instant>,
 }
 
-impl InterfaceNotices {
-    /// Sets notices for interfaces that receive nothing or are slow, and clears those that no longer apply.
-    fn update(
-        &mut self,
-        notices: &Notices,
-        faults: &[InterfaceFault],
-        slow: &[SlowInterface],
-        interfaces: usize,
-        now: Instant,
-    ) {
-        let mut faulty = BTreeSet::new();
+impl Outages {
+    /// Returns the conditions of the interfaces that receive nothing, or have just returned.
+    fn update(&mut self, now: Instant, faults: &[InterfaceFault], interfaces: usize) -> Vec<Condition> {
+        let mut conditions = Vec::new();
         let mut unavailable = BTreeMap::new();
         for fault in faults {
             let interface = &fault.interface;
@@ -122,61 +110,46 @@ impl InterfaceNotices {
                 None => fault.why == FaultCause::NoCarrier && faults.len() < interfaces,
             };
             let severity = if is_redundant { Severity::Warning } else { Severity::NotReady };
-            let detail = fault.to_string();
-            notice!(notices, &fault_topic(interface), (Code::InterfaceUnavailable, Subject::interface(interface)), severity, "interface unavailable", &detail, %interface);
+            let about = (Code::InterfaceUnavailable, Subject::interface(interface));
+            let condition =
+                condition!(about, severity, "interface unavailable", fault.to_string(), %interface);
+            conditions.push(logging_recovery(condition, interface.clone()));
             if !is_redundant {
                 unavailable
                     .insert(interface.clone(), self.unavailable.get(interface).copied().unwrap_or(now));
             }
-            faulty.insert(interface.clone());
         }
         let partitioned = self.unavailable.iter().filter(|(_, since)| now - **since >= PARTITION_AFTER);
         self.rejoining.extend(partitioned.map(|(interface, _)| (interface.clone(), now)));
-        self.rejoining.retain(|interface, since| !faulty.contains(interface) && now - *since < REJOIN_DELAY);
+        let is_faulty = |interface: &String| faults.iter().any(|fault| fault.interface == *interface);
+        self.rejoining.retain(|interface, since| !is_faulty(interface) && now - *since < REJOIN_DELAY);
         self.unavailable = unavailable;
         for interface in self.rejoining.keys() {
             let detail =
                 format!("interface {interface} is available again; this member is rejoining the cluster");
-            let topic = fault_topic(interface);
-            notice!(notices, &topic, (Code::InterfaceUnavailable, Subject::interface(interface)), Severity::NotReady, "rejoining after interface outage", &detail, %interface);
-            faulty.insert(interface.clone());
+            let about = (Code::InterfaceUnavailable, Subject::interface(interface));
+            let condition =
+                condition!(about, Severity::NotReady, "rejoining after interface outage", detail, %interface);
+            conditions.push(logging_recovery(condition, interface.clone()));
         }
-        for interface in self.faulty.difference(&faulty) {
-            if notices.resolve(&fault_topic(interface), &format!("interface {interface} recovered")) {
-                tracing::info!(%interface, "interface recovered");
-            }
-        }
-        self.faulty = faulty;
-
-        for SlowInterface { interface, why } in slow {
-            let topic = speed_topic(interface);
-            notice!(notices, &topic, (Code::SlowForwarding, Subject::interface(interface)), Severity::Warning, "slow forwarding on interface", why, %interface);
-        }
-        let slow: BTreeSet<String> = slow.iter().map(|slow| slow.interface.clone()).collect();
-        for interface in self.slow.difference(&slow) {
-            notices.clear(&speed_topic(interface));
-        }
-        self.slow = slow;
+        conditions
     }
 }
 
-fn fault_topic(interface: &str) -> String {
-    format!("interface {interface}")
+fn logging_recovery(condition: Condition, interface: String) -> Condition {
+    condition.logging_at_end(move || tracing::info!(%interface, "interface recovered"))
 }
 
-fn speed_topic(interface: &str) -> String {
-    format!("speed of {interface}")
+fn slow(SlowInterface { interface, why }: SlowInterface) -> Condition {
+    let about = (Code::SlowForwarding, Subject::interface(&interface));
+    condition!(about, Severity::Warning, "slow forwarding on interface", why, %interface)
 }
 
-fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
-    if is_local {
-        notices.clear(ADDRESS_TOPIC);
-    } else {
-        let detail = format!(
-            "member.address {address} is currently not assigned to this host, so other members cannot reach this member"
-        );
-        notice!(notices, ADDRESS_TOPIC, Code::MemberAddressMissing, Severity::NotReady, "member address missing", &detail, %address);
-    }
+fn address_missing(address: IpAddr) -> Condition {
+    let detail = format!(
+        "member.address {address} is currently not assigned to this host, so other members cannot reach this member"
+    );
+    condition!(Code::MemberAddressMissing, Severity::NotReady, "member address missing", detail, %address)
 }
 
 fn interface_with(netlink: &mut Netlink, address: IpAddr) -> Option<String> {
@@ -200,25 +173,27 @@ mod tests {
         InterfaceFault { interface: interface.to_owned(), why }
     }
 
+    fn severities(conditions: &[Condition]) -> Vec<Severity> {
+        conditions.iter().map(|condition| condition.severity).collect()
+    }
+
     #[test]
     fn member_is_not_ready_while_an_interface_is_unavailable() {
-        let (notices, mut reported, start) =
-            (Notices::default(), InterfaceNotices::default(), Instant::now());
+        let mut outages = Outages::default();
+        let start = Instant::now();
         for why in [FaultCause::Gone, FaultCause::Down, FaultCause::Unusable("its MTU is 576".to_owned())] {
-            reported.update(&notices, &[fault("eth0", why)], &[], 2, start);
-            assert_eq!(notices.of(Severity::NotReady).len(), 1);
+            assert_eq!(severities(&outages.update(start, &[fault("eth0", why)], 2)), [Severity::NotReady]);
         }
-        reported.update(&notices, &[], &[], 2, start + PARTITION_AFTER / 2);
-        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
+        assert!(outages.update(start + PARTITION_AFTER / 2, &[], 2).is_empty());
     }
 
     #[test]
     fn partitioned_member_rejoins_before_it_is_ready() {
-        let (notices, mut reported, start) =
-            (Notices::default(), InterfaceNotices::default(), Instant::now());
+        let mut outages = Outages::default();
+        let start = Instant::now();
         let mut update = |faults: &[InterfaceFault], ms: u64| {
-            reported.update(&notices, faults, &[], 1, start + Duration::from_millis(ms));
-            notices.of(Severity::NotReady).len()
+            let conditions = outages.update(start + Duration::from_millis(ms), faults, 1);
+            conditions.iter().filter(|one| one.severity == Severity::NotReady).count()
         };
         let cut = [fault("eth0", FaultCause::Down)];
         let ready = [
@@ -235,47 +210,27 @@ mod tests {
 
     #[test]
     fn lost_carrier_is_a_warning_unless_all_links_are_down() {
-        let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
-        reported.update(&notices, &[fault("eth1", FaultCause::NoCarrier)], &[], 2, now);
-        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 1));
         let both = [fault("eth0", FaultCause::NoCarrier), fault("eth1", FaultCause::NoCarrier)];
-        reported.update(&notices, &both, &[], 2, now);
-        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (2, 0));
+        let found = |faults| severities(&Outages::default().update(Instant::now(), faults, 2));
+        assert_eq!(found(&both[1..]), [Severity::Warning]);
+        assert_eq!(found(&both), [Severity::NotReady; 2]);
     }
 
     #[test]
     fn node_needs_only_the_interface_with_its_address() {
-        let mut reported =
-            InterfaceNotices { essential: Some("eth0".to_owned()), ..InterfaceNotices::default() };
-        for (fault, expected) in
-            [(fault("eth1", FaultCause::Gone), 0), (fault("eth0", FaultCause::NoCarrier), 1)]
-        {
-            let notices = Notices::default();
-            reported.update(&notices, &[fault], &[], 2, Instant::now());
-            assert_eq!(notices.of(Severity::NotReady).len(), expected);
+        let mut outages = Outages { essential: Some("eth0".to_owned()), ..Outages::default() };
+        for (fault, expected) in [
+            (fault("eth1", FaultCause::Gone), Severity::Warning),
+            (fault("eth0", FaultCause::NoCarrier), Severity::NotReady),
+        ] {
+            assert_eq!(severities(&outages.update(Instant::now(), &[fault], 2)), [expected]);
         }
     }
 
     #[test]
-    fn slow_interface_is_a_warning_until_it_recovers() {
-        let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
-        let slow = SlowInterface { interface: "br0".to_owned(), why: "XDP cannot send on br0".to_owned() };
-        reported.update(&notices, &[], &[slow], 1, now);
-        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 1));
-        reported.update(&notices, &[], &[], 1, now);
-        assert_eq!(notices.of(Severity::Warning), [""; 0]);
-    }
-
-    #[test]
-    fn member_is_not_ready_without_its_address() {
-        let notices = Notices::default();
+    fn address_of_another_host_is_not_local() {
         let mut netlink = Netlink::open().unwrap();
-        let (own, foreign) = ("127.0.0.1".parse().unwrap(), "192.0.2.77".parse().unwrap());
-        assert!(has_address(&mut netlink, own));
-        assert!(!has_address(&mut netlink, foreign));
-        report_address(&notices, foreign, false);
-        assert_eq!(notices.of(Severity::NotReady).len(), 1);
-        report_address(&notices, foreign, true);
-        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
+        assert!(has_address(&mut netlink, "127.0.0.1".parse().unwrap()));
+        assert!(!has_address(&mut netlink, "192.0.2.77".parse().unwrap()));
     }
 }

@@ -1,6 +1,6 @@
 //! Integration with the Linux host: interfaces, next hops, path MTUs and local delivery.
 //!
-//! Each driver watches one part of the kernel's state, passes it to the forwarder, and reports problems as notices.
+//! Each driver watches one part of the kernel's state, passes it to the forwarder, and reports what is wrong.
 
 pub mod drop_after_leave;
 mod hairpin;

@@ -25,14 +25,12 @@ use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
 
 use self::client_subnets::ClientSubnets;
 use self::local_backend::LocalBackend;
-use self::nat_host_check::NatHostCheck;
 pub use self::nat_host_check::nat_obstacles;
-use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
 use crate::path_mtu::cache::PathMtus;
 use crate::shared_vips::SharedVips;
-use phalanx_status::Notices;
+use phalanx_status::{Problems, Reporter};
 
 /// The interval at which neighbours are checked for due probes.
 const TICK: Duration = Duration::from_secs(1);
@@ -90,7 +88,7 @@ impl NextHopDriver {
         forwarder: Arc<dyn Forwarder>,
         config: &Config,
         path_mtus: Arc<PathMtus>,
-        notices: Notices,
+        problems: &Problems,
     ) -> anyhow::Result<Self> {
         let wanted = Arc::<Mutex<Destinations>>::default();
         let resolved = Arc::<Mutex<Destinations>>::default();
@@ -102,14 +100,18 @@ impl NextHopDriver {
             || Netlink::open().context("cannot open a netlink socket for routes and neighbours");
         let task = Task {
             monitor,
-            local_backend: LocalBackend::start(config, waker.clone(), notices.clone())?,
-            nat_host_check: NatHostCheck::new(config.forwarder.interfaces.clone()),
+            local_backend: LocalBackend::start(config, waker.clone())?,
+            interfaces: config.forwarder.interfaces.clone(),
             resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)).with_seeds(config),
             client_subnets: ClientSubnets::new(open_netlink()?),
-            shared_vips: SharedVips::new(open_netlink()?, config.forwarder.interfaces.clone()),
+            shared_vips: SharedVips::new(
+                open_netlink()?,
+                config.forwarder.interfaces.clone(),
+                problems.reporter(),
+            ),
             path_mtus,
             forwarder,
-            notices,
+            reporter: problems.reporter(),
             wanted: Arc::clone(&wanted),
             resolved: Arc::clone(&resolved),
             published: Arc::clone(&published),
@@ -167,12 +169,13 @@ struct Task {
     monitor: Monitor,
     resolver: Resolver,
     local_backend: LocalBackend,
-    nat_host_check: NatHostCheck,
+    /// `forwarder.interfaces`.
+    interfaces: Vec<String>,
     client_subnets: ClientSubnets,
     shared_vips: SharedVips,
     path_mtus: Arc<PathMtus>,
     forwarder: Arc<dyn Forwarder>,
-    notices: Notices,
+    reporter: Reporter,
     wanted: Arc<Mutex<Destinations>>,
     resolved: Arc<Mutex<Destinations>>,
     published: Arc<Mutex<Published>>,
@@ -182,7 +185,6 @@ struct Task {
 impl Task {
     fn run(mut self) {
         let mut destinations = Destinations::default();
-        let mut topics = BTreeSet::new();
         let mut is_stale = false;
         // Routes are reread no sooner than `earliest` after a change, and at `latest` without one.
         let (mut earliest, mut latest) = (Instant::now(), Instant::now() + REFRESH);
@@ -230,9 +232,10 @@ impl Task {
                 hops.next_hops.shared_vips = self.shared_vips.current().clone();
                 *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
                 self.forwarder.set_next_hops(hops.next_hops);
-                report_unreachable(&self.notices, &mut topics, &hops.unreachable, hops.reachable);
-                self.nat_host_check.update(&self.notices, &hops.nat_interfaces);
-                self.local_backend.update(&*self.forwarder, &destinations, &hops.local);
+                let mut conditions = obstacle::conditions(&hops.unreachable, hops.reachable);
+                conditions.extend(nat_host_check::conditions(&hops.nat_interfaces, &self.interfaces));
+                conditions.extend(self.local_backend.update(&*self.forwarder, &destinations, &hops.local));
+                self.reporter.report(now, conditions);
                 *lock(&self.published) = Published {
                     unresolved: hops.unresolved,
                     unreachable: hops.unreachable,
@@ -244,7 +247,7 @@ impl Task {
 
     fn update_nat(&mut self, destinations: &Destinations) {
         self.client_subnets.update(destinations);
-        self.shared_vips.update(&destinations.nat_vips, &self.notices);
+        self.shared_vips.update(&destinations.nat_vips);
     }
 
     fn new_destinations(&self, known: &Destinations) -> Option<Destinations> {

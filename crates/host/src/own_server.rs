@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_config::Config;
 use phalanx_netlink::{Address, Family, Netlink, Route, RouteKind};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use self::interface_settings::InterfaceSettings;
@@ -37,8 +37,6 @@ const LOOPBACK: u32 = 1;
 
 /// The metric of the unreachable routes, which is above the hairpin's in both families.
 const UNREACHABLE_METRIC: u32 = 4096;
-
-const TOPIC: &str = "this host as a backend";
 
 /// What the services on the members need from this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,7 +71,7 @@ pub struct OwnServer {
 
 struct State {
     netlink: Netlink,
-    notices: Notices,
+    reporter: Reporter,
     member: IpAddr,
     /// `forwarder.interfaces`.
     interfaces: Vec<String>,
@@ -91,10 +89,10 @@ struct State {
 
 impl OwnServer {
     /// Changes nothing until [`Self::set_needs`].
-    pub fn new(config: &Config, notices: Notices) -> anyhow::Result<Self> {
+    pub fn new(config: &Config, problems: &Problems) -> anyhow::Result<Self> {
         let state = State {
             netlink: Netlink::open()?,
-            notices,
+            reporter: problems.reporter(),
             member: config.member.address,
             interfaces: config.forwarder.interfaces.clone(),
             tag: tag(config),
@@ -234,17 +232,10 @@ impl State {
         let own_programs =
             |error| format!("programs on this host reach only its own server through the VIPs: {error:#}");
         let problem = problem.or_else(|| result.err().map(own_programs));
-        match problem {
-            Some(detail) => notice!(
-                self.notices,
-                TOPIC,
-                Code::HostSetup,
-                Severity::Warning,
-                "cannot set this host up as a backend",
-                &detail
-            ),
-            None => self.notices.clear(TOPIC),
-        }
+        let incomplete = |detail: String| {
+            condition!(Code::HostSetup, Severity::Warning, "cannot set this host up as a backend", detail)
+        };
+        self.reporter.report(Instant::now(), problem.map(incomplete));
     }
 
     /// Prepares the forwarder's interfaces, and all others on the subnet of an IPv4 VIP. The kernel answers NDP only for

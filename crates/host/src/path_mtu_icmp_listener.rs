@@ -23,7 +23,7 @@ use crate::path_mtu::cache::{KEPT, PathMtus};
 use crate::path_mtu::icmp_error::TooBig;
 use crate::path_mtu::set_option;
 use phalanx_config::Config;
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Problems, Severity, condition};
 
 /// `ICMP_FILTER` of `SOL_RAW` (raw(7)), and `ICMPV6_FILTER` of `IPPROTO_ICMPV6` (RFC 3542 §3.2). The value has one bit
 /// per ICMP type, and a set bit blocks that type.
@@ -50,10 +50,11 @@ impl PathMtuDriver {
         config: &Config,
         next_hops: &NextHopDriver,
         learned: &Arc<PathMtus>,
-        notices: &Notices,
+        problems: &Problems,
     ) -> Self {
         let local = config.member.address;
         let mut tasks = Vec::new();
+        let mut failure = None;
         // Tunnels to backends may use either family, whichever `member.address` has.
         for family in [Family::V4, Family::V6] {
             match open(family) {
@@ -76,10 +77,13 @@ impl PathMtuDriver {
                         "cannot open a raw ICMP socket ({error}), so this member does not learn path MTUs, and uploads \
                          over a path with a smaller MTU hang"
                     );
-                    notice!(notices, "path MTU", Code::HostSetup, Severity::Warning, "path MTU discovery unavailable", &detail, %error);
+                    failure = Some(
+                        condition!(Code::HostSetup, Severity::Warning, "path MTU discovery unavailable", detail, %error),
+                    );
                 }
             }
         }
+        problems.reporter().report(Instant::now(), failure);
         Self(tasks)
     }
 }

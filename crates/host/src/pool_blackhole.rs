@@ -6,10 +6,12 @@
 //! A blackhole route would also stop this host's own connections to a VIP, which are routed before they are translated.
 //! The rules therefore match only packets that have arrived on certain interfaces.
 
+use std::time::Instant;
+
 use ipnet::IpNet;
 use phalanx_config::{AddressRange, Config};
 use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
 use crate::local_delivery::DELIVERY_INTERFACES;
 
@@ -21,21 +23,20 @@ const TAG: RuleTag = RuleTag { priority: 1080, protocol: 80 };
 pub struct PoolBlackhole {
     /// The prefixes of the pools, or `None` while the rules may be those of a killed daemon, or incomplete.
     prefixes: Option<Vec<IpNet>>,
-    notices: Notices,
+    reporter: Reporter,
 }
 
 impl PoolBlackhole {
     /// Adds the rules, in place of those of a killed daemon. Returns `None` without `[kubernetes]`.
-    pub fn install(config: &Config, notices: &Notices) -> Option<Self> {
+    pub fn install(config: &Config, problems: &Problems) -> Option<Self> {
         let mut this =
-            config.kubernetes.as_ref().map(|_| Self { prefixes: None, notices: notices.clone() })?;
+            config.kubernetes.as_ref().map(|_| Self { prefixes: None, reporter: problems.reporter() })?;
         this.update(config);
         Some(this)
     }
 
     /// Replaces the rules if the pools have changed.
     pub fn update(&mut self, config: &Config) {
-        const TOPIC: &str = "address pools";
         let pools = config.kubernetes.iter().flat_map(|kubernetes| &kubernetes.pools);
         let prefixes: Vec<IpNet> =
             pools.flat_map(|pool| &pool.addresses).flat_map(AddressRange::prefixes).collect();
@@ -59,24 +60,15 @@ impl PoolBlackhole {
             }
             Ok(())
         };
-        if let Err(error) = Netlink::open().and_then(add) {
+        let failure = Netlink::open().and_then(add).err().map(|error| {
             let detail = format!(
                 "the Kubernetes address pools are not blackholed, so a connection that arrives before kube-proxy has its \
                  Service can fail: {error}"
             );
-            notice!(
-                self.notices,
-                TOPIC,
-                Code::HostSetup,
-                Severity::Warning,
-                "cannot add blackhole rules",
-                &detail
-            );
-            self.prefixes = None;
-        } else {
-            self.notices.clear(TOPIC);
-            self.prefixes = Some(prefixes);
-        }
+            condition!(Code::HostSetup, Severity::Warning, "cannot add blackhole rules", detail)
+        });
+        self.prefixes = failure.is_none().then_some(prefixes);
+        self.reporter.report(Instant::now(), failure);
     }
 }
 

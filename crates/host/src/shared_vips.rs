@@ -7,20 +7,20 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Instant;
 
 use ipnet::IpNet;
 use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Reporter, Severity, condition};
 
 /// The rules follow those of the Kubernetes address pools.
 const TAG: RuleTag = RuleTag { priority: 1081, protocol: 80 };
-
-const TOPIC: &str = "other ports of NAT VIPs";
 
 /// Owns the rules, and removes them on drop.
 #[derive(Debug)]
 pub(crate) struct SharedVips {
     netlink: Netlink,
+    reporter: Reporter,
     /// `forwarder.interfaces`.
     interfaces: Vec<String>,
     shared: BTreeSet<IpAddr>,
@@ -29,8 +29,8 @@ pub(crate) struct SharedVips {
 }
 
 impl SharedVips {
-    pub(crate) const fn new(netlink: Netlink, interfaces: Vec<String>) -> Self {
-        Self { netlink, interfaces, shared: BTreeSet::new(), may_have_rules: true }
+    pub(crate) const fn new(netlink: Netlink, interfaces: Vec<String>, reporter: Reporter) -> Self {
+        Self { netlink, reporter, interfaces, shared: BTreeSet::new(), may_have_rules: true }
     }
 
     /// The VIPs whose rules are in place.
@@ -39,32 +39,26 @@ impl SharedVips {
     }
 
     /// Gives exactly these VIPs their rules. That also restores rules that a network manager has removed.
-    pub(crate) fn update(&mut self, vips: &BTreeSet<IpAddr>, notices: &Notices) {
+    pub(crate) fn update(&mut self, vips: &BTreeSet<IpAddr>) {
         if vips.is_empty() && !self.may_have_rules {
             return;
         }
         self.may_have_rules = !vips.is_empty();
-        match set_rules(&mut self.netlink, &self.interfaces, vips) {
+        let failure = match set_rules(&mut self.netlink, &self.interfaces, vips) {
             Err(error) if !vips.is_empty() => {
                 self.shared.clear();
                 let detail = format!(
                     "packets to the other ports of NAT VIPs are dropped, so neither programs on this host nor source NAT \
                      can use those VIPs: {error}"
                 );
-                notice!(
-                    notices,
-                    TOPIC,
-                    Code::HostSetup,
-                    Severity::Warning,
-                    "cannot add blackhole rules",
-                    &detail
-                );
+                Some(condition!(Code::HostSetup, Severity::Warning, "cannot add blackhole rules", detail))
             }
             Ok(_) | Err(_) => {
                 self.shared.clone_from(vips);
-                notices.clear(TOPIC);
+                None
             }
-        }
+        };
+        self.reporter.report(Instant::now(), failure);
     }
 }
 

@@ -2,19 +2,18 @@
 //! packets to the kernel.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use phalanx_forwarder::Forwarder;
 
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Problems, Severity, condition};
 
 /// The check interval. Other agents reinstall their filters when they start, or every few minutes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-const TOPIC: &str = "tc ingress";
-
 /// Checks at once, and then periodically until the forwarder is dropped.
-pub fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
+pub fn watch(forwarder: &Arc<dyn Forwarder>, problems: &Problems) {
+    let reporter = problems.reporter();
     let forwarder = Arc::downgrade(forwarder);
     tokio::spawn(async move {
         while let Ok(Some(others)) = tokio::task::spawn_blocking({
@@ -23,26 +22,23 @@ pub fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
         })
         .await
         {
-            if others.is_empty() {
-                notices.clear(TOPIC);
-            } else {
-                let programs = others.join(", ");
-                let detail = format!(
-                    "{programs} runs before this member's drop filter, so the kernel also handles the packets that it \
-                     accepts, which duplicates them. Remove it or move it after the drop filter; with CAP_BPF and \
-                     CAP_SYS_ADMIN on Linux 6.6 or later, the member puts its filter first automatically"
-                );
-                notice!(
-                    notices,
-                    TOPIC,
-                    Code::HostSetup,
-                    Severity::Warning,
-                    "another tc program runs before the drop filter",
-                    &detail,
-                    programs
-                );
-            }
+            reporter.report(Instant::now(), (!others.is_empty()).then(|| runs_first(others.join(", "))));
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     });
+}
+
+fn runs_first(programs: String) -> Condition {
+    let detail = format!(
+        "{programs} runs before this member's drop filter, so the kernel also handles the packets that it accepts, which \
+         duplicates them. Remove it or move it after the drop filter; with CAP_BPF and CAP_SYS_ADMIN on Linux 6.6 or \
+         later, the member puts its filter first automatically"
+    );
+    condition!(
+        Code::HostSetup,
+        Severity::Warning,
+        "another tc program runs before the drop filter",
+        detail,
+        programs
+    )
 }

@@ -13,7 +13,7 @@ use crate::output::{EXIT_USAGE, report_config_errors};
 use crate::output::{print, print_error};
 use phalanx_config::{Config, ConfigError, printable};
 use phalanx_services::StateDirectory;
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 
 /// The policy routing rule that version 0.1 used for health checks. A killed 0.1 daemon leaves it behind.
 const LEGACY_RULE: Rule = Rule { family: Family::V4, mark: 0x5058_0001, table: 0x5058, priority: 1000 };
@@ -69,7 +69,7 @@ pub(crate) fn command(file: &Path, pin_dir: Option<PathBuf>) -> ExitCode {
 
 /// Completes a configuration with the settings that its Kubernetes Node supplied to the daemon's last run.
 fn on_stored_node(config: Config) -> Result<Config, Vec<ConfigError>> {
-    let stored = |node| StateDirectory::open(&config, &Notices::default())?.node_defaults(node);
+    let stored = |node| StateDirectory::open(&config, &Problems::default())?.node_defaults(node);
     match config.awaited_node().and_then(stored) {
         Some(defaults) => config.on_node(&defaults),
         None => Ok(config),

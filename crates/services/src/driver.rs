@@ -16,7 +16,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{CatalogSummary, View};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Problems, Reporter, Severity, condition};
 use siphasher::sip::SipHasher13;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -68,7 +68,9 @@ pub struct CatalogDriver {
     store: Option<CatalogStore>,
     /// The catalog was stored under another cluster name.
     is_renamed: bool,
-    notices: Notices,
+    problems: Problems,
+    install_reporter: Reporter,
+    origin_reporter: Reporter,
     applied: Arc<Applied>,
     progress: Progress,
     has_caught_up: bool,
@@ -84,7 +86,7 @@ impl CatalogDriver {
     pub fn load(
         config: &Config,
         directory: Option<Arc<StateDirectory>>,
-        notices: Notices,
+        problems: Problems,
     ) -> (Self, CatalogHandle) {
         // The standard library seeds each `RandomState` from the operating system.
         let mut catalog = Catalog::new(ReplicaId(RandomState::new().hash_one(wall_ms())));
@@ -111,7 +113,9 @@ impl CatalogDriver {
             stamp: stamp(config),
             store,
             is_renamed: is_renamed == Some(true),
-            notices,
+            install_reporter: problems.reporter(),
+            origin_reporter: problems.reporter(),
+            problems,
             applied,
             progress,
             has_caught_up: false,
@@ -224,7 +228,6 @@ impl<D: Daemon> Replica<D> {
 
     /// Publishes what the coordinator has found.
     fn follow(&mut self, coordinator: &Coordinator) {
-        const TOPIC: &str = "another catalog";
         if coordinator.has_caught_up() && !self.state.has_caught_up {
             self.state.has_caught_up = true;
             if self.state.is_renamed {
@@ -232,16 +235,20 @@ impl<D: Daemon> Replica<D> {
             }
             self.state.publish();
         }
-        let Some(peer) = coordinator.foreign_peers().first() else { return self.state.notices.clear(TOPIC) };
+        let foreign = coordinator.foreign_peers().first().map(|peer| self.foreign_catalog(*peer));
+        self.state.origin_reporter.report(Instant::now().into_std(), foreign);
+    }
+
+    fn foreign_catalog(&self, peer: u32) -> Condition {
         let origin = self.state.origin();
         let stays_out = origin == Origin::Foreign || !self.state.has_caught_up;
         let severity = if stays_out { Severity::NotReady } else { Severity::Warning };
-        let member = if stays_out && origin != Origin::Own { self.state.local.0 } else { *peer };
+        let member = if stays_out && origin != Origin::Own { self.state.local.0 } else { peer };
         let detail = format!(
             "this member and member {peer} have the catalogs of different clusters, which are not merged; if member {member} \
              has the wrong one, stop it, move the files out of its member.state_dir and start it"
         );
-        notice!(self.state.notices, TOPIC, Code::CatalogForeign, severity, "catalog of another cluster", &detail, %peer);
+        condition!(Code::CatalogForeign, severity, "catalog of another cluster", detail, %peer)
     }
 }
 

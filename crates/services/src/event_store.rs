@@ -113,7 +113,7 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_status::Notices;
+    use phalanx_status::Problems;
 
     use super::*;
 
@@ -123,7 +123,7 @@ mod tests {
         config.member.state_dir = Some(path.path().to_owned());
         let run = |texts: &[&str]| {
             let history = History::default();
-            let directory = StateDirectory::open(&config, &Notices::default()).unwrap();
+            let directory = StateDirectory::open(&config, &Problems::default()).unwrap();
             let mut writer = Writer::load(directory, history.clone());
             for text in texts {
                 history.add(EventKind::Member, ChangeLevel::Info, Subject::default(), text);

@@ -88,7 +88,7 @@ impl StateDirectory {
         Some(KubernetesServices { services, nodes, labels, is_provisional: true })
     }
 
-    /// Stores the services from Kubernetes. A failure is also reported as a notice.
+    /// Stores the services from Kubernetes. A failure is also reported as a problem.
     pub fn save_kubernetes_services(&self, kubernetes: &KubernetesServices) -> Result<(), String> {
         let entry =
             |service: &ServiceSpec| Ok((service.name.clone(), serde_json::to_value(service.definition())?));
@@ -106,7 +106,7 @@ impl StateDirectory {
         copies.find_map(|(stored, defaults)| (stored == name).then_some(defaults))
     }
 
-    /// Stores the settings that the Node `name` supplies. A failure is also reported as a notice.
+    /// Stores the settings that the Node `name` supplies. A failure is also reported as a problem.
     pub fn save_node_defaults(&self, name: &str, defaults: &NodeDefaults) -> Result<(), String> {
         self.save(NODE_FILE, &(name, defaults))
     }
@@ -114,7 +114,7 @@ impl StateDirectory {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_status::Notices;
+    use phalanx_status::Problems;
     use phalanx_testkit::config::small;
 
     use super::*;
@@ -165,7 +165,7 @@ mod tests {
     fn services_and_node_survive_a_restart() {
         let (directory, mut config) = (tempfile::tempdir().unwrap(), small(""));
         config.member.state_dir = Some(directory.path().to_owned());
-        let store = StateDirectory::open(&config, &Notices::default()).unwrap();
+        let store = StateDirectory::open(&config, &Problems::default()).unwrap();
         assert_eq!((store.kubernetes_services(), store.node_defaults("node1")), (None, None));
 
         // The unspecified address is how the controller admits no client.

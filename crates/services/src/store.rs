@@ -4,16 +4,17 @@
 //! and `NAME.copy`, so that one damaged file loses nothing even on a member without peers. A file may have a log,
 //! `NAME.log` and `NAME.copy.log`, whose entries each have that form.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::hash::Hasher as _;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use phalanx_config::Config;
-use phalanx_status::{ChangeLevel, Code, EventKind, Notices, Severity, Subject, notice};
+use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use siphasher::sip::SipHasher13;
@@ -34,9 +35,10 @@ pub struct StateDirectory {
     cluster: String,
     /// The directory, open and locked against other members on this host, or why it is unusable.
     directory: Result<File, String>,
-    /// The files whose last write has failed.
-    failing: Mutex<BTreeSet<String>>,
-    notices: Notices,
+    /// The files whose last write has failed, each with the error.
+    failing: Mutex<BTreeMap<String, String>>,
+    reporter: Reporter,
+    problems: Problems,
 }
 
 /// Why a file cannot be loaded.
@@ -49,7 +51,7 @@ enum Unusable {
 
 impl StateDirectory {
     /// Opens the configured directory, and creates it if necessary. Returns `None` if none is configured.
-    pub fn open(config: &Config, notices: &Notices) -> Option<Arc<Self>> {
+    pub fn open(config: &Config, problems: &Problems) -> Option<Arc<Self>> {
         let path = config.member.state_dir.clone()?;
         let directory = lock(&path).map_err(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot use the state directory; nothing is stored");
@@ -60,7 +62,8 @@ impl StateDirectory {
             cluster: config.cluster.name.clone(),
             directory,
             failing: Mutex::default(),
-            notices: notices.clone(),
+            reporter: problems.reporter(),
+            problems: problems.clone(),
         }))
     }
 
@@ -140,30 +143,22 @@ impl StateDirectory {
         })
     }
 
-    /// Writes a file. A notice shows a failure until a later write succeeds.
+    /// Writes a file. A failure is a problem until a later write succeeds.
     fn reported<T>(&self, name: &str, write: impl FnOnce(&File) -> io::Result<T>) -> Result<T, String> {
         let result = self.directory.as_ref().map_err(String::clone).and_then(|directory| {
             write(directory)
                 .map_err(|error| format!("cannot write {} ({error})", self.path.join(name).display()))
         });
         let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
-        failing.remove(name);
-        failing.extend(result.is_err().then(|| name.to_owned()));
-        let topic = format!("stored {name}");
         match &result {
-            Ok(_) => self.notices.clear(&topic),
-            Err(error) => {
-                let detail = format!("changes of the {name} are in force, but not stored: {error}");
-                notice!(
-                    self.notices,
-                    &topic,
-                    Code::StateNotStored,
-                    Severity::Warning,
-                    "cannot write to the state directory",
-                    &detail
-                );
-            }
-        }
+            Ok(_) => failing.remove(name),
+            Err(error) => failing.insert(name.to_owned(), error.clone()),
+        };
+        let conditions = failing.iter().map(|(name, error)| {
+            let detail = format!("changes of the {name} are in force, but not stored: {error}");
+            condition!(Code::StateNotStored, Severity::Warning, "cannot write to the state directory", detail)
+        });
+        self.reporter.report(Instant::now(), conditions);
         result
     }
 
@@ -201,7 +196,7 @@ impl StateDirectory {
         let aside = path.with_added_extension(suffix);
         let moved_to = fs::rename(path, &aside).ok().map(|()| aside.display().to_string());
         tracing::warn!(path = %path.display(), reason, moved_to, "state file is unusable; using its copy or the peers' state");
-        self.notices.history().add(
+        self.problems.history().add(
             EventKind::Other,
             ChangeLevel::Warning,
             Subject::default(),

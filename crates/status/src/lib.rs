@@ -1,5 +1,5 @@
 //! The state that a member's drivers share about the member itself: its [`Readiness`], its current problems
-//! ([`Notices`]), the [`History`] of events, and its share of the cluster's connections ([`Census`], [`Lister`]).
+//! ([`Problems`]), the [`History`] of events, and its share of the cluster's connections ([`Census`], [`Lister`]).
 //!
 //! Drivers write these values, and the admin API, the service manager and VIP advertisement read them. The crate knows
 //! neither side, so none of them has to import another.
@@ -9,10 +9,8 @@ mod connection_list;
 pub mod failover;
 pub mod handshakes;
 pub mod history;
-mod hold_down;
 mod lease;
 mod member_reports;
-mod notices;
 mod overload;
 pub mod overview;
 pub mod problems;
@@ -31,13 +29,18 @@ pub use connection_list::{
 pub use history::History;
 pub use lease::Lease;
 pub use member_reports::{Absence, Holders, Reports};
-pub use notices::{About, Notices, Severity};
 pub use overload::OverloadMonitor;
 pub use phalanx_admin::{ChangeLevel, Code, EventKind, Subject};
-pub use readiness::{Condition, FORWARDER_DEAD, Readiness, state_name};
+pub use problems::{About, Condition, Problems, Reporter, Severity};
+pub use readiness::{FORWARDER_DEAD, Readiness, ReadinessState, state_name};
 pub use service_directory::ServiceDirectory;
 pub use syn_flood::SynFloodMonitor;
 pub use table_full::TableFullMonitor;
 pub use takeover::{TakeoverMonitor, TakeoverSample, TakeoverSpec};
 pub use takeover_observation::{Observation, Observations};
 pub use traffic_history::{ClusterTrend, Trend};
+
+/// Locks a mutex. The daemon aborts on a panic, so a poisoned lock needs no handling.
+pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

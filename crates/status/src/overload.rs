@@ -2,50 +2,37 @@
 
 use std::time::{Duration, Instant};
 
-use crate::hold_down::HoldDown;
-use crate::{Code, Notices, Severity, notice};
+use crate::{Code, Problems, Reporter, Severity, condition};
 
-/// The warning stays for this long after the last backlog, so that a member at its limit does not flap.
+/// Replication counts as behind for this long after the last backlog, so that a member at its limit does not flap.
 const BEHIND_FOR: Duration = Duration::from_secs(1);
 
-/// A shorter backlog is not reported. Each failover and each join causes one.
-const REPORT_AFTER: Duration = Duration::from_secs(3);
-
-const TOPIC: &str = "replication backlog";
-
-/// Turns samples of the replication backlog into one notice.
-#[derive(Debug, Default)]
+/// Turns samples of the replication backlog into one problem.
+#[derive(Debug)]
 pub struct OverloadMonitor {
-    behind: HoldDown,
-    /// Since when replication has been behind although all peers respond.
-    overloaded_since: Option<Instant>,
+    reporter: Reporter,
+    behind_at: Option<Instant>,
 }
 
 impl OverloadMonitor {
-    /// Sets or clears the notice, and returns whether replication is or just was behind. A silent peer is another cause
-    /// than overload, and has its own notice.
-    pub fn update(&mut self, now: Instant, is_behind: bool, is_peer_silent: bool, notices: &Notices) -> bool {
+    /// Creates a monitor that has seen no backlog.
+    pub fn new(problems: &Problems) -> Self {
+        Self { reporter: problems.reporter(), behind_at: None }
+    }
+
+    /// Returns whether replication is or just was behind. A silent peer is another cause than overload, and has its own
+    /// problem.
+    pub fn update(&mut self, now: Instant, is_behind: bool, is_peer_silent: bool) -> bool {
         if is_behind {
-            self.behind.restart(now, BEHIND_FOR);
-        } else {
-            self.behind.expire(now);
+            self.behind_at = Some(now);
         }
-        if !self.behind.is_running() || is_peer_silent {
-            self.overloaded_since = None;
-            notices.clear(TOPIC);
-        } else if now - *self.overloaded_since.get_or_insert(now) >= REPORT_AFTER {
-            let detail = "replication is behind, so the newest connections have no backup: connections open faster than the \
-                          members can replicate them; if this lasts, add members or CPUs";
-            notice!(
-                notices,
-                TOPIC,
-                Code::ReplicationBehind,
-                Severity::Warning,
-                "replication is behind",
-                detail
-            );
-        }
-        self.behind.is_running()
+        let is_behind = self.behind_at.is_some_and(|at| now < at + BEHIND_FOR);
+        let detail = "replication is behind, so the newest connections have no backup: connections open faster than the \
+                      members can replicate them; if this lasts, add members or CPUs";
+        let overload =
+            || condition!(Code::ReplicationBehind, Severity::Warning, "replication is behind", detail);
+        self.reporter.report(now, (is_behind && !is_peer_silent).then(overload));
+        is_behind
     }
 }
 
@@ -55,12 +42,13 @@ mod tests {
 
     /// Returns, for samples half a second apart, whether replication counts as behind and whether that is reported.
     fn run(samples: &str, is_peer_silent: bool) -> (String, String) {
-        let (notices, now, mut overload) = (Notices::default(), Instant::now(), OverloadMonitor::default());
+        let problems = Problems::default();
+        let now = Instant::now();
+        let mut overload = OverloadMonitor::new(&problems);
         let mark = |is_set| if is_set { 'x' } else { '.' };
         let step = |(index, sample)| {
-            let is_behind =
-                overload.update(now + BEHIND_FOR * index / 2, sample == 'x', is_peer_silent, &notices);
-            (mark(is_behind), mark(!notices.of(Severity::Warning).is_empty()))
+            let is_behind = overload.update(now + BEHIND_FOR * index / 2, sample == 'x', is_peer_silent);
+            (mark(is_behind), mark(!problems.of(Severity::Warning).is_empty()))
         };
         (0..).zip(samples.chars()).map(step).unzip()
     }

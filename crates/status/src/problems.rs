@@ -1,96 +1,239 @@
-//! Combines the members' problems into the cluster's list.
+//! The member's current problems.
+//!
+//! ```text
+//!   detector ── all that is wrong now ─► Reporter ─┐              ┌─► log, events
+//!   detector ── all that is wrong now ─► Reporter ─┴─► Problems ──┴─► list, metric, readiness
+//! ```
+//! Each detector has a [`Reporter`] of its own. A [`Condition`] becomes a problem once it has lasted for its code's
+//! `raise_after`, and ends once it has been absent for `clear_after`. No detector can end another's problem.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
-use phalanx_admin::{ClusterProblem, Code, Subject};
+use arc_swap::ArcSwap;
+use phalanx_admin::{ChangeLevel, ClusterProblem, Code, Event, EventKind, ProblemSeverity, Subject};
 use phalanx_flow::MemberId;
+use phalanx_forwarder::engine::wall_ms;
 
-/// The most problems with one code that a member reports. A failed rack can make thousands of backends unhealthy.
-const MAX_PER_CODE: usize = 100;
+use crate::history::{History, event};
+use crate::lock;
 
-/// Creates a problem that member `local` sees.
-pub fn problem(
-    local: MemberId,
-    code: Code,
-    subject: Subject,
-    detail: String,
+mod condition;
+mod list;
+
+pub use condition::{About, Condition, Severity};
+pub use list::{limited, merged};
+
+/// The problems of all detectors. Clones share them, and reads are lock-free.
+#[derive(Clone, Debug, Default)]
+pub struct Problems {
+    detectors: Arc<ArcSwap<Vec<Arc<Detector>>>>,
+    history: History,
+}
+
+/// One detector's handle. It cannot be cloned, because each report replaces the previous one.
+#[derive(Debug, Default)]
+pub struct Reporter {
+    detector: Arc<Detector>,
+    history: History,
+}
+
+#[derive(Debug, Default)]
+struct Detector {
+    tracked: Mutex<Vec<Tracked>>,
+    /// The tracked conditions that are problems.
+    raised: ArcSwap<Vec<Tracked>>,
+}
+
+/// A condition that holds, or did within its `clear_after`.
+#[derive(Clone, Debug)]
+struct Tracked {
+    condition: Arc<Condition>,
+    since: Instant,
     since_ms: u64,
-) -> ClusterProblem {
-    let definition = code.definition();
-    ClusterProblem {
-        code: definition.name.to_owned(),
-        severity: definition.severity,
-        seen_by: vec![local.0],
-        subject,
-        since_ms,
-        detail,
-        remedy: definition.remedy.to_owned(),
+    absent_since: Option<Instant>,
+    /// The condition as it was last logged. It is `None` until the condition becomes a problem.
+    logged: Option<Arc<Condition>>,
+}
+
+impl Problems {
+    /// Creates the handle for another detector. Its last report stays in force when it is dropped.
+    pub fn reporter(&self) -> Reporter {
+        let detector = Arc::<Detector>::default();
+        self.detectors.rcu(|all| all.iter().chain([&detector]).cloned().collect::<Vec<_>>());
+        Reporter { detector, history: self.history.clone() }
     }
-}
 
-/// Keeps the first [`MAX_PER_CODE`] problems of each code.
-pub fn limited(mut problems: Vec<ClusterProblem>) -> Vec<ClusterProblem> {
-    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-    problems.retain(|problem| {
-        let count = counts.entry(problem.code.clone()).or_default();
-        *count += 1;
-        *count <= MAX_PER_CODE
-    });
-    problems
-}
+    /// Applies the delays of the detectors that report only on a change. Call it about once per second.
+    pub fn handle_timeout(&self, now: Instant) {
+        for detector in self.detectors.load().iter() {
+            let mut tracked = lock(&detector.tracked);
+            if !tracked.is_empty() {
+                detector.advance(now, &mut tracked, &self.history);
+            }
+        }
+    }
 
-/// Lists each problem once with all members that report it, the critical ones first.
-pub fn merged(problems: impl IntoIterator<Item = ClusterProblem>) -> Vec<ClusterProblem> {
-    let mut all = BTreeMap::new();
-    for problem in problems {
-        let key = (problem.severity, problem.code.clone(), problem.subject.clone(), problem.detail.clone());
-        all.entry(key)
-            .and_modify(|known: &mut ClusterProblem| {
-                known.since_ms = known.since_ms.min(problem.since_ms);
-                known.seen_by.extend(&problem.seen_by);
-                known.seen_by.sort_unstable();
-                known.seen_by.dedup();
+    /// The history of problems and other events.
+    pub const fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Returns the problems as member `local` lists them.
+    pub fn list(&self, local: MemberId) -> Vec<ClusterProblem> {
+        self.select(|Tracked { condition, since_ms, .. }| {
+            let definition = condition.code.definition();
+            Some(ClusterProblem {
+                code: definition.name.to_owned(),
+                severity: match condition.severity {
+                    Severity::Warning => definition.severity,
+                    Severity::NotReady => ProblemSeverity::Critical,
+                },
+                seen_by: vec![local.0],
+                subject: condition.subject.clone(),
+                since_ms: *since_ms,
+                detail: condition.detail.clone(),
+                remedy: definition.remedy.to_owned(),
             })
-            .or_insert(problem);
+        })
     }
-    all.into_values().collect()
+
+    /// Returns the details of the problems with one severity.
+    pub fn of(&self, severity: Severity) -> Vec<String> {
+        self.select(|one| (one.condition.severity == severity).then(|| one.condition.detail.clone()))
+    }
+
+    /// Returns true if there is a problem with this code and subject.
+    pub fn has(&self, code: Code, subject: &Subject) -> bool {
+        self.any(|condition| condition.code == code && condition.subject == *subject)
+    }
+
+    /// Returns true if a problem with another code than `code` makes the member not ready.
+    pub fn is_unready_except(&self, code: Code) -> bool {
+        self.any(|condition| condition.severity == Severity::NotReady && condition.code != code)
+    }
+
+    fn any(&self, matches: impl Fn(&Condition) -> bool) -> bool {
+        !self.select(|one| matches(&one.condition).then_some(())).is_empty()
+    }
+
+    fn select<T>(&self, convert: impl Fn(&Tracked) -> Option<T>) -> Vec<T> {
+        let mut selected = Vec::new();
+        for detector in self.detectors.load().iter() {
+            selected.extend(detector.raised.load().iter().filter_map(&convert));
+        }
+        selected
+    }
+}
+
+impl Reporter {
+    /// Reports everything that this detector finds wrong now. What it leaves out has ended.
+    ///
+    /// A condition continues the previous one with its code and subject. Among several, equal details go together.
+    pub fn report(&self, now: Instant, conditions: impl IntoIterator<Item = Condition>) {
+        let conditions: Vec<Condition> = conditions.into_iter().collect();
+        let mut tracked = lock(&self.detector.tracked);
+        if conditions.is_empty() && tracked.is_empty() {
+            return;
+        }
+        follow(now, &mut tracked, conditions);
+        self.detector.advance(now, &mut tracked, &self.history);
+    }
+
+    /// Reports something that has just happened. It is a problem for its `clear_after`.
+    pub fn report_once(&self, now: Instant, condition: Condition) {
+        self.report(now, [condition.at_once()]);
+        self.report(now, []);
+    }
+}
+
+/// Matches `conditions` with the tracked ones, and marks the others as absent.
+fn follow(now: Instant, tracked: &mut Vec<Tracked>, conditions: Vec<Condition>) {
+    let mut unmatched: BTreeMap<(Code, Subject), Vec<usize>> = BTreeMap::new();
+    for (index, one) in tracked.iter_mut().enumerate() {
+        one.absent_since.get_or_insert(now);
+        unmatched.entry(one.condition.identity()).or_default().push(index);
+    }
+    let mut rest: Vec<Arc<Condition>> = conditions.into_iter().map(Arc::new).collect();
+    for needs_equal_detail in [true, false] {
+        rest.retain(|condition| {
+            let Some(candidates) = unmatched.get_mut(&condition.identity()) else { return true };
+            let fits =
+                |index: &usize| !needs_equal_detail || tracked[*index].condition.detail == condition.detail;
+            let Some(position) = candidates.iter().position(fits) else { return true };
+            let earlier = &mut tracked[candidates.remove(position)];
+            earlier.condition = Arc::clone(condition);
+            earlier.absent_since = None;
+            false
+        });
+    }
+    tracked.extend(rest.into_iter().map(|condition| Tracked {
+        condition,
+        since: now,
+        since_ms: wall_ms(),
+        absent_since: None,
+        logged: None,
+    }));
+}
+
+impl Detector {
+    /// Begins and ends problems by their delays, and publishes the result.
+    fn advance(&self, now: Instant, tracked: &mut Vec<Tracked>, history: &History) {
+        let has_ended = |one: &mut Tracked| {
+            one.absent_since.is_some_and(|at| now.saturating_duration_since(at) >= one.condition.clear_after)
+        };
+        let ended: Vec<Tracked> = tracked.extract_if(.., has_ended).collect();
+        let mut news = Vec::new();
+        for one in tracked.iter_mut().filter(|one| one.absent_since.is_none()) {
+            let is_news = match &one.logged {
+                None => now.saturating_duration_since(one.since) >= one.condition.raise_after,
+                Some(logged) => one.condition.is_news_after(logged),
+            };
+            if is_news {
+                one.logged = Some(Arc::clone(&one.condition));
+                news.push(Arc::clone(&one.condition));
+            }
+        }
+        // Whoever reads a line of the log must find the list up to date.
+        self.raised.store(Arc::new(tracked.iter().filter(|one| one.logged.is_some()).cloned().collect()));
+        for one in ended.iter().filter(|one| one.logged.is_some()) {
+            announce_end(&one.condition, history);
+        }
+        for condition in news {
+            announce(&condition, history);
+        }
+    }
+}
+
+fn announce(condition: &Condition, history: &History) {
+    (condition.log)(condition);
+    let level = match condition.severity {
+        Severity::Warning => ChangeLevel::Warning,
+        Severity::NotReady => ChangeLevel::Error,
+    };
+    record(condition, level, &condition.detail, history);
+}
+
+fn announce_end(condition: &Condition, history: &History) {
+    let problem = condition.summary;
+    let code = condition.code.name();
+    let subject = condition.subject.to_string();
+    // Released log filters name this target.
+    tracing::info!(target: "phalanx_status::notices", problem, subject, code, "problem resolved");
+    if let Some(log) = &condition.log_end {
+        log();
+    }
+    record(condition, ChangeLevel::Info, &format!("resolved: {problem} ({subject})"), history);
+}
+
+fn record(condition: &Condition, level: ChangeLevel, text: &str, history: &History) {
+    history.record(Event {
+        code: Some(condition.code.name().to_owned()),
+        subject: condition.subject.clone(),
+        ..event(EventKind::Problem, level, text)
+    });
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    fn seen(by: u32, code: Code, detail: &str) -> ClusterProblem {
-        problem(MemberId(by), code, Subject::default(), detail.to_owned(), by.into())
-    }
-
-    #[test]
-    fn equal_problems_are_listed_once_after_the_critical_ones() {
-        let list = merged([
-            seen(2, Code::MemberDown, "member 3 is down"),
-            seen(1, Code::MemberDown, "member 3 is down"),
-            seen(1, Code::MemberDown, "member 4 is down"),
-            seen(2, Code::VipConflict, "a host claims the VIP"),
-        ]);
-        let list: Vec<_> = list.iter().map(|one| (&*one.code, &one.seen_by[..], one.since_ms)).collect();
-        assert_eq!(
-            list,
-            [("vip_conflict", &[2][..], 2), ("member_down", &[1, 2], 1), ("member_down", &[1], 1)]
-        );
-    }
-
-    #[test]
-    fn many_problems_of_one_code_do_not_hide_another() {
-        let mut many = vec![seen(1, Code::BackendUnhealthy, ""); 5000];
-        many.push(seen(1, Code::MemberDown, ""));
-        let kept = limited(many);
-        assert_eq!((kept.len(), &*kept[MAX_PER_CODE].code), (MAX_PER_CODE + 1, "member_down"));
-    }
-
-    #[test]
-    fn codes_are_distinct() {
-        assert_eq!(Code::ALL.iter().map(|code| code.name()).collect::<BTreeSet<_>>().len(), Code::ALL.len());
-    }
-}
+mod tests;

@@ -12,14 +12,14 @@ use phalanx_forwarder::Forwarder;
 use phalanx_membership::{MemberState, View};
 
 use crate::lease::Lease;
-use crate::notices::{Notices, Severity};
+use crate::problems::{Problems, Severity};
 
 /// A forwarder without a heartbeat for this long counts as dead. Its threads wake ten times per second.
 pub const FORWARDER_DEAD: Duration = Duration::from_millis(500);
 
 /// The member's state, as `/healthz`, the service manager and VIP advertisement see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
+pub struct ReadinessState {
     /// The reasons why the member is not ready, as `/healthz` gives them. Empty if it is ready.
     pub obstacles: Vec<String>,
     /// The reasons why connections could break if the member died now.
@@ -46,14 +46,14 @@ struct Report {
     loss_risks: Vec<String>,
 }
 
-/// The source of the member's [`Condition`]. The control task updates it, and any thread can read it.
+/// The source of the member's [`ReadinessState`]. The control task updates it, and any thread can read it.
 pub struct Readiness {
     local: MemberId,
     /// How long the other members take to confirm that a member is dead.
     confirm_after: Duration,
     forwarder: Arc<dyn Forwarder>,
     lease: Arc<Lease>,
-    notices: Notices,
+    problems: Problems,
     report: ArcSwap<Report>,
 }
 
@@ -64,10 +64,10 @@ impl Readiness {
         confirm_after: Duration,
         forwarder: Arc<dyn Forwarder>,
         lease: Arc<Lease>,
-        notices: Notices,
+        problems: Problems,
     ) -> Self {
         let report = Report { at: Instant::now(), view: Arc::default(), loss_risks: Vec::new() };
-        Self { local, confirm_after, forwarder, lease, notices, report: ArcSwap::from_pointee(report) }
+        Self { local, confirm_after, forwarder, lease, problems, report: ArcSwap::from_pointee(report) }
     }
 
     /// Stores the control task's latest facts. The call also serves as that task's heartbeat.
@@ -76,14 +76,14 @@ impl Readiness {
     }
 
     /// Returns the member's current state.
-    pub fn condition(&self) -> Condition {
+    pub fn current(&self) -> ReadinessState {
         let status = self.report.load();
         let loops = [
             ("the forwarder", self.forwarder.idle_for()),
             ("the membership thread", self.lease.idle_for()),
             ("the control task", status.at.elapsed()),
         ];
-        Condition {
+        ReadinessState {
             obstacles: self.obstacles(&status),
             loss_risks: status.loss_risks.clone(),
             active: self.state(&status) == Some(MemberState::Active),
@@ -142,7 +142,7 @@ impl Readiness {
             reasons.push(format!("this member is {state}, not active{awaited}"));
         }
         reasons.extend(self.faults().into_iter().map(|(_, reason)| reason));
-        reasons.extend(self.notices.of(Severity::NotReady));
+        reasons.extend(self.problems.of(Severity::NotReady));
         reasons
     }
 }

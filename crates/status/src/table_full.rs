@@ -1,33 +1,32 @@
 //! Warns when this member's flow table is full. Its peers do not repeat the warning, because the fix is on this member.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use crate::hold_down::HoldDown;
-use crate::{Code, Notices, Severity, notice};
-
-/// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
-const FULL_FOR: Duration = Duration::from_secs(60);
-
-const TOPIC: &str = "flow table";
+use crate::{Code, Problems, Reporter, Severity, condition};
 
 /// Watches the forwarder's count of refused flows.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct TableFullMonitor {
+    reporter: Reporter,
     refused: u64,
-    full: HoldDown,
 }
 
 impl TableFullMonitor {
-    /// Sets or clears the notice. `refused` is the total number of flows that did not fit in the table.
-    pub fn update(&mut self, now: Instant, refused: u64, notices: &Notices) {
+    /// Creates a monitor that has seen no refusal.
+    pub fn new(problems: &Problems) -> Self {
+        Self { reporter: problems.reporter(), refused: 0 }
+    }
+
+    /// `refused` is the total number of flows that did not fit in the table.
+    pub fn update(&mut self, now: Instant, refused: u64) {
         if refused > self.refused {
             self.refused = refused;
-            self.full.restart(now, FULL_FOR);
             let detail = "this member's flow table is full of open connections: new connections are forwarded without a record, and can break when \
                           backends or members change; raise forwarder.max_flows and restart";
-            notice!(notices, TOPIC, Code::FlowTableFull, Severity::Warning, "flow table full", detail);
-        } else if self.full.expire(now) {
-            notices.clear(TOPIC);
+            self.reporter.report_once(
+                now,
+                condition!(Code::FlowTableFull, Severity::Warning, "flow table full", detail),
+            );
         }
     }
 }
@@ -38,17 +37,14 @@ mod tests {
 
     #[test]
     fn warning_lasts_until_a_while_after_the_last_refusal() {
-        let (notices, now) = (Notices::default(), Instant::now());
-        let mut table_full = TableFullMonitor::default();
-        let warnings = |notices: &Notices| notices.of(Severity::Warning).len();
-        table_full.update(now, 0, &notices);
-        assert_eq!(warnings(&notices), 0);
-        table_full.update(now, 7, &notices);
-        assert_eq!(warnings(&notices), 1);
-        table_full.update(now + FULL_FOR / 2, 9, &notices);
-        table_full.update(now + FULL_FOR, 9, &notices);
-        assert_eq!(warnings(&notices), 1, "the table still counts as full");
-        table_full.update(now + FULL_FOR / 2 + FULL_FOR, 9, &notices);
-        assert_eq!(warnings(&notices), 0);
+        let problems = Problems::default();
+        let mut monitor = TableFullMonitor::new(&problems);
+        let start = Instant::now();
+        for (seconds, refused, expected) in [(0, 0, 0), (0, 7, 1), (30, 9, 1), (60, 9, 1), (90, 9, 0)] {
+            let now = start + std::time::Duration::from_secs(seconds);
+            monitor.update(now, refused);
+            problems.handle_timeout(now);
+            assert_eq!(problems.of(Severity::Warning).len(), expected, "after {seconds} s");
+        }
     }
 }

@@ -14,7 +14,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
 use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, HealthError, ProbeSender};
 use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -194,7 +194,7 @@ fn start_checks(
     link: Arc<dyn ProbeSender>,
     changes: mpsc::UnboundedSender<HealthChange>,
 ) -> Result<HealthDriver, HealthError> {
-    HealthDriver::start(config.member.address, &config.services, link, changes, Notices::default())
+    HealthDriver::start(config.member.address, &config.services, link, changes, Problems::default())
 }
 
 fn is_healthy(check: &BackendCheck) -> bool {

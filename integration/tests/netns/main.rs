@@ -29,6 +29,7 @@ mod netlink;
 mod old_commands;
 mod on_call;
 mod operator_status;
+mod outages;
 mod quick_start;
 mod rawsock;
 mod release_compatibility;

@@ -1,4 +1,4 @@
-//! The daemon's log events, from the calls of `tracing` macros and of `notice!` in the source.
+//! The daemon's log events, from the calls of `tracing` macros and of `condition!` in the source.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,7 @@ type Events = BTreeMap<&'static str, BTreeMap<String, Event>>;
 struct Event {
     message: String,
     fields: Vec<String>,
-    is_notice: bool,
+    is_problem: bool,
 }
 
 pub(super) fn parts(crates: &Path) -> Result<Parts> {
@@ -30,10 +30,10 @@ pub(super) fn parts(crates: &Path) -> Result<Parts> {
     }
     let parts = events.into_iter().map(|(level, events)| {
         let rows = events.into_values().map(|event| {
-            let notice = if event.is_notice { " (notice)" } else { "" };
+            let problem = if event.is_problem { " (problem)" } else { "" };
             let message =
                 if event.message.contains('`') { format!("` {} `", event.message) } else { event.message };
-            [format!("`{message}`{notice}"), code_list(event.fields)]
+            [format!("`{message}`{problem}"), code_list(event.fields)]
         });
         (level.to_owned(), table(["message", "fields"], rows))
     });
@@ -43,7 +43,7 @@ pub(super) fn parts(crates: &Path) -> Result<Parts> {
 /// Adds the events of one crate's source, and returns the calls that it cannot describe.
 fn collect(source: &str, events: &mut Events) -> Vec<String> {
     let mut problems = Vec::new();
-    // The calls with `$` are those in the definition of `notice!`.
+    // The calls with `$` are those in the definition of `condition!`.
     for call in calls(source).iter().filter(|call| !call.fields.iter().any(|(name, _)| name.starts_with('$')))
     {
         let messages = messages(source, call);
@@ -61,7 +61,7 @@ fn collect(source: &str, events: &mut Events) -> Vec<String> {
             for message in &messages {
                 let event = events.entry(level).or_default().entry(message.to_lowercase()).or_default();
                 event.message.clone_from(message);
-                event.is_notice |= call.severity.is_some();
+                event.is_problem |= call.severity.is_some();
                 for (name, _) in &fields {
                     if !event.fields.iter().any(|known| known == name) {
                         event.fields.push((*name).to_owned());
@@ -147,7 +147,7 @@ mod tests {
         let source = r#"
 fn log() {
     let (topic, summary) = describe(x);
-    notice!(notices, topic, code, severity, summary, &detail, %vip);
+    condition!(code, severity, summary, &detail, %vip);
     let noun = if x { "gateway" } else { "VIP" };
     tracing::info!(target: "phalanx", via = "arp", "{noun} advertised");
 }

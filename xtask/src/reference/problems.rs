@@ -14,7 +14,19 @@ pub(super) fn parts() -> Parts {
     for code in codes {
         let (name, severity) = (code.name, code.severity.as_str());
         let (meaning, remedy) = (sentence(code.meaning), sentence(code.remedy));
-        let _ = write!(entries, "### `{name}`\n\n*{severity}*. {meaning}\n\n{remedy}{}\n\n", code.details);
+        let mut delays = String::new();
+        if !code.raise_after.is_zero() {
+            let _ =
+                write!(delays, " It is reported once it has lasted for {} s.", code.raise_after.as_secs());
+        }
+        if !code.clear_after.is_zero() {
+            let _ = write!(delays, " It ends {} s after its cause.", code.clear_after.as_secs());
+        }
+        let _ = write!(
+            entries,
+            "### `{name}`\n\n*{severity}*. {meaning}{delays}\n\n{remedy}{}\n\n",
+            code.details
+        );
     }
     Parts::from([("problems".to_owned(), entries)])
 }

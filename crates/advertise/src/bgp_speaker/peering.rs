@@ -10,7 +10,7 @@ use phalanx_admin::{BgpPeering, ChangeLevel};
 use phalanx_bgp::{Backoff, BfdSettings, Cease, Families, Routes, Session, Settings, State};
 use phalanx_config::{BGP_PORT, BgpConfig, BgpPeer, Config, Password, PeerAddress};
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_status::{EventKind, Notices, Readiness, Subject};
+use phalanx_status::{EventKind, Problems, Readiness, Subject};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -85,7 +85,7 @@ pub(super) struct Peering {
     routes: watch::Receiver<Arc<Routes>>,
     status: watch::Sender<BgpPeering>,
     readiness: Arc<Readiness>,
-    notices: Notices,
+    problems: Problems,
     /// The BFD session of a peer that has one, or why it cannot run. It outlasts BGP sessions, because some routers
     /// accept BGP only once BFD is up.
     bfd: Option<Result<BfdLink, String>>,
@@ -105,7 +105,7 @@ impl Peering {
         spec: Spec,
         routes: watch::Receiver<Arc<Routes>>,
         readiness: Arc<Readiness>,
-        notices: Notices,
+        problems: Problems,
     ) -> (Self, watch::Receiver<BgpPeering>) {
         let bfd = spec.bfd.map(|_| false);
         let first = BgpPeering {
@@ -117,7 +117,16 @@ impl Peering {
         };
         let (status, published) = watch::channel(first);
         (
-            Self { spec, routes, status, readiness, notices, bfd: None, bgp_reason: None, established: None },
+            Self {
+                spec,
+                routes,
+                status,
+                readiness,
+                problems,
+                bfd: None,
+                bgp_reason: None,
+                established: None,
+            },
             published,
         )
     }
@@ -310,7 +319,7 @@ impl Peering {
     fn record(&self, level: ChangeLevel, what: &str) {
         let subject = Subject { bgp_peer: Some(self.spec.name()), ..Subject::default() };
         let text = format!("the BGP peering with {} {what}", self.status.borrow().label());
-        self.notices.history().add(EventKind::Vip, level, subject, &text);
+        self.problems.history().add(EventKind::Vip, level, subject, &text);
     }
 }
 

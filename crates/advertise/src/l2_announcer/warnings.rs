@@ -1,4 +1,4 @@
-//! Turns unheard members and conflicting hosts into notices.
+//! Turns unheard members and conflicting hosts into conditions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,19 +7,17 @@ use std::time::Instant;
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
 use phalanx_netlink::{Mac, Neighbour, Netlink};
-use phalanx_status::{Code, Notices, Severity, Subject, notice};
+use phalanx_status::{Code, Condition, Severity, Subject, condition};
 
 use super::conflict_detection::{Claimant, ConflictDetector};
 
-/// The notices currently set. Call the `report_*` methods about once per second.
+/// Names the hosts that claim a VIP.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
     /// The address of every member seen so far, to recognize one that is partitioned and sends no hellos.
     members: BTreeMap<MemberId, IpAddr>,
     /// The reported hosts. The kernel may forget a host's address while it is still reported.
     claimants: BTreeMap<Mac, Claimant>,
-    /// The unheard members at the previous call, by interface.
-    unheard: BTreeMap<String, BTreeSet<MemberId>>,
 }
 
 impl Warnings {
@@ -27,39 +25,14 @@ impl Warnings {
         self.members.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
     }
 
-    /// Warns about interfaces with members that were already unheard at the previous call. A member that has just
-    /// regained its link is unheard for a moment.
-    pub(super) fn report_unheard(
+    /// Returns a condition for each host that claims one of the `vips`, which also says whether each is a gateway.
+    pub(super) fn conflicts(
         &mut self,
-        notices: &Notices,
-        unheard: BTreeMap<String, BTreeSet<MemberId>>,
-    ) {
-        for (interface, before) in &self.unheard {
-            let topic = format!("members on {interface}");
-            let still = unheard.get(interface).into_iter().flat_map(|now| now.intersection(before));
-            let members = still.map(|id| format!("member {id}")).collect::<Vec<_>>().join(", ");
-            if members.is_empty() {
-                notices.clear(&topic);
-                continue;
-            }
-            let detail = format!(
-                "ARP broadcasts do not pass between this member and {members} on {interface}, although gossip does, so \
-                 each side advertises the VIPs of that LAN; check the VLAN and the state of the members' switch ports"
-            );
-            notice!(notices, &topic, (Code::MemberNotOnLan, Subject::interface(interface)), Severity::Warning, "member not heard on the LAN", &detail, %interface, members);
-        }
-        self.unheard = unheard;
-    }
-
-    /// Warns about each host that claims one of the `vips`, which also says whether each is a gateway.
-    pub(super) fn report_conflicts(
-        &mut self,
-        notices: &Notices,
         now: Instant,
         detector: &mut ConflictDetector,
         netlink: &mut Netlink,
         vips: &BTreeMap<IpAddr, bool>,
-    ) {
+    ) -> Vec<Condition> {
         // Without the neighbour table, a host is still named by its MAC address.
         let mut neighbours =
             if detector.is_empty() { Vec::new() } else { netlink.neighbours().unwrap_or_default() };
@@ -68,17 +41,14 @@ impl Warnings {
             None | Some(Claimant::Host(None)) => self.identify(mac, &neighbours),
             Some(known) => *known,
         });
+        let mut conditions = Vec::new();
         for conflict in &conflicts {
             let (summary, detail) = conflict.describe(vips.get(&conflict.vip) == Some(&true));
-            let (vip, mac) = (conflict.vip, conflict.mac);
-            notice!(notices, &conflict_topic(mac), (conflict.code(), Subject::vip(vip)), Severity::Warning, summary, &detail, %vip, %mac);
+            let about = (conflict.code(), Subject::vip(conflict.vip));
+            conditions.push(condition!(about, Severity::Warning, summary, detail, vip = %conflict.vip, mac = %conflict.mac));
         }
-        let claimants: BTreeMap<_, _> =
-            conflicts.iter().map(|conflict| (conflict.mac, conflict.claimant)).collect();
-        for mac in self.claimants.keys().filter(|mac| !claimants.contains_key(mac)) {
-            notices.clear(&conflict_topic(*mac));
-        }
-        self.claimants = claimants;
+        self.claimants = conflicts.iter().map(|conflict| (conflict.mac, conflict.claimant)).collect();
+        conditions
     }
 
     fn identify(&self, mac: Mac, neighbours: &[Neighbour]) -> Claimant {
@@ -92,6 +62,15 @@ impl Warnings {
     }
 }
 
-fn conflict_topic(mac: Mac) -> String {
-    format!("VIP conflict with {mac}")
+/// Returns a condition for each interface on which members are unheard.
+pub(super) fn unheard(unheard: BTreeMap<String, BTreeSet<MemberId>>) -> impl Iterator<Item = Condition> {
+    unheard.into_iter().filter(|(_, members)| !members.is_empty()).map(|(interface, members)| {
+        let members = members.iter().map(|id| format!("member {id}")).collect::<Vec<_>>().join(", ");
+        let detail = format!(
+            "ARP broadcasts do not pass between this member and {members} on {interface}, although gossip does, so each \
+             side advertises the VIPs of that LAN; check the VLAN and the state of the members' switch ports"
+        );
+        let about = (Code::MemberNotOnLan, Subject::interface(&interface));
+        condition!(about, Severity::Warning, "member not heard on the LAN", detail, %interface, members)
+    })
 }

@@ -14,12 +14,12 @@ use phalanx_flow::MemberId;
 use phalanx_host::Hairpin;
 use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
-use phalanx_status::{ChangeLevel, Code, EventKind, Notices, Severity, Subject, notice};
+use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
 
 use super::host_settings_check::{off_link_warning, on_interface_warning};
 use super::protocol::{Elections, Speaker};
 use super::reply_paths::ReplyPaths;
-use super::warnings::Warnings;
+use super::warnings::{self, Warnings};
 use super::{hello_frame, vip_interfaces};
 use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
@@ -38,14 +38,6 @@ const PACKETS_AT_ONCE: usize = 256;
 /// The longest packet of interest is a solicitation with options.
 const PACKET_BYTES: usize = 512;
 
-const TOPIC: &str = "member.answer_arp";
-const GATEWAY_TOPIC: &str = "service.gateway";
-const ON_INTERFACE_TOPIC: &str = "VIP on an interface";
-
-/// The topic of the warning that NAT replies have lost their route.
-const ROUTE_TOPIC: &str = "default route";
-const GROUPS_TOPIC: &str = "multicast groups";
-
 /// The inputs that the control task passes to the thread.
 #[derive(Default)]
 pub(super) struct ThreadState {
@@ -62,7 +54,11 @@ pub(super) struct Worker {
     is_node: bool,
     state: Arc<ThreadState>,
     advertiser: Arc<Advertiser>,
-    notices: Notices,
+    problems: Problems,
+    /// Report the host's interfaces, its routes, and the other hosts on the LAN.
+    segment_reporter: Reporter,
+    route_reporter: Reporter,
+    lan_reporter: Reporter,
     socket: DiscoverySocket,
     sender: FrameSender,
     netlink: Netlink,
@@ -76,8 +72,8 @@ pub(super) struct Worker {
     warnings: Warnings,
     hairpin: Hairpin,
     reply_paths: ReplyPaths,
-    /// The last check of `reply_paths` had gateways, and so has looked for a default route.
-    has_checked_routes: bool,
+    /// The host has had a default route since it has had gateways.
+    had_default_route: bool,
     /// When the interfaces were last read, and when to read them next.
     segments_read: Instant,
     segments_at: Instant,
@@ -93,7 +89,7 @@ impl Worker {
         config: &Config,
         state: Arc<ThreadState>,
         advertiser: Arc<Advertiser>,
-        notices: Notices,
+        problems: Problems,
     ) -> anyhow::Result<Self> {
         let now = Instant::now();
         Ok(Self {
@@ -103,7 +99,10 @@ impl Worker {
             state,
             advertisements: Arc::default(),
             advertiser,
-            notices,
+            segment_reporter: problems.reporter(),
+            route_reporter: problems.reporter(),
+            lan_reporter: problems.reporter(),
+            problems,
             socket: DiscoverySocket::open().context("cannot open the ARP and NDP sockets")?,
             sender: FrameSender::open().context("cannot open a packet socket")?,
             netlink: Netlink::open()?,
@@ -115,7 +114,7 @@ impl Worker {
             warnings: Warnings::default(),
             hairpin: Hairpin::new(SocketAddr::new(config.member.address, config.cluster.handoff_port)),
             reply_paths: ReplyPaths::default(),
-            has_checked_routes: false,
+            had_default_route: false,
             segments_read: now,
             segments_at: now,
             has_link_event: false,
@@ -199,54 +198,41 @@ impl Worker {
             IpAddr::V4(_) => None,
             IpAddr::V6(address) => Some(segment.interfaces().map(|(index, _)| (index, *address))),
         });
-        match self.socket.set_groups(ipv6.flatten()) {
-            Ok(()) => self.notices.clear(GROUPS_TOPIC),
-            Err(error) => {
-                let detail = format!(
-                    "cannot join the multicast groups of all IPv6 VIPs and gateways, so neighbour solicitations may be missed: {error}"
-                );
-                notice!(self.notices, GROUPS_TOPIC, Code::AdvertisingFails, Severity::Warning, "cannot join multicast groups", &detail, %error);
-            }
+        let mut conditions = Vec::new();
+        if let Err(error) = self.socket.set_groups(ipv6.flatten()) {
+            let detail = format!(
+                "cannot join the multicast groups of all IPv6 VIPs and gateways, so neighbour solicitations may be missed: {error}"
+            );
+            conditions.push(condition!(Code::AdvertisingFails, Severity::Warning, "cannot join multicast groups", detail, %error));
         }
         // Only some nodes may have the LAN of a pool. The controller reports an address that no member advertises.
         let mut unplaced = self.vips.clone();
         unplaced.retain(|vip, _| !self.placements.contains_key(vip));
-        match off_link_warning(&unplaced, &found, false) {
-            Some(detail) => {
-                notice!(
-                    self.notices,
-                    TOPIC,
-                    Code::VipOffLink,
-                    Severity::Warning,
-                    "VIP is not on a local subnet",
-                    &detail
-                );
-            }
-            None => self.notices.clear(TOPIC),
+        if let Some(detail) = off_link_warning(&unplaced, &found, false) {
+            conditions.push(condition!(
+                Code::VipOffLink,
+                Severity::Warning,
+                "VIP is not on a local subnet",
+                detail
+            ));
         }
-        match off_link_warning(&self.vips, &found, true) {
-            Some(detail) => {
-                notice!(
-                    self.notices,
-                    GATEWAY_TOPIC,
-                    Code::VipOffLink,
-                    Severity::Warning,
-                    "gateway is not on a local subnet",
-                    &detail
-                );
-            }
-            None => self.notices.clear(GATEWAY_TOPIC),
+        if let Some(detail) = off_link_warning(&self.vips, &found, true) {
+            conditions.push(condition!(
+                Code::VipOffLink,
+                Severity::Warning,
+                "gateway is not on a local subnet",
+                detail
+            ));
         }
         // A lone member has no peer to conflict with. One that does not advertise may run beside keepalived.
-        match on_interface_warning(&found)
-            .filter(|_| self.view.members.len() > 1 && self.advertisements.is_enabled())
-        {
-            Some((vip, detail)) => {
-                let code = (Code::VipOnInterface, Subject::vip(vip));
-                notice!(self.notices, ON_INTERFACE_TOPIC, code, Severity::Warning, "VIP is configured on an interface", &detail, %vip);
-            }
-            None => self.notices.clear(ON_INTERFACE_TOPIC),
+        let may_conflict = self.view.members.len() > 1 && self.advertisements.is_enabled();
+        if let Some((vip, detail)) = on_interface_warning(&found).filter(|_| may_conflict) {
+            let about = (Code::VipOnInterface, Subject::vip(vip));
+            conditions.push(
+                condition!(about, Severity::Warning, "VIP is configured on an interface", detail, %vip),
+            );
         }
+        self.segment_reporter.report(now, conditions);
         self.speaker.set_segments(now, found);
         self.check_reply_paths();
     }
@@ -254,28 +240,19 @@ impl Worker {
     fn check_reply_paths(&mut self) {
         let Some(gateways) = &self.advertisements.offer().gateways else { return };
         let hears_all = |vip| matches!(self.speaker.link(vip), Link::Up { unheard } if unheard.is_empty());
-        let lacked_route = self.reply_paths.lacks_default_route || !self.has_checked_routes;
-        self.has_checked_routes = !gateways.is_empty();
+        let has_gateways = !gateways.is_empty();
         match self.reply_paths.update(&mut self.netlink, &self.interfaces, gateways, hears_all) {
             Ok(true) => self.publish_links(),
             Ok(false) => {}
             Err(error) => tracing::debug!(%error, "cannot check the paths to NAT clients"),
         }
-        self.advertiser.set_lacks_default_route(self.reply_paths.lacks_default_route);
-        if !self.reply_paths.lacks_default_route {
-            self.notices.clear(ROUTE_TOPIC);
-        } else if !lacked_route {
-            let detail = "this host has lost its default route, so it can deliver NAT replies only to nearby clients, and has the \
-                          gateway only if no other member can; restore the route";
-            notice!(
-                self.notices,
-                ROUTE_TOPIC,
-                Code::NatHostSetup,
-                Severity::Warning,
-                "default route lost",
-                detail
-            );
-        }
+        let lacks_route = self.reply_paths.lacks_default_route;
+        self.advertiser.set_lacks_default_route(lacks_route);
+        self.had_default_route = has_gateways && (self.had_default_route || !lacks_route);
+        let detail = "this host has lost its default route, so it can deliver NAT replies only to nearby clients, and has the \
+                      gateway only if no other member can; restore the route";
+        let lost = || condition!(Code::NatHostSetup, Severity::Warning, "default route lost", detail);
+        self.route_reporter.report(Instant::now(), (lacks_route && self.had_default_route).then(lost));
     }
 
     fn follow_view(&mut self, now: Instant) {
@@ -345,7 +322,7 @@ impl Worker {
             tracing::info!(%vip, member = %self.local, via, reason, "{noun} withdrawn");
             format!("{noun} {vip} is no longer advertised via {protocol}: {reason}")
         };
-        self.notices.history().add(EventKind::Vip, ChangeLevel::Info, Subject::default(), &change);
+        self.problems.history().add(EventKind::Vip, ChangeLevel::Info, Subject::default(), &change);
     }
 
     fn receive_packets(&mut self, now: Instant) {
@@ -358,14 +335,9 @@ impl Worker {
     }
 
     fn report(&mut self, now: Instant) {
-        self.warnings.report_unheard(&self.notices, self.speaker.unheard(&*self.advertisements));
-        self.warnings.report_conflicts(
-            &self.notices,
-            now,
-            self.speaker.conflicts(),
-            &mut self.netlink,
-            &self.vips,
-        );
+        let unheard = warnings::unheard(self.speaker.unheard(&*self.advertisements));
+        let conflicts = self.warnings.conflicts(now, self.speaker.conflicts(), &mut self.netlink, &self.vips);
+        self.lan_reporter.report(now, unheard.chain(conflicts));
     }
 
     /// Lets this host reach the VIPs that this member holds: through a peer if possible, and otherwise by the hairpin.

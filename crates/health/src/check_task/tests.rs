@@ -2,7 +2,7 @@ use std::io;
 use std::sync::OnceLock;
 
 use phalanx_config::ExpectedResponse;
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Problems, Severity};
 use phalanx_testkit::config::checked;
 use tokio::io::DuplexStream;
 
@@ -82,7 +82,7 @@ struct Running {
     status: Arc<Mutex<BackendCheck>>,
     subscribers: Arc<Subscribers>,
     changes: mpsc::UnboundedReceiver<HealthChange>,
-    notices: Notices,
+    problems: Problems,
 }
 
 impl Running {
@@ -105,8 +105,8 @@ impl Running {
         };
         let (status, subscribers) = (status(), Arc::new(Subscribers::default()));
         subscribers.replace(vec![subscriber(&status, 3)]);
-        let (network, notices, (sender, changes)) =
-            (Arc::new(network), Notices::default(), mpsc::unbounded_channel());
+        let (network, problems, (sender, changes)) =
+            (Arc::new(network), Problems::default(), mpsc::unbounded_channel());
         let task = Task {
             key: Arc::new(key),
             schedule: Arc::new(Schedule::new(Instant::now())),
@@ -114,11 +114,11 @@ impl Running {
             subscribers: Arc::clone(&subscribers),
             scripts: Scripts::default(),
             changes: sender,
-            local_errors: Arc::new(LocalErrorReporter::new(notices.clone())),
+            local_errors: Arc::new(LocalErrorReporter::new(problems.clone())),
             send_error: LastSendError::default(),
         };
         tokio::spawn(task.run(Duration::ZERO));
-        Self { network, status, subscribers, changes, notices }
+        Self { network, status, subscribers, changes, problems }
     }
 
     async fn change(&mut self) -> HealthChange {
@@ -180,7 +180,7 @@ async fn local_error_does_not_change_backend_health() {
     }
     running.changes.try_recv().unwrap_err();
     assert_eq!(lock(&running.status).bad, 0);
-    assert!(running.notices.of(Severity::Warning)[0].contains("file descriptor"));
+    assert!(running.problems.of(Severity::Warning)[0].contains("file descriptor"));
     // Negative control: a connection that the backend refuses does make the backend unhealthy.
     *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
     assert!(running.change().await.after == Health::Unhealthy);

@@ -24,7 +24,7 @@ fn start() -> HealthDriver {
         &file.services,
         Arc::new(Nowhere),
         mpsc::unbounded_channel().0,
-        Notices::default(),
+        Problems::default(),
     )
     .unwrap()
 }

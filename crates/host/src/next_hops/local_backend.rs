@@ -9,7 +9,7 @@ use phalanx_control::{Destination, Destinations};
 use phalanx_flow::Method;
 use phalanx_forwarder::{Forwarder, NextHops};
 use phalanx_netlink::{Mac, Netlink, Waker};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Severity, condition};
 
 use crate::local_delivery::second_mac::SecondMacs;
 use crate::own_backend::accept_own_checks_from_tunnels;
@@ -30,7 +30,6 @@ pub(super) struct LocalState {
 
 pub(super) struct LocalBackend {
     netlink: Netlink,
-    notices: Notices,
     second_macs: SecondMacs,
     /// The member's address, if its host is a Kubernetes node that is reached by `l2`. A node counts as a backend even
     /// without pods, because other members may learn of a pod first, or while this member is away.
@@ -40,12 +39,12 @@ pub(super) struct LocalBackend {
 
 impl LocalBackend {
     /// Starts the delivery to backends on this host. `waker` is woken when [`Self::take_change`] has a change to return.
-    pub(super) fn start(config: &Config, waker: Waker, notices: Notices) -> anyhow::Result<Self> {
+    pub(super) fn start(config: &Config, waker: Waker) -> anyhow::Result<Self> {
         let second_macs = SecondMacs::start(waker).context("cannot open a packet socket")?;
         let is_node =
             config.kubernetes.as_ref().is_some_and(|own| own.node.is_some() && own.method == Method::L2);
         let node = is_node.then_some(config.member.address);
-        Ok(Self { netlink: Netlink::open()?, notices, second_macs, node, l2_peers: None })
+        Ok(Self { netlink: Netlink::open()?, second_macs, node, l2_peers: None })
     }
 
     /// Returns true once after the effect of [`Self::use_second_macs`] has changed.
@@ -67,13 +66,13 @@ impl LocalBackend {
         self.l2_peers.clone()
     }
 
-    /// Prepares this host for the packets that members send to its backends.
+    /// Prepares this host for the packets that members send to its backends, and returns what is missing.
     pub(super) fn update(
         &mut self,
         forwarder: &dyn Forwarder,
         destinations: &Destinations,
         local: &LocalState,
-    ) {
+    ) -> Vec<Condition> {
         let (l2, tunnelled): (Vec<Destination>, Vec<Destination>) =
             local.backends.iter().partition(|backend| backend.is_on_link());
         let l2: Vec<IpAddr> = l2.iter().map(|backend| backend.address).chain(self.node).collect();
@@ -84,27 +83,31 @@ impl LocalBackend {
 
         // Raw sockets recognise members by their source address. XDP needs a second destination address.
         let hidden = if forwarder.set_peer_macs(peer_macs) { &[][..] } else { &l2 };
-        let problem = self.accept_second_macs(hidden).err().map(|error| {
+        let l2_problem = self.accept_second_macs(hidden).err().map(|error| {
             format!(
                 "other members cannot reach the l2 backend on this host, which needs a second MAC address with XDP: \
                  {error:#}; use method ipip or gue, or set forwarder.kind = \"rawsock\""
             )
         });
-        self.report("local l2 backend", problem);
 
         let needs_accept_local = !tunnelled.is_empty() && destinations.vips.iter().any(IpAddr::is_ipv4);
         let result =
             if needs_accept_local { accept_own_checks_from_tunnels(&mut self.netlink) } else { Ok(()) };
-        let problem = result.err().filter(|error| !error.is_not_found()).map(|error| {
+        let tunnel_problem = result.err().filter(|error| !error.is_not_found()).map(|error| {
             format!(
                 "this member's health checks of its own server fail: {error}; set accept_local=1 on the tunnel device"
             )
         });
-        self.report("local tunnel backend", problem);
 
         let needs_ipv6 = !local.backends.is_empty() && destinations.vips.iter().any(IpAddr::is_ipv6)
             || tunnelled.iter().any(|backend| backend.address.is_ipv6());
-        self.report("local IPv6 backend", local.ipv6_problem.clone().filter(|_| needs_ipv6));
+        let ipv6_problem = local.ipv6_problem.clone().filter(|_| needs_ipv6);
+        let details = [l2_problem, tunnel_problem, ipv6_problem].into_iter().flatten();
+        details
+            .map(|detail| {
+                condition!(Code::HostSetup, Severity::Warning, "local delivery is incomplete", detail)
+            })
+            .collect()
     }
 
     /// Gives a second MAC address to exactly the interfaces that have the addresses of `backends`.
@@ -121,21 +124,5 @@ impl LocalBackend {
             ports.extend(own);
         }
         self.second_macs.set_own(&mut self.netlink, &ports)
-    }
-
-    fn report(&self, topic: &str, problem: Option<String>) {
-        match problem {
-            Some(detail) => {
-                notice!(
-                    self.notices,
-                    topic,
-                    Code::HostSetup,
-                    Severity::Warning,
-                    "local delivery is incomplete",
-                    &detail
-                );
-            }
-            None => self.notices.clear(topic),
-        }
     }
 }

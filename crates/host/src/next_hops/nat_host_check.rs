@@ -1,12 +1,12 @@
 //! Finds the host settings that keep NAT from working on the interfaces that lead to NAT backends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use phalanx_config::Config;
 use phalanx_flow::Method;
 use phalanx_netlink::{Hop, Lookup, Netlink, RouteKind};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Severity, condition};
 
 use super::Obstacle;
 
@@ -44,56 +44,34 @@ pub fn nat_obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
             Ok(_) | Err(_) => {}
         }
     }
-    messages.extend(problems(&used, &config.forwarder.interfaces, is_on).into_values());
+    messages.extend(problems(&used, &config.forwarder.interfaces, is_on));
     Ok(messages)
 }
 
-/// Keeps the notices about the host's settings for NAT up to date.
-pub(super) struct NatHostCheck {
-    /// `forwarder.interfaces`.
-    listed: Vec<String>,
-    topics: BTreeSet<String>,
+/// Reads the settings of the `used` interfaces. `listed` is `forwarder.interfaces`.
+pub(super) fn conditions(
+    used: &BTreeSet<NatInterface>,
+    listed: &[String],
+) -> impl Iterator<Item = Condition> {
+    let details = problems(used, listed, is_on).into_iter();
+    details
+        .map(|detail| condition!(Code::NatHostSetup, Severity::Warning, "host is not set up for NAT", detail))
 }
 
-impl NatHostCheck {
-    pub(super) const fn new(listed: Vec<String>) -> Self {
-        Self { listed, topics: BTreeSet::new() }
-    }
-
-    /// Reads the settings of the `used` interfaces, and sets or clears their notices.
-    pub(super) fn update(&mut self, notices: &Notices, used: &BTreeSet<NatInterface>) {
-        let problems = problems(used, &self.listed, is_on);
-        for ended in self.topics.iter().filter(|topic| !problems.contains_key(*topic)) {
-            notices.clear(ended);
-        }
-        for (topic, detail) in &problems {
-            notice!(
-                notices,
-                topic,
-                Code::NatHostSetup,
-                Severity::Warning,
-                "host is not set up for NAT",
-                detail
-            );
-        }
-        self.topics = problems.into_keys().collect();
-    }
-}
-
-/// Returns the problems by topic. `is_on` reads a boolean sysctl, given by its path below `/proc/sys/net`.
+/// Describes the problems. `is_on` reads a boolean sysctl, given by its path below `/proc/sys/net`.
 fn problems(
     used: &BTreeSet<NatInterface>,
     listed: &[String],
     is_on: impl Fn(&str) -> Option<bool>,
-) -> BTreeMap<String, String> {
-    let mut problems = BTreeMap::new();
+) -> BTreeSet<String> {
+    let mut problems = BTreeSet::new();
     for NatInterface { name, is_ipv4 } in used {
         if !listed.contains(name) {
             let detail = format!(
                 "NAT backends are reached through {name}, which is not in forwarder.interfaces, so their replies are not \
                  translated; add it there and restart this member"
             );
-            problems.insert(format!("NAT replies on {name}"), detail);
+            problems.insert(detail);
         }
         let family = if *is_ipv4 { "ipv4" } else { "ipv6" };
         let setting = |device: &str, setting: &str| is_on(&format!("{family}/conf/{device}/{setting}"));
@@ -104,7 +82,7 @@ fn problems(
                 "forwarding is off on {name}, so this host does not route the other traffic of the NAT backends behind \
                  it; set net.{family}.conf.{device}.forwarding = 1"
             );
-            problems.insert(format!("{family} forwarding on {name}"), detail);
+            problems.insert(detail);
         }
         // The kernel redirects only packets that leave through the interface on which they arrived.
         let is_one_armed = listed == std::slice::from_ref(name);
@@ -114,7 +92,7 @@ fn problems(
                 "this host sends ICMP redirects on {name}, and a NAT backend that follows one sends its replies past the \
                  members; set send_redirects = 0 in both net.ipv4.conf.all and net.ipv4.conf.{name}"
             );
-            problems.insert(format!("redirects on {name}"), detail);
+            problems.insert(detail);
         }
     }
     problems
@@ -128,23 +106,24 @@ fn is_on(path: &str) -> Option<bool> {
 mod tests {
     use super::*;
 
-    /// Returns the topics of the problems of eth1, on a host where exactly the sysctls in `on` are set.
-    fn topics(is_ipv4: bool, listed: &[&str], on: &[&str]) -> Vec<String> {
+    /// Returns the first clauses of the problems of eth1, on a host where exactly the sysctls in `on` are set.
+    fn causes(is_ipv4: bool, listed: &[&str], on: &[&str]) -> Vec<String> {
         let used = BTreeSet::from([NatInterface { name: "eth1".to_owned(), is_ipv4 }]);
         let listed: Vec<String> = listed.iter().map(|name| (*name).to_owned()).collect();
-        problems(&used, &listed, |path| Some(on.contains(&path))).into_keys().collect()
+        let details = problems(&used, &listed, |path| Some(on.contains(&path)));
+        details.iter().map(|detail| detail.split(',').next().unwrap().to_owned()).collect()
     }
 
     #[test]
     fn interface_must_be_listed_and_forward() {
         let (both, forwards) = (["eth0", "eth1"], ["ipv4/conf/eth1/forwarding"]);
-        assert_eq!(topics(true, &both, &forwards), [""; 0]);
-        assert_eq!(topics(true, &["eth0"], &forwards), ["NAT replies on eth1"]);
-        assert_eq!(topics(true, &both, &["ipv4/conf/all/forwarding"]), ["ipv4 forwarding on eth1"]);
+        assert_eq!(causes(true, &both, &forwards), [""; 0]);
+        assert_eq!(causes(true, &["eth0"], &forwards), ["NAT backends are reached through eth1"]);
+        assert_eq!(causes(true, &both, &["ipv4/conf/all/forwarding"]), ["forwarding is off on eth1"]);
         let forwards = ["ipv6/conf/all/forwarding", "ipv6/conf/eth1/forwarding"];
-        assert_eq!(topics(false, &both, &forwards), [""; 0]);
+        assert_eq!(causes(false, &both, &forwards), [""; 0]);
         for one in forwards {
-            assert_eq!(topics(false, &both, &[one]), ["ipv6 forwarding on eth1"]);
+            assert_eq!(causes(false, &both, &[one]), ["forwarding is off on eth1"]);
         }
     }
 
@@ -152,9 +131,9 @@ mod tests {
     fn redirects_matter_only_with_one_interface() {
         for redirects in ["ipv4/conf/all/send_redirects", "ipv4/conf/eth1/send_redirects"] {
             let on = ["ipv4/conf/eth1/forwarding", redirects];
-            assert_eq!(topics(true, &["eth1"], &on), ["redirects on eth1"]);
-            assert_eq!(topics(true, &["eth1"], &on[..1]), [""; 0]);
-            assert_eq!(topics(true, &["eth0", "eth1"], &on), [""; 0]);
+            assert_eq!(causes(true, &["eth1"], &on), ["this host sends ICMP redirects on eth1"]);
+            assert_eq!(causes(true, &["eth1"], &on[..1]), [""; 0]);
+            assert_eq!(causes(true, &["eth0", "eth1"], &on), [""; 0]);
         }
     }
 }

@@ -1,17 +1,14 @@
-//! The reasons why a destination is unreachable, and the notices that report them.
+//! The reasons why a destination is unreachable, and the conditions that report them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
 use phalanx_config::source_address::NoSource;
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Severity, condition};
 
 /// The most addresses listed in one message. The rest are only counted.
 const MAX_LISTED: usize = 5;
-
-/// The topic of the operator warning that no backend at all is reachable.
-const NO_BACKEND: &str = "backend reachability";
 
 /// The reason why a member or backend is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,51 +103,37 @@ pub struct Unreachable {
     pub address: IpAddr,
 }
 
-/// Sets one notice per role and reason, and clears those that no longer apply. `topics` keeps the active topics between
-/// calls.
+/// Returns one condition per role and reason.
 ///
 /// The member is not ready if `reachable`, the number of reachable backends, is zero because of a local fault.
-pub(super) fn report_unreachable(
-    notices: &Notices,
-    topics: &mut BTreeSet<String>,
-    unreachable: &BTreeSet<Unreachable>,
-    reachable: usize,
-) {
+pub(super) fn conditions(unreachable: &BTreeSet<Unreachable>, reachable: usize) -> Vec<Condition> {
     let mut by_obstacle: BTreeMap<(Role, &Obstacle), Vec<IpAddr>> = BTreeMap::new();
     for one in unreachable.iter().filter(|one| one.why != Obstacle::Resolving) {
         by_obstacle.entry((one.role, &one.why)).or_default().push(one.address);
     }
-    let mut current = BTreeSet::new();
+    let mut conditions = Vec::new();
     for ((role, why), addresses) in &by_obstacle {
-        let (subject, summary) = match role {
-            Role::Member => ("next hop to members", "no working next hop to member"),
-            Role::Backend => ("next hop to backends", "no working next hop to backend"),
-            Role::Previous => {
-                ("next hop to previous load balancers", "no working next hop to previous load balancer")
-            }
+        let summary = match role {
+            Role::Member => "no working next hop to member",
+            Role::Backend => "no working next hop to backend",
+            Role::Previous => "no working next hop to previous load balancer",
         };
-        let topic = format!("{subject}: {why}");
         let advice = if *role == Role::Previous {
             "; if it is retired, remove `previous` from its services"
         } else {
             ""
         };
         let detail = format!("{} cannot be reached: {why}{advice}", names(*role, addresses));
-        notice!(notices, &topic, Code::NoNextHop, Severity::Warning, summary, &detail, count = addresses.len(), reason = %why);
-        current.insert(topic);
+        conditions.push(condition!(Code::NoNextHop, Severity::Warning, summary, detail, count = addresses.len(), reason = %why));
     }
     let ours = unreachable.iter().find(|one| one.role == Role::Backend && one.why.is_ours());
     if let Some(first) = ours
         && reachable == 0
     {
         let detail = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
-        notice!(notices, NO_BACKEND, Code::BackendsUnreachable, Severity::NotReady, "all backends unreachable", &detail, reason = %first.why);
-        current.insert(NO_BACKEND.to_owned());
+        conditions.push(condition!(Code::BackendsUnreachable, Severity::NotReady, "all backends unreachable", detail, reason = %first.why));
     }
-    for ended in topics.difference(&current) {
-        notices.clear(ended);
-    }
-    *topics = current;
+    conditions
 }
 
 fn names(role: Role, addresses: &[IpAddr]) -> String {
@@ -179,9 +162,11 @@ mod tests {
     }
 
     fn reported(unreachable: &[Unreachable], reachable: usize) -> (Vec<String>, Vec<String>) {
-        let notices = Notices::default();
-        report_unreachable(&notices, &mut BTreeSet::new(), &unreachable.iter().cloned().collect(), reachable);
-        (notices.of(Severity::NotReady), notices.of(Severity::Warning))
+        let found = conditions(&unreachable.iter().cloned().collect(), reachable);
+        let of = |severity| {
+            found.iter().filter(|one| one.severity == severity).map(|one| one.detail.clone()).collect()
+        };
+        (of(Severity::NotReady), of(Severity::Warning))
     }
 
     #[test]
@@ -219,11 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn notices_are_cleared_while_a_destination_is_resolving() {
-        let (notices, mut topics) = (Notices::default(), BTreeSet::new());
-        report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::NoRoute)]), 0);
-        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (1, 1));
-        report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::Resolving)]), 0);
-        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 0));
+    fn destination_that_is_resolving_is_no_problem() {
+        assert_eq!(reported(&[backend(1, Obstacle::Resolving)], 0), (vec![], vec![]));
     }
 }

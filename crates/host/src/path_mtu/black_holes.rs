@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_control::Destinations;
 use phalanx_flow::{MemberId, Method, encap};
-use phalanx_status::{Code, Notices, Severity, Subject, notice};
+use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, condition};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
@@ -38,9 +38,9 @@ impl BlackHoleDriver {
     pub fn start(
         next_hops: &NextHopDriver,
         member_at: impl Fn(IpAddr) -> Option<MemberId> + Send + 'static,
-        notices: Notices,
+        problems: &Problems,
     ) -> Self {
-        Self(tokio::spawn(run(next_hops.resolved(), member_at, notices)))
+        Self(tokio::spawn(run(next_hops.resolved(), member_at, problems.reporter())))
     }
 }
 
@@ -102,10 +102,12 @@ impl Detector {
 async fn run(
     destinations: Arc<Mutex<Destinations>>,
     member_at: impl Fn(IpAddr) -> Option<MemberId>,
-    notices: Notices,
+    reporter: Reporter,
 ) {
     let (mut detector, mut rounds) = (Detector::default(), tokio::time::interval(ROUND));
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The size of the packets that each black hole drops.
+    let mut holes = BTreeMap::new();
     loop {
         let now = rounds.tick().await.into_std();
         let paths = paths(&destinations.lock().unwrap_or_else(PoisonError::into_inner));
@@ -118,15 +120,14 @@ async fn run(
             });
         }
         while let Some(Ok((address, outcome))) = tests.join_next().await {
-            let topic = format!("black hole to {address}");
             match (detector.handle_outcome(address, outcome), outcome) {
-                (true, Outcome::Dropped(size)) => {
-                    report(&notices, &topic, (address, member_at(address)), size)
-                }
+                (true, Outcome::Dropped(size)) => _ = holes.insert(address, size),
                 (true, _) => {}
-                (false, _) => notices.clear(&topic),
+                (false, _) => _ = holes.remove(&address),
             }
         }
+        reporter
+            .report(now, holes.iter().map(|(&address, &size)| black_hole(address, member_at(address), size)));
     }
 }
 
@@ -149,7 +150,7 @@ fn paths(destinations: &Destinations) -> BTreeMap<IpAddr, Path> {
     paths
 }
 
-fn report(notices: &Notices, topic: &str, (address, member): (IpAddr, Option<MemberId>), size: u16) {
+fn black_hole(address: IpAddr, member: Option<MemberId>, size: u16) -> Condition {
     let (host, subject) = match member {
         Some(id) => (format!("member {id}"), Subject::member(id.0)),
         None => (
@@ -161,7 +162,7 @@ fn report(notices: &Notices, topic: &str, (address, member): (IpAddr, Option<Mem
         "{host} answers small pings but none of {size} bytes, and no router reports a smaller MTU, so uploads may hang; \
          raise the MTU of every switch port on the path, or lower it on this member's interface or route"
     );
-    notice!(notices, topic, (Code::PathMtuBlackHole, subject), Severity::Warning, "path drops full-size packets", &detail, %address, size);
+    condition!((Code::PathMtuBlackHole, subject), Severity::Warning, "path drops full-size packets", detail, %address, size)
 }
 
 #[cfg(test)]

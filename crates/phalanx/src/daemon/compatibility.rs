@@ -1,7 +1,7 @@
 //! Reports what prevents members from forming one cluster: incompatible peers, a join that does not end, and wrong
 //! clocks.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -9,38 +9,32 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{Incompatibility, JoinWait, MemberState, Membership, Warning, start_time};
 
 use super::clock_steps::{Step, WallClock};
-use phalanx_status::{Code, Notices, Severity, Subject, notice};
+use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
 
-/// A join normally ends within this time. After it, the member reports what it waits for.
-const USUAL_JOIN: Duration = Duration::from_secs(10);
-
-const JOIN_TOPIC: &str = "join";
-
-/// Keeps the notices about incompatible peers and wrong clocks in step with the membership.
+/// Reports incompatible peers, a long join and wrong clocks.
 pub(super) struct CompatibilityMonitor {
     local: MemberId,
-    notices: Notices,
-    /// The topics of the active operator warnings about incompatible peers and wrong clocks.
-    active_topics: BTreeSet<String>,
+    problems: Problems,
+    join_reporter: Reporter,
+    peer_reporter: Reporter,
     /// The last member that was seen at each gossip address.
     members: HashMap<SocketAddr, MemberId>,
     clock: WallClock,
-    started: Instant,
 }
 
 impl CompatibilityMonitor {
-    pub(super) fn new(local: MemberId, notices: Notices) -> Self {
+    pub(super) fn new(local: MemberId, problems: Problems) -> Self {
         let clock = WallClock::new(Instant::now(), SystemTime::now());
         Self {
             local,
-            notices,
-            active_topics: BTreeSet::new(),
+            join_reporter: problems.reporter(),
+            peer_reporter: problems.reporter(),
+            problems,
             members: HashMap::new(),
             clock,
-            started: Instant::now(),
         }
     }
 
@@ -51,86 +45,67 @@ impl CompatibilityMonitor {
         if at.elapsed() >= MAX_SAMPLE_GAP { None } else { self.clock.detect_step(at, wall) }
     }
 
-    /// Reports why this member is still joining. Call it on every tick, because the notice keeps the member not ready.
+    /// Reports why this member is still joining. Call it on every tick, because the problem keeps the member not ready.
     pub(super) fn update_join(&self, membership: &Membership, now: Instant) {
-        let notices = &self.notices;
-        match membership.join_wait(now) {
-            Some(wait @ JoinWait::Cluster(_)) => {
-                notice!(
-                    notices,
-                    JOIN_TOPIC,
-                    Code::MemberCannotJoin,
-                    Severity::NotReady,
-                    "cannot reach the running cluster",
-                    &wait.to_string()
-                );
-            }
-            Some(wait) if now >= self.started + USUAL_JOIN => {
-                notice!(
-                    notices,
-                    JOIN_TOPIC,
-                    Code::MemberCannotJoin,
-                    Severity::NotReady,
-                    "member is still joining",
-                    &wait.to_string()
-                );
-            }
-            _ => notices.clear(JOIN_TOPIC),
-        }
+        let waiting = membership.join_wait(now).map(|wait| match wait {
+            JoinWait::Cluster(_) => condition!(
+                Code::MemberCannotJoin,
+                Severity::NotReady,
+                "cannot reach the running cluster",
+                wait.to_string()
+            )
+            .at_once(),
+            _ => condition!(
+                Code::MemberCannotJoin,
+                Severity::NotReady,
+                "member is still joining",
+                wait.to_string()
+            ),
+        });
+        self.join_reporter.report(now, waiting);
     }
 
-    /// Sets a notice for each current problem, and clears those that no longer apply.
+    /// Reports the incompatible peers and the wrong clocks.
     pub(super) fn update(&mut self, membership: &Membership, now: Instant) {
         self.members.extend(membership.view().members.iter().map(|member| (member.address, member.id)));
         let joins = membership.state() == MemberState::Joining;
-        let (notices, mut topics) = (&self.notices, BTreeSet::new());
+        let mut conditions = Vec::new();
         for peer in membership.incompatible_peers(now) {
             // A joining member cannot join while its settings differ.
             let cannot_join = joins && matches!(peer.why, Incompatibility::Differs(_));
             let severity = if cannot_join { Severity::NotReady } else { Severity::Warning };
-            let (topic, detail) = (format!("gossip with {}", peer.address), peer.to_string());
             let code =
                 if peer.why == Incompatibility::Silent { Code::SeedSilent } else { Code::PeerIncompatible };
-            let about = (
-                code,
-                Subject { member: self.members.get(&peer.address).map(|id| id.0), ..Subject::default() },
-            );
-            notice!(notices, &topic, about, severity, "cannot form a cluster with peer", &detail, address = %peer.address);
-            topics.insert(topic);
+            let subject =
+                Subject { member: self.members.get(&peer.address).map(|id| id.0), ..Subject::default() };
+            // A failed member is one problem, also if it is a seed.
+            if code == Code::SeedSilent && self.problems.has(Code::MemberDown, &subject) {
+                continue;
+            }
+            conditions.push(condition!((code, subject), severity, "cannot form a cluster with peer", peer.to_string(), address = %peer.address));
         }
         for warning in membership.differing() {
             let Warning::SharedDiffers { id, field } = &warning else { continue };
-            let (topic, detail) = (format!("{} of member {id}", field.name()), warning.to_string());
-            let summary = "cluster-wide setting differs between members";
-            notice!(notices, &topic, (Code::SettingsDiffer, Subject::member(id.0)), Severity::Warning, summary, &detail, member = %id, field = field.name());
-            topics.insert(topic);
+            let about = (Code::SettingsDiffer, Subject::member(id.0));
+            conditions.push(condition!(about, Severity::Warning, "cluster-wide setting differs between members", warning.to_string(), member = %id, field = field.name()));
         }
         for member in membership.view().members.iter().filter(|member| member.id != self.local) {
             if let Some(detail) =
                 start_time(member.boot).and_then(|at| self.clock.warning_about(member.id, at))
             {
-                let (topic, summary) =
-                    (format!("clock of member {}", member.id), "clocks differ between members");
-                notice!(notices, &topic, (Code::ClockWrong, Subject::member(member.id.0)), Severity::Warning, summary, &detail, member = %member.id);
-                topics.insert(topic);
+                let about = (Code::ClockWrong, Subject::member(member.id.0));
+                conditions.push(condition!(about, Severity::Warning, "clocks differ between members", detail, member = %member.id));
             }
         }
         if let Some(detail) = self.clock.warning() {
-            let topic = "local clock";
-            notice!(
-                notices,
-                topic,
+            conditions.push(condition!(
                 Code::ClockWrong,
                 Severity::Warning,
                 "system clock was wrong at startup",
-                &detail
-            );
-            topics.insert(topic.to_owned());
+                detail
+            ));
         }
-        for ended in self.active_topics.difference(&topics) {
-            notices.clear(ended);
-        }
-        self.active_topics = topics;
+        self.peer_reporter.report(now, conditions);
     }
 }
 
@@ -151,8 +126,8 @@ mod tests {
     fn warnings(key: u8, seconds: u32) -> Vec<String> {
         let mut now = Instant::now();
         let mut both = [member(1, 1, &[2], now), member(2, key, &[], now)];
-        let notices = Notices::default();
-        let mut watch = CompatibilityMonitor::new(MemberId(1), notices.clone());
+        let problems = Problems::default();
+        let mut watch = CompatibilityMonitor::new(MemberId(1), problems.clone());
         for _ in 0..seconds * 100 {
             now += Duration::from_millis(10);
             for at in 0..2 {
@@ -166,8 +141,8 @@ mod tests {
             }
         }
         watch.update(&both[0], now);
-        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
-        notices.of(Severity::Warning)
+        assert_eq!(problems.of(Severity::NotReady), [""; 0]);
+        problems.of(Severity::Warning)
     }
 
     #[test]

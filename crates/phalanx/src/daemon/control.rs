@@ -4,7 +4,7 @@
 //!   MembershipEvent ─┐                       ┌─ Control, Rebuilds, Backends ─► forwarder, next hops
 //!   PeerEvent ───────┤                       ├─ OverrideDriver, Reachability, Leave ─► peers, membership
 //!   HealthChange ────┼─► ControlDriver ◄────►├─ Advertising ─► ARP, NDP, BGP, routes
-//!   Request ─────────┤    (one task)         └─ EventLog, Monitors ─► log, notices, status
+//!   Request ─────────┤    (one task)         └─ EventLog, Monitors ─► log, problems, status
 //!   Finished ────────┘
 //! ```
 //! This file decides nothing. Each part is a type in a module below it, and none of them knows the driver. The modules in
@@ -200,7 +200,6 @@ impl ControlDriver {
                 self.publish_metadata();
                 self.core.set_site_delay(self.links.site_delay(self.core.view(), &self.file.member.site));
                 self.monitors.check_paths(now, &self.file, self.core.view(), &self.links);
-                self.log.expire_warnings(now);
                 self.monitors.check_view(
                     now,
                     self.core.view(),

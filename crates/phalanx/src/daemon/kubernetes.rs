@@ -3,7 +3,7 @@
 //! ```text
 //!   Controller ─► Desired ─► Driver ─► Request::Kubernetes ─► control task
 //!       ▲                      │
-//!       └──── Observations ────┴─► reloads, standing, the node's plumbing, notices, metrics, state directory
+//!       └──── Observations ────┴─► reloads, standing, the node's plumbing, problems, metrics, state directory
 //! ```
 //! A member must not own flows of services that it lacks. If it has nothing to serve, it therefore waits for the API
 //! server before it starts. Otherwise it starts at once, because it may be what leads to that server, and only its join
@@ -17,7 +17,7 @@ use phalanx_admin::{ClusterProblem, ProblemSeverity};
 use phalanx_config::{Config, ServiceSpec, first};
 use phalanx_kubernetes::{ConfigMapKey, Controller, Desired, Observations, Problem, Reserved};
 use phalanx_services::{Configured, KubernetesServices, StateDirectory};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Reporter, Severity, condition};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::follower::Outcome;
@@ -55,6 +55,8 @@ pub(super) struct Kubernetes {
     has_services: bool,
     directory: Option<Arc<StateDirectory>>,
     config_map: Option<ConfigMap>,
+    /// Reports the API server from the start, and then also the driver's other findings.
+    reporter: Arc<Reporter>,
 }
 
 impl Kubernetes {
@@ -74,11 +76,12 @@ impl Kubernetes {
         let controller =
             Controller::spawn(settings, identity, Reserved::new(&others, known_hosts(file)), followed)?;
         let mut services = directory.as_ref().and_then(|directory| directory.kubernetes_services());
+        let reporter = Arc::new(stored.problems.reporter());
         if services.is_none() && others.is_empty() {
             tracing::info!("waiting for the Kubernetes Services");
             let mut desired = controller.desired();
             let synced = desired.wait_for(|desired| {
-                report_api_error(&stored.notices, desired);
+                reporter.report(Instant::now(), api_error(desired));
                 desired.is_synced
             });
             services = Some(services_of(&*synced.await?));
@@ -86,7 +89,7 @@ impl Kubernetes {
         let has_services = services.is_some();
         stored.kubernetes =
             Arc::new(services.unwrap_or(KubernetesServices { is_provisional: true, ..Default::default() }));
-        Ok(Some(Self { controller: Arc::new(controller), has_services, directory, config_map }))
+        Ok(Some(Self { controller: Arc::new(controller), has_services, directory, config_map, reporter }))
     }
 
     /// Spawns the tasks that put each change in force and store it. They end with the runtime.
@@ -102,7 +105,7 @@ impl Kubernetes {
                 config_map,
                 Arc::clone(reloader),
                 self.controller.desired(),
-                shared.notices.clone(),
+                shared.problems.reporter(),
             )
         });
         if let Some(directory) = &self.directory {
@@ -116,7 +119,8 @@ impl Kubernetes {
             refused: None,
             reloader: Arc::clone(reloader),
             followed,
-            node: Node::start(config, shared.notices.clone())?,
+            node: Node::start(config, &shared.problems)?,
+            reporter: Arc::clone(&self.reporter),
             comparison: Comparison::default(),
             vips: VipWatch::default(),
             shared,
@@ -138,8 +142,9 @@ struct Driver {
     hosts: Vec<std::net::IpAddr>,
     has_services: bool,
     started: Instant,
-    /// The services that the control task last refused, and when.
-    refused: Option<(KubernetesServices, Instant)>,
+    /// The services that the control task last refused, when, and why.
+    refused: Option<(KubernetesServices, Instant, String)>,
+    reporter: Arc<Reporter>,
     reloader: Arc<Reloader>,
     /// What became of the ConfigMap's latest version.
     followed: Option<watch::Receiver<Outcome>>,
@@ -166,15 +171,15 @@ impl Driver {
                 self.controller.set_reserved(Reserved::new(status.configured.outside_kubernetes(), members));
                 reserved_for = Some(inputs);
             }
-            self.observe(&desired, &status);
+            let deference = self.observe(&desired, &status);
             let may_use_stored =
                 self.has_services && (desired.api_error.is_some() || self.started.elapsed() >= SYNC_WAIT);
             if let Some(services) = next_services(&status.configured.kubernetes, &desired, may_use_stored) {
                 self.install(services).await;
             } else {
-                self.shared.notices.clear(INSTALL_TOPIC);
+                self.refused = None;
             }
-            self.report(&desired);
+            self.report(&desired, deference);
             // The controller lives as long as this task, unless its thread has panicked, which ends the process.
             if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, receiver.changed()).await {
                 return;
@@ -183,7 +188,8 @@ impl Driver {
     }
 
     /// Passes the reloaded settings and the daemon's observations to the controller, and publishes the standing.
-    fn observe(&mut self, desired: &Desired, status: &Status) {
+    /// Returns why the member defers, if it does.
+    fn observe(&mut self, desired: &Desired, status: &Status) -> Option<Condition> {
         let (now, file) = (Instant::now(), self.reloader.in_force());
         if let Some(settings) = &file.kubernetes {
             self.controller.set_config(settings.clone());
@@ -193,8 +199,11 @@ impl Driver {
         let peers = standing::peers(local, &status.view, &advertisements);
         let standing = self.comparison.update(now, desired.is_current, self.node.segment(), &peers);
         self.shared.advertiser.set_standing(standing);
-        let off_segment =
-            standing::report(&self.shared.notices, standing, || advertisements.is_needed(local));
+        let deference = standing::condition(standing, || advertisements.is_needed(local));
+        let off_segment = deference
+            .as_ref()
+            .filter(|one| one.code == Code::KubernetesNodeOffSegment)
+            .map(|one| one.detail.clone());
         let Outcome { error, needs_restart } =
             self.followed.as_ref().map(|followed| followed.borrow().clone()).unwrap_or_default();
         self.controller.set_observations(Observations {
@@ -203,61 +212,58 @@ impl Driver {
             tunnel_ends: self.node.tunnel_ends(&status.view),
             vips: self.vips.update(now, local, &status.view, &advertisements),
             left_out: left_out(&status.configured),
-            problems: traffic_problems(&self.shared.notices.problems(local), &status.configured),
+            problems: traffic_problems(&self.shared.problems.list(local), &status.configured),
             off_segment,
             config_error: error,
             needs_restart,
         });
+        deference
     }
 
     async fn install(&mut self, services: KubernetesServices) {
         if self
             .refused
             .as_ref()
-            .is_some_and(|(refused, at)| at.elapsed() < RETRY_EVERY && *refused == services)
+            .is_some_and(|(refused, at, _)| at.elapsed() < RETRY_EVERY && *refused == services)
         {
             return;
         }
         let (reply, result) = oneshot::channel();
         let _ = self.requests.send(Request::Kubernetes(Arc::new(services.clone()), reply));
         match result.await {
-            Ok(Ok(())) => tracing::info!(services = services.services.len(), "Kubernetes services updated"),
-            Ok(Err(error)) => {
-                let detail = format!(
-                    "the Kubernetes services cannot be put in force, so the previous ones stay: {error}"
-                );
-                notice!(
-                    self.shared.notices,
-                    INSTALL_TOPIC,
-                    Code::KubernetesServiceNotServed,
-                    Severity::Warning,
-                    "cannot install the Kubernetes services",
-                    &detail
-                );
-                self.refused = Some((services, Instant::now()));
+            Ok(Ok(())) => {
+                tracing::info!(services = services.services.len(), "Kubernetes services updated");
+                self.refused = None;
             }
+            Ok(Err(error)) => self.refused = Some((services, Instant::now(), error)),
             // The member has left.
             Err(_) => {}
         }
     }
 
-    fn report(&self, desired: &Desired) {
-        const TOPIC: &str = "Kubernetes Services";
-        let notices = &self.shared.notices;
-        report_api_error(notices, desired);
-        if desired.problems.is_empty() {
-            notices.clear(TOPIC);
-        } else {
+    fn report(&self, desired: &Desired, deference: Option<Condition>) {
+        let mut conditions: Vec<Condition> = api_error(desired).into_iter().chain(deference).collect();
+        let code = Code::KubernetesServiceNotServed;
+        if let Some((.., error)) = &self.refused {
+            let detail =
+                format!("the Kubernetes services cannot be put in force, so the previous ones stay: {error}");
+            conditions.push(condition!(
+                code,
+                Severity::Warning,
+                "cannot install the Kubernetes services",
+                detail
+            ));
+        }
+        if !desired.problems.is_empty() {
             let detail = first(desired.problems.iter().cloned()).join("; ");
-            notice!(
-                notices,
-                TOPIC,
-                Code::KubernetesServiceNotServed,
+            conditions.push(condition!(
+                code,
                 Severity::Warning,
                 "Kubernetes Services are not served as written",
-                &detail
-            );
+                detail
+            ));
         }
+        self.reporter.report(Instant::now(), conditions);
         self.shared.kubernetes.store(Some(Arc::new(KubernetesStatus {
             is_synced: desired.is_synced,
             is_api_up: desired.is_synced && desired.api_error.is_none(),
@@ -266,8 +272,6 @@ impl Driver {
         })));
     }
 }
-
-const INSTALL_TOPIC: &str = "installation of Kubernetes services";
 
 /// Returns the Kubernetes services that conflict with others or exceed a limit, each with the reason.
 fn left_out(configured: &Configured) -> BTreeMap<String, String> {
@@ -341,22 +345,15 @@ fn known_hosts(config: &Config) -> impl Iterator<Item = std::net::IpAddr> {
     seeds.chain([config.member.address]).chain(phalanx_host::node::default_gateways())
 }
 
-fn report_api_error(notices: &Notices, desired: &Desired) {
-    const TOPIC: &str = "Kubernetes API server";
-    match &desired.api_error {
-        Some(error) => {
-            let detail = format!("changes of Kubernetes Services do not take effect on this member: {error}");
-            notice!(
-                notices,
-                TOPIC,
-                Code::KubernetesApiUnreachable,
-                Severity::Warning,
-                "Kubernetes API server unavailable",
-                &detail
-            );
-        }
-        None => notices.clear(TOPIC),
-    }
+fn api_error(desired: &Desired) -> Option<Condition> {
+    let error = desired.api_error.as_ref()?;
+    let detail = format!("changes of Kubernetes Services do not take effect on this member: {error}");
+    Some(condition!(
+        Code::KubernetesApiUnreachable,
+        Severity::Warning,
+        "Kubernetes API server unavailable",
+        detail
+    ))
 }
 
 #[cfg(test)]

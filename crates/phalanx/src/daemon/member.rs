@@ -21,7 +21,7 @@ use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, tc_ingress_mon
 use phalanx_membership::{Digest, KeyRing, Metadata};
 use phalanx_replication::Replicator;
 use phalanx_services::Effective;
-use phalanx_status::{Lease, Notices, Readiness};
+use phalanx_status::{Lease, Problems, Readiness};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -73,7 +73,7 @@ impl Member {
     ) -> anyhow::Result<Ended> {
         let Self { file, effective, keys, forwarder, .. } = &self;
         let StoredState {
-            notices,
+            problems,
             catalog,
             catalog_driver,
             overrides,
@@ -81,15 +81,14 @@ impl Member {
             event_store: _event_store,
             ..
         } = stored;
-        let blackhole = PoolBlackhole::install(file, &notices);
-        let routes = Routes::open(file, notices.clone()).context("member.route_table")?;
-        tc_ingress_monitor::watch(forwarder, notices.clone());
-        let _interfaces = InterfaceDriver::start(Arc::clone(forwarder), file, notices.clone())?;
+        let blackhole = PoolBlackhole::install(file, &problems);
+        let routes = Routes::open(file, problems.clone()).context("member.route_table")?;
+        tc_ingress_monitor::watch(forwarder, &problems);
+        let _interfaces = InterfaceDriver::start(Arc::clone(forwarder), file, &problems)?;
         forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
         let path_mtus = Arc::default();
-        let next_hops =
-            NextHopDriver::start(Arc::clone(forwarder), file, Arc::clone(&path_mtus), notices.clone())?;
-        let _path_mtus = PathMtuDriver::start(file, &next_hops, &path_mtus, &notices);
+        let next_hops = NextHopDriver::start(Arc::clone(forwarder), file, Arc::clone(&path_mtus), &problems)?;
+        let _path_mtus = PathMtuDriver::start(file, &next_hops, &path_mtus, &problems);
 
         let (senders, inboxes) = inboxes::channels();
         let identity = Identity::generate()?;
@@ -99,20 +98,20 @@ impl Member {
             ..core_settings::metadata(file, effective, &identity)
         };
         let lease = Arc::new(Lease::default());
-        let membership = self.start_membership(metadata.clone(), &lease, &notices, senders.membership)?;
+        let membership = self.start_membership(metadata.clone(), &lease, &problems, senders.membership)?;
         let cookie = keys.cookies().next().unwrap_or_default();
-        let servers = MemberServers::start(file, &effective.services, notices.clone(), cookie)?;
+        let servers = MemberServers::start(file, &effective.services, &problems, cookie)?;
         let probes = Arc::new(Probes(Arc::clone(forwarder)));
         let checks = HealthDriver::start(
             file.member.address,
             &effective.services,
             probes,
             senders.health,
-            notices.clone(),
+            problems.clone(),
         )?;
         let core = self.core(planner);
 
-        let shared = self.shared_state(&core, lease, &notices, checks.board(), routes.clone());
+        let shared = self.shared_state(&core, lease, &problems, checks.board(), routes.clone());
         let (advertiser, requests) = (Arc::clone(&shared.advertiser), senders.requests);
         let reloader = Reloader::new(Arc::clone(file), requests.clone())?;
         let source = Arc::new(Source::new(
@@ -130,7 +129,7 @@ impl Member {
             let status = published.status.load();
             status.view.members.iter().find(|member| member.address.ip() == address).map(|member| member.id)
         };
-        let _black_holes = BlackHoleDriver::start(&next_hops, member_at, notices.clone());
+        let _black_holes = BlackHoleDriver::start(&next_hops, member_at, &problems);
         Source::spawn_watcher(&source);
         tokio::spawn(catalog_driver.run(Arc::clone(&source)));
         let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;
@@ -142,15 +141,16 @@ impl Member {
             routes.clone().spawn(Arc::clone(&advertiser));
         }
         let l2_announcer =
-            L2Announcer::start(file, &advertiser, &notices).context("cannot answer ARP and NDP")?;
+            L2Announcer::start(file, &advertiser, &problems).context("cannot answer ARP and NDP")?;
         let advertising = Advertising {
-            hooks: Hooks::start(file, Arc::clone(&advertiser), notices.clone()),
+            hooks: Hooks::start(file, Arc::clone(&advertiser), problems.clone()),
             advertiser,
             routes,
             bgp: shared.bgp.clone(),
             l2_announcer,
             peers: peers.clone(),
-            notices: notices.clone(),
+            reporter: problems.reporter(),
+            problems: problems.clone(),
             placed: None,
             site_drained: None,
         };
@@ -165,7 +165,7 @@ impl Member {
         );
         let exchange = OverrideExchange::new(Instant::now(), overrides);
         let control = ControlDriver {
-            monitors: Monitors::new(file.member.id, notices.clone()),
+            monitors: Monitors::new(file.member.id, &problems),
             file: self.file,
             effective: self.effective,
             core,
@@ -181,17 +181,17 @@ impl Member {
             overrides: OverrideDriver {
                 exchange,
                 store: override_store,
-                history: notices.history().clone(),
+                history: problems.history().clone(),
                 started_ms: wall_ms(),
             },
-            backends: Backends::new(checks, notices.clone()),
+            backends: Backends::new(checks, &problems),
             servers,
             rebuilds: Rebuilds::default(),
-            reachability: Reachability::new(notices.clone()),
+            reachability: Reachability::new(problems.clone()),
             advertising,
             nat_replies: NatReplyExchange::default(),
             leave: Leave::default(),
-            log: EventLog::new(notices),
+            log: EventLog::new(problems),
             checkpoint: restart_checkpoint::Writer::default(),
             finished: senders.finished,
         };
@@ -202,7 +202,7 @@ impl Member {
         &self,
         metadata: Metadata,
         lease: &Arc<Lease>,
-        notices: &Notices,
+        problems: &Problems,
         events: mpsc::UnboundedSender<MembershipEvent>,
     ) -> anyhow::Result<MembershipDriver> {
         let longest_lease = match self.file.forwarder.kind {
@@ -215,7 +215,7 @@ impl Member {
             ClusterProbe::start(&self.file, &self.effective.services, Arc::clone(&self.forwarder))?,
             Arc::clone(&self.forwarder),
             longest_lease,
-            notices.clone(),
+            problems.clone(),
             Arc::clone(lease),
             events,
         )
@@ -239,7 +239,7 @@ impl Member {
         &self,
         core: &Control,
         lease: Arc<Lease>,
-        notices: &Notices,
+        problems: &Problems,
         checks: HealthStatusHandle,
         routes: Option<Routes>,
     ) -> Arc<DaemonState> {
@@ -250,7 +250,7 @@ impl Member {
             confirm_after,
             Arc::clone(forwarder),
             Arc::clone(&lease),
-            notices.clone(),
+            problems.clone(),
         ));
         let status = Status::of(Instant::now(), core, effective);
         readiness.update(status.at, Arc::clone(&status.view), loss_risks(&status, local));
@@ -259,9 +259,9 @@ impl Member {
         phalanx_advertise::watch_connections(Arc::clone(&advertiser), forwarder);
         Arc::new(DaemonState {
             status: ArcSwap::from_pointee(status),
-            bgp: BgpSpeaker::new(local, Arc::clone(&advertiser), Arc::clone(&readiness), notices.clone()),
+            bgp: BgpSpeaker::new(local, Arc::clone(&advertiser), Arc::clone(&readiness), problems.clone()),
             readiness,
-            notices: notices.clone(),
+            problems: problems.clone(),
             lease,
             checks,
             completed_handshakes: core.completed_handshakes().clone(),

@@ -27,7 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::clock_steps::Step;
 use super::compatibility::CompatibilityMonitor;
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 use phalanx_status::{FORWARDER_DEAD, Lease};
 
 mod path_test;
@@ -115,13 +115,13 @@ pub struct MembershipDriver {
 
 impl MembershipDriver {
     /// Binds the gossip socket to the member's data address and starts the thread. The forwarder's lease is capped at
-    /// `longest_lease`, while `lease` receives the full duration. Incompatible peers are reported in `notices`.
+    /// `longest_lease`, while `lease` receives the full duration. Incompatible peers are reported in `problems`.
     pub fn start(
         config: Config,
         probe: ClusterProbe,
         forwarder: Arc<dyn Forwarder>,
         longest_lease: Duration,
-        notices: Notices,
+        problems: Problems,
         lease: Arc<Lease>,
         events: mpsc::UnboundedSender<MembershipEvent>,
     ) -> anyhow::Result<Self> {
@@ -154,7 +154,7 @@ impl MembershipDriver {
             echoes: Echoes::new(local, echo_period, Instant::now()),
             echoes_lost: HashMap::new(),
             heard: HashMap::new(),
-            compatibility: CompatibilityMonitor::new(local, notices),
+            compatibility: CompatibilityMonitor::new(local, problems),
             alive: true,
             cookie,
             path_test: None,

@@ -35,7 +35,7 @@ use phalanx_health::HealthTable;
 use phalanx_host::drop_after_leave;
 use phalanx_membership::KeyRing;
 use phalanx_services::{KubernetesServices, StateDirectory};
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 use tokio::runtime::Handle;
 
 pub use self::config_map::ConfigMap;
@@ -100,11 +100,11 @@ async fn load(
     file: Config,
     mut config_map: Option<ConfigMap>,
 ) -> anyhow::Result<(Config, StoredState, Option<Kubernetes>)> {
-    let notices = Notices::default();
-    crate::logging::use_names_of(notices.history());
-    let directory = StateDirectory::open(&file, &notices);
+    let problems = Problems::default();
+    crate::logging::use_names_of(problems.history());
+    let directory = StateDirectory::open(&file, &problems);
     let file = kubernetes::complete(file, directory.as_deref(), config_map.as_mut()).await?;
-    let mut stored = StoredState::load(&file, directory.clone(), notices).context("cannot store events")?;
+    let mut stored = StoredState::load(&file, directory.clone(), problems).context("cannot store events")?;
     let kubernetes = Kubernetes::start(&file, &mut stored, directory, config_map).await?;
     Ok((file, stored, kubernetes))
 }

@@ -15,7 +15,7 @@ use phalanx_flow::{MemberId, Record};
 use phalanx_health::{HealthStatusHandle, HealthTable};
 use phalanx_membership::View;
 use phalanx_replication::{Ranking as _, TransferProgress};
-use phalanx_status::{Holders, Lease, Notices, Readiness};
+use phalanx_status::{Holders, Lease, Problems, Readiness};
 
 use phalanx_services::{Configured, Effective};
 
@@ -131,7 +131,7 @@ pub struct DaemonState {
     /// The latest status snapshot.
     pub status: ArcSwap<Status>,
     /// The member's current problems.
-    pub notices: Notices,
+    pub problems: Problems,
     /// The lease that lets this member own flows.
     pub lease: Arc<Lease>,
     /// Whether the member is ready and safe to lose.

@@ -66,7 +66,8 @@ pub struct Source {
     /// Whether backups have copies of the owners' records.
     replication: bool,
     counter: cluster_totals::Counter,
-    problems: problems::ProblemList,
+    /// The peers' problems, and the peers that sent none.
+    peer_problems: shared_query::SharedQuery<ClusterProblems>,
     incidents: incidents::Incidents,
     handshakes: handshakes::HandshakeCounter,
     doctor: doctor::Doctor,
@@ -106,7 +107,7 @@ impl Source {
             runtime: Handle::current(),
             replication: config.cluster.replication,
             counter: cluster_totals::Counter::default(),
-            problems: problems::ProblemList::default(),
+            peer_problems: shared_query::SharedQuery::default(),
             incidents: incidents::Incidents::default(),
             handshakes: handshakes::HandshakeCounter::default(),
             traffic: traffic::Meter::default(),
@@ -124,9 +125,12 @@ impl Source {
         Self::spawn_handshake_judge(source);
         let source = Arc::clone(source);
         tokio::spawn(async move {
+            let reporter = source.shared.problems.reporter();
             loop {
                 tokio::time::sleep(WATCH_EVERY).await;
-                Arc::clone(&source).run_blocking(Self::find_problems).await;
+                source.shared.problems.handle_timeout(Instant::now());
+                let conditions = Arc::clone(&source).run_blocking(Self::find_problems).await;
+                reporter.report(Instant::now(), conditions);
                 source.watch_backends().await;
             }
         });
@@ -143,12 +147,12 @@ impl Source {
 
     /// Answers a peer's request for events in the background.
     pub(super) fn answer_events(&self, query: EventQuery, reply: Responder<Json<Vec<phalanx_admin::Event>>>) {
-        let history = self.shared.notices.history().clone();
+        let history = self.shared.problems.history().clone();
         self.runtime.spawn_blocking(move || reply.send(&Json(history.select(&query))));
     }
 
     fn names(&self) -> Arc<MemberNames> {
-        self.shared.notices.history().names()
+        self.shared.problems.history().names()
     }
 
     /// Runs a slow query on the blocking pool.
@@ -215,7 +219,7 @@ impl AdminSource for Source {
     }
 
     fn changes(&self) -> Changes {
-        Changes { changes: self.shared.notices.history().latest() }
+        Changes { changes: self.shared.problems.history().latest() }
     }
 
     async fn explain(self: Arc<Self>, flow: FlowQuery) -> Explain {
@@ -223,7 +227,7 @@ impl AdminSource for Source {
     }
 
     fn health(&self) -> Health {
-        let (condition, names) = (self.shared.readiness.condition(), self.names());
+        let (condition, names) = (self.shared.readiness.current(), self.names());
         Health {
             ready: condition.obstacles.is_empty(),
             safe_to_lose: condition.active && condition.loss_risks.is_empty(),
@@ -244,7 +248,7 @@ impl AdminSource for Source {
     }
 
     fn stalled(&self) -> Vec<&'static str> {
-        self.shared.readiness.condition().stalled
+        self.shared.readiness.current().stalled
     }
 
     async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {

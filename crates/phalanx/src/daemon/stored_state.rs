@@ -9,11 +9,11 @@ use phalanx_services::{
     CatalogDriver, CatalogHandle, Configured, Effective, EventStore, KubernetesServices, OverrideStore,
     StateDirectory,
 };
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 
 /// The stored catalog, overrides and events, with the parts that keep them stored.
 pub(super) struct StoredState {
-    pub(super) notices: Notices,
+    pub(super) problems: Problems,
     pub(super) catalog: CatalogHandle,
     pub(super) catalog_driver: CatalogDriver,
     pub(super) overrides: Overrides,
@@ -27,15 +27,15 @@ impl StoredState {
     pub(super) fn load(
         file: &Config,
         directory: Option<Arc<StateDirectory>>,
-        notices: Notices,
+        problems: Problems,
     ) -> std::io::Result<Self> {
         let events =
-            directory.clone().map(|directory| EventStore::start(directory, notices.history().clone()));
+            directory.clone().map(|directory| EventStore::start(directory, problems.history().clone()));
         let event_store = events.transpose()?;
-        let (catalog_driver, catalog) = CatalogDriver::load(file, directory.clone(), notices.clone());
+        let (catalog_driver, catalog) = CatalogDriver::load(file, directory.clone(), problems.clone());
         let (override_store, overrides) = OverrideStore::start(directory, catalog_driver.origin());
         Ok(Self {
-            notices,
+            problems,
             catalog,
             catalog_driver,
             overrides,

@@ -4,14 +4,14 @@
 //! Until then systemd queues every reload and delays the boot, and a reload may be just what the member needs to become
 //! ready. The status line always has the real state.
 //!
-//! Watchdog pings are sent only while no loop has stalled ([`Condition::stalled`]). A partly working member is worse
+//! Watchdog pings are sent only while no loop has stalled ([`ReadinessState::stalled`]). A partly working member is worse
 //! than a dead one, so the supervisor then restarts it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::notify::{NotifySocket, State};
-use phalanx_status::{Condition, Readiness};
+use phalanx_status::{Readiness, ReadinessState};
 
 mod notify;
 
@@ -40,7 +40,7 @@ pub(super) fn spawn(readiness: Arc<Readiness>) {
     tokio::spawn(async move {
         let mut notifier = Notifier::new(Instant::now());
         loop {
-            notifier.update(&readiness.condition(), Instant::now(), watchdog_timeout, &socket);
+            notifier.update(&readiness.current(), Instant::now(), watchdog_timeout, &socket);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
@@ -68,12 +68,12 @@ impl Notifier {
     /// Sends what has changed. If that fails, the next call sends it again.
     fn update(
         &mut self,
-        condition: &Condition,
+        member_state: &ReadinessState,
         now: Instant,
         watchdog_timeout: Option<Duration>,
         socket: &NotifySocket,
     ) {
-        let (notifications, notifier) = self.pending(condition, now, watchdog_timeout);
+        let (notifications, notifier) = self.pending(member_state, now, watchdog_timeout);
         if notifications.is_empty() {
             return;
         }
@@ -86,20 +86,20 @@ impl Notifier {
     /// Returns the notifications to send, and the state after they are sent.
     fn pending(
         &self,
-        condition: &Condition,
+        member_state: &ReadinessState,
         now: Instant,
         watchdog_timeout: Option<Duration>,
     ) -> (Vec<State>, Self) {
         let mut notifications = Vec::new();
         let ready =
-            self.ready || condition.obstacles.is_empty() || now >= self.startup_deadline && !self.stopping;
+            self.ready || member_state.obstacles.is_empty() || now >= self.startup_deadline && !self.stopping;
         if ready && !self.ready {
             notifications.push(State::Ready);
         }
-        if condition.leaving && !self.stopping {
+        if member_state.leaving && !self.stopping {
             notifications.push(State::Stopping);
         }
-        let status = status_line(condition);
+        let status = status_line(member_state);
         if status != self.status {
             notifications.push(State::Status(status.clone()));
         }
@@ -108,25 +108,25 @@ impl Notifier {
                 now.saturating_duration_since(last_ping) >= watchdog_timeout / PINGS_PER_TIMEOUT
             })
         });
-        let pings = is_due && condition.stalled.is_empty();
+        let pings = is_due && member_state.stalled.is_empty();
         if pings {
             notifications.push(State::Watchdog);
         }
         let last_ping = if pings { Some(now) } else { self.last_ping };
-        let stopping = self.stopping || condition.leaving;
+        let stopping = self.stopping || member_state.leaving;
         (notifications, Self { ready, stopping, status, last_ping, ..*self })
     }
 }
 
 /// Summarizes the member's state in one line, for `systemctl status`.
-fn status_line(condition: &Condition) -> String {
-    if !condition.stalled.is_empty() {
-        format!("Stalled: {}", condition.stalled.join(", "))
-    } else if condition.leaving {
+fn status_line(member_state: &ReadinessState) -> String {
+    if !member_state.stalled.is_empty() {
+        format!("Stalled: {}", member_state.stalled.join(", "))
+    } else if member_state.leaving {
         "Leaving: transferring connections to other members".to_owned()
-    } else if !condition.obstacles.is_empty() {
-        format!("Not ready: {}", condition.obstacles.join("; "))
-    } else if condition.loss_risks.is_empty() {
+    } else if !member_state.obstacles.is_empty() {
+        format!("Not ready: {}", member_state.obstacles.join("; "))
+    } else if member_state.loss_risks.is_empty() {
         "Ready; safe to lose".to_owned()
     } else {
         "Ready; not safe to lose (connections could break if this member failed now)".to_owned()
@@ -139,31 +139,34 @@ mod tests {
 
     const WATCHDOG_TIMEOUT: Option<Duration> = Some(Duration::from_secs(8));
 
-    fn joining() -> Condition {
-        Condition { obstacles: vec!["joining".to_owned(), "no route".to_owned()], ..Condition::default() }
+    fn joining() -> ReadinessState {
+        ReadinessState {
+            obstacles: vec!["joining".to_owned(), "no route".to_owned()],
+            ..ReadinessState::default()
+        }
     }
 
-    fn ready() -> Condition {
-        Condition::default()
+    fn ready() -> ReadinessState {
+        ReadinessState::default()
     }
 
-    /// Reports the conditions one second apart, and returns the notifications for each.
-    fn sent(conditions: &[Condition], watchdog_timeout: Option<Duration>) -> Vec<Vec<State>> {
+    /// Reports the member_states one second apart, and returns the notifications for each.
+    fn sent(member_states: &[ReadinessState], watchdog_timeout: Option<Duration>) -> Vec<Vec<State>> {
         let start = Instant::now();
         let mut notifier = Notifier::new(start);
-        let update = |(second, condition): (u64, &Condition)| {
+        let update = |(second, member_state): (u64, &ReadinessState)| {
             let (notifications, then) =
-                notifier.pending(condition, start + Duration::from_secs(second), watchdog_timeout);
+                notifier.pending(member_state, start + Duration::from_secs(second), watchdog_timeout);
             notifier = then;
             notifications
         };
-        (0..).zip(conditions).map(update).collect()
+        (0..).zip(member_states).map(update).collect()
     }
 
     #[test]
     fn ready_is_sent_once_and_status_on_each_change() {
         let status = |text: &str| State::Status(text.to_owned());
-        let leaving = Condition { leaving: true, ..joining() };
+        let leaving = ReadinessState { leaving: true, ..joining() };
         assert_eq!(
             sent(&[joining(), joining(), ready(), joining(), ready(), leaving.clone(), leaving], None),
             [
@@ -181,9 +184,9 @@ mod tests {
     #[test]
     fn startup_completes_after_the_grace_period_without_readiness() {
         let grace = STARTUP_GRACE.as_secs() as usize;
-        let mut conditions = vec![joining(); grace + 2];
-        conditions.push(ready());
-        let sent = sent(&conditions, None);
+        let mut member_states = vec![joining(); grace + 2];
+        member_states.push(ready());
+        let sent = sent(&member_states, None);
         assert_eq!(sent[0], [State::Status("Not ready: joining; no route".to_owned())]);
         assert!(sent[1..grace].iter().all(Vec::is_empty), "{sent:?}");
         assert_eq!(
@@ -194,18 +197,18 @@ mod tests {
 
     #[test]
     fn watchdog_is_pinged_four_times_per_timeout_unless_stalled() {
-        let stalled = Condition { stalled: vec!["the membership thread"], ..ready() };
-        let pings = |conditions: &[Condition], watchdog_timeout| -> Vec<bool> {
-            sent(conditions, watchdog_timeout)
+        let stalled = ReadinessState { stalled: vec!["the membership thread"], ..ready() };
+        let pings = |member_states: &[ReadinessState], watchdog_timeout| -> Vec<bool> {
+            sent(member_states, watchdog_timeout)
                 .iter()
                 .map(|notifications| notifications.contains(&State::Watchdog))
                 .collect()
         };
-        let mut conditions = vec![ready(); 5];
-        assert_eq!(pings(&conditions, WATCHDOG_TIMEOUT), [true, false, true, false, true]);
-        assert_eq!(pings(&conditions, None), [false; 5]);
-        conditions[2..4].fill(stalled);
-        assert_eq!(pings(&conditions, WATCHDOG_TIMEOUT), [true, false, false, false, true]);
+        let mut member_states = vec![ready(); 5];
+        assert_eq!(pings(&member_states, WATCHDOG_TIMEOUT), [true, false, true, false, true]);
+        assert_eq!(pings(&member_states, None), [false; 5]);
+        member_states[2..4].fill(stalled);
+        assert_eq!(pings(&member_states, WATCHDOG_TIMEOUT), [true, false, false, false, true]);
     }
 
     #[test]

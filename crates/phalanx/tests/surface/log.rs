@@ -28,8 +28,8 @@ fn fields_are_found_in_every_form_of_call() {
 }
 
 #[test]
-fn fields_of_notices_are_found() {
-    let calls = calls(r#"notice!(notices, TOPIC, Code::One, Severity::Warning, "one", &text, %a);"#);
+fn fields_of_conditions_are_found() {
+    let calls = calls(r#"condition!(Code::One, Severity::Warning, "one", &text, %a);"#);
     let check = |entry| check(&calls, &LogEvent::parse(entry));
     assert_eq!(check("warn a:string,detail:string source one"), Ok(()));
     assert!(check("error a:string source one").is_err());

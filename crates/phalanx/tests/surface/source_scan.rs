@@ -41,13 +41,13 @@ fn sorted_entries(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// A call of a `tracing` macro, or of `notice!`.
+/// A call of a `tracing` macro, or of `condition!`.
 pub(crate) struct Call<'a> {
     /// The position of the macro's name in the source.
     pub(crate) offset: usize,
-    /// The event's level. For a notice whose severity is a variable, it is the lower one.
+    /// The event's level. For a condition whose severity is a variable, it is the lower one.
     pub(crate) level: &'static str,
-    /// The expression for the severity of a notice.
+    /// The expression for the severity of a condition.
     pub(crate) severity: Option<&'a str>,
     /// The name and the expression of each field.
     pub(crate) fields: Vec<(&'a str, &'a str)>,
@@ -67,8 +67,8 @@ pub(crate) fn calls(code: &str) -> Vec<Call<'_>> {
             }
         }
     }
-    for (offset, name) in code.match_indices("notice!(") {
-        if let [_, _, _, severity, summary, _, own @ ..] = &arguments(&code[offset + name.len()..])[..] {
+    for (offset, name) in code.match_indices("condition!(") {
+        if let [_, severity, summary, _, own @ ..] = &arguments(&code[offset + name.len()..])[..] {
             let (level, added): (_, &[&str]) = if severity.ends_with("NotReady") {
                 ("error", &["code", "detail", "ready"])
             } else {

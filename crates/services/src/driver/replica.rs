@@ -1,7 +1,7 @@
 //! The member's replica of the catalog, as the [`Coordinator`](phalanx_catalog::Coordinator) uses it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use phalanx_catalog::{
     Answer, Author, Catalog, Conflict, Host, Origin, Peer, Presence, Pull, Pulled, Ticket,
@@ -11,7 +11,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{MemberState, MemberView, View};
-use phalanx_status::{ChangeLevel, Code, EventKind, Severity, Subject, notice};
+use phalanx_status::{ChangeLevel, Code, EventKind, Severity, Subject, condition};
 use serde::de::DeserializeOwned;
 use tokio::task::block_in_place;
 
@@ -53,22 +53,18 @@ impl<D: Daemon> Replica<D> {
     }
 
     pub(super) async fn install_and_store(&mut self) {
-        const TOPIC: &str = "applied services";
         self.state.progress.not_in_force = self.install(&self.state.applied).await.err();
         self.store();
-        let notices = &self.state.notices;
-        match &self.state.progress.not_in_force {
-            Some(error) => {
-                let (severity, instead) = if self.daemon.configured().applied.is_empty() {
-                    (Severity::NotReady, "this member has none")
-                } else {
-                    (Severity::Warning, "the previous ones stay")
-                };
-                let detail = format!("the applied services cannot be put in force, so {instead}: {error}");
-                notice!(notices, TOPIC, Code::CatalogLags, severity, "cannot install the catalog", &detail);
-            }
-            None => notices.clear(TOPIC),
-        }
+        let failure = self.state.progress.not_in_force.as_ref().map(|error| {
+            let (severity, instead) = if self.daemon.configured().applied.is_empty() {
+                (Severity::NotReady, "this member has none")
+            } else {
+                (Severity::Warning, "the previous ones stay")
+            };
+            let detail = format!("the applied services cannot be put in force, so {instead}: {error}");
+            condition!(Code::CatalogLags, severity, "cannot install the catalog", detail).at_once()
+        });
+        self.state.install_reporter.report(Instant::now(), failure);
         self.state.publish();
     }
 
@@ -116,7 +112,7 @@ impl<D: Daemon> Replica<D> {
                 LISTED_CHANGES => format!("further services changed: {}; see the log", changes.len() - index),
                 _ => continue,
             };
-            self.state.notices.history().add(
+            self.state.problems.history().add(
                 EventKind::Catalog,
                 ChangeLevel::Info,
                 Subject::service(&change.service),
@@ -141,7 +137,7 @@ impl<D: Daemon> Replica<D> {
                 "catalog change overwritten"
             );
             if index < LISTED_CHANGES {
-                self.state.notices.history().add(
+                self.state.problems.history().add(
                     EventKind::Catalog,
                     ChangeLevel::Warning,
                     Subject::default(),

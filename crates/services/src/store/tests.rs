@@ -12,7 +12,7 @@ use crate::override_store;
 fn open(directory: &TempDir, cluster: &str) -> Arc<StateDirectory> {
     let mut config = small("");
     (config.member.state_dir, config.cluster.name) = (Some(directory.path().to_owned()), cluster.to_owned());
-    StateDirectory::open(&config, &Notices::default()).unwrap()
+    StateDirectory::open(&config, &Problems::default()).unwrap()
 }
 
 fn saved() -> (TempDir, Arc<StateDirectory>) {
@@ -40,16 +40,16 @@ fn any_truncation_or_changed_byte_is_set_aside_and_the_copy_is_used() {
 }
 
 #[test]
-fn failed_write_keeps_the_old_contents_and_raises_a_notice_until_one_succeeds() {
+fn failed_write_keeps_the_old_contents_and_is_a_problem_until_one_succeeds() {
     let (directory, store) = saved();
     let obstacle = directory.path().join("list.new");
     fs::create_dir(&obstacle).unwrap();
     assert!(store.save("list", &[4]).is_err());
     assert_eq!(store.load::<Vec<u8>>("list"), [[1, 2, 3]; 2]);
-    assert_eq!(store.notices.of(Severity::Warning).len(), 1);
+    assert_eq!(store.problems.of(Severity::Warning).len(), 1);
     fs::remove_dir(&obstacle).unwrap();
     store.save("list", &[4]).unwrap();
-    assert_eq!(store.notices.of(Severity::Warning), [""; 0]);
+    assert_eq!(store.problems.of(Severity::Warning), [""; 0]);
 }
 
 #[test]

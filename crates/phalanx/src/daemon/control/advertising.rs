@@ -13,12 +13,10 @@ use phalanx_flow::MemberId;
 use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, KeyRing, MemberView, Metadata, View};
 use phalanx_services::{Configured, Effective};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
 use crate::daemon::peer_rpc::{self, Limits};
 use crate::daemon::peers::Peers;
-
-const GATEWAY_TOPIC: &str = "ARP and NDP thread";
 
 /// The advertiser, and the drivers that carry out its result.
 pub(crate) struct Advertising {
@@ -30,7 +28,8 @@ pub(crate) struct Advertising {
     pub(crate) l2_announcer: Option<L2Announcer>,
     pub(crate) hooks: Hooks,
     pub(crate) peers: Peers,
-    pub(crate) notices: Notices,
+    pub(crate) problems: Problems,
+    pub(crate) reporter: Reporter,
     /// The services from which the advertiser's placements were computed. Each reload replaces them.
     pub(crate) placed: Option<Arc<Configured>>,
     /// When this member learned that its site is drained.
@@ -131,25 +130,15 @@ impl Advertising {
     /// Starts answering ARP and NDP once a reload has added the first gateway. Without `member.answer_arp` the thread
     /// forwards no packets, so it needs no keys.
     fn start_l2_announcer(&mut self, file: &Config, view: &Arc<View>) {
-        let notices = &self.notices;
-        match L2Announcer::start(file, &self.advertiser, notices) {
-            Ok(None) => {}
-            Ok(Some(l2_announcer)) => {
-                l2_announcer.set_view(Arc::clone(view));
-                self.l2_announcer = Some(l2_announcer);
-                notices.clear(GATEWAY_TOPIC);
-            }
-            Err(error) => {
-                let detail = format!("this member cannot advertise the gateways of NAT backends: {error:#}");
-                notice!(
-                    notices,
-                    GATEWAY_TOPIC,
-                    Code::AdvertisingFails,
-                    Severity::Warning,
-                    "cannot answer ARP and NDP",
-                    &detail
-                );
-            }
+        let started = L2Announcer::start(file, &self.advertiser, &self.problems);
+        let failure = started.as_ref().err().map(|error| {
+            let detail = format!("this member cannot advertise the gateways of NAT backends: {error:#}");
+            condition!(Code::AdvertisingFails, Severity::Warning, "cannot answer ARP and NDP", detail)
+        });
+        self.reporter.report(Instant::now(), failure);
+        if let Ok(Some(l2_announcer)) = started {
+            l2_announcer.set_view(Arc::clone(view));
+            self.l2_announcer = Some(l2_announcer);
         }
     }
 

@@ -15,7 +15,7 @@ use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{
     BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
 };
-use phalanx_status::Notices;
+use phalanx_status::Problems;
 
 use super::peer_results::PeerResults;
 use super::resets::Resets;
@@ -78,7 +78,7 @@ pub(crate) struct Backends {
 }
 
 impl Backends {
-    pub(crate) fn new(checks: HealthDriver, notices: Notices) -> Self {
+    pub(crate) fn new(checks: HealthDriver, problems: &Problems) -> Self {
         let (resets, peer_results, health, unreported) = Default::default();
         Self {
             resets,
@@ -87,7 +87,7 @@ impl Backends {
             health,
             has_deferred_changes: false,
             unreported,
-            report: report::Report::new(notices),
+            report: report::Report::new(problems),
         }
     }
 
@@ -209,6 +209,6 @@ impl Backends {
         core.set_usable_by_site(now, &by_site);
         core.set_failed(&self.resets.update(now, services, &before, &self.health, overrides));
         core.set_refusing(services.iter().map(|service| self.health.refuses(service.key())));
-        self.report.services(now, services, &self.health, overrides);
+        self.report.services(now, services, &before, &self.health, overrides);
     }
 }

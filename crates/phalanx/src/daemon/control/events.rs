@@ -12,28 +12,17 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, View, Warning};
 use phalanx_replication::Event as ReplicationEvent;
-use phalanx_status::{About, Code, EventKind, Notices, Severity, Subject, notice};
+use phalanx_status::{About, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
 use tracing::field::DisplayValue;
 
 use super::name_lookup;
 use crate::daemon::state_snapshot::DriverCounters;
 
-/// How long a one-off warning stays a problem.
-const WARNING_KEPT: Duration = Duration::from_secs(60);
-
 /// How long a dead member stays listed if it does not return.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// The topic of the operator warning that the forwarder refused a forwarding plan.
-const REFUSED_PLAN: &str = "forwarding tables";
-
 /// The minimum interval between log events about one peer's full table, which refuses records in every batch.
 const PEER_FULL_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Returns the notice topic for a member.
-fn topic_of(id: MemberId) -> String {
-    format!("member {id}")
-}
 
 /// Returns the fixed log message for a membership warning, and the member that it is about.
 pub(super) const fn summarize(warning: &Warning) -> (&'static str, Option<MemberId>) {
@@ -66,9 +55,11 @@ pub(super) fn about(warning: &Warning) -> About {
 #[derive(Default)]
 pub(crate) struct EventLog {
     pub(super) counters: DriverCounters,
-    notices: Notices,
-    /// The topics of the one-off warnings, and when each last occurred.
-    warnings: BTreeMap<String, Instant>,
+    problems: Problems,
+    /// Report one-off warnings, the lost members, and a refused forwarding plan.
+    warning_reporter: Reporter,
+    lost_reporter: Reporter,
+    plan_reporter: Reporter,
     /// The members that failed without leaving gracefully, each with the time at which gossip confirmed it dead.
     lost: BTreeMap<MemberId, Instant>,
     /// The addresses of all members seen, including those that are gone.
@@ -78,24 +69,24 @@ pub(crate) struct EventLog {
 }
 
 impl EventLog {
-    pub(crate) fn new(notices: Notices) -> Self {
-        Self { notices, ..Self::default() }
+    pub(crate) fn new(problems: Problems) -> Self {
+        Self {
+            warning_reporter: problems.reporter(),
+            lost_reporter: problems.reporter(),
+            plan_reporter: problems.reporter(),
+            problems,
+            ..Self::default()
+        }
     }
 
     pub(super) fn set_view(&mut self, view: &View) {
-        self.notices.history().set_view(view);
+        self.problems.history().set_view(view);
         self.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
     }
 
     /// Iterates over the members that are confirmed dead, each with its address and the time of its failure.
     pub(super) fn lost(&self) -> impl Iterator<Item = (MemberId, Option<IpAddr>, Instant)> {
         self.lost.iter().map(|(id, at)| (*id, self.addresses.get(id).copied(), *at))
-    }
-
-    /// Clears the notices of one-off warnings that have not recurred for [`WARNING_KEPT`].
-    pub(super) fn expire_warnings(&mut self, now: Instant) {
-        let expired = self.warnings.extract_if(.., |_, at| now.duration_since(*at) >= WARNING_KEPT);
-        expired.for_each(|(topic, _)| self.notices.clear(&topic));
     }
 
     /// Counts a refused reload of the file, which the caller has logged.
@@ -112,24 +103,14 @@ impl EventLog {
             MemberEvent::Warning(
                 Warning::BackendsDiffer(_) | Warning::EchoFails(_) | Warning::LocalFaultAssumed,
             ) => {}
-            // `CompatibilityMonitor` keeps a notice for as long as this lasts.
+            // `CompatibilityMonitor` reports it for as long as this lasts.
             MemberEvent::Warning(Warning::SharedDiffers { .. }) => {}
             MemberEvent::Warning(warning) => {
-                let ((summary, member), detail) = (summarize(&warning), warning.to_string());
-                let topic = format!("{summary} {}", member.map(|id| id.0).unwrap_or_default());
-                // A recurrence only extends the notice, because its detail has another round-trip time.
-                if self.warnings.insert(topic.clone(), Instant::now()).is_none() {
-                    let member = member.map(tracing::field::display);
-                    notice!(
-                        self.notices,
-                        &topic,
-                        about(&warning),
-                        Severity::Warning,
-                        summary,
-                        &detail,
-                        member
-                    );
-                }
+                let (summary, member) = summarize(&warning);
+                let member = member.map(tracing::field::display);
+                let condition =
+                    condition!(about(&warning), Severity::Warning, summary, warning.to_string(), member);
+                self.warning_reporter.report_once(Instant::now(), condition.with_changing_figures());
             }
             MemberEvent::MemberUp(id) => self.handle_member_up(id),
             MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason),
@@ -150,17 +131,17 @@ impl EventLog {
 
     /// Adds an event about this member to the history. The caller logs it.
     pub(super) fn add_to_history(&self, kind: EventKind, level: ChangeLevel, text: &str) {
-        self.notices.history().add(kind, level, Subject::default(), text);
+        self.problems.history().add(kind, level, Subject::default(), text);
     }
 
     /// Adds an event about another member to the history.
     fn add_about(&self, id: MemberId, level: ChangeLevel, text: &str) {
-        self.notices.history().add(EventKind::Member, level, Subject::member(id.0), text);
+        self.problems.history().add(EventKind::Member, level, Subject::member(id.0), text);
     }
 
     /// Returns a member's name as a log field, which is omitted while the name is unknown.
     fn name_field(&self, id: MemberId) -> Option<String> {
-        self.notices.history().names().get(id.0).map(str::to_owned)
+        self.problems.history().names().get(id.0).map(str::to_owned)
     }
 
     /// Formats a member's ID and address for messages.
@@ -178,11 +159,9 @@ impl EventLog {
 
     fn handle_member_up(&mut self, id: MemberId) {
         let name = self.name_of(id);
-        self.lost.remove(&id);
-        let rejoined = self.notices.resolve(&topic_of(id), &format!("{name} is up again"));
-        if !rejoined {
-            self.add_about(id, Info, &format!("{name} is up"));
-        }
+        let rejoined = self.lost.remove(&id).is_some();
+        self.report_lost(Instant::now());
+        self.add_about(id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
         tracing::info!(member = %id, name = self.name_field(id), address = self.address_of(id), rejoined, "member up");
     }
 
@@ -203,13 +182,21 @@ impl EventLog {
             }
             DownReason::Confirmed => {
                 self.lost.insert(id, Instant::now());
-                let detail = format!(
-                    "{name} is down, and its connections failed over to its backups; check its host and its daemon"
-                );
-                let (topic, about) = (topic_of(id), (Code::MemberDown, Subject::member(id.0)));
-                notice!(self.notices, &topic, about, Severity::Warning, "member down", &detail, member = %id, name = self.name_field(id), address, ?reason);
+                self.report_lost(Instant::now());
             }
         }
+    }
+
+    fn report_lost(&self, now: Instant) {
+        let down = |&id: &MemberId| {
+            let detail = format!(
+                "{} is down, and its connections failed over to its backups; check its host and its daemon",
+                self.name_of(id)
+            );
+            let about = (Code::MemberDown, Subject::member(id.0));
+            condition!(about, Severity::Warning, "member down", detail, member = %id, name = self.name_field(id), address = self.address_of(id), reason = %"Confirmed")
+        };
+        self.lost_reporter.report(now, self.lost.keys().map(down));
     }
 
     fn report_liveness(&self, id: MemberId, liveness: Liveness) {
@@ -255,19 +242,11 @@ impl EventLog {
     /// Forgets members that have been dead for [`LOST_KEPT`]. One that was replaced under a new ID never returns.
     /// Returns true if there were any.
     pub(super) fn forget_lost(&mut self, now: Instant) -> bool {
-        let (notices, before) = (&self.notices, self.lost.len());
-        self.lost.retain(|id, at| {
-            let kept = now.duration_since(*at) < LOST_KEPT;
-            if !kept
-                && notices.resolve(
-                    &topic_of(*id),
-                    &format!("member {id} has been down for a day and is no longer listed"),
-                )
-            {
-                tracing::info!(member = %id, "member down for a day; no longer listed");
-            }
-            kept
-        });
+        let before = self.lost.len();
+        for (id, _) in self.lost.extract_if(.., |_, at| now.duration_since(*at) >= LOST_KEPT) {
+            tracing::info!(member = %id, "member down for a day; no longer listed");
+        }
+        self.report_lost(now);
         self.lost.len() != before
     }
 
@@ -279,19 +258,17 @@ impl EventLog {
 
     pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View) {
         match event {
-            ControlEvent::Installed(_) => self.notices.clear(REFUSED_PLAN),
+            ControlEvent::Installed(_) => self.plan_reporter.report(Instant::now(), []),
             ControlEvent::NotInstalled(error) => {
-                // Later plans will be refused too. A notice logs the error only once.
                 let detail =
                     format!("the forwarder rejected new tables and keeps using the previous ones: {error}");
-                notice!(
-                    self.notices,
-                    REFUSED_PLAN,
+                let refusal = condition!(
                     Code::TablesRejected,
                     Severity::Warning,
                     "cannot update forwarding tables",
-                    &detail
+                    detail
                 );
+                self.plan_reporter.report(Instant::now(), [refusal]);
             }
             ControlEvent::Unranked(error) => {
                 tracing::error!(%error, "cannot assign flow owners for the cluster view")
@@ -337,17 +314,14 @@ impl EventLog {
                     "a membership change proceeded although these members did not acknowledge their flow transfers: {peers}; \
                      check that their cluster.transfer_port is reachable"
                 );
-                let topic = "flow transfers".to_owned();
-                self.warnings.insert(topic.clone(), Instant::now());
-                notice!(
-                    self.notices,
-                    &topic,
+                let timeout = condition!(
                     Code::TransferIncomplete,
                     Severity::Warning,
                     "flow transfer timed out",
-                    &detail,
+                    detail,
                     peers
                 );
+                self.warning_reporter.report_once(Instant::now(), timeout);
             }
             ControlEvent::Replication(event) => self.handle_replication(event),
             ControlEvent::Resynchronised(peer, records) => {

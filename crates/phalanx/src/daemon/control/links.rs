@@ -20,13 +20,13 @@ const SILENT_AFTER: Duration = Duration::from_secs(2);
 pub(crate) struct Links {
     peers: Peers,
     open: HashMap<MemberId, Link>,
-    /// The peers of the view, each with the time at which its link last opened or closed.
-    active_at: HashMap<MemberId, Instant>,
+    /// The peers of the view.
+    expected: Vec<MemberId>,
 }
 
 impl Links {
     pub(crate) fn new(peers: Peers) -> Self {
-        Self { peers, open: HashMap::new(), active_at: HashMap::new() }
+        Self { peers, open: HashMap::new(), expected: Vec::new() }
     }
 
     pub(super) const fn peers(&self) -> &Peers {
@@ -48,14 +48,14 @@ impl Links {
         remote.filter_map(|member| self.peers.round_trip(member.id)).min().unwrap_or_default() / 2
     }
 
-    /// Iterates over the peers without a link, each with the time since which it has none.
-    pub(super) fn unconnected(&self) -> impl Iterator<Item = (MemberId, Instant)> {
-        self.active_at.iter().filter(|(peer, _)| !self.open.contains_key(peer)).map(|(peer, at)| (*peer, *at))
+    /// Iterates over the peers without a link.
+    pub(super) fn unconnected(&self) -> impl Iterator<Item = MemberId> {
+        self.expected.iter().filter(|peer| !self.open.contains_key(peer)).copied()
     }
 
     /// Returns true if a peer has no link, or does not acknowledge anything on it.
     pub(super) fn is_any_silent(&self, now: Instant, core: &Control) -> bool {
-        self.active_at.keys().any(|peer| {
+        self.expected.iter().any(|peer| {
             let since = core.replicator().unacknowledged_since(*peer);
             !self.open.contains_key(peer)
                 || since.is_some_and(|at| now.saturating_duration_since(at) >= SILENT_AFTER)
@@ -72,23 +72,18 @@ impl Links {
                 fingerprint: member.metadata.fingerprint,
             })
         });
-        let (peers, now): (Vec<Peer>, _) = (peers.collect(), Instant::now());
-        self.active_at = peers
-            .iter()
-            .map(|peer| (peer.id, self.active_at.get(&peer.id).copied().unwrap_or(now)))
-            .collect();
+        let peers: Vec<Peer> = peers.collect();
+        self.expected = peers.iter().map(|peer| peer.id).collect();
         self.peers.set_peers(&peers);
     }
 
     pub(super) fn handle_connected(&mut self, peer: MemberId, link: Link) {
         tracing::debug!(%peer, "peer connected");
         self.open.insert(peer, link);
-        self.touch(peer, Instant::now());
     }
 
     /// Returns true if `link` was the peer's current one.
     pub(super) fn handle_disconnected(&mut self, peer: MemberId, link: Link) -> bool {
-        self.touch(peer, Instant::now());
         self.open.get(&peer) == Some(&link) && self.open.remove(&peer).is_some()
     }
 
@@ -107,10 +102,6 @@ impl Links {
             tracing::warn!(%from, %error, "invalid replication data from peer; reconnecting");
             self.peers.reset(from);
         }
-    }
-
-    fn touch(&mut self, peer: MemberId, now: Instant) {
-        self.active_at.entry(peer).and_modify(|at| *at = now);
     }
 
     /// Sends the core's pending frames.

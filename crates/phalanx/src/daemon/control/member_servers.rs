@@ -88,10 +88,10 @@ impl MemberServers {
     pub(crate) fn start(
         file: &Config,
         services: &[ServiceSpec],
-        notices: phalanx_status::Notices,
+        problems: &phalanx_status::Problems,
         cookie: u64,
     ) -> anyhow::Result<Self> {
-        let host = own_server::OwnServer::new(file, notices)?;
+        let host = own_server::OwnServer::new(file, problems)?;
         let mut servers = Self {
             addresses: host.addresses(),
             bypassed: BTreeSet::new(),

@@ -10,15 +10,12 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::{BackendCheck, HealthTable};
 use phalanx_host::{NextHopDriver, Obstacle, Role};
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
 use super::backends::Backends;
 
 /// How long a backend must be unreachable to count. Shorter gaps occur at startup and while a route is replaced.
 const UNREACHABLE_GRACE: Duration = Duration::from_secs(1);
-
-/// The topic of the warning that this member has demoted itself because it cannot reach backends.
-const TOPIC: &str = "backend reachability";
 
 /// What this member reaches, and whether it has demoted itself for that.
 #[derive(Default)]
@@ -26,12 +23,13 @@ pub(crate) struct Reachability {
     pub(super) demotion: SelfDemotion,
     /// Unreachable backends, and since when each has been unreachable.
     unresolved: BTreeMap<IpAddr, Instant>,
-    notices: Notices,
+    problems: Problems,
+    reporter: Reporter,
 }
 
 impl Reachability {
-    pub(crate) fn new(notices: Notices) -> Self {
-        Self { notices, ..Self::default() }
+    pub(crate) fn new(problems: Problems) -> Self {
+        Self { reporter: problems.reporter(), problems, ..Self::default() }
     }
 
     /// Finds the services that this member cannot serve.
@@ -83,7 +81,7 @@ impl Reachability {
         }
         serves_any |= all.iter().any(|service| service.on_members.is_some());
         let all = !serves_any && !services.is_empty();
-        Outage { blocked: self.notices.is_unready_except(TOPIC), services, all }
+        Outage { blocked: self.problems.is_unready_except(Code::BackendsUnreachable), services, all }
     }
 
     /// Builds the reply to a peer's query about `asked`.
@@ -127,15 +125,13 @@ impl Reachability {
         }
         match demotion {
             DemotionState::Demoted { better, .. } if !self.demotion.outage().services.is_empty() => {
-                let (summary, detail) = (
-                    "backends unreachable from this member",
-                    self.demotion_message(better, services, health),
-                );
-                notice!(self.notices, TOPIC, Code::BackendsUnreachable, Severity::NotReady, summary, &detail, peer = %better);
+                let detail = self.demotion_message(better, services, health);
+                let demoted = condition!(Code::BackendsUnreachable, Severity::NotReady, "backends unreachable from this member", detail, peer = %better);
+                self.reporter.report(Instant::now(), [demoted]);
             }
             // The member stays demoted for a while, and the cause has already been reported.
             DemotionState::Demoted { .. } => {}
-            DemotionState::Serving => self.notices.clear(TOPIC),
+            DemotionState::Serving => self.reporter.report(Instant::now(), []),
         }
         before.weight(1) != demotion.weight(1)
     }

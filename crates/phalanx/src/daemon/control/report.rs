@@ -1,6 +1,5 @@
 //! Watches the view, the paths and the counters for problems that no single event reports.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::Advertisements;
@@ -11,46 +10,35 @@ use phalanx_flow::member::Liveness;
 use phalanx_forwarder::Counters;
 use phalanx_membership::{Metadata, View, Warning};
 use phalanx_status::{
-    Code, Notices, OverloadMonitor, Severity, Subject, SynFloodMonitor, TableFullMonitor, notice,
+    Code, Condition, OverloadMonitor, Problems, Reporter, Severity, Subject, SynFloodMonitor,
+    TableFullMonitor, condition,
 };
 
 use super::events::{about, summarize};
 use super::links::Links;
 
-/// How long a problem in the view must persist before it is reported. Short ones are normal: a dying member first fails
-/// its echoes, and a reload reaches the members one by one.
-const REPORT_AFTER: Duration = Duration::from_secs(5);
-
-/// A peer that gossips, but has had no QUIC connection for this long, is reported. A restarted one reconnects within 2 s.
-const UNCONNECTED_AFTER: Duration = Duration::from_secs(5);
-
-/// Raises a notice while a problem persists.
+/// Reports what the view, the paths and the counters show.
 pub(crate) struct Monitors {
     local: MemberId,
-    notices: Notices,
-    /// Problems that the view currently shows, by notice topic, and when each began.
-    view_problems: BTreeMap<String, Instant>,
+    view_reporter: Reporter,
+    path_reporter: Reporter,
     /// When the services from Kubernetes last changed.
     kubernetes_changed_at: Option<Instant>,
-    /// The topics of the notices about paths to peers.
-    path_topics: BTreeSet<String>,
     table_full: TableFullMonitor,
     syn_flood: SynFloodMonitor,
     overload: OverloadMonitor,
 }
 
 impl Monitors {
-    pub(crate) fn new(local: MemberId, notices: Notices) -> Self {
-        let (view_problems, path_topics, table_full, syn_flood, overload) = Default::default();
+    pub(crate) fn new(local: MemberId, problems: &Problems) -> Self {
         Self {
             local,
-            notices,
-            view_problems,
+            view_reporter: problems.reporter(),
+            path_reporter: problems.reporter(),
             kubernetes_changed_at: None,
-            path_topics,
-            table_full,
-            syn_flood,
-            overload,
+            table_full: TableFullMonitor::new(problems),
+            syn_flood: SynFloodMonitor::new(problems),
+            overload: OverloadMonitor::new(problems),
         }
     }
 
@@ -59,8 +47,8 @@ impl Monitors {
     }
 
     pub(super) fn check_counters(&mut self, now: Instant, counters: &Counters) {
-        self.table_full.update(now, counters.table_full, &self.notices);
-        self.syn_flood.update(now, counters.syns_unrecorded, &self.notices);
+        self.table_full.update(now, counters.table_full);
+        self.syn_flood.update(now, counters.syns_unrecorded);
     }
 
     /// Returns true while replication is behind.
@@ -70,14 +58,14 @@ impl Monitors {
         core: &phalanx_control::Control,
         links: &Links,
     ) -> bool {
-        self.overload.update(now, core.is_behind(now), links.is_any_silent(now, core), &self.notices)
+        self.overload.update(now, core.is_behind(now), links.is_any_silent(now, core))
     }
 
-    /// Keeps a notice for each peer that QUIC does not reach, or whose path MTU is too small for hand-offs of full-size
+    /// Reports each peer that QUIC does not reach, or whose path MTU is too small for hand-offs of full-size
     /// packets.
-    pub(super) fn check_paths(&mut self, now: Instant, file: &Config, view: &View, links: &Links) {
-        let (notices, mut topics) = (&self.notices, BTreeSet::new());
-        for (peer, _) in links.unconnected().filter(|(_, since)| now - *since >= UNCONNECTED_AFTER) {
+    pub(super) fn check_paths(&self, now: Instant, file: &Config, view: &View, links: &Links) {
+        let mut conditions = Vec::new();
+        for peer in links.unconnected() {
             let responsive =
                 view.get(peer).filter(|member| member.liveness == Liveness::Alive && !member.suspected);
             let Some(address) = responsive.and_then(|member| member.metadata.transfer_address) else {
@@ -89,10 +77,10 @@ impl Monitors {
                  overloaded host or a path MTU that has just shrunk has the same effect",
                 address.port()
             );
-            let (topic, about) =
-                (format!("QUIC to member {peer}"), (Code::TransferPortBlocked, Subject::member(peer.0)));
-            notice!(notices, &topic, about, Severity::Warning, "cannot replicate to member", &detail, %peer, %address);
-            topics.insert(topic);
+            let about = (Code::TransferPortBlocked, Subject::member(peer.0));
+            conditions.push(
+                condition!(about, Severity::Warning, "cannot replicate to member", detail, %peer, %address),
+            );
         }
         let family = if file.member.address.is_ipv4() { 4 } else { 6 };
         let needed = CLIENT_MTU + phalanx_flow::encap::hand_off_overhead(family);
@@ -102,64 +90,46 @@ impl Monitors {
                 "the path MTU to member {peer} is {mtu} bytes, but hand-offs of full-size packets need {needed}; \
                  set the MTU between members to 1600, or remove cluster.handoff_fragment from the configuration"
             );
-            let (topic, about) =
-                (format!("path MTU to member {peer}"), (Code::PathMtuTooSmall, Subject::member(peer.0)));
-            notice!(notices, &topic, about, Severity::Warning, "path MTU too small for hand-offs", &detail, %peer, mtu, needed);
-            topics.insert(topic);
+            let about = (Code::PathMtuTooSmall, Subject::member(peer.0));
+            conditions.push(condition!(about, Severity::Warning, "path MTU too small for hand-offs", detail, %peer, mtu, needed));
         }
-        self.path_topics.difference(&topics).for_each(|topic| notices.clear(topic));
-        self.path_topics = topics;
+        self.path_reporter.report(now, conditions);
     }
 
-    /// Keeps a notice for each persistent problem that the view shows, and clears it when the problem ends.
-    pub(super) fn check_view(&mut self, now: Instant, view: &View, own: &Metadata, vips: &Advertisements) {
-        let mut view_problems: BTreeMap<String, Warning> = BTreeMap::new();
+    /// Reports the differences and the failing paths that the view shows.
+    pub(super) fn check_view(&self, now: Instant, view: &View, own: &Metadata, vips: &Advertisements) {
+        // During a rollout of pods, each comparison may catch another change on its way.
+        let settle_time = Code::BackendsDiffer.definition().raise_after;
+        let is_rollout = self.kubernetes_changed_at.is_some_and(|at| now < at + settle_time);
+        let mut conditions = Vec::new();
         for member in view.members.iter().filter(|member| member.id != self.local && member.known) {
-            if member.metadata.backends == own.backends {
-                // Equal digests also mean equal services.
-            } else if let Some(vip) = vips.vip_with_other_services(member.id) {
-                let warning = Warning::ServicesDiffer { id: member.id, vip };
-                view_problems.insert(format!("services of member {}", member.id), warning);
-            } else {
-                view_problems
-                    .insert(format!("backends of member {}", member.id), Warning::BackendsDiffer(member.id));
+            // Equal digests also mean equal services.
+            if member.metadata.backends != own.backends {
+                let difference = condition_of(&match vips.vip_with_other_services(member.id) {
+                    Some(vip) => Warning::ServicesDiffer { id: member.id, vip },
+                    None => Warning::BackendsDiffer(member.id),
+                });
+                conditions.push(if is_rollout { difference.raise_after(Duration::MAX) } else { difference });
             }
             // A member that also fails gossip probes is reported as suspected instead.
             if member.echo_failing && !member.suspected {
-                view_problems
-                    .insert(format!("hand-offs to member {}", member.id), Warning::EchoFails(member.id));
+                conditions.push(condition_of(&Warning::EchoFails(member.id)));
             }
         }
         if view.assumes_isolated {
-            view_problems.insert("local network links".to_owned(), Warning::LocalFaultAssumed);
+            conditions.push(condition_of(&Warning::LocalFaultAssumed));
         }
-        let notices = &self.notices;
-        self.view_problems.retain(|topic, _| {
-            let still = view_problems.contains_key(topic);
-            if !still {
-                notices.clear(topic);
-            }
-            still
-        });
-        for (topic, warning) in view_problems {
-            let mut since = *self.view_problems.entry(topic.clone()).or_insert(now);
-            if matches!(warning, Warning::BackendsDiffer(_) | Warning::ServicesDiffer { .. }) {
-                // During a rollout of pods, each comparison may catch another change on its way.
-                since = since.max(self.kubernetes_changed_at.unwrap_or(since));
-            }
-            if now.duration_since(since) >= REPORT_AFTER {
-                let (summary, member) = summarize(&warning);
-                let member = member.map(tracing::field::display);
-                notice!(
-                    notices,
-                    &topic,
-                    about(&warning),
-                    Severity::Warning,
-                    summary,
-                    &warning.to_string(),
-                    member
-                );
-            }
-        }
+        self.view_reporter.report(now, conditions);
     }
+}
+
+fn condition_of(warning: &Warning) -> Condition {
+    let (summary, member) = summarize(warning);
+    condition!(
+        about(warning),
+        Severity::Warning,
+        summary,
+        warning.to_string(),
+        member = member.map(tracing::field::display)
+    )
 }

@@ -1,10 +1,11 @@
 //! Reloads the configuration whenever its ConfigMap changes.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use phalanx_admin::ReloadTrigger;
 use phalanx_kubernetes::Desired;
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Reporter, Severity, condition};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
@@ -25,7 +26,7 @@ pub(super) fn spawn(
     mut config_map: ConfigMap,
     reloader: Arc<Reloader>,
     mut desired: watch::Receiver<Arc<Desired>>,
-    notices: Notices,
+    reporter: Reporter,
 ) -> watch::Receiver<Outcome> {
     let (outcomes, receiver) = watch::channel(Outcome::default());
     tokio::spawn(async move {
@@ -42,7 +43,8 @@ pub(super) fn spawn(
                 let error = reload.errors.into_iter().next();
                 if reload.applied {
                     keep(&mut config_map, Arc::clone(&tried));
-                    report_restart(&notices, &config_map.name, &reload.needs_restart);
+                    reporter
+                        .report(Instant::now(), restart_required(&config_map.name, &reload.needs_restart));
                     outcomes.send_replace(Outcome { error, needs_restart: reload.needs_restart });
                 } else {
                     outcomes.send_modify(|outcome| outcome.error = error);
@@ -62,22 +64,11 @@ fn keep(config_map: &mut ConfigMap, text: Arc<str>) {
     }
 }
 
-fn report_restart(notices: &Notices, name: &str, settings: &[String]) {
-    const TOPIC: &str = "ConfigMap";
+fn restart_required(name: &str, settings: &[String]) -> Option<Condition> {
     if settings.is_empty() {
-        notices.clear(TOPIC);
-    } else {
-        let detail = format!(
-            "ConfigMap {name} has changed {}: restart the members to apply that",
-            settings.join(", ")
-        );
-        notice!(
-            notices,
-            TOPIC,
-            Code::KubernetesRestartRequired,
-            Severity::Warning,
-            "ConfigMap needs a restart",
-            &detail
-        );
+        return None;
     }
+    let detail =
+        format!("ConfigMap {name} has changed {}: restart the members to apply that", settings.join(", "));
+    Some(condition!(Code::KubernetesRestartRequired, Severity::Warning, "ConfigMap needs a restart", detail))
 }

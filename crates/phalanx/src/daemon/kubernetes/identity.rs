@@ -37,7 +37,7 @@ pub(in crate::daemon) async fn complete(
     let mut config = config.map_err(|errors| {
         anyhow::anyhow!(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
     })?;
-    // A notice reports the failure.
+    // The directory reports the failure.
     let _ = directory.map(|directory| directory.save_node_defaults(node, &defaults));
     let warnings = config.warnings.iter().filter(|warning| !file.warnings.contains(warning));
     Config { warnings: warnings.cloned().collect(), ..config.clone() }.log_warnings();

@@ -13,7 +13,7 @@ use phalanx_kubernetes::{Desired, NodeAddresses};
 use phalanx_membership::{KeyRing, MemberState, View};
 use phalanx_netlink::Netlink;
 use phalanx_services::Configured;
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
 use super::standing::Segment;
 use crate::daemon::state_snapshot::Status;
@@ -21,9 +21,13 @@ use crate::daemon::state_snapshot::Status;
 /// The interval at which routes and `rp_filter` are read again without a change of the nodes or the services.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The interval at which a relay of resets that has failed to start is tried again.
+const RELAY_RETRY: Duration = Duration::from_secs(1);
+
 pub(super) struct Node {
     netlink: Netlink,
-    notices: Notices,
+    survey_reporter: Reporter,
+    relay_reporter: Reporter,
     segment: Segment,
     /// The nodes and the file of the last survey, and its time.
     surveyed: Option<(Arc<Vec<NodeAddresses>>, Arc<Config>, Instant)>,
@@ -33,10 +37,11 @@ pub(super) struct Node {
     /// The services whose resets are relayed, and the file that has the cookie.
     relayed: Option<(Arc<BTreeSet<SocketAddr>>, Arc<Config>)>,
     reset_relay: Option<ResetRelay>,
+    relay_failed_at: Option<Instant>,
 }
 
 impl Node {
-    pub(super) fn start(file: &Config, notices: Notices) -> anyhow::Result<Self> {
+    pub(super) fn start(file: &Config, problems: &Problems) -> anyhow::Result<Self> {
         let tunnel_end = match method(file) {
             Method::Gue if file.node_name().is_some() => {
                 TunnelEnd::start().context("cannot end GUE tunnels")?
@@ -46,7 +51,9 @@ impl Node {
         let (segment, surveyed, accepted, relayed, reset_relay) = Default::default();
         Ok(Self {
             netlink: Netlink::open()?,
-            notices,
+            survey_reporter: problems.reporter(),
+            relay_reporter: problems.reporter(),
+            relay_failed_at: None,
             segment,
             surveyed,
             accepted,
@@ -84,14 +91,13 @@ impl Node {
         let is_relayed = self.relayed.as_ref().is_some_and(|(services, old)| {
             Arc::ptr_eq(services, &desired.terminating_here) && Arc::ptr_eq(old, file)
         });
-        if !is_relayed {
+        if !is_relayed || self.relay_failed_at.is_some_and(|at| now >= at + RELAY_RETRY) {
             self.relayed = Some((Arc::clone(&desired.terminating_here), Arc::clone(file)));
-            self.relay_resets(file, &desired.terminating_here);
+            self.relay_resets(now, file, &desired.terminating_here);
         }
     }
 
     fn survey(&mut self, file: &Config, nodes: &[&[IpAddr]]) {
-        const TOPIC: &str = "rp_filter";
         let netlink = &mut self.netlink;
         let addresses = nodes.iter().copied().flatten().copied();
         let behind_router: BTreeSet<IpAddr> =
@@ -106,23 +112,15 @@ impl Node {
         let behind_router = if reach == 0 { BTreeSet::new() } else { behind_router };
         self.segment = Segment { behind_router, has_pool_subnet, reach, own: Some(file.member.address) };
 
-        match file.node_name().map(|_| node::accept_forwarded_clients(netlink, file)) {
-            Some(Err(error)) => {
-                let detail = format!(
-                    "this node may drop the packets that other members forward to it: {error}; set rp_filter to 2 on the \
-                     interface that has its address"
-                );
-                notice!(
-                    self.notices,
-                    TOPIC,
-                    Code::HostSetup,
-                    Severity::Warning,
-                    "local delivery is incomplete",
-                    &detail
-                );
-            }
-            _ => self.notices.clear(TOPIC),
-        }
+        let error = file.node_name().and_then(|_| node::accept_forwarded_clients(netlink, file).err());
+        let failure = error.map(|error| {
+            let detail = format!(
+                "this node may drop the packets that other members forward to it: {error}; set rp_filter to 2 on the \
+                 interface that has its address"
+            );
+            condition!(Code::HostSetup, Severity::Warning, "local delivery is incomplete", detail)
+        });
+        self.survey_reporter.report(Instant::now(), failure);
     }
 
     fn update_tunnel_end(&mut self, Status { configured, view, .. }: &Status) {
@@ -142,15 +140,17 @@ impl Node {
         }
     }
 
-    fn relay_resets(&mut self, file: &Config, services: &BTreeSet<SocketAddr>) {
+    fn relay_resets(&mut self, now: Instant, file: &Config, services: &BTreeSet<SocketAddr>) {
         let keys = KeyRing::new(file.cluster.keys.iter().map(|key| key.0).collect());
         let cookie = keys.ok().and_then(|keys| keys.cookies().next()).filter(|_| !services.is_empty());
-        self.reset_relay = cookie.and_then(|cookie| {
-            let relay = ResetRelay::start(file, cookie, services);
-            relay
-                .inspect_err(|error| tracing::warn!(%error, "cannot watch the resets of terminating pods"))
-                .ok()
-        });
+        let started = cookie.map(|cookie| ResetRelay::start(file, cookie, services)).transpose();
+        let failure = started.as_ref().err().map(|error| {
+let detail = format!("clients that reuse the port of a connection that a terminating pod has reset may fail to connect: {error}");
+condition!(Code::HostSetup, Severity::Warning, "cannot watch the resets of terminating pods", detail, %error)
+});
+        self.relay_failed_at = failure.is_some().then_some(now);
+        self.relay_reporter.report(now, failure);
+        self.reset_relay = started.ok().flatten();
     }
 }
 

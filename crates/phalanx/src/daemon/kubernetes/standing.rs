@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use phalanx_advertise::{Advertisements, Deference, DeferenceCause, Standing};
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
-use phalanx_status::{Code, Notices, Severity, notice};
+use phalanx_status::{Code, Condition, Severity, condition};
 
 /// Members notice an outage of the API server, and its end, within this time of each other.
 const STALE_GRACE: Duration = Duration::from_secs(5);
@@ -113,40 +113,27 @@ pub(super) fn stale_members(standing: Standing, own: IpAddr, peers: &[Peer]) -> 
     all.filter_map(|(address, standing)| is_stale(standing).then_some(address)).collect()
 }
 
-/// Keeps a notice while the member defers, and returns its text if the member is off the segment. A stale member stays
-/// ready if it `is_needed` to advertise a VIP. One off the segment always does, because it would hold up rolling updates.
-pub(super) fn report(notices: &Notices, standing: Standing, is_needed: impl Fn() -> bool) -> Option<String> {
-    const TOPIC: &str = "view of Kubernetes";
-    match standing.deference.map(|deference| deference.cause) {
-        None => notices.clear(TOPIC),
-        Some(DeferenceCause::Stale) => {
+/// Returns why the member defers. A stale member stays ready if it `is_needed` to advertise a VIP. One off the segment
+/// always does, because it would hold up rolling updates.
+pub(super) fn condition(standing: Standing, is_needed: impl Fn() -> bool) -> Option<Condition> {
+    Some(match standing.deference?.cause {
+        DeferenceCause::Stale => {
             let severity = if is_needed() { Severity::Warning } else { Severity::NotReady };
             let detail = "this member has lost the Kubernetes API server while others have not, so it leaves its \
                           connections to them; check this host's path to the API server";
-            notice!(
-                notices,
-                TOPIC,
-                Code::KubernetesViewStale,
-                severity,
-                "view of Kubernetes is stale",
-                detail
-            );
+            condition!(Code::KubernetesViewStale, severity, "view of Kubernetes is stale", detail)
         }
-        Some(DeferenceCause::OffSegment) => {
+        DeferenceCause::OffSegment => {
             let detail = "this member's host is behind a router, so it gets no traffic of Kubernetes Services with method \
                           l2; set kubernetes.method = \"gue\"";
-            notice!(
-                notices,
-                TOPIC,
+            condition!(
                 Code::KubernetesNodeOffSegment,
                 Severity::Warning,
                 "node is on another segment",
                 detail
-            );
-            return Some(detail.to_owned());
+            )
         }
-    }
-    None
+    })
 }
 
 #[cfg(test)]

@@ -10,16 +10,13 @@ use phalanx_config::ServiceSpec;
 use phalanx_flow::Method;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_status::handshakes::{Evidence, Verdict, judge};
-use phalanx_status::{Code, ServiceBackend, Severity, Subject, notice};
+use phalanx_status::{Code, Condition, ServiceBackend, Severity, Subject, condition};
 
 use super::{Source, Status, lock};
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{self, Responder};
 
 const JUDGE_EVERY: Duration = Duration::from_secs(2);
-
-/// A problem outlasts its verdict by this time, which bridges the retry between two ejections.
-const HOLD: Duration = Duration::from_secs(15);
 
 /// A member's own failures count without the cluster's if they are at least this fraction of a member's average
 /// completions. Fewer may be noise at a member whose handshakes complete at their backups.
@@ -35,12 +32,11 @@ impl Source {
     pub(super) fn spawn_handshake_judge(source: &Arc<Self>) {
         let source = Arc::clone(source);
         tokio::spawn(async move {
-            let mut reported = BTreeMap::new();
+            let reporter = source.shared.problems.reporter();
             loop {
                 tokio::time::sleep(JUDGE_EVERY).await;
                 let found = source.judge_handshakes().await;
-                let report = move |source: &Self| source.report_handshakes(found, reported);
-                reported = Arc::clone(&source).run_blocking(report).await;
+                reporter.report(Instant::now(), found.into_iter().map(failure));
             }
         });
     }
@@ -96,34 +92,18 @@ impl Source {
         }
         found
     }
+}
 
-    /// Raises and clears the notices. `reported` and the result have the time until which each is held.
-    fn report_handshakes(
-        &self,
-        found: BTreeMap<Culprit, String>,
-        mut reported: BTreeMap<Culprit, Instant>,
-    ) -> BTreeMap<Culprit, Instant> {
-        let (notices, now) = (&self.shared.notices, Instant::now());
-        for (culprit, detail) in found {
-            let (topic, service) = (topic(&culprit), &culprit.0);
-            if let Some(backend) = culprit.1 {
-                let about = (Code::BackendHandshakesFail, Subject::backend(service, backend));
-                notice!(notices, &topic, about, Severity::Warning, "handshakes with backend fail", &detail, %service, %backend);
-            } else {
-                let about = (Code::ServiceHandshakesFail, Subject::service(service));
-                notice!(notices, &topic, about, Severity::Warning, "handshakes with service fail", &detail, %service);
-            }
-            reported.insert(culprit, now + HOLD);
-        }
-        for (culprit, _) in reported.extract_if(.., |_, until| *until <= now) {
-            let topic = topic(&culprit);
-            if notices.resolve(&topic, &format!("{topic} no longer fail")) {
-                let (service, backend) = (culprit.0, culprit.1.map(tracing::field::display));
-                tracing::info!(%service, backend, "handshakes no longer fail");
-            }
-        }
-        reported
-    }
+fn failure(((service, backend), detail): (Culprit, String)) -> Condition {
+    let failure = if let Some(backend) = backend {
+        let about = (Code::BackendHandshakesFail, Subject::backend(&service, backend));
+        condition!(about, Severity::Warning, "handshakes with backend fail", detail, %service, %backend)
+    } else {
+        let about = (Code::ServiceHandshakesFail, Subject::service(&service));
+        condition!(about, Severity::Warning, "handshakes with service fail", detail, %service)
+    };
+    let backend = backend.map(tracing::field::display);
+    failure.logging_at_end(move || tracing::info!(%service, backend, "handshakes no longer fail"))
 }
 
 fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> ByService {
@@ -141,13 +121,6 @@ fn is_significant(own: &[(BackendKey, Evidence)], all: &[(BackendKey, Evidence)]
         let completed = of_backend.map(|(_, evidence)| evidence.counts().0).fold(0, u64::saturating_add);
         evidence.counts().1.saturating_mul(OWN_SHARE * members) >= completed
     })
-}
-
-fn topic((service, backend): &Culprit) -> String {
-    match backend {
-        Some(backend) => format!("handshakes with backend {backend} of service {service}"),
-        None => format!("handshakes with service {service}"),
-    }
 }
 
 /// Words a verdict. `path` says which connections fail, if not all do.

@@ -148,7 +148,7 @@ impl Source {
             backends.insert(key(&one), (one, connections));
         }
         for (failed, connections) in ended.into_values() {
-            self.shared.notices.history().record(backend_summary(&failed, connections));
+            self.shared.problems.history().record(backend_summary(&failed, connections));
         }
     }
 
@@ -167,14 +167,14 @@ impl Source {
             detail,
             "incident summary"
         );
-        self.shared.notices.history().record(event);
+        self.shared.problems.history().record(event);
     }
 
     /// Returns the events of all members.
     pub(super) async fn cluster_events(self: Arc<Self>, query: EventQuery) -> Events {
         let (replies, missing) = self.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
         self.run_blocking(move |source| {
-            let own = (source.local.0, source.shared.notices.history().select(&query));
+            let own = (source.local.0, source.shared.problems.history().select(&query));
             let peers = replies.into_iter().map(|(id, Json(events))| (id.0, events));
             Events { events: history::merged(peers.chain([own]), query.limit), missing }
         })

@@ -9,7 +9,6 @@ use phalanx_membership::{MemberState, MemberView};
 
 use super::{Source, liveness_name};
 use phalanx_control::overrides::Subject;
-use phalanx_status::Severity;
 use phalanx_status::state_name;
 
 /// Describes the planned change that a member has requested, or the merge that it waits for.
@@ -84,10 +83,7 @@ impl Source {
             local: self.local.0,
             view_digest: format!("{:016x}", status.view.digest.0),
             pending_view: status.view.pending.map(|name| format!("{:016x}", name.0)),
-            warnings: [Severity::NotReady, Severity::Warning]
-                .into_iter()
-                .flat_map(|severity| self.shared.notices.of(severity))
-                .collect(),
+            warnings: self.warnings(),
             members,
             sites: status.sites(self.local, &rows),
             lost: status

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use phalanx_admin::metrics::{self, Sample};
-use phalanx_admin::{ClusterProblem, Code, Handshakes, TakeoverState};
+use phalanx_admin::{ClusterProblem, Code, Handshakes, ProblemSeverity, TakeoverState};
 use phalanx_config::Protocol;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::counters::OUTCOME_NAMES;
@@ -22,15 +22,8 @@ impl Source {
         let status = self.shared.status.load();
         let (forwarder, traffic) = (self.forwarder.counters(), self.forwarder.traffic());
         let mut samples = forwarder_samples(&forwarder);
+        samples.extend(problem_samples(problems));
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
-        let codes = Code::ALL.iter().map(|code| code.definition());
-        let mut counts: BTreeMap<_, u64> = codes.map(|code| ((code.name, code.severity), 0)).collect();
-        for problem in problems {
-            *counts.entry((&problem.code, problem.severity)).or_default() += 1;
-        }
-        for ((code, severity), count) in counts {
-            push(&metrics::PROBLEMS, &[code, severity.as_str()], count);
-        }
         push(
             &metrics::MEMBER_INFO,
             &[&self.local.to_string(), self.names().get(self.local.0).unwrap_or_default()],
@@ -211,6 +204,19 @@ impl Source {
         }
         samples
     }
+}
+
+/// Counts the problems by code and severity. Every code has a sample.
+pub(super) fn problem_samples(problems: &[ClusterProblem]) -> Vec<Sample> {
+    let codes = Code::ALL.iter().map(|code| code.definition());
+    let mut counts: BTreeMap<_, u64> = codes.map(|code| ((code.name, code.severity), 0)).collect();
+    for problem in problems {
+        *counts.entry((&problem.code, problem.severity)).or_default() += 1;
+    }
+    let sample = |((code, severity), count): ((&str, ProblemSeverity), u64)| {
+        Sample::new(&metrics::PROBLEMS, &[code, severity.as_str()], count)
+    };
+    counts.into_iter().map(sample).collect()
 }
 
 fn forwarder_samples(counters: &Counters) -> Vec<Sample> {

@@ -1,58 +1,51 @@
 //! Lists the problems of the whole cluster.
 //!
-//! A member's own problems are its notices, and those that follow from its status. It asks its peers for theirs only when
-//! a client wants the list.
+//! A member asks its peers for their problems only when a client wants the list.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::{ClusterProblem, ClusterProblems, Code, Freshness, Subject};
 use phalanx_config::ServiceSpec;
+use phalanx_control::overrides;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_status::problems::{limited, merged, problem};
+use phalanx_status::problems::{limited, merged};
+use phalanx_status::{Condition, Severity, condition};
 
-use super::shared_query::SharedQuery;
-use super::{Source, Status, lock};
+use super::{Source, Status};
 use crate::daemon::peer_rpc::{self, Json};
-
-/// How long a state must last to be a problem, if it also occurs in passing: during a start, a failover or an edit.
-const PERSISTS_MS: u64 = 5000;
 
 /// A certificate that expires within this time is a problem.
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 
-/// A problem that follows from the status.
-type Finding = (Code, Subject, String);
-
-/// What the list of problems keeps between requests.
-#[derive(Default)]
-pub(super) struct ProblemList {
-    /// The current findings, each with the Unix time at which it began.
-    findings: Mutex<BTreeMap<Finding, u64>>,
-    /// The peers' problems, and the peers that sent none.
-    peers: SharedQuery<ClusterProblems>,
-}
-
 impl Source {
-    /// Updates the findings. It runs once per second, and blocks.
-    pub(super) fn find_problems(&self) {
+    /// Finds the problems that follow from the status. It runs once per second, and blocks.
+    pub(super) fn find_problems(&self) -> Vec<Condition> {
         let status = self.shared.status.load();
-        let mut found: Vec<Finding> = Vec::new();
-        let local = |(code, detail)| (code, Subject::default(), detail);
-        found.extend(self.shared.readiness.faults().into_iter().map(local));
+        let now = Instant::now();
+        let mut found = Vec::new();
+        for (code, detail) in self.shared.readiness.faults() {
+            found.push(condition!(code, Severity::Warning, "member cannot serve", detail));
+        }
         for (vip, detail) in self.shared.advertiser.current().unadvertised() {
-            found.push((Code::VipNotAdvertised, Subject::vip(vip), detail));
+            found.push(condition!((Code::VipNotAdvertised, Subject::vip(vip)), Severity::Warning, "no member advertises VIP", detail, %vip));
         }
         // A member that leaves its flows to a peer picks no backends.
         let picks = self.shared.advertiser.current().own_standing().is_none_or(|own| own.deference.is_none());
-        for service in status.services.iter().filter(|service| picks && lacks_backends(&status, service)) {
-            let detail = format!("service {} has no backend that takes new connections", service.name);
-            found.push((Code::ServiceHasNoBackend, Subject::service(&service.name), detail));
+        for spec in status.services.iter().filter(|service| picks && lacks_backends(&status, service)) {
+            let service = &spec.name;
+            let detail = format!("service {service} has no backend that takes new connections");
+            let lack = condition!((Code::ServiceHasNoBackend, Subject::service(service)), Severity::Warning, "no backend takes new connections", detail, %service);
+            // A service may lack backends for a moment after it is added, but an operator's drain takes effect at once.
+            let is_drained = spec.backends.iter().any(|backend| {
+                status.overrides.get(now, &overrides::Subject::Backend(spec.key(), backend.key())).is_some()
+            });
+            found.push(if is_drained { lack.at_once() } else { lack });
         }
-        if status.overrides.blocks(std::time::Instant::now()).next().is_some() {
+        if status.overrides.blocks(now).next().is_some() {
             for member in status
                 .view
                 .members
@@ -63,75 +56,68 @@ impl Source {
                     "member {} runs version {}, which ignores blocks",
                     member.id, member.metadata.version
                 );
-                found.push((Code::BlocksIgnored, Subject::member(member.id.0), detail));
+                found.push(condition!((Code::BlocksIgnored, Subject::member(member.id.0)), Severity::Warning, "member ignores blocks", detail, member = %member.id));
             }
         }
         let catalog = self.catalog.status(&status.configured);
-        found.extend(
-            catalog
-                .lagging
-                .into_iter()
-                .map(|one| (Code::CatalogLags, Subject::member(one.member), one.reason)),
-        );
-        found.extend(catalog.conflicts.into_iter().map(|detail| local((Code::CatalogConflict, detail))));
+        for one in catalog.lagging {
+            found.push(condition!((Code::CatalogLags, Subject::member(one.member)), Severity::Warning, "catalog of member lags", one.reason, member = %one.member));
+        }
+        for detail in catalog.conflicts {
+            found.push(condition!(
+                Code::CatalogConflict,
+                Severity::Warning,
+                "catalog has a conflict",
+                detail
+            ));
+        }
         if let Some(reload) = self.reloader.latest().filter(|reload| !reload.applied) {
             let error = reload.errors.first().cloned().unwrap_or_default();
-            found.push(local((
+            let detail = format!("this member has refused its configuration file: {error}");
+            found.push(condition!(
                 Code::ReloadRefused,
-                format!("this member has refused its configuration file: {error}"),
-            )));
+                Severity::Warning,
+                "configuration file is not in force",
+                detail
+            ));
         }
         let expiry = self.reloader.credentials().and_then(|in_force| in_force.certificate_expiry());
         let expiry =
             expiry.and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
         if let Some(expiry) = expiry.filter(|expiry| *expiry < SystemTime::now() + CERTIFICATE_NOTICE) {
             let time = humantime::format_rfc3339_seconds(expiry);
-            found.push(local((
+            let detail = format!("the certificate of this member's admin API expires at {time}");
+            found.push(condition!(
                 Code::CertificateExpiring,
-                format!("the certificate of this member's admin API expires at {time}"),
-            )));
-        }
-        let mut findings = lock(&self.problems.findings);
-        let since = |finding: Finding| {
-            let since_ms = findings.get(&finding).copied().unwrap_or_else(wall_ms);
-            (finding, since_ms)
-        };
-        *findings = found.into_iter().map(since).collect();
-    }
-
-    /// Returns this member's problems. Blocks.
-    pub(super) fn own_problems(&self) -> Vec<ClusterProblem> {
-        let mut problems = self.shared.notices.problems(self.local);
-        let status = self.shared.status.load();
-        let is_lost = |problem: &ClusterProblem| {
-            status.lost.iter().any(|(id, ..)| problem.subject.member == Some(id.0))
-        };
-        // A failed member is one problem, also if it is a seed.
-        problems.retain(|problem| problem.code != Code::SeedSilent.name() || !is_lost(problem));
-        let now_ms = wall_ms();
-        for ((code, subject, detail), since_ms) in &*lock(&self.problems.findings) {
-            let is_at_once =
-                matches!(code, Code::CatalogConflict | Code::ReloadRefused | Code::CertificateExpiring);
-            // A service may lack backends for a moment after it is added, but an operator's drain takes effect at once.
-            let is_drained = *code == Code::ServiceHasNoBackend && !status.overrides.is_empty();
-            if is_at_once || is_drained || now_ms.abs_diff(*since_ms) >= PERSISTS_MS {
-                problems.push(problem(self.local, *code, subject.clone(), detail.clone(), *since_ms));
-            }
+                Severity::Warning,
+                "admin certificate expires soon",
+                detail
+            ));
         }
         // An operator has taken a drained backend out, and may have stopped it.
         let in_use = self.failed_backends().into_iter().filter(|failed| !failed.is_drained);
-        for FailedBackend { service, backend, label, reason, since_ms, .. } in in_use {
-            let detail =
-                format!("backend {label} of service {} fails its health checks: {reason}", service.1);
-            problems.push(problem(
-                self.local,
-                Code::BackendUnhealthy,
-                Subject::backend(&service.1, backend),
-                detail,
-                since_ms,
-            ));
+        for FailedBackend { service: (_, service), backend, label, reason, .. } in in_use {
+            let detail = format!("backend {label} of service {service} fails its health checks: {reason}");
+            let about = (Code::BackendUnhealthy, Subject::backend(&service, backend));
+            found.push(condition!(about, Severity::Warning, "backend fails its health checks", detail, %service, %backend).with_changing_figures());
         }
-        limited(problems)
+        found
+    }
+
+    /// Returns this member's problems.
+    pub(super) fn own_problems(&self) -> Vec<ClusterProblem> {
+        limited(self.shared.problems.list(self.local))
+    }
+
+    /// Returns the field `warnings`, which leaves out the problems that other fields show.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let shown = [Code::BackendUnhealthy, Code::CatalogConflict, Code::ReloadRefused].map(Code::name);
+        let problems = merged(self.own_problems()).into_iter().filter(|problem| {
+            let is_lagging_member =
+                problem.code == Code::CatalogLags.name() && problem.subject.member.is_some();
+            !shown.contains(&problem.code.as_str()) && !is_lagging_member
+        });
+        problems.map(|problem| problem.detail).collect()
     }
 
     /// Lists the backends that fail this member's health checks, in the order of the configuration.
@@ -182,7 +168,7 @@ impl Source {
                 missing,
             }
         };
-        let peers = self.problems.peers.get(&self.runtime, freshness, ask).await;
+        let peers = self.peer_problems.get(&self.runtime, freshness, ask).await;
         let ClusterProblems { problems, missing } = peers.as_deref().cloned().unwrap_or_else(|| {
             let status = self.shared.status.load();
             let others = status.view.members.iter().filter(|member| member.id != self.local);
@@ -209,9 +195,12 @@ pub(super) struct FailedBackend {
     pub(super) since_ms: u64,
 }
 
-/// Returns true if a service drops all new connections, and no notice says so.
+/// Returns true if a service drops all new connections, and the control task does not report it.
 fn lacks_backends(status: &Status, service: &ServiceSpec) -> bool {
     service.previous.is_none()
         && !status.health.refuses(service.key())
         && service.backends.iter().all(|backend| backend.effective_weight() == 0)
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,32 +1,25 @@
 //! Reports failed backends, and the services that lack a healthy regular one.
 
-use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use phalanx_admin::ChangeLevel;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{Overrides, Subject};
-use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_forwarder::BackendKey;
 use phalanx_health::{Health, HealthChange, HealthTable};
-use phalanx_status::{Code, EventKind, Notices, Severity, notice};
+use phalanx_status::{Code, EventKind, History, Problems, Reporter, Severity, condition};
 
 use super::super::resets::FAILURE_AUTHOR;
 
-/// The warnings that services currently have.
-#[derive(Default)]
+/// Reports the health of backends and services.
 pub(super) struct Report {
-    notices: Notices,
-    /// The names under which services are reported as failing open.
-    failing_open: HashMap<ServiceKey, String>,
-    /// The names of the services that have a warning because they use their spares.
-    on_spares: BTreeSet<String>,
-    /// The topics of the warnings about refusing services, and about backends that stay drained.
-    topics: BTreeSet<String>,
+    history: History,
+    reporter: Reporter,
 }
 
 impl Report {
-    pub(super) fn new(notices: Notices) -> Self {
-        Self { notices, ..Self::default() }
+    pub(super) fn new(problems: &Problems) -> Self {
+        Self { history: problems.history().clone(), reporter: problems.reporter() }
     }
 
     /// Logs a change of a backend of the service with this name.
@@ -58,7 +51,7 @@ impl Report {
                 (ChangeLevel::Warning, format!("is unhealthy and gets no new connections: {reason}"))
             }
         };
-        self.notices.history().add(
+        self.history.add(
             EventKind::Backend,
             level,
             phalanx_status::Subject::backend(service, address),
@@ -66,26 +59,38 @@ impl Report {
         );
     }
 
-    /// Raises and clears the warnings of all services.
+    /// Reports the problems of all services, and logs those that have recovered since the health was `before`.
     pub(super) fn services(
-        &mut self,
+        &self,
         now: Instant,
         services: &[ServiceSpec],
+        before: &HealthTable,
         health: &HealthTable,
         overrides: &Overrides,
     ) {
-        self.fail_open(services, health);
-        self.spares(services, health);
-        let mut topics = BTreeSet::new();
-        for service in
-            services.iter().filter(|service| health.refuses(service.key())).map(|service| &service.name)
-        {
-            let topic = format!("refusal by service {service}");
-            let detail = format!(
-                "service {service} has no usable backend, so it refuses new connections; check that its backends are running and not drained"
-            );
-            notice!(self.notices, &topic, (Code::ServiceHasNoBackend, phalanx_status::Subject::service(service)), Severity::Warning, "no usable backend; refusing connections", &detail, %service);
-            topics.insert(topic);
+        let mut conditions = Vec::new();
+        for spec in services {
+            let key = spec.key();
+            let service = &spec.name;
+            let about = |code| (code, phalanx_status::Subject::service(service));
+            if health.fails_open(key) {
+                let detail = format!(
+                    "service {service} has no healthy backend, so it fails open and uses all of them; check that the backends are running"
+                );
+                conditions.push(condition!(about(Code::ServiceFailsOpen), Severity::Warning, "no healthy backend; failing open", detail, %service));
+            } else if health.uses_spares(key) {
+                let detail = format!(
+                    "service {service} has no usable regular backend, so new connections go to its spares; check that the regular backends are running and not drained"
+                );
+                conditions.push(condition!(about(Code::ServiceOnSpares), Severity::Warning, "spare backends in use", detail, %service));
+            }
+            if health.refuses(key) {
+                let detail = format!(
+                    "service {service} has no usable backend, so it refuses new connections; check that its backends are running and not drained"
+                );
+                conditions.push(condition!(about(Code::ServiceHasNoBackend), Severity::Warning, "no usable backend; refusing connections", detail, %service).at_once());
+            }
+            log_recovery(spec, before, health);
         }
         for (subject, _) in overrides.active(now).filter(|(_, set)| set.author == FAILURE_AUTHOR) {
             let Subject::Backend(key, backend) = subject else { continue };
@@ -94,72 +99,31 @@ impl Report {
             }) {
                 continue;
             }
-            let (topic, service) = (overrides.describe(subject), overrides.service_name(*key));
+            let service = overrides.service_name(*key);
             let detail = format!(
-                "{topic} has failed, and stays drained because on_recovery is \"manual\"; run `phalanx undrain {service} {backend}` \
-                 when it may take connections again"
+                "{} has failed, and stays drained because on_recovery is \"manual\"; run `phalanx undrain {service} {backend}` \
+                 when it may take connections again",
+                overrides.describe(subject)
             );
-            notice!(self.notices, &topic, (Code::BackendStaysDrained, phalanx_status::Subject::backend(service, *backend)), Severity::Warning, "failed backend stays drained", &detail, %service, %backend);
-            topics.insert(topic);
+            let about = (Code::BackendStaysDrained, phalanx_status::Subject::backend(service, *backend));
+            conditions.push(condition!(about, Severity::Warning, "failed backend stays drained", detail, %service, %backend));
         }
-        self.topics.difference(&topics).for_each(|topic| self.notices.clear(topic));
-        self.topics = topics;
+        self.reporter.report(now, conditions);
     }
+}
 
-    fn spares(&mut self, services: &[ServiceSpec], health: &HealthTable) {
-        let topic = |service: &str| format!("spares of service {service}");
-        let notices = &self.notices;
-        let names = |spares: bool| {
-            let services = services.iter().filter(move |service| {
-                health.uses_spares(service.key()) == spares && !health.fails_open(service.key())
-            });
-            services.map(|service| &service.name)
-        };
-        let on_spares: BTreeSet<String> = names(true).cloned().collect();
-        for service in self.on_spares.difference(&on_spares) {
-            if !names(false).any(|name| name == service) {
-                // The service fails open, or was renamed or removed.
-                notices.clear(&topic(service));
-            } else if notices
-                .resolve(&topic(service), &format!("service {service} no longer uses its spare backends"))
-            {
-                tracing::info!(%service, "spare backends no longer in use");
-            }
-        }
-        for service in &on_spares {
-            let detail = format!(
-                "service {service} has no usable regular backend, so new connections go to its spares; check that the regular backends are running and not drained"
-            );
-            notice!(notices, &topic(service), (Code::ServiceOnSpares, phalanx_status::Subject::service(service)), Severity::Warning, "spare backends in use", &detail, %service);
-        }
-        self.on_spares = on_spares;
+fn log_recovery(spec: &ServiceSpec, before: &HealthTable, health: &HealthTable) {
+    let key = spec.key();
+    let service = &spec.name;
+    if health.fails_open(key) {
+        return;
     }
-
-    fn fail_open(&mut self, services: &[ServiceSpec], health: &HealthTable) {
-        let topic = |service: &str| format!("backends of service {service}");
-        let notices = &self.notices;
-        let open = services.iter().filter(|service| health.fails_open(service.key()));
-        let open: HashMap<_, _> = open.map(|service| (service.key(), service.name.clone())).collect();
-        for (key, service) in self.failing_open.iter().filter(|(key, name)| open.get(key) != Some(name)) {
-            let healthy_backends = health.healthy_backends(*key);
-            if open.contains_key(key) {
-                // The service was renamed. Its warning is raised again below, under the new name.
-                let _ = notices.resolve(&topic(service), &format!("service {service} was renamed"));
-            } else if healthy_backends == 0 {
-                // The service or its health check was removed, or its backends were drained.
-                notices.clear(&topic(service));
-            } else if notices
-                .resolve(&topic(service), &format!("service {service} has a healthy backend again"))
-            {
-                tracing::info!(%service, healthy_backends, "service recovered");
-            }
+    if before.fails_open(key) {
+        let healthy_backends = health.healthy_backends(key);
+        if healthy_backends > 0 {
+            tracing::info!(%service, healthy_backends, "service recovered");
         }
-        for service in open.values() {
-            let detail = format!(
-                "service {service} has no healthy backend, so it fails open and uses all of them; check that the backends are running"
-            );
-            notice!(notices, &topic(service), (Code::ServiceFailsOpen, phalanx_status::Subject::service(service)), Severity::Warning, "no healthy backend; failing open", &detail, %service);
-        }
-        self.failing_open = open;
+    } else if before.uses_spares(key) && !health.uses_spares(key) {
+        tracing::info!(%service, "spare backends no longer in use");
     }
 }

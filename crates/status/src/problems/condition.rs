@@ -1,0 +1,162 @@
+//! Something that a detector finds wrong.
+
+use std::fmt;
+use std::time::Duration;
+
+use phalanx_admin::{Code, Subject};
+
+/// Creates a [`Condition`]: `condition!(about, severity, summary, detail, fields…)`.
+///
+/// `about` is a code, or a code and a subject. `summary` is the log's fixed message. `detail` gives the cause and the
+/// remedy; members that report the same sentence are listed together, so it should have no figures that change. The
+/// fields are those of `tracing`, and the log's target is the calling module. A field without `%` must be an owned value.
+#[macro_export]
+macro_rules! condition {
+    ($about:expr, $severity:expr, $summary:expr, $detail:expr $(, $($fields:tt)*)?) => {
+        $crate::with_log_fields!(($about, $severity, $summary, $detail) [] $($($fields)*)?)
+    };
+}
+
+/// Evaluates the fields of [`condition!`] one by one, because the event may be logged later.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! with_log_fields {
+    ($head:tt [$($done:tt)*] %$name:ident $(, $($rest:tt)*)?) => {
+        $crate::with_log_fields!($head [$($done)*] $name = %$name $(, $($rest)*)?)
+    };
+    ($head:tt [$($done:tt)*] $name:ident = %$value:expr $(, $($rest:tt)*)?) => {
+        $crate::with_log_fields!($head [$($done)* ($name, ::tracing::field::display($value.to_string()))] $($($rest)*)?)
+    };
+    ($head:tt [$($done:tt)*] $name:ident = $value:expr $(, $($rest:tt)*)?) => {
+        $crate::with_log_fields!($head [$($done)* ($name, $value)] $($($rest)*)?)
+    };
+    ($head:tt [$($done:tt)*] $name:ident $(, $($rest:tt)*)?) => {
+        $crate::with_log_fields!($head [$($done)* ($name, $name)] $($($rest)*)?)
+    };
+    (($about:expr, $severity:expr, $summary:expr, $detail:expr) [$(($name:ident, $value:expr))*]) => {{
+        let log = {
+            $(let $name = $value;)*
+            move |condition: &$crate::Condition| {
+                let code = condition.code.name();
+                let detail = condition.detail.as_str();
+                let summary = condition.summary;
+                match condition.severity {
+                    $crate::Severity::Warning => ::tracing::warn!($($name,)* code, detail, "{summary}"),
+                    $crate::Severity::NotReady => ::tracing::error!($($name,)* ready = false, code, detail, "{summary}"),
+                }
+            }
+        };
+        $crate::Condition::new($about.into(), $severity, $summary, $detail.into(), Box::new(log))
+    }};
+}
+
+/// What a problem means for its member's readiness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    /// The member works, but the operator should fix something.
+    Warning,
+    /// The member cannot serve, so routers must use another one.
+    NotReady,
+}
+
+/// A code and a subject. A [`Code`] alone is about this member, and `(code, subject)` about something else.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct About(Code, Subject);
+
+impl From<Code> for About {
+    fn from(code: Code) -> Self {
+        Self(code, Subject::default())
+    }
+}
+
+impl From<(Code, Subject)> for About {
+    fn from((code, subject): (Code, Subject)) -> Self {
+        Self(code, subject)
+    }
+}
+
+type Log = Box<dyn Fn(&Condition) + Send + Sync>;
+
+/// Something that is wrong now. [`condition!`] creates it, with the delays of its code.
+#[must_use = "a condition has no effect until it is reported"]
+pub struct Condition {
+    /// The kind of problem.
+    pub code: Code,
+    /// What the problem is about.
+    pub subject: Subject,
+    /// Whether the member stays ready.
+    pub severity: Severity,
+    /// The kind of problem, in a few fixed words.
+    pub summary: &'static str,
+    /// The cause and the remedy, as a sentence.
+    pub detail: String,
+    pub(super) raise_after: Duration,
+    pub(super) clear_after: Duration,
+    pub(super) log: Log,
+    pub(super) log_end: Option<Box<dyn Fn() + Send + Sync>>,
+    has_changing_figures: bool,
+}
+
+impl Condition {
+    #[doc(hidden)]
+    pub fn new(
+        About(code, subject): About,
+        severity: Severity,
+        summary: &'static str,
+        detail: String,
+        log: Log,
+    ) -> Self {
+        let definition = code.definition();
+        Self {
+            code,
+            subject,
+            severity,
+            summary,
+            detail,
+            raise_after: definition.raise_after,
+            clear_after: definition.clear_after,
+            log,
+            log_end: None,
+            has_changing_figures: false,
+        }
+    }
+
+    /// Skips the code's `raise_after`, for a cause that never occurs in passing.
+    pub fn at_once(self) -> Self {
+        self.raise_after(Duration::ZERO)
+    }
+
+    /// Replaces the code's `raise_after`.
+    pub fn raise_after(self, raise_after: Duration) -> Self {
+        Self { raise_after, ..self }
+    }
+
+    /// Replaces the code's `clear_after`.
+    pub fn clear_after(self, clear_after: Duration) -> Self {
+        Self { clear_after, ..self }
+    }
+
+    /// Keeps changes of the detail out of the log and the events. The list still shows the latest.
+    pub fn with_changing_figures(self) -> Self {
+        Self { has_changing_figures: true, ..self }
+    }
+
+    /// Logs a further event after `problem resolved`.
+    pub fn logging_at_end(self, log: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { log_end: Some(Box::new(log)), ..self }
+    }
+
+    pub(super) fn identity(&self) -> (Code, Subject) {
+        (self.code, self.subject.clone())
+    }
+
+    pub(super) fn is_news_after(&self, logged: &Self) -> bool {
+        self.severity != logged.severity || self.detail != logged.detail && !self.has_changing_figures
+    }
+}
+
+impl fmt::Debug for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {}: {}", self.code.name(), self.subject, self.detail)
+    }
+}

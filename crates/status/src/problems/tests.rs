@@ -1,0 +1,100 @@
+use std::time::Duration;
+
+use super::*;
+use crate::condition;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn found(code: Code, severity: Severity, detail: &str) -> Condition {
+    condition!(code, severity, "summary", detail)
+}
+
+fn events(problems: &Problems) -> Vec<String> {
+    problems.history().latest().into_iter().map(|change| change.text).collect()
+}
+
+#[test]
+fn detector_cannot_end_the_problem_of_another() {
+    let problems = Problems::default();
+    let [routes, demotion] = [(); 2].map(|()| problems.reporter());
+    let now = Instant::now();
+    routes.report(now, [found(Code::BackendsUnreachable, Severity::NotReady, "no route")]);
+    demotion.report(now, [found(Code::BackendsUnreachable, Severity::NotReady, "demoted")]);
+    demotion.report(now, []);
+    assert_eq!(problems.of(Severity::NotReady), ["no route"]);
+    assert!(
+        problems.is_unready_except(Code::HostSetup) && !problems.is_unready_except(Code::BackendsUnreachable)
+    );
+    routes.report(now, []);
+    assert_eq!(problems.of(Severity::NotReady), [""; 0]);
+}
+
+#[test]
+fn problem_keeps_its_start_and_only_changes_are_recorded() {
+    let problems = Problems::default();
+    let reporter = problems.reporter();
+    let report = |severity, detail| {
+        reporter.report(Instant::now(), [found(Code::InterfaceUnavailable, severity, detail)]);
+        problems.list(MemberId(7)).remove(0)
+    };
+    let first = report(Severity::Warning, "no carrier");
+    std::thread::sleep(Duration::from_millis(2));
+    report(Severity::Warning, "no carrier");
+    let second = report(Severity::NotReady, "down");
+    assert_eq!([first.severity, second.severity], [ProblemSeverity::Warning, ProblemSeverity::Critical]);
+    assert_eq!((second.since_ms, &second.seen_by[..]), (first.since_ms, &[7][..]));
+    assert_eq!(events(&problems), ["no carrier", "down"]);
+}
+
+#[test]
+fn conditions_with_one_code_and_subject_are_matched_by_their_details() {
+    let problems = Problems::default();
+    let reporter = problems.reporter();
+    for details in [&["a", "b"][..], &["c", "b", "a"], &["d", "b"], &["b"]] {
+        reporter
+            .report(Instant::now(), details.iter().map(|one| found(Code::NoNextHop, Severity::Warning, one)));
+    }
+    let resolved = "resolved: summary (this member)";
+    assert_eq!(events(&problems), ["a", "b", "c", resolved, "d", resolved]);
+    assert_eq!(problems.of(Severity::Warning), ["b"]);
+}
+
+#[test]
+fn delays_decide_when_a_condition_is_a_problem() {
+    // One sample per second.
+    for (raise_after, clear_after, samples, expected) in [
+        (0, 0, ".x.xx.", ".x.xx."),
+        (2, 0, "xx.xxxx.", ".....xx."),
+        (0, 2, "x.x....", "xxxxx.."),
+        (3, 2, "xx.x....", "...xxx.."),
+        (3, 2, "xxx.....", "........"),
+    ] {
+        let problems = Problems::default();
+        let reporter = problems.reporter();
+        let start = Instant::now();
+        let step = |(second, sample): (u32, char)| {
+            let condition = found(Code::HostSetup, Severity::Warning, "wrong")
+                .raise_after(SECOND * raise_after)
+                .clear_after(SECOND * clear_after);
+            reporter.report(start + SECOND * second, (sample == 'x').then_some(condition));
+            if problems.has(Code::HostSetup, &Subject::default()) { 'x' } else { '.' }
+        };
+        assert_eq!((0..).zip(samples.chars()).map(step).collect::<String>(), expected, "{samples}");
+        assert_eq!(events(&problems).is_empty(), !expected.contains('x'), "{samples}");
+    }
+}
+
+#[test]
+fn occurrence_is_a_problem_until_its_last_recurrence_has_aged() {
+    let problems = Problems::default();
+    let reporter = problems.reporter();
+    let start = Instant::now();
+    for (seconds, detail) in [(0, "80 ms"), (30, "90 ms")] {
+        let slow = found(Code::PeerSlow, Severity::Warning, detail).with_changing_figures();
+        reporter.report_once(start + SECOND * seconds, slow);
+    }
+    problems.handle_timeout(start + SECOND * 89);
+    assert_eq!(problems.of(Severity::Warning), ["90 ms"]);
+    problems.handle_timeout(start + SECOND * 90);
+    assert_eq!(events(&problems), ["80 ms", "resolved: summary (this member)"]);
+}

@@ -1,0 +1,81 @@
+//! Faults during which every daemon keeps running: clients are served, or a problem says why not. Needs root.
+
+use std::time::{Duration, Instant};
+
+use phalanx::lab::network::{INTERFACE, SERVICE_PORT};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{Site, ip, until};
+use serde_json::Value;
+
+/// Starts members that answer ARP, on one segment with a client and two serving backends.
+fn lan(members: u32, forwarder: ForwarderKind) -> Site {
+    let mut site = Site::builder(members).forwarder(forwarder).on_link().state_dirs().build();
+    site.file.member_lines = "answer_arp = true".to_owned();
+    (0..2).for_each(|backend| site.serve(backend, SERVICE_PORT));
+    site.start(&site.web());
+    until("clients are served", || is_served(&site));
+    site
+}
+
+/// Opens enough connections that every member owns some.
+fn is_served(site: &Site) -> bool {
+    (0..16).all(|_| site.client().connect(site.vip(SERVICE_PORT), Duration::from_millis(900)).is_ok())
+}
+
+/// Returns the entries of a list in a member's response that have this code.
+fn with_code(site: &Site, id: u32, list: &str, code: &str) -> Vec<Value> {
+    let response = site.ask(id, &format!("/v1/{list}"));
+    response[list].as_array().into_iter().flatten().filter(|one| one["code"] == code).cloned().collect()
+}
+
+fn member_without_routes_stays_out_until_they_return(forwarder: ForwarderKind) {
+    let site = lan(3, forwarder);
+    let holder = site.agreed_holder(Duration::from_secs(1));
+    let other = holder % 3 + 1;
+    let is_ready = || site.ask(holder, "/healthz")["ready"] == true;
+    ip(&site.host(holder).netns, "route flush table main");
+    until("the others have failed over", || !with_code(&site, other, "problems", "member_down").is_empty());
+    until("the others serve the client", || is_served(&site));
+    // A member that is alone regains its lease after some seconds, so the test must outlast that.
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(12) {
+        assert!(!is_ready() && is_served(&site), "after {:?}", began.elapsed());
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    assert_eq!(with_code(&site, holder, "events", "backends_unreachable").len(), 1, "it begins only once");
+
+    ip(&site.host(holder).netns, &format!("route add 10.0.1.0/24 dev {INTERFACE}"));
+    site.until_settled();
+    assert_eq!(with_code(&site, holder, "problems", "backends_unreachable"), [] as [Value; 0]);
+}
+
+#[test]
+fn member_without_routes_stays_out_until_they_return_with_raw_sockets() {
+    member_without_routes_stays_out_until_they_return(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn member_without_routes_stays_out_until_they_return_with_xdp() {
+    member_without_routes_stays_out_until_they_return(ForwarderKind::Xdp);
+}
+
+#[test]
+fn service_without_a_backend_is_in_the_list_the_log_the_events_and_the_metric() {
+    const CODE: &str = "service_has_no_backend";
+    let mut site = Site::builder(1).backends(1).build();
+    site.start(&site.web());
+    let traces = || {
+        let lines = site.log(1).lines().filter(|line| line.contains(CODE)).count();
+        let metric = site.metric(1, "phalanx_problems", CODE) as usize;
+        [
+            with_code(&site, 1, "problems", CODE).len(),
+            metric,
+            with_code(&site, 1, "events", CODE).len(),
+            lines,
+        ]
+    };
+    site.run_ok(1, &["drain", "web", &site.backend_address(1), "--force"]);
+    until("the problem begins", || traces() == [1, 1, 1, 1]);
+    site.run_ok(1, &["undrain", "web", &site.backend_address(1)]);
+    until("the problem ends", || traces() == [0, 0, 2, 2]);
+}

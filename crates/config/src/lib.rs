@@ -47,10 +47,11 @@ pub use model::bgp::{BgpConfig, BgpPeer, Community, Password, PeerAddress, Route
 pub use model::check_load::CheckKey;
 pub use model::claims::Claims;
 pub use model::definition::{
-    Affinity, BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ServiceDefinition,
-    ServiceDefinitions, ServicePorts, StatusList, StatusRange,
+    Affinity, BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ReplyLength,
+    ServiceDefinition, ServiceDefinitions, ServicePorts, StatusList, StatusRange,
 };
 pub use model::dns_query::{DnsQuery, RecordType};
+pub use model::exchange::{BytePattern, Exchange, ExpectedReply, Payload};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
 pub use model::hook::HookConfig;

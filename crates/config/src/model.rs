@@ -6,6 +6,7 @@ pub(crate) mod claims;
 pub(crate) mod definition;
 pub(crate) mod dns_query;
 pub(crate) mod effective_config;
+pub(crate) mod exchange;
 pub(crate) mod expected_response;
 pub(crate) mod forwarder_limits;
 pub(crate) mod hook;

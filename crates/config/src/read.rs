@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod bgp;
 pub(crate) mod client_settings;
 pub(crate) mod dns_check;
+pub(crate) mod exchange_check;
 pub(crate) mod from_toml;
 pub(crate) mod gateway;
 pub(crate) mod hash_seed;

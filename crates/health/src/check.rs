@@ -5,11 +5,13 @@ use std::io;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
+use tokio_rustls::client::TlsStream;
 
 use super::check_failure::CheckFailure;
 use super::network::Network;
-use super::tls::{self, Curves};
-use crate::{dns, http, response_check};
+use super::tls::{self, Application, Curves};
+use crate::{dns, exchange, grpc, http, response_check};
 use phalanx_config::{DnsQuery, HealthKind};
 
 /// Runs a check over the TCP connection that `connect` opens, all within `timeout`. `host` is the default Host header.
@@ -19,56 +21,71 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
     timeout: Duration,
     connect: impl Fn() -> F,
 ) -> Result<(), CheckFailure> {
+    let deadline = Instant::now() + timeout;
+    let connect = || async { connect().await.map_err(CheckFailure::of_connect) };
+    // The futures are boxed, so that TCP checks do not carry the state of TLS and HTTP.
     let steps = async {
-        let stream = connect().await.map_err(CheckFailure::of_connect)?;
         match kind {
-            HealthKind::Tcp => Ok(()),
+            HealthKind::Tcp => connect().await.map(drop),
+            HealthKind::TcpExchange(exchange) => {
+                Box::pin(exchange::over_tcp(connect().await?, exchange, deadline)).await
+            }
             HealthKind::Http { tls: is_tls, path, host: configured, expect } => {
                 let host = configured.as_deref().unwrap_or(host);
                 let verify = |response| response_check::verify(response, expect);
-                // Boxed, so that TCP checks do not carry the state of TLS and HTTP.
                 let verdict = if *is_tls {
-                    Box::pin(async {
-                        let stream = match tls::connect(stream, host, Curves::Implemented).await {
-                            Err(error) if tls::is_handshake_failure(&error) => {
-                                let stream = connect().await.map_err(CheckFailure::of_connect)?;
-                                tls::connect(stream, host, Curves::All).await
-                            }
-                            result => result,
-                        };
-                        Ok(http::exchange(stream.map_err(CheckFailure::Tls)?, host, path, verify).await)
-                    })
-                    .await?
-                } else {
+                    let stream = Box::pin(connect_tls(&connect, host, Application::Http1)).await?;
                     Box::pin(http::exchange(stream, host, path, verify)).await
+                } else {
+                    Box::pin(http::exchange(connect().await?, host, path, verify)).await
                 };
                 verdict.map_err(CheckFailure::Http)?
             }
+            HealthKind::Grpc { tls: is_tls, service, host: configured } => {
+                let host = configured.as_deref().unwrap_or(host);
+                if *is_tls {
+                    let stream = Box::pin(connect_tls(&connect, host, Application::Http2)).await?;
+                    Box::pin(grpc::check(stream, true, host, service)).await
+                } else {
+                    Box::pin(grpc::check(connect().await?, false, host, service)).await
+                }
+            }
             HealthKind::Dns(query) => {
                 let request = dns::Request::new(query)?;
-                request.verify(&Box::pin(request.exchange(stream)).await.map_err(CheckFailure::Dns)?)
+                request
+                    .verify(&Box::pin(request.exchange(connect().await?)).await.map_err(CheckFailure::Dns)?)
             }
-            HealthKind::Script { .. } => Err(CheckFailure::Local("a script uses no connection".to_owned())),
+            HealthKind::Udp(_) | HealthKind::Script { .. } => {
+                Err(CheckFailure::Local("this kind of check uses no connection".to_owned()))
+            }
         }
     };
-    within(timeout, steps).await
+    // The steps are polled before the timer, so an incomplete reply can be quoted at the same deadline.
+    tokio::time::timeout_at(deadline, steps).await.unwrap_or(Err(CheckFailure::Timeout(timeout)))
+}
+
+/// Connects with TLS, and again with more curves if the server accepts none of the first offer.
+async fn connect_tls<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = Result<S, CheckFailure>>>(
+    connect: impl Fn() -> F,
+    host: &str,
+    application: Application,
+) -> Result<Box<TlsStream<S>>, CheckFailure> {
+    let stream = match tls::connect(connect().await?, host, Curves::Implemented, application).await {
+        Err(error) if tls::is_handshake_failure(&error) => {
+            tls::connect(connect().await?, host, Curves::All, application).await
+        }
+        result => result,
+    };
+    stream.map(Box::new).map_err(CheckFailure::Tls)
 }
 
 /// Runs a DNS check over UDP. The query is sent once, because `fall` already allows for lost packets.
-pub(super) async fn check_over_udp(
-    query: &DnsQuery,
-    timeout: Duration,
-    network: &impl Network,
-) -> Result<(), CheckFailure> {
+pub(super) async fn check_over_udp(query: &DnsQuery, network: &impl Network) -> Result<(), CheckFailure> {
     let request = dns::Request::new(query)?;
-    let steps = async {
-        let reply = network.exchange(&request.message, |reply| request.has_id_of(reply)).await;
-        request.verify(&reply.map_err(CheckFailure::of_connect)?)
-    };
-    within(timeout, steps).await
+    request.verify(&network.exchange(&request.message, |reply| request.has_id_of(reply)).await?)
 }
 
-async fn within(
+pub(super) async fn within(
     timeout: Duration,
     steps: impl Future<Output = Result<(), CheckFailure>>,
 ) -> Result<(), CheckFailure> {
@@ -79,7 +96,7 @@ async fn within(
 mod tests {
     use std::net::SocketAddr;
 
-    use phalanx_config::ExpectedResponse;
+    use phalanx_config::{Exchange, ExpectedReply, ExpectedResponse, Payload};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -213,6 +230,20 @@ mod tests {
         check(&HealthKind::Tcp, "", TIMEOUT, || TcpStream::connect(address)).await.unwrap();
         let bad = check(&http(), "h", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
         assert_eq!(bad.to_string(), "no response within 300ms");
+    }
+
+    #[tokio::test]
+    async fn exchange_tells_silence_from_a_wrong_reply() {
+        let expect = ExpectedReply { text: Some("+PONG".to_owned()), ..ExpectedReply::default() };
+        let kind =
+            HealthKind::TcpExchange(Exchange { send: Some(Payload::Binary(vec![0])), expect: Some(expect) });
+        for (response, reason) in
+            [("", "no response within 300ms"), ("-ERR", "reply lacks \"+PONG\" (4 bytes: \"-ERR\")")]
+        {
+            let address = server(response).await;
+            let bad = check(&kind, "", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
+            assert_eq!(bad.to_string(), reason);
+        }
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Why a check failed.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_config::Statuses;
@@ -40,7 +41,25 @@ pub(super) enum CheckFailure {
     /// The connection broke or ended before the DNS response.
     #[error("no DNS response: {0}")]
     Dns(io::Error),
-    /// A body, a DNS response or a script's exit status was not the expected one. The text names both.
+    /// The reply was not a valid HTTP/2 response.
+    #[error("no valid gRPC response: {0}")]
+    Grpc(io::Error),
+    /// The connection ended before the first byte of an expected reply.
+    #[error("the server closed the connection without a reply")]
+    NoReply,
+    /// The connection broke or the time ended after a reply that does not pass. The text quotes it.
+    #[error("{0}")]
+    Incomplete(String),
+    /// A datagram caused an ICMP error.
+    #[error("ICMP error: {0}")]
+    Icmp(IcmpError),
+    /// A datagram to the VIP was answered from another address.
+    #[error(
+        "the reply came from {0} instead of the VIP, so clients discard it: bind the UDP server to the VIP, not to all \
+         addresses"
+    )]
+    WrongSource(IpAddr),
+    /// A body, a reply or a script's exit status was not the expected one. The text names both.
     #[error("{0}")]
     Content(String),
     /// A script was killed at its time limit. The second field quotes its output.
@@ -52,6 +71,15 @@ pub(super) enum CheckFailure {
          above (cannot install an nftables table: {1})"
     )]
     MaybeFirewall(Box<Self>, String),
+}
+
+/// The kinds of ICMP errors that a check tells apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum IcmpError {
+    #[error("port unreachable")]
+    Port,
+    #[error("host unreachable, or a firewall rejects the datagram")]
+    Other,
 }
 
 impl CheckFailure {
@@ -78,7 +106,16 @@ impl CheckFailure {
             Self::Connect(error) => {
                 matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
             }
-            Self::Tls(_) | Self::Http(_) | Self::Status { .. } | Self::Dns(_) | Self::Content(_) => true,
+            Self::Icmp(error) => *error == IcmpError::Port,
+            Self::Tls(_)
+            | Self::Http(_)
+            | Self::Status { .. }
+            | Self::Dns(_)
+            | Self::Grpc(_)
+            | Self::NoReply
+            | Self::Incomplete(_)
+            | Self::WrongSource(_)
+            | Self::Content(_) => true,
             Self::MaybeFirewall(bad, _) => bad.is_negative_reply(),
         }
     }
@@ -86,12 +123,20 @@ impl CheckFailure {
     /// Returns true if an established connection could fail in this way because the backend received a RST.
     pub(super) fn is_interruption(&self) -> bool {
         match self {
-            Self::Timeout(_) | Self::Connect(_) | Self::Http(_) | Self::Dns(_) => true,
+            Self::Timeout(_)
+            | Self::Connect(_)
+            | Self::Http(_)
+            | Self::Dns(_)
+            | Self::Grpc(_)
+            | Self::Incomplete(_) => true,
             // rustls reports protocol errors and alerts as invalid data.
             Self::Tls(error) => error.kind() != io::ErrorKind::InvalidData,
             Self::Unsent(_)
             | Self::Local(_)
             | Self::Status { .. }
+            | Self::NoReply
+            | Self::Icmp(_)
+            | Self::WrongSource(_)
             | Self::Content(_)
             | Self::ScriptTimeout(..)
             | Self::MaybeFirewall(..) => false,

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::check::{check, check_over_udp};
+use super::check::{check, check_over_udp, within};
 use super::check_failure::CheckFailure;
 use super::check_results::{BackendCheck, HealthChange};
 use super::failure_diagnosis::Symptom;
@@ -20,6 +20,7 @@ use super::network::Network;
 use super::schedule::Schedule;
 use super::script::Scripts;
 use super::state_machine::Thresholds;
+use super::udp::{self, Silence};
 
 /// After a reload, new checks start within this time even if their interval is longer, because new backends wait for
 /// them.
@@ -86,6 +87,7 @@ impl<N: Network> Task<N> {
         let first = |within| self.schedule.first(&self.key, Instant::now(), within, rand::random());
         let mut next = first(first_within);
         let mut next_hop_waits = NEXT_HOP_WAITS_MS.iter().map(|ms| Duration::from_millis(*ms));
+        let mut silence = Silence::default();
         loop {
             if tokio::time::timeout_at(next, self.subscribers.joined.notified()).await.is_ok() {
                 if next > Instant::now() + FIRST_CHECK_WITHIN {
@@ -98,7 +100,7 @@ impl<N: Network> Task<N> {
             let began = Instant::now();
             // Boxed, so that the task is small between checks.
             let checked = tokio::select! {
-                checked = Box::pin(self.check_once(began)) => checked,
+                checked = Box::pin(self.check_once(began, &mut silence)) => checked,
                 () = self.cannot_send_after(next_hop_waits.next()) => None,
             };
             let Some((result, symptom)) = checked else { continue };
@@ -163,15 +165,30 @@ impl<N: Network> Task<N> {
 
     /// Runs one check. Returns `None` if the host's firewall may have spoiled it and no longer can, so that it must be
     /// repeated.
-    async fn check_once(&self, began: Instant) -> Option<(Result<(), CheckFailure>, Option<Symptom>)> {
+    async fn check_once(
+        &self,
+        began: Instant,
+        silence: &mut Silence,
+    ) -> Option<(Result<(), CheckFailure>, Option<Symptom>)> {
         let CheckKey { socket, target, kind, timeout, .. } = &*self.key;
         *lock(&self.send_error) = None;
+        let explained = |bad: CheckFailure| bad.explained(lock(&self.send_error).take());
         let host = match kind {
-            HealthKind::Http { .. } => socket.to_string(),
-            HealthKind::Tcp | HealthKind::Dns(DnsQuery { protocol: Protocol::Tcp, .. }) => String::new(),
+            HealthKind::Http { .. } | HealthKind::Grpc { .. } => socket.to_string(),
+            HealthKind::Tcp
+            | HealthKind::TcpExchange(_)
+            | HealthKind::Dns(DnsQuery { protocol: Protocol::Tcp, .. }) => String::new(),
             HealthKind::Dns(query) => {
-                let result = check_over_udp(query, *timeout, &*self.network).await;
-                return Some((result.map_err(|bad| bad.explained(lock(&self.send_error).take())), None));
+                return Some((
+                    within(*timeout, check_over_udp(query, &*self.network)).await.map_err(explained),
+                    None,
+                ));
+            }
+            HealthKind::Udp(exchange) => {
+                let result = within(*timeout, udp::check(exchange, &*self.network)).await.map_err(explained);
+                let result =
+                    if exchange.expect.is_some() { result } else { silence.judge(Instant::now(), result) };
+                return Some((result, None));
             }
             HealthKind::Script { command } => {
                 return Some((
@@ -184,7 +201,7 @@ impl<N: Network> Task<N> {
         let connect =
             || async { self.network.connect().await.inspect(|_| connected.store(true, Ordering::Relaxed)) };
         let Err(bad) = check(kind, &host, *timeout, connect).await else { return Some((Ok(()), None)) };
-        let bad = bad.explained(lock(&self.send_error).take());
+        let bad = explained(bad);
         let (bad, symptom) = match (connected.into_inner(), bad) {
             // The firewall tracks the kernel's connections, and there is no second address to compare with.
             (_, bad) if *target == CheckTarget::Backend => (bad, None),

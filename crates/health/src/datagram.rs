@@ -1,39 +1,110 @@
-//! A UDP request to the VIP and its reply. Like a [`super::connection::Connection`], they bypass the kernel's routing.
+//! A UDP request and its reply. Those of the VIP bypass the kernel's routing, like a [`super::connection::Connection`].
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 
-use phalanx_config::Protocol;
+use phalanx_flow::packet::{Link, PacketKind, parse};
+use rustix::net::RecvFlags;
 use smoltcp::phy::ChecksumCapabilities;
-use smoltcp::wire::{IPV6_HEADER_LEN, IpProtocol, IpRepr, UDP_HEADER_LEN, UdpPacket, UdpRepr};
+use smoltcp::wire::{IpProtocol, IpRepr, UDP_HEADER_LEN, UdpPacket, UdpRepr};
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
 
-use super::ports::Ports;
+use super::check_failure::{CheckFailure, IcmpError};
+use super::network::any_address;
+use super::ports::{Port, source_of};
 use super::tcp_stack::Transmit;
 
 /// The TTL of a request, which is Linux's default.
 const HOP_LIMIT: u8 = 64;
 
-/// Sends `request` once, and returns the first payload from `service` for which `is_reply` is true.
+/// Sends `request` once to the VIP, and returns the first payload for which `is_reply` is true.
 pub(super) async fn exchange(
-    ports: &Arc<Ports>,
-    (source, service): (IpAddr, SocketAddr),
+    port: &Port,
+    service: SocketAddr,
     transmit: &Transmit,
     request: &[u8],
     is_reply: impl Fn(&[u8]) -> bool,
-) -> io::Result<Vec<u8>> {
-    let port = ports.open(Protocol::Udp, source, service, Arc::clone(transmit))?;
+) -> Result<Vec<u8>, CheckFailure> {
     transmit(&packet(port.local(), service, request));
     loop {
         let packet = std::future::poll_fn(|context| port.poll_reply(context)).await;
-        if let Some(reply) = payload(&packet).filter(|payload| is_reply(payload)) {
-            return Ok(reply.to_vec());
+        let Ok(parsed) = parse(&packet[..], Link::Ip) else { continue };
+        let transport = packet.get(usize::from(parsed.l4_offset)..).unwrap_or_default();
+        if parsed.kind == PacketKind::IcmpError {
+            return Err(CheckFailure::Icmp(match (service, transport) {
+                // RFC 792, and RFC 4443 §3.1.
+                (SocketAddr::V4(_), [3, 3, ..]) | (SocketAddr::V6(_), [1, 4, ..]) => IcmpError::Port,
+                _ => IcmpError::Other,
+            }));
+        }
+        let reply = UdpPacket::new_checked(transport).ok().map(|datagram| datagram.payload());
+        if let Some(reply) = reply.filter(|reply| is_reply(reply)) {
+            let source = source_of(&parsed.key).ip();
+            return if source == service.ip() {
+                Ok(reply.to_vec())
+            } else {
+                Err(CheckFailure::WrongSource(source))
+            };
         }
     }
 }
 
+/// Like [`exchange`], with an ordinary socket.
+pub(super) async fn exchange_by_socket(
+    server: SocketAddr,
+    request: &[u8],
+    is_reply: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<u8>, CheckFailure> {
+    let send = async {
+        let socket = UdpSocket::bind(any_address(server)).await?;
+        report_all_icmp_errors(&socket, server)?;
+        socket.connect(server).await?;
+        socket.send(request).await?;
+        Ok(socket)
+    };
+    let socket = send.await.map_err(CheckFailure::of_connect)?;
+    // The buffer is on the stack, so that waiting checks need none.
+    let receive = || {
+        let mut buffer = [0; 1 << 16];
+        let (length, _) = rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
+        Ok(buffer[..length].to_vec())
+    };
+    loop {
+        match socket.async_io(Interest::READABLE | Interest::ERROR, receive).await {
+            Ok(reply) if is_reply(&reply) => return Ok(reply),
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                return Err(CheckFailure::Icmp(IcmpError::Port));
+            }
+            Err(_) => return Err(CheckFailure::Icmp(IcmpError::Other)),
+        }
+    }
+}
+
+/// By default a socket ignores "host unreachable" (`__udp4_lib_err` in net/ipv4/udp.c), which is all that a dead host causes.
+fn report_all_icmp_errors(socket: &UdpSocket, server: SocketAddr) -> io::Result<()> {
+    let (level, name) = match server {
+        SocketAddr::V4(_) => (libc::SOL_IP, libc::IP_RECVERR),
+        SocketAddr::V6(_) => (libc::SOL_IPV6, libc::IPV6_RECVERR),
+    };
+    let on: libc::c_int = 1;
+    // SAFETY: the descriptor is open, and the pointer and the length describe `on`, which the kernel only reads.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            level,
+            name,
+            (&raw const on).cast(),
+            size_of_val(&on) as libc::socklen_t,
+        )
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Builds an IP packet. Both addresses must be of one family.
-fn packet(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
+pub(super) fn packet(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     let (source, destination, checksums) =
         (from.ip().into(), to.ip().into(), ChecksumCapabilities::default());
     let ip = IpRepr::new(source, destination, IpProtocol::Udp, UDP_HEADER_LEN + payload.len(), HOP_LIMIT);
@@ -48,11 +119,4 @@ fn packet(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
         &checksums,
     );
     packet
-}
-
-/// Returns the UDP payload of a captured packet. The tap accepts no IPv6 extension headers.
-fn payload(packet: &[u8]) -> Option<&[u8]> {
-    let first = packet.first()?;
-    let header = if first >> 4 == 4 { usize::from(first & 0xf) * 4 } else { IPV6_HEADER_LEN };
-    Some(UdpPacket::new_checked(packet.get(header..)?).ok()?.payload())
 }

@@ -30,8 +30,10 @@ mod connection;
 mod datagram;
 mod dns;
 mod driver;
+mod exchange;
 mod failure_diagnosis;
 mod firewall;
+mod grpc;
 mod http;
 mod local_error;
 mod network;
@@ -45,6 +47,7 @@ mod state_machine;
 mod tap;
 mod tcp_stack;
 mod tls;
+mod udp;
 mod usable_backends;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -6,25 +6,23 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_config::{CheckKey, HealthKind, source_address};
+use phalanx_config::{CheckKey, HealthKind, Protocol, source_address};
 use phalanx_flow::BackendId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use super::check_failure::CheckFailure;
 use super::connection::Connection;
 use super::datagram;
 use super::failure_diagnosis::{self, OwnAddress};
 use super::ports::Ports;
 use super::tcp_stack::Transmit;
 
-/// The size of an HTTP check's send and receive buffers, in bytes. It fits a request, or the start of a response.
+/// The size of the send and receive buffers of a check that exchanges data, in bytes. It fits a request, or the start of a response.
 const HTTP_BUFFER: usize = 8 << 10;
 
 /// The size of a TCP check's buffers, in bytes. It exchanges no data, but should advertise a plausible window.
 const TCP_BUFFER: usize = 1 << 10;
-
-/// The bytes of a UDP reply that are read, which is all that DNS allows without EDNS.
-const UDP_BUFFER: usize = 512;
 
 /// The network operations of a health check task. Tests replace them with fakes.
 pub(crate) trait Network: Send + Sync + 'static {
@@ -38,7 +36,7 @@ pub(crate) trait Network: Send + Sync + 'static {
         &self,
         request: &[u8],
         is_reply: impl Fn(&[u8]) -> bool + Send,
-    ) -> impl Future<Output = io::Result<Vec<u8>>> + Send;
+    ) -> impl Future<Output = Result<Vec<u8>, CheckFailure>> + Send;
 
     /// Connects to the backend's own address.
     fn probe_own_address(&self) -> impl Future<Output = OwnAddress> + Send;
@@ -71,10 +69,17 @@ impl Network for ForwardingPath {
         .await
     }
 
-    async fn exchange(&self, request: &[u8], is_reply: impl Fn(&[u8]) -> bool + Send) -> io::Result<Vec<u8>> {
+    async fn exchange(
+        &self,
+        request: &[u8],
+        is_reply: impl Fn(&[u8]) -> bool + Send,
+    ) -> Result<Vec<u8>, CheckFailure> {
         let CheckKey { socket, backend, .. } = *self.key;
-        let ends = (source(self.member, socket, backend)?, socket);
-        datagram::exchange(&self.ports, ends, &self.transmit, request, is_reply).await
+        let port = source(self.member, socket, backend)
+            .and_then(|source| self.ports.open(Protocol::Udp, source, socket, Arc::clone(&self.transmit)))
+            .map_err(CheckFailure::of_connect)?;
+        port.accept_other_sources(backend.ip());
+        datagram::exchange(&port, socket, &self.transmit, request, is_reply).await
     }
 
     async fn probe_own_address(&self) -> OwnAddress {
@@ -107,17 +112,12 @@ impl Network for KernelPath {
         Ok(stream)
     }
 
-    async fn exchange(&self, request: &[u8], is_reply: impl Fn(&[u8]) -> bool + Send) -> io::Result<Vec<u8>> {
-        let socket = tokio::net::UdpSocket::bind(any_address(self.0.socket)).await?;
-        socket.connect(self.0.socket).await?;
-        socket.send(request).await?;
-        let mut buffer = vec![0; UDP_BUFFER];
-        loop {
-            let length = socket.recv(&mut buffer).await?;
-            if is_reply(&buffer[..length]) {
-                return Ok(buffer[..length].to_vec());
-            }
-        }
+    async fn exchange(
+        &self,
+        request: &[u8],
+        is_reply: impl Fn(&[u8]) -> bool + Send,
+    ) -> Result<Vec<u8>, CheckFailure> {
+        datagram::exchange_by_socket(self.0.socket, request, is_reply).await
     }
 
     async fn probe_own_address(&self) -> OwnAddress {

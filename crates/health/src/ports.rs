@@ -17,7 +17,7 @@ use foldhash::HashMap;
 use phalanx_config::Protocol;
 use phalanx_flow::FlowKey;
 use phalanx_flow::key::TCP;
-use phalanx_flow::packet::{Link, parse};
+use phalanx_flow::packet::{Link, PacketKind, parse};
 use phalanx_netlink::classic_bpf::RET;
 use socket2::{Domain, SockFilter, Socket, Type};
 
@@ -74,6 +74,8 @@ struct Recipient {
     inbox: Option<Inbox>,
     source: IpAddr,
     transmit: Transmit,
+    /// The checked backend, if the check also wants the replies that come from another address than the VIP.
+    backend: Option<IpAddr>,
 }
 
 /// The replies that a connection has not read yet. A channel for each check would cost several large allocations.
@@ -115,7 +117,9 @@ impl Ports {
                 .ok_or_else(|| {
                     io::Error::other("the source address and the VIP are of different families")
                 })?;
-        state.connections.insert(reply_key, Recipient { inbox: Some(Inbox::default()), source, transmit });
+        state
+            .connections
+            .insert(reply_key, Recipient { inbox: Some(Inbox::default()), source, transmit, backend: None });
         Ok(Port { protocol, tuple: Tuple { local, service, reply_key }, ports: Arc::clone(self) })
     }
 
@@ -139,10 +143,18 @@ impl Ports {
     pub(super) fn deliver(&self, packet: &[u8]) {
         let Ok(parsed) = parse(packet, Link::Ip) else { return };
         let protocol = if parsed.key.protocol == TCP { Protocol::Tcp } else { Protocol::Udp };
-        match lock(self.of(protocol)).connections.get_mut(&parsed.key) {
+        // The key of an ICMP error is that of a reply. Only UDP checks read these errors.
+        if protocol == Protocol::Tcp && parsed.kind == PacketKind::IcmpError {
+            return;
+        }
+        let mut state = lock(self.of(protocol));
+        match state.connections.get_mut(&parsed.key) {
             Some(Recipient { inbox: Some(inbox), .. }) => inbox.push(packet),
-            Some(Recipient { inbox: None, source, transmit }) if protocol == Protocol::Tcp => {
+            Some(Recipient { inbox: None, source, transmit, .. }) if protocol == Protocol::Tcp => {
                 tcp_stack::reset(*source, packet, transmit)
+            }
+            None if parsed.kind == PacketKind::Datagram => {
+                state.deliver_from_other_source(&parsed.key, packet)
             }
             _ => {}
         }
@@ -169,6 +181,27 @@ impl Inbox {
 }
 
 impl State {
+    /// Delivers a datagram that would be a check's reply if it came from the VIP. Checks of several VIPs share a port,
+    /// so it goes to those of the backend that sent it, or else to the only one that waits.
+    fn deliver_from_other_source(&mut self, key: &FlowKey, packet: &[u8]) {
+        let sender = source_of(key);
+        let local = SocketAddr::new(address(key.destination), u16::from_be_bytes(key.destination_port));
+        let is_late_reply_of_vip = self.pools.contains_key(&(local.ip(), sender));
+        if !self.listeners.contains_key(&local) || is_late_reply_of_vip {
+            return;
+        }
+        let mut waiting: Vec<(IpAddr, &mut Inbox)> = self
+            .connections
+            .iter_mut()
+            .filter(|(expected, _)| FlowKey { source: key.source, ..**expected } == *key)
+            .filter_map(|(_, recipient)| recipient.backend.zip(recipient.inbox.as_mut()))
+            .collect();
+        if waiting.len() > 1 {
+            waiting.retain(|(backend, _)| *backend == sender.ip());
+        }
+        waiting.into_iter().for_each(|(_, inbox)| inbox.push(packet));
+    }
+
     fn end_lingering(&mut self, now: Instant) {
         while let Some(&(closed_at, Tuple { local, service, reply_key })) = self.lingering.front()
             && now - closed_at >= LINGER
@@ -208,6 +241,15 @@ impl Port {
         self.tuple.local
     }
 
+    /// Also receives the datagrams that `backend` sends from another address than the VIP.
+    pub(super) fn accept_other_sources(&self, backend: IpAddr) {
+        let mut state = lock(self.ports.of(self.protocol));
+        state
+            .connections
+            .entry(self.tuple.reply_key)
+            .and_modify(|recipient| recipient.backend = Some(backend));
+    }
+
     /// Takes the next reply, or has the task woken when one arrives.
     pub(super) fn poll_reply(&self, context: &Context<'_>) -> Poll<Vec<u8>> {
         let mut state = lock(self.ports.of(self.protocol));
@@ -228,6 +270,15 @@ impl Drop for Port {
         state.connections.entry(self.tuple.reply_key).and_modify(|recipient| recipient.inbox = None);
         state.lingering.push_back((Instant::now(), self.tuple));
     }
+}
+
+/// Returns the source address and port of a packet.
+pub(super) fn source_of(key: &FlowKey) -> SocketAddr {
+    SocketAddr::new(address(key.source), u16::from_be_bytes(key.source_port))
+}
+
+fn address(mapped: [u8; 16]) -> IpAddr {
+    IpAddr::from(mapped).to_canonical()
 }
 
 /// Reserves the lowest port on `source` that is still available, and adds it to `listeners`.
@@ -309,6 +360,32 @@ mod tests {
         lock(&ports.tcp).end_lingering(Instant::now() + LINGER);
         assert_eq!(lock(&ports.tcp).connections.len(), open_ports.len());
         assert_eq!(open(&ports, 1).local(), closed);
+    }
+
+    #[test]
+    fn reply_from_another_address_reaches_only_the_check_that_caused_it() {
+        let ports = Arc::new(Ports::default());
+        let open = |last| {
+            let service = SocketAddr::from(([192, 0, 2, last], 53));
+            let port = ports.open(Protocol::Udp, [127, 0, 0, 1].into(), service, Arc::new(|_| ())).unwrap();
+            port.accept_other_sources([10, 0, 2, last].into());
+            port
+        };
+        let receivers = |from: &str, checks: &[&Port]| -> Vec<bool> {
+            ports.deliver(&crate::datagram::packet(from.parse().unwrap(), checks[0].local(), b""));
+            checks
+                .iter()
+                .map(|port| port.poll_reply(&Context::from_waker(Waker::noop())).is_ready())
+                .collect()
+        };
+        let [first, second] = [1, 2].map(open);
+        assert_eq!(receivers("10.0.2.2:53", &[&first, &second]), [false, true]);
+        assert_eq!(receivers("10.9.9.9:53", &[&first, &second]), [false, false]);
+        drop(second);
+        lock(&ports.udp).end_lingering(Instant::now() + LINGER);
+        assert_eq!(receivers("10.9.9.9:53", &[&first]), [true]);
+        assert_eq!(receivers("10.0.2.1:54", &[&first]), [false]);
+        assert_eq!(receivers("192.0.2.2:53", &[&first]), [false]);
     }
 
     #[test]

@@ -7,7 +7,9 @@
 use std::io;
 use std::sync::Arc;
 
-use phalanx_netlink::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_H_ABS, LD_H_IND, LDX_MSH, RET};
+use phalanx_netlink::classic_bpf::{
+    JEQ, JGE, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LDX_MSH, RET,
+};
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
@@ -23,6 +25,8 @@ const RECEIVE_BUFFER: usize = 8 << 20;
 
 const TCP: u32 = phalanx_flow::key::TCP as u32;
 const UDP: u32 = phalanx_flow::key::UDP as u32;
+const ICMP: u32 = phalanx_flow::key::ICMP as u32;
+const ICMPV6: u32 = phalanx_flow::key::ICMPV6 as u32;
 
 /// Opens one packet socket for IPv4 and one for IPv6.
 pub(super) fn open() -> io::Result<Vec<Socket>> {
@@ -33,26 +37,35 @@ pub(super) fn open() -> io::Result<Vec<Socket>> {
 /// A classic BPF instruction: the opcode, the jump offsets if true and if false, and the operand.
 type Instruction = (u16, u8, u8, u32);
 
-/// The IPv4 and IPv6 filters. They accept unfragmented TCP and UDP packets addressed to a health check port.
+/// The IPv4 and IPv6 filters. They accept unfragmented TCP and UDP packets addressed to a health check port, and ICMP
+/// messages that quote a datagram from one. A quoted request has no IP options or extension headers.
 fn filters() -> [Vec<Instruction>; 2] {
     let ours = u32::from(FIRST_PORT);
-    let end = [(RET, 0, 0, PACKET_BYTES as u32), (RET, 0, 0, 0)];
+    let end = [(JGE, 0, 1, ours), (RET, 0, 0, PACKET_BYTES as u32), (RET, 0, 0, 0)];
     let mut v4 = vec![
-        (LD_B_ABS, 0, 0, 9),
-        (JEQ, 1, 0, UDP),
-        (JEQ, 0, 6, TCP),
         (LD_H_ABS, 0, 0, 6),
-        (JSET, 4, 0, 0x3fff),
+        (JSET, 12, 0, 0x3fff),
         (LDX_MSH, 0, 0, 0),
+        (LD_B_ABS, 0, 0, 9),
+        (JEQ, 6, 0, UDP),
+        (JEQ, 5, 0, TCP),
+        (JEQ, 0, 7, ICMP),
+        (LD_B_IND, 0, 0, 8 + 9),
+        (JEQ, 0, 5, UDP),
+        (LD_H_IND, 0, 0, 8 + 20),
+        (JUMP, 0, 0, 1),
         (LD_H_IND, 0, 0, 2),
-        (JGE, 0, 1, ours),
     ];
     let mut v6 = vec![
         (LD_B_ABS, 0, 0, 6),
-        (JEQ, 1, 0, UDP),
-        (JEQ, 0, 3, TCP),
-        (LD_H_ABS, 0, 0, 42),
-        (JGE, 0, 1, ours),
+        (JEQ, 6, 0, UDP),
+        (JEQ, 5, 0, TCP),
+        (JEQ, 0, 7, ICMPV6),
+        (LD_B_ABS, 0, 0, 40 + 8 + 6),
+        (JEQ, 0, 5, UDP),
+        (LD_H_ABS, 0, 0, 40 + 8 + 40),
+        (JUMP, 0, 0, 1),
+        (LD_H_ABS, 0, 0, 40 + 2),
     ];
     v4.extend(end);
     v6.extend(end);
@@ -115,8 +128,10 @@ mod tests {
             let refuses = filter.len() - 1;
             for (at, &(code, jt, jf, operand)) in filter.iter().enumerate() {
                 let missed = if code == JSET { jt } else { jf };
-                // The comparison with TCP follows that with UDP.
-                if matches!(code, JEQ | JGE | JSET) && operand != UDP {
+                // The comparisons with UDP and TCP are followed by another.
+                if matches!(code, JEQ | JGE | JSET)
+                    && !(code == JEQ && jt > 0 && [UDP, TCP].contains(&operand))
+                {
                     assert_eq!(at + 1 + usize::from(missed), refuses);
                 }
             }

@@ -1,4 +1,4 @@
-//! TLS for `https` health checks.
+//! TLS for `https` and `grpc` health checks.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -46,18 +46,30 @@ pub(super) enum Curves {
     All,
 }
 
+/// The protocol inside TLS, which the handshake names by ALPN.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Application {
+    Http1,
+    Http2,
+}
+
 /// Performs the TLS handshake, with the server name taken from `host`.
 pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     host: &str,
     curves: Curves,
+    application: Application,
 ) -> io::Result<TlsStream<S>> {
     static SETTINGS: LazyLock<[Result<Arc<ClientConfig>, rustls::Error>; 2]> =
         LazyLock::new(|| [Curves::Implemented, Curves::All].map(settings));
     let name = server_name(host)
         .ok_or_else(|| io::Error::other(format!("{host} is not a valid TLS server name")))?;
     let settings = SETTINGS[curves as usize].clone().map_err(io::Error::other)?;
-    TlsConnector::from(settings).connect(name, stream).await
+    let protocol: &[u8] = match application {
+        Application::Http1 => b"http/1.1",
+        Application::Http2 => b"h2",
+    };
+    TlsConnector::from(settings).with_alpn(vec![protocol.to_vec()]).connect(name, stream).await
 }
 
 /// Returns true if the server found no acceptable parameters in the client's offer.
@@ -79,7 +91,6 @@ fn settings(curves: Curves) -> Result<Arc<ClientConfig>, rustls::Error> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(schemes)))
         .with_no_client_auth();
-    settings.alpn_protocols = vec![b"http/1.1".to_vec()];
     // A resumed session does not use the server's key, so it would pass where new clients fail.
     settings.resumption = Resumption::disabled();
     Ok(Arc::new(settings))
@@ -198,7 +209,7 @@ mod tests {
             let (ours, theirs) = tokio::io::duplex(1 << 16);
             let accept = tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(theirs);
             let (connected, accepted) =
-                tokio::join!(connect(ours, "example.org", Curves::Implemented), accept);
+                tokio::join!(connect(ours, "example.org", Curves::Implemented, Application::Http1), accept);
             connected.unwrap();
             accepted.unwrap();
         }

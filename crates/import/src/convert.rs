@@ -182,7 +182,7 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
             }
             is_vip
         });
-        let uses_tcp = matches!(check.probe, Probe::Tcp | Probe::Http(_));
+        let has_same_protocol = check.probe.protocol().is_none_or(|protocol| protocol == service.protocol);
         if matches!(check.probe, Probe::Dns { .. }) && service.protocol == Protocol::Tcp {
             notes.changed(&location, "the DNS query uses TCP, as the service does");
         }
@@ -198,9 +198,9 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
             _ => {}
         }
         let ends_connections = check.ends_connections && service.protocol == Protocol::Tcp;
-        // A TCP check of a UDP service has no default port.
+        // A check by another protocol than the service's has no default port.
         let default =
-            port.or(service.ports.single()).filter(|_| !uses_tcp || service.protocol == Protocol::Tcp);
+            port.or(service.ports.single()).filter(|_| has_same_protocol);
         let port = check.port.or(own_port).filter(|port| Some(*port) != default);
         At { value: Check { address, port, ends_connections, ..check }, location }
     });

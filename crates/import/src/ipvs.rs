@@ -131,17 +131,33 @@ pub(crate) struct Check {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Probe {
     Tcp,
+    /// A TCP check that waits for an SMTP greeting.
+    Smtp,
+    Udp(UdpProbe),
     Http(HttpProbe),
-    Dns { name: Option<String>, record_type: Option<String> },
+    Dns {
+        name: Option<String>,
+        record_type: Option<String>,
+    },
     Script(Vec<String>),
 }
 
 impl Probe {
+    /// Returns the protocol, unless that is the service's or there is none.
+    pub(crate) const fn protocol(&self) -> Option<Protocol> {
+        match self {
+            Self::Tcp | Self::Smtp | Self::Http(_) => Some(Protocol::Tcp),
+            Self::Udp(_) => Some(Protocol::Udp),
+            Self::Dns { .. } | Self::Script(_) => None,
+        }
+    }
+
     /// Returns the approximate bytes that a copy allocates.
     pub(crate) fn size(&self) -> usize {
         let optional = |text: &Option<String>| text.as_ref().map_or(0, String::len);
         match self {
-            Self::Tcp => 0,
+            Self::Tcp | Self::Smtp => 0,
+            Self::Udp(UdpProbe { payload, start, .. }) => optional(payload) + optional(start),
             Self::Http(HttpProbe { path, host, statuses, body, .. }) => {
                 path.len() + optional(host) + size_of_val(&statuses[..]) + optional(body)
             }
@@ -160,6 +176,17 @@ pub(crate) struct HttpProbe {
     pub(crate) statuses: Vec<(u16, u16)>,
     pub(crate) body: Option<String>,
     pub(crate) md5: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct UdpProbe {
+    /// The value of `send_hex`.
+    pub(crate) payload: Option<String>,
+    pub(crate) needs_reply: bool,
+    /// The value of `expect_hex`.
+    pub(crate) start: Option<String>,
+    /// The least and the most bytes of a reply.
+    pub(crate) length: Option<(u16, u16)>,
 }
 
 /// The ports of a service.

@@ -30,6 +30,7 @@ mod scheduling;
 mod script_check;
 mod statement;
 mod tokenizer;
+mod udp_check;
 mod unused;
 mod virtual_server;
 mod vrrp;

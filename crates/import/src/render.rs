@@ -7,7 +7,7 @@ use phalanx_config::{GUE_PORT, Protocol, printable, printable_toml};
 use toml::Value;
 
 use crate::Options;
-use crate::ipvs::{Check, HttpProbe, Method, Probe};
+use crate::ipvs::{Check, HttpProbe, Method, Probe, UdpProbe};
 use crate::service::{Backend, Service};
 
 pub(crate) mod floating;
@@ -145,6 +145,11 @@ impl Toml {
     fn check(&mut self, check: &Check, method: Method) {
         match &check.probe {
             Probe::Tcp => self.field("kind", "tcp"),
+            Probe::Smtp => {
+                self.field("kind", "tcp");
+                self.field("expect", "220 ");
+            }
+            Probe::Udp(probe) => self.udp(probe),
             Probe::Http(probe) => self.http(probe),
             Probe::Dns { name, record_type } => {
                 self.field("kind", "dns");
@@ -167,6 +172,18 @@ impl Toml {
         self.field("rise", 1);
         self.field("fall", check.fall);
         self.optional("on_failure", check.ends_connections.then_some("reset"));
+    }
+
+    fn udp(&mut self, probe: &UdpProbe) {
+        self.field("kind", "udp");
+        match &probe.payload {
+            Some(payload) => self.field("send_hex", &**payload),
+            // Some servers take an empty datagram for an error, and keepalived sends none.
+            None => self.field("send", "health check"),
+        }
+        self.optional("expect_reply", (probe.needs_reply && probe.start.is_none()).then_some(true));
+        self.optional("expect_hex", probe.start.as_deref());
+        self.optional("expect_length", probe.length.map(|(least, most)| format!("{least}-{most}")));
     }
 
     fn http(&mut self, probe: &HttpProbe) {

@@ -39,12 +39,15 @@ pub struct CheckKey {
 }
 
 impl CheckKey {
-    /// Returns the approximate CPU time of one check, from `cargo xtask bench checks`. DNS counts as HTTP, and the
-    /// figure for scripts is an allowance for starting a small program.
+    /// Returns the approximate CPU time of one check, from `cargo xtask bench checks`. UDP counts as TCP, DNS and an
+    /// exchange over TCP as HTTP, and gRPC as two HTTP requests. The figure for scripts is an allowance for starting a
+    /// small program.
     pub const fn cost(&self) -> Duration {
         Duration::from_micros(match self.kind {
-            HealthKind::Tcp => 80,
-            HealthKind::Http { tls: false, .. } | HealthKind::Dns(_) => 140,
+            HealthKind::Tcp | HealthKind::Udp(_) => 80,
+            HealthKind::Http { tls: false, .. } | HealthKind::Dns(_) | HealthKind::TcpExchange(_) => 140,
+            HealthKind::Grpc { tls: false, .. } => 280,
+            HealthKind::Grpc { tls: true, .. } => 870,
             HealthKind::Script { .. } => 2000,
             HealthKind::Http { tls: true, .. } => 730,
         })
@@ -97,6 +100,14 @@ fn size(kind: &HealthKind) -> usize {
             let texts = [Some(path), host.as_ref(), expect.text.as_ref()].into_iter().flatten();
             texts.map(String::len).sum::<usize>() + size_of_val(expect.statuses.ranges())
         }
+        HealthKind::TcpExchange(exchange) | HealthKind::Udp(exchange) => {
+            let expected = exchange.expect.as_ref().map_or(0, |reply| {
+                reply.text.as_ref().map_or(0, String::len)
+                    + reply.start.as_ref().map_or(0, |start| 4 * start.length())
+            });
+            exchange.request().len() + expected
+        }
+        HealthKind::Grpc { service, host, .. } => service.len() + host.as_ref().map_or(0, String::len),
         HealthKind::Script { command } => command.iter().map(|word| size_of::<String>() + word.len()).sum(),
     }
 }

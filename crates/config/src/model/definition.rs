@@ -201,17 +201,19 @@ pub struct ServiceDefinition {
 /// A health check, with the fields of `[service.health]` in the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HealthDefinition {
-    /// `tcp` passes if the connection is accepted, and `http` if a GET returns the expected response. `https` sends the
-    /// GET over TLS 1.2 or 1.3, with a full handshake each time, and does not verify the certificate. `dns` passes if a
-    /// query gets NOERROR, and `script` if `command` exits with status 0.
+    /// `tcp` passes if the connection is accepted, and the expected reply arrives if there is one. `udp` sends a datagram
+    /// and fails on an ICMP error; silence passes unless a reply is expected. `http` passes if a GET returns the expected
+    /// response. `https` sends the GET over TLS 1.2 or 1.3, with a full handshake each time, and does not verify the
+    /// certificate. `grpc` passes if the standard health service reports SERVING, `dns` if a query gets NOERROR, and
+    /// `script` if `command` exits with status 0.
     pub kind: CheckProtocol,
     /// The address to check: the VIP on the backend, or the backend's own address. Not for scripts.
     ///
     /// Default: `"vip"`; with `nat`, only `"backend"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<CheckTarget>,
-    /// The port to check. Required for a service with several ports, unless `kind` is `script`. A UDP service must set
-    /// a TCP port, unless `kind` is `dns` or `script`.
+    /// The port to check. Required for a service with several ports, unless `kind` is `script`. Also required if the
+    /// check uses TCP and the service UDP, or the reverse.
     ///
     /// Default: the service's port; with `nat`, the backend's.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -221,7 +223,7 @@ pub struct HealthDefinition {
     /// Value: a path and query. Default: `"/"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// HTTP and HTTPS only: the `Host` header, and the TLS server name (SNI).
+    /// HTTP, HTTPS and gRPC only: the `Host` header or `:authority`, and the TLS server name (SNI).
     ///
     /// Value: a host name. Default: the checked address.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -241,6 +243,47 @@ pub struct HealthDefinition {
     /// Value: 32 hexadecimal digits. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expect_md5: Option<String>,
+    /// TCP and UDP only: the text to send. A TCP check sends it as soon as it is connected, and must expect a reply.
+    ///
+    /// Value: a text of up to 1,024 bytes. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub send: Option<String>,
+    /// TCP and UDP only: the bytes to send, in place of `send`.
+    ///
+    /// Value: up to 1,024 pairs of hexadecimal digits, such as `"00 01 ff"`. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub send_hex: Option<String>,
+    /// TCP and UDP only: a text that the reply must contain. A TCP check reads up to 64 KiB.
+    ///
+    /// Value: a text of up to 1,024 bytes. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expect: Option<String>,
+    /// TCP and UDP only: the bytes with which the reply must begin. An `x` stands for any digit.
+    ///
+    /// Value: up to 1,024 pairs of hexadecimal digits, such as `"00 xx ff"`. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expect_hex: Option<String>,
+    /// UDP only: the length of the reply, in bytes.
+    ///
+    /// Value: 0 to 65535, or a range such as `"20-512"`. Default: any length.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expect_length: Option<ReplyLength>,
+    /// TCP and UDP only: if true, the server must reply, with any content. `expect`, `expect_hex` and `expect_length`
+    /// imply it.
+    ///
+    /// Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expect_reply: Option<bool>,
+    /// gRPC only: the service whose status is requested. The empty name stands for the whole server.
+    ///
+    /// Value: a text of up to 1,024 bytes. Default: `""`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grpc_service: Option<String>,
+    /// gRPC only: if true, the check uses TLS, as `https` does. If false, it uses HTTP/2 without TLS.
+    ///
+    /// Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<bool>,
     /// DNS only: the name to query.
     ///
     /// Value: a domain name. Default: `"."`.
@@ -390,6 +433,16 @@ pub enum StatusRange {
     Range(String),
 }
 
+/// The value of `health.expect_length`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum ReplyLength {
+    /// A number of bytes.
+    Exact(u16),
+    /// A range that includes both ends, such as `20-512`.
+    Range(String),
+}
+
 /// The values of `service.method`: how packets reach the backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
@@ -419,7 +472,7 @@ impl From<Method> for ForwardingMethod {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckProtocol {
-    /// The backend must accept a TCP connection.
+    /// The backend must accept a TCP connection, and send the expected reply if there is one.
     #[default]
     Tcp,
     /// The backend must answer a GET request with the expected response.
@@ -430,6 +483,10 @@ pub enum CheckProtocol {
     Dns,
     /// A program on the member must exit with status 0. Only the configuration file can define it.
     Script,
+    /// A datagram must cause no ICMP error, and get the expected reply if there is one.
+    Udp,
+    /// The backend's `grpc.health.v1.Health` service must report SERVING.
+    Grpc,
 }
 
 impl ServiceDefinitions {

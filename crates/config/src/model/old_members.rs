@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use phalanx_flow::Method;
 
-use crate::{AllDown, ServiceSpec};
+use crate::{AllDown, HealthKind, ServiceSpec};
 
 /// The major and minor number of a version.
 type Release = (u32, u32);
@@ -17,6 +17,7 @@ impl ServiceSpec {
 
     /// Returns [`Self::new_features`], each with the release that introduced it.
     fn features_by_release(&self) -> impl Iterator<Item = (Release, &'static str)> + use<> {
+        let has_check = |is_kind: fn(&HealthKind) -> bool| self.checks().any(|check| is_kind(&check.kind));
         let features = [
             ((0, 3), self.port == 0, "port = \"all\""),
             ((0, 3), self.port != 0 && self.port < self.last_port, "port = \"FIRST-LAST\""),
@@ -35,6 +36,13 @@ impl ServiceSpec {
             ((0, 4), !self.bgp.is_empty(), "[service.bgp]"),
             ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
             ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
+            ((0, 5), has_check(|kind| matches!(kind, HealthKind::Udp(_))), "kind = \"udp\""),
+            ((0, 5), has_check(|kind| matches!(kind, HealthKind::Grpc { .. })), "kind = \"grpc\""),
+            (
+                (0, 5),
+                has_check(|kind| matches!(kind, HealthKind::TcpExchange(_))),
+                "a TCP check that expects a reply",
+            ),
         ];
         features.into_iter().filter_map(|(release, is_used, setting)| is_used.then_some((release, setting)))
     }

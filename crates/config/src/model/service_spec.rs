@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::notation::ports_text;
-use crate::{DnsQuery, ExpectedResponse, OnMembers, RouteAttributes};
+use crate::{DnsQuery, Exchange, ExpectedResponse, OnMembers, RouteAttributes};
 
 /// The defaults of a service's fields, where they differ from those of the fields' types.
 pub(crate) mod defaults {
@@ -251,7 +251,7 @@ pub struct HealthSpec {
     pub kind: HealthKind,
     /// The address that is checked: default the VIP, and the backend's with method nat. For scripts it is the VIP.
     pub target: CheckTarget,
-    /// The port that is checked: 1 to 65535, default the service's. Required for a check over TCP of a UDP service,
+    /// The port that is checked: 1 to 65535, default the service's. Required if the protocol is not the service's,
     /// and for a service with several ports. With method nat the default is 0, which stands for each backend's port:
     /// see [`Self::port_of`].
     pub port: u16,
@@ -324,6 +324,19 @@ pub enum OnRecovery {
 pub enum HealthKind {
     /// The check passes if the backend accepts a TCP connection.
     Tcp,
+    /// Kind `tcp` with an expected reply: the check passes if that arrives on the connection.
+    TcpExchange(Exchange),
+    /// The check sends a datagram, and fails on an ICMP error. Silence passes unless a reply is expected.
+    Udp(Exchange),
+    /// The check passes if the gRPC health service reports SERVING.
+    Grpc {
+        /// True if the connection uses TLS. The certificate is not verified.
+        tls: bool,
+        /// The service whose status is requested. The default is empty, and stands for the whole server.
+        service: String,
+        /// The `:authority`, which also supplies the TLS server name; default the checked address.
+        host: Option<String>,
+    },
     /// The check passes if a GET request returns the expected response.
     Http {
         /// True for kind `https`. The certificate is not verified.
@@ -342,6 +355,23 @@ pub enum HealthKind {
         /// The program's absolute path, followed by its arguments.
         command: Vec<String>,
     },
+}
+
+impl HealthKind {
+    /// Returns the transport protocol of the check, or `None` for a script.
+    pub const fn protocol(&self) -> Option<Protocol> {
+        match self {
+            Self::Tcp | Self::TcpExchange(_) | Self::Grpc { .. } | Self::Http { .. } => Some(Protocol::Tcp),
+            Self::Udp(_) => Some(Protocol::Udp),
+            Self::Dns(query) => Some(query.protocol),
+            Self::Script { .. } => None,
+        }
+    }
+
+    /// Returns true if a check passes only when the checked address replies, which proves the path to it.
+    pub const fn needs_reply(&self) -> bool {
+        !matches!(self, Self::Script { .. } | Self::Udp(Exchange { expect: None, .. }))
+    }
 }
 
 impl ServiceSpec {

@@ -12,9 +12,10 @@ use crate::model::expected_response::range_text;
 use crate::model::notation::source_text;
 use crate::model::service_spec::defaults;
 use crate::{
-    Active, Affinity, AllDown, BackendDefinition, BackendSource, BackendSpec, CheckProtocol, DEFAULT_WEIGHT,
-    GUE_PORT, HealthDefinition, HealthKind, HealthSpec, OnFailure, OnRecovery, Priority, Protocol,
-    RecordType, ServiceDefinition, ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
+    Active, Affinity, AllDown, BackendDefinition, BackendSource, BackendSpec, BytePattern, CheckProtocol,
+    DEFAULT_WEIGHT, Exchange, ExpectedReply, GUE_PORT, HealthDefinition, HealthKind, HealthSpec, OnFailure,
+    OnRecovery, Payload, Priority, Protocol, RecordType, ReplyLength, ServiceDefinition, ServicePorts,
+    ServiceSpec, StatusList, StatusRange, Statuses,
 };
 
 impl ServiceSpec {
@@ -116,11 +117,10 @@ impl Defaults {
 
     fn health(self, health: &HealthSpec, service: &ServiceSpec) -> HealthDefinition {
         let is_nat = service.method == Method::Nat;
-        let needs_port = match health.kind {
-            HealthKind::Script { .. } => false,
-            HealthKind::Tcp | HealthKind::Http { .. } if service.protocol == Protocol::Udp => true,
-            _ => service.ports().len() > 1,
-        };
+        let needs_port = health
+            .kind
+            .protocol()
+            .is_some_and(|protocol| protocol != service.protocol || service.ports().len() > 1);
         let default_port = defaults::check_port(is_nat, service.port);
         let port = if needs_port { Some(health.port) } else { self.field(health.port, default_port) };
         let common = HealthDefinition {
@@ -137,22 +137,31 @@ impl Defaults {
             on_recovery: self.field(health.on_recovery, OnRecovery::default()),
             ..HealthDefinition::default()
         };
+        // With another target, the default differs between the backends.
+        let default_host = (self == Self::Written && health.uses_vip())
+            .then(|| SocketAddr::new(service.address, health.port).to_string());
         match &health.kind {
             HealthKind::Tcp => common,
-            HealthKind::Http { tls, path, host, expect } => {
-                // With another target, the default differs between the backends.
-                let default_host = (self == Self::Written && health.uses_vip())
-                    .then(|| SocketAddr::new(service.address, health.port).to_string());
-                HealthDefinition {
-                    kind: if *tls { CheckProtocol::Https } else { CheckProtocol::Http },
-                    path: self.field(path.as_str(), defaults::CHECK_PATH).map(str::to_owned),
-                    host: host.clone().or(default_host),
-                    expect_status: self.field(&expect.statuses, &Statuses::default()).map(status_list),
-                    expect_body: expect.text.clone(),
-                    expect_md5: expect.md5.map(|digest| HEXLOWER.encode(&digest)),
-                    ..common
-                }
+            HealthKind::TcpExchange(exchange) => self.exchange(exchange, common),
+            HealthKind::Udp(exchange) => {
+                self.exchange(exchange, HealthDefinition { kind: CheckProtocol::Udp, ..common })
             }
+            HealthKind::Grpc { tls, service, host } => HealthDefinition {
+                kind: CheckProtocol::Grpc,
+                tls: self.field(*tls, false),
+                grpc_service: self.field(service.as_str(), "").map(str::to_owned),
+                host: host.clone().or(default_host),
+                ..common
+            },
+            HealthKind::Http { tls, path, host, expect } => HealthDefinition {
+                kind: if *tls { CheckProtocol::Https } else { CheckProtocol::Http },
+                path: self.field(path.as_str(), defaults::CHECK_PATH).map(str::to_owned),
+                host: host.clone().or(default_host),
+                expect_status: self.field(&expect.statuses, &Statuses::default()).map(status_list),
+                expect_body: expect.text.clone(),
+                expect_md5: expect.md5.map(|digest| HEXLOWER.encode(&digest)),
+                ..common
+            },
             HealthKind::Dns(query) => HealthDefinition {
                 kind: CheckProtocol::Dns,
                 query_name: self.field(query.name.as_str(), defaults::QUERY_NAME).map(str::to_owned),
@@ -166,6 +175,28 @@ impl Defaults {
                 ..common
             },
         }
+    }
+
+    fn exchange(self, exchange: &Exchange, mut definition: HealthDefinition) -> HealthDefinition {
+        match &exchange.send {
+            Some(Payload::Text(text)) => definition.send = Some(text.clone()),
+            Some(Payload::Binary(bytes)) => {
+                definition.send_hex = Some(BytePattern::from(&bytes[..]).to_string())
+            }
+            None => {}
+        }
+        match &exchange.expect {
+            Some(reply) if *reply != ExpectedReply::default() => {
+                definition.expect.clone_from(&reply.text);
+                definition.expect_hex = reply.start.as_ref().map(BytePattern::to_string);
+                definition.expect_length = reply.length.as_ref().map(|range| match range.len() {
+                    1 => ReplyLength::Exact(*range.start()),
+                    _ => ReplyLength::Range(range_text(range)),
+                });
+            }
+            any => definition.expect_reply = self.field(any.is_some(), false),
+        }
+        definition
     }
 
     fn backend(self, backend: &BackendSpec, service: &ServiceSpec) -> BackendDefinition {

@@ -5,19 +5,27 @@ use toml::de::DeValue;
 
 use crate::error::ConfigErrorKind as Kind;
 use crate::host::checks::HostChecks;
-use crate::model::definition::CheckProtocol::{self, Dns, Http, Https, Script, Tcp};
+use crate::model::definition::CheckProtocol::{self, Dns, Grpc, Http, Https, Script, Tcp, Udp};
 use crate::model::server_name::server_name;
 use crate::model::service_spec::defaults;
 use crate::read::service_fields::Parent;
-use crate::read::{dns_check, http_check, response_check, script_check};
+use crate::read::{dns_check, exchange_check, http_check, response_check, script_check};
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, MINUTE, MS, Read};
 use crate::{
-    CheckTarget, DnsQuery, ExpectedResponse, HealthKind, HealthSpec, OnFailure, OnRecovery, Protocol,
+    CheckTarget, DnsQuery, Exchange, ExpectedReply, ExpectedResponse, HealthKind, HealthSpec, OnFailure,
+    OnRecovery, Payload, Protocol,
 };
 
-const KINDS: &[(&str, CheckProtocol)] =
-    &[("tcp", Tcp), ("http", Http), ("https", Https), ("dns", Dns), ("script", Script)];
+const KINDS: &[(&str, CheckProtocol)] = &[
+    ("tcp", Tcp),
+    ("udp", Udp),
+    ("http", Http),
+    ("https", Https),
+    ("grpc", Grpc),
+    ("dns", Dns),
+    ("script", Script),
+];
 
 /// Reads the `health` subsection of a service or a backend, if there is one.
 pub(crate) fn read(
@@ -29,14 +37,21 @@ pub(crate) fn read(
     let kind = section.require("kind", "\"tcp\"", |value| values::choice(value, KINDS));
     let port = section.take("port", values::port).map(|at| at.value);
     let lacks_port = section.skip("port").is_none();
-    if let Some(At { value: Tcp | Http | Https, line }) = kind
+    if let Some(At { value: Tcp | Http | Https | Grpc, line }) = kind
         && service.protocol == Protocol::Udp
         && lacks_port
     {
         let message = "this kind of check uses TCP, but the service is UDP: set a TCP port that its backends also \
-            listen on, such as port = 53, or use kind = \"dns\" or \"script\"";
+            listen on, such as port = 53, or use kind = \"udp\", \"dns\" or \"script\"";
         section.fail(line, "kind", Kind::Conflict, message);
-    } else if let Some(At { value: Tcp | Http | Https | Dns, line }) = kind
+    } else if let Some(At { value: Udp, line }) = kind
+        && service.protocol == Protocol::Tcp
+        && lacks_port
+    {
+        let message = "this kind of check uses UDP, but the service is TCP: set a UDP port that its backends also listen \
+            on, or use kind = \"tcp\"";
+        section.fail(line, "kind", Kind::Conflict, message);
+    } else if let Some(At { value: Tcp | Udp | Http | Https | Grpc | Dns, line }) = kind
         && service.ports.len() > 1
         && lacks_port
     {
@@ -46,7 +61,7 @@ pub(crate) fn read(
     let is_nat = service.method == Some(Method::Nat);
     let port = port.unwrap_or(defaults::check_port(is_nat, *service.ports.start()));
     let mut fields = KindFields { section: &mut section, kind };
-    let target = fields.take("target", &[Tcp, Http, Https, Dns], |value| {
+    let target = fields.take("target", &[Tcp, Udp, Http, Https, Grpc, Dns], |value| {
         values::choice(value, &[("vip", CheckTarget::Vip), ("backend", CheckTarget::Backend)])
     });
     let default_target = defaults::check_target(is_nat && fields.line_if(&[Script]).is_none());
@@ -55,7 +70,14 @@ pub(crate) fn read(
             "a backend of method \"nat\" does not have the VIP: remove the field to check its own address";
         fields.section.fail(*line, "target", Kind::Conflict, message);
     }
-    let kinds = [fields.http(port), fields.dns(service.protocol), fields.script(service.name, host)];
+    let authority = fields.take("host", &[Http, Https, Grpc], http_check::host);
+    let kinds = [
+        fields.exchange(),
+        fields.http(port, authority.as_ref()),
+        fields.grpc(authority.as_ref()),
+        fields.dns(service.protocol),
+        fields.script(service.name, host),
+    ];
     let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
     let timeout = section.duration("timeout", 10 * MS..=MINUTE, defaults::check_timeout(interval.value));
     let health = HealthSpec {
@@ -106,30 +128,105 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
         self.kind.as_ref().filter(|kind| kinds.contains(&kind.value)).map(|kind| kind.line)
     }
 
-    fn http(&mut self, port: u16) -> Option<HealthKind> {
+    /// Also returns `None` for a TCP check that only connects.
+    fn exchange(&mut self) -> Option<HealthKind> {
+        const KINDS: &[CheckProtocol] = &[Tcp, Udp];
+        let text = self.take("send", KINDS, response_check::text);
+        let binary = self.take("send_hex", KINDS, exchange_check::bytes);
+        let reply = ExpectedReply {
+            text: self.take("expect", KINDS, response_check::text).map(|at| at.value),
+            start: self.take("expect_hex", KINDS, exchange_check::pattern).map(|at| at.value),
+            length: self.take("expect_length", &[Udp], exchange_check::lengths).map(|at| at.value),
+        };
+        let any_reply = self.take("expect_reply", KINDS, values::boolean);
+        self.line_if(KINDS)?;
+        // An invalid condition counts too, so that it causes only one error.
+        let has_condition =
+            ["expect", "expect_hex", "expect_length"].iter().any(|key| self.section.skip(key).is_some());
+        if let Some(At { value: false, line }) = any_reply.as_ref().filter(|_| has_condition) {
+            let message = "the check has a condition on the reply, so it needs one: remove this field";
+            self.section.fail(*line, "expect_reply", Kind::Conflict, message);
+        }
+        if let Some((start, length)) = reply.start.as_ref().zip(reply.length.as_ref())
+            && start.length() > usize::from(*length.end())
+        {
+            let line = self.section.skip("expect_length")?;
+            let message =
+                format!("expect_hex has {} bytes, so no reply could pass: raise the length", start.length());
+            self.section.fail(line, "expect_length", Kind::Conflict, message);
+        }
+        let expect = (has_condition || any_reply.is_some_and(|at| at.value)).then_some(reply);
+        let send = match (text, binary) {
+            (Some(_), Some(At { line, .. })) => {
+                self.section.fail(
+                    line,
+                    "send_hex",
+                    Kind::Conflict,
+                    "a check sends one request: remove this or send",
+                );
+                None
+            }
+            (Some(At { value, line }), None) => {
+                if let Some(message) = exchange_check::literal_escape(&value) {
+                    self.section.warn(line, "send", message);
+                }
+                Some(Payload::Text(value))
+            }
+            (None, binary) => binary.map(|at| Payload::Binary(at.value)),
+        };
+        let exchange = Exchange { send, expect };
+        let Some(line) = self.line_if(&[Tcp]) else { return Some(HealthKind::Udp(exchange)) };
+        if exchange.send.is_some() && exchange.expect.is_none() {
+            let message = "a TCP check that sends a request must wait for the reply: add this field, or expect_reply = true";
+            self.section.fail(line, "expect", Kind::Missing, message);
+        }
+        exchange.expect.is_some().then_some(HealthKind::TcpExchange(exchange))
+    }
+
+    fn grpc(&mut self, host: Option<&At<String>>) -> Option<HealthKind> {
+        let service = self.take("grpc_service", &[Grpc], |value| match values::string(value)? {
+            "" => Ok(String::new()),
+            _ => response_check::text(value),
+        });
+        let tls = self.take("tls", &[Grpc], values::boolean).is_some_and(|at| at.value);
+        self.line_if(&[Grpc])?;
+        Some(HealthKind::Grpc {
+            tls,
+            service: service.map(|at| at.value).unwrap_or_default(),
+            // HTTP/2 cannot send an invalid authority, with or without TLS.
+            host: self.host(host, true),
+        })
+    }
+
+    /// Reports a `host` that is a URL, or is not a server name although it must be.
+    fn host(&self, host: Option<&At<String>>, needs_name: bool) -> Option<String> {
+        let At { value: host, line } = host?;
+        let url = http_check::host_is_url(host);
+        if needs_name && server_name(host).is_none() {
+            let message =
+                "this is not a valid TLS server name (SNI): use a host name such as www.example.org";
+            self.section.fail(*line, "host", Kind::Value, url.unwrap_or_else(|| message.to_owned()));
+        } else if let Some(message) = url {
+            self.section.warn(*line, "host", message);
+        }
+        Some(host.clone())
+    }
+
+    fn http(&mut self, port: u16, host: Option<&At<String>>) -> Option<HealthKind> {
         const HTTP: &[CheckProtocol] = &[Http, Https];
         let path = self.take("path", HTTP, http_check::path);
-        let host = self.take("host", HTTP, http_check::host);
         let statuses = self.take("expect_status", HTTP, response_check::statuses);
         let text = self.take("expect_body", HTTP, response_check::text);
         let md5 = self.take("expect_md5", HTTP, response_check::md5);
-        let (line, tls) = (self.line_if(HTTP)?, self.line_if(&[Https]).is_some());
-        if let Some(At { value: host, line }) = &host {
-            let url = http_check::host_is_url(host);
-            if tls && server_name(host).is_none() {
-                let message =
-                    "this is not a valid TLS server name (SNI): use a host name such as www.example.org";
-                self.section.fail(*line, "host", Kind::Value, url.unwrap_or_else(|| message.to_owned()));
-            } else if let Some(message) = url {
-                self.section.warn(*line, "host", message);
-            }
-        }
+        let line = self.line_if(HTTP)?;
+        let tls = self.line_if(&[Https]).is_some();
+        let host = self.host(host, tls);
         http_check::warn_of_request(self.section, path.as_ref(), statuses.as_ref());
         http_check::warn_of_port(self.section, line, tls, port);
         Some(HealthKind::Http {
             tls,
             path: path.map_or_else(|| defaults::CHECK_PATH.to_owned(), |at| at.value),
-            host: host.map(|at| at.value),
+            host,
             expect: ExpectedResponse {
                 statuses: statuses.map(|at| at.value).unwrap_or_default(),
                 text: text.map(|at| at.value),

@@ -12,7 +12,7 @@ use crate::syntax::values::{self, Read};
 /// The valid HTTP statuses (RFC 9110 §15).
 const STATUSES: RangeInclusive<u32> = 100..=599;
 
-/// The longest `expect_body`, in bytes. Every backend's check has a copy.
+/// The longest text, in bytes. Every backend's check has a copy.
 const MAX_TEXT_BYTES: usize = 1024;
 
 /// Reads `health.expect_status`: a status, a range, or a list of these.
@@ -29,7 +29,7 @@ pub(crate) fn statuses(value: &DeValue<'_>) -> Read<Statuses> {
     Ok(Statuses(ranges))
 }
 
-/// Reads `health.expect_body`.
+/// Reads `health.expect_body`, `send` or `expect`.
 pub(crate) fn text(value: &DeValue<'_>) -> Read<String> {
     let text = values::string(value)?;
     if !(1..=MAX_TEXT_BYTES).contains(&text.len()) {

@@ -16,6 +16,7 @@ const KEYWORDS: &[(&str, &[&str])] = &[
         &["client_ip", "clientip", "source", "source_ip", "src", "sh", "ip_hash", "persistent", "sticky"],
     ),
     ("tcp", &["tcp_check", "connect"]),
+    ("udp", &["udp_check"]),
     ("http", &["http_get", "httpchk"]),
     ("https", &["ssl_get", "ssl", "tls"]),
     ("dns", &["dns_check"]),
@@ -35,6 +36,11 @@ const FIELDS: &[(&[&str], &str)] = &[
     (&["tun_type"], "write method = \"ipip\" or \"gue\", in [[service]]"),
     (&["tcp_check"], "write [service.health] with kind = \"tcp\""),
     (&["http_get", "httpchk"], "write [service.health] with kind = \"http\""),
+    (&["udp_check"], "write [service.health] with kind = \"udp\""),
+    (&["smtp_check"], "write [service.health] with kind = \"tcp\" and expect = \"220 \""),
+    (&["payload", "send_binary"], "write send_hex, or send for a text, in [service.health]"),
+    (&["require_reply"], "write expect_reply = true or expect_hex, in [service.health]"),
+    (&["min_reply_length", "max_reply_length"], "write expect_length, in [service.health]"),
     (&["ssl_get"], "write [service.health] with kind = \"https\""),
     (&["dns_check"], "write [service.health] with kind = \"dns\", query_name and query_type"),
     (&["misc_check"], "write [service.health] with kind = \"script\" and command"),
@@ -124,6 +130,9 @@ pub(crate) fn field(section: &str, name: &str) -> Option<String> {
     let name = normalise(name);
     if section.ends_with(".health") && ["name", "type"].contains(&&*name) {
         return Some(format!("kind selects the type of check; for a DNS query, write query_{name}"));
+    }
+    if section.ends_with(".health") && name == "service" {
+        return Some("write grpc_service".to_owned());
     }
     if section == "service.backend" && name == "backup" {
         return Some("write spare = true".to_owned());

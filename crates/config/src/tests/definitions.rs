@@ -62,6 +62,20 @@ port = "all"
 method = "l2"
 health = { kind = "tcp", port = 21 }
 [[service]]
+name = "exchanges"
+address = "192.0.2.3"
+port = 123
+protocol = "udp"
+method = "l2"
+health = { kind = "udp", send_hex = "E300", expect_hex = "X4 xx", expect_length = "48-68" }
+backend = [
+    { address = "10.0.2.21", health = { kind = "udp" } },
+    { address = "10.0.2.22", health = { kind = "udp", expect_reply = true } },
+    { address = "10.0.2.23", health = { kind = "udp", expect_length = 0 } },
+    { address = "10.0.2.24", health = { kind = "tcp", port = 123, send = "PING\r\n\u0000", expect = "+PONG" } },
+    { address = "10.0.2.25", health = { kind = "grpc", port = 123, tls = true, grpc_service = "a.B", host = "x.example" } },
+]
+[[service]]
 name = "members"
 address = "192.0.2.2"
 port = 80

@@ -56,6 +56,24 @@ fn invalid_fields_get_advice() {
         ("dns", "query_name = \"\"", "a domain name"),
         ("dns", "query_type = \"aaaa\"", "\"A\" or \"AAAA\""),
         ("dns", "name = \"example.org\"", "write query_name"),
+        ("udp", "", "uses UDP, but the service is TCP"),
+        ("tcp", "send = \"PING\"", "must wait for the reply"),
+        ("tcp", "send = \"a\"\nsend_hex = \"61\"\nexpect = \"b\"", "sends one request"),
+        ("tcp", "send = \"a\"\nexpect = \"\"", "1 to 1024 bytes"),
+        ("tcp", "send_hex = \"0x61\"", "without 0x"),
+        ("tcp", "send_hex = \"6 1\"", "pairs of hexadecimal digits"),
+        ("tcp", "send_hex = \"6x\"", "pairs of hexadecimal digits"),
+        ("tcp", "expect_hex = \"0x61\"", "without 0x"),
+        ("tcp", "expect_hex = \"é\"", "where x is any digit"),
+        ("tcp", "expect = \"a\"\nexpect_reply = false", "so it needs one"),
+        ("tcp", "expect_length = 4", "only with kind = \"udp\""),
+        ("udp", "port = 1\nexpect_length = \"9-8\"", "a range such as"),
+        ("udp", "port = 1\nexpect_length = 1\nexpect_hex = \"0000\"", "no reply could pass"),
+        ("udp", "port = 1\npayload = \"00\"", "write send_hex"),
+        ("http", "expect = \"ok\"", "only with kind = \"tcp\" or \"udp\""),
+        ("http", "tls = true", "only with kind = \"grpc\""),
+        ("grpc", "service = \"a.B\"", "write grpc_service"),
+        ("grpc", "host = \"http://a\"", "this is a URL"),
         ("MISC_CHECK", "", "write \"script\""),
         ("script", "", "lacks this required field"),
         ("script", "command = []", "a list with the program"),
@@ -67,6 +85,26 @@ fn invalid_fields_get_advice() {
         let error = single_error(BACKEND, &with_health(&format!("kind = \"{kind}\"\n{line}")));
         assert!(error.contains(words), "{line}: {error}");
     }
+}
+
+#[test]
+fn checks_of_0_5_are_held_back_from_0_4() {
+    let refusal = |health: &str, version| {
+        crate::unsupported_setting([&service(health)], [(2, [10, 0, 0, 2].into(), version)].into_iter())
+    };
+    for health in ["kind = \"udp\"\nport = 1", "kind = \"grpc\"", "kind = \"tcp\"\nexpect_reply = true"] {
+        assert!(refusal(health, "0.4.0").expect(health).contains("needs version 0.5"));
+        assert_eq!(refusal(health, "0.5.0"), None);
+    }
+    assert_eq!(refusal("kind = \"tcp\"\nexpect_reply = false", "0.4.0"), None);
+}
+
+#[test]
+fn escape_between_single_quotes_gets_a_warning() {
+    let warnings =
+        |send| warnings_for(BACKEND, &with_health(&format!("kind = 'tcp'\nexpect = '+'\nsend = {send}")));
+    assert!(warnings(r"'PING\r\n'")[0].contains("use double quotes"));
+    assert_eq!(warnings(r#""PING\r\n""#), [""; 0]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use phalanx_admin::Subject;
-use phalanx_config::{CheckTarget, HealthKind, source_address};
+use phalanx_config::{CheckTarget, source_address};
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::Forwarder;
 use phalanx_health::{Health, silent_vip_causes};
@@ -53,8 +53,7 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
         let name = format!("backend {} of service {}", backend.label(), service.name);
         let check = checks.get(&(service.key(), id));
         let takes_clients_path = service.health_of(backend).is_some_and(|health| {
-            !matches!(health.kind, HealthKind::Script { .. })
-                && (health.target == CheckTarget::Vip || service.method == Method::Nat)
+            health.kind.needs_reply() && (health.target == CheckTarget::Vip || service.method == Method::Nat)
         });
         let is_passing = check.is_some_and(|check| {
             check.health() == Health::Healthy

@@ -43,7 +43,7 @@ impl Network for Mock {
         }
     }
 
-    async fn exchange(&self, _: &[u8], _: impl Fn(&[u8]) -> bool + Send) -> io::Result<Vec<u8>> {
+    async fn exchange(&self, _: &[u8], _: impl Fn(&[u8]) -> bool + Send) -> Result<Vec<u8>, CheckFailure> {
         std::future::pending().await
     }
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::statement::{CHECKERS, Scope, Statement};
-use super::{Reader, defaults, http_check, leading_number, script_check, unused};
+use super::{Reader, defaults, http_check, leading_number, script_check, udp_check, unused};
 use crate::ipvs::{self, Check, Probe};
 use crate::notes::At;
 
@@ -88,10 +88,11 @@ fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, &'static st
     match checker.keyword.as_str() {
         "tcp_check" => Ok(Probe::Tcp),
         "smtp_check" => {
-            let what = "SMTP_CHECK becomes a TCP check, which does not read the greeting";
+            let what = "SMTP_CHECK becomes a TCP check that waits for the greeting 220, but sends neither HELO nor QUIT";
             reader.notes.changed(&checker.location, what);
-            Ok(Probe::Tcp)
+            Ok(Probe::Smtp)
         }
+        "udp_check" => udp_check::probe(checker, reader),
         "http_get" | "ssl_get" => http_check::probe(scope, reader),
         "dns_check" => {
             let name = reader.name(checker.first(&["name"])).map(|at| at.value);

@@ -40,7 +40,7 @@ fn destination_follows_connect_ip_and_port() {
     with("connect_ip 192.0.2.1").lacks("target");
     with("connect_ip 10.9.9.9").has("target = \"backend\"").notes(5, "instead of 10.9.9.9");
     accepted(real_server("SMTP_CHECK {\nhost {\nconnect_port 25\n}\nhelo_name lb\n}"))
-        .has("kind = \"tcp\"\ntarget = \"backend\"\nport = 25")
+        .has("kind = \"tcp\"\nexpect = \"220 \"\ntarget = \"backend\"\nport = 25")
         .notes(9, "helo_name");
     accepted(server("protocol UDP\nreal_server 10.0.1.21 80 {\nTCP_CHECK\n}"))
         .has("port = 80\ninterval = \"1m\"");
@@ -68,6 +68,30 @@ fn dns_check_keeps_its_query() {
 }
 
 #[test]
+fn udp_check_keeps_its_request_and_reply() {
+    let with = |lines: &str| accepted(real_server(&format!("UDP_CHECK {{\n{lines}\n}}")));
+    // The service is TCP, so the port has no default.
+    with("")
+        .has("kind = \"udp\"\nsend = \"health check\"\ntarget = \"backend\"\nport = 80")
+        .notes(5, "filler")
+        .notes(5, "silence");
+    with("payload E3 0 102\nrequire_reply\nmax_reply_length 9")
+        .has("send_hex = \"e3 00 10 02\"\nexpect_reply = true\ntarget = \"backend\"")
+        .notes(8, "keepalived ignores it too")
+        .is_silent_on("silence");
+    with("payload 00\nrequire_reply X4 0x1f\nmin_reply_length 3")
+        .has("expect_hex = \"x4 0x 1f\"\nexpect_length = \"3-255\"")
+        .is_silent_on("shorter");
+    with("require_reply 0102\nmax_reply_length 600").has("expect_length = \"0-600\"").notes(6, "shorter");
+    with("payload 0x10\nrequire_reply zz")
+        .has("expect_reply = true")
+        .notes(6, "left out: payload")
+        .notes(7, "any reply");
+    with("require_reply 01\nmin_reply_length 256").lacks("kind").notes(5, "left out: UDP_CHECK");
+    with(&format!("payload {}", "00".repeat(1025))).lacks("kind").notes(5, "left out: the health check");
+}
+
+#[test]
 fn url_without_a_path_is_no_check() {
     for checker in ["HTTP_GET {\npath /\n}", "HTTP_GET {\nurl {\nstatus_code 200\n}\n}"] {
         accepted(real_server(checker)).lacks("kind").notes(5, "keepalived ignores it too");
@@ -77,7 +101,7 @@ fn url_without_a_path_is_no_check() {
 
 #[test]
 fn checkers_without_a_counterpart_are_noted() {
-    for checker in ["UDP_CHECK", "PING_CHECK", "BFD_CHECK", "FILE_CHECK"] {
+    for checker in ["PING_CHECK", "BFD_CHECK", "FILE_CHECK"] {
         accepted(real_server(&format!("{checker} {{\n}}")))
             .lacks("kind")
             .notes(5, &format!("left out: {checker}"));

@@ -19,11 +19,11 @@ fn notes_on_behaviour_come_before_the_summaries() {
 #[test]
 fn losses_come_first_and_then_changes_of_traffic() {
     let text = "global_defs {\nlvs_timeouts tcpfin 720\n}\n\
-                virtual_server 192.0.2.1 53 {\nlb_kind DR\nreal_server 10.0.1.21 53 {\nUDP_CHECK\n}\n}\n\
+                virtual_server 192.0.2.1 53 {\nlb_kind DR\nreal_server 10.0.1.21 53 {\nPING_CHECK\n}\n}\n\
                 virtual_server 192.0.2.2 80 {\nlb_kind FNAT\n}";
     let notes = accepted(text).notes;
     let at = |words: &str| notes.iter().position(|note| note.message.contains(words)).unwrap();
-    let order = ["UDP_CHECK", "full NAT", "there is no protocol", "tcpfin", "harmless"].map(at);
+    let order = ["PING_CHECK", "full NAT", "there is no protocol", "tcpfin", "harmless"].map(at);
     assert!(order.is_sorted() && order[..2] == [0, 1], "{notes:#?}");
 }
 

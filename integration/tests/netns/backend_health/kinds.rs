@@ -91,7 +91,7 @@ fn each_kind_tells_good_from_bad(forwarder: ForwarderKind, ipv6: bool) {
         ("dns-tcp", 53, "tcp", dns.to_owned(), refused),
         ("dns-udp", 53, "udp", dns.to_owned(), refused),
         ("own-tcp", 54, "tcp", "kind = \"tcp\"\ntarget = \"backend\"".to_owned(), "refused"),
-        ("own-udp", 54, "udp", format!("{dns}\ntarget = \"backend\""), "refused"),
+        ("own-udp", 54, "udp", format!("{dns}\ntarget = \"backend\""), "port unreachable"),
     ];
     let definitions: String = applied
         .iter()

@@ -3,5 +3,6 @@
 mod checks;
 mod failures;
 mod kinds;
+mod protocols;
 mod reloads;
 mod spares;

@@ -27,6 +27,7 @@ mod ftp;
 mod port_ranges;
 mod stateless;
 mod takeover;
+mod tftp;
 
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::time::Duration;

@@ -62,6 +62,21 @@ port = 80
 method = "l2"
 backends = "members"
 
+[[service]]
+name = "udp"
+address = "192.0.2.5"
+port = 80
+protocol = "udp"
+method = "l2"
+health = { kind = "udp" }
+
+[[service]]
+name = "grpc"
+address = "192.0.2.6"
+port = 80
+method = "l2"
+health = { kind = "grpc" }
+
 [[hook]]
 on_take = ["/bin/true"]
 on_release = ["/bin/true"]

@@ -32,9 +32,10 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 45] = [
+const CRATES: [&str; 46] = [
     "aya",
     "aya_obj",
+    "h2",
     "hyper_rustls",
     "hyper_util",
     "jiff",

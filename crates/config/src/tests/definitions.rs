@@ -126,8 +126,8 @@ fn definition_has_exactly_the_fields_that_differ_from_their_defaults() {
     assert_eq!([unusual[2].get("affinity_prefix"), unusual[2].get("previous_method")], [None, None]);
     for field in SCHEMA.iter().filter_map(|field| field.strip_prefix("service.")) {
         let pointer = format!("/{}", field.replace("backend.", "backend/0/").replace('.', "/"));
-        let value =
-            unusual.iter().find_map(|one| one.pointer(&pointer).or(one["backend"][0].pointer(&pointer)));
+        let backends = unusual.iter().filter_map(|service| service["backend"].as_array()).flatten();
+        let value = unusual.iter().chain(backends).find_map(|one| one.pointer(&pointer));
         // Only the configuration file may have a command.
         assert_eq!(value.is_some(), field != "health.command", "{field}");
     }

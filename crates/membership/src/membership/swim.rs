@@ -218,6 +218,8 @@ impl Membership {
             // After an identity change, foca 2.0.0 stops probing until it receives input. If all peers are dead, none
             // would come.
             drop(self.swim.0.apply_many(std::iter::empty(), false, &mut self.io));
+            // foca also renews the identity by itself, and the signature covers only the other members.
+            self.rebuild = true;
         }
         let io = std::mem::take(&mut self.io);
         for (number, to) in io.pings {
@@ -245,7 +247,6 @@ impl Membership {
 
     pub(super) fn change_identity(&mut self, now: Instant, identity: Identity) {
         self.drive(now, |swim, io| swim.change_identity(identity, io));
-        self.rebuild = true;
     }
 
     /// Recreates foca with the next generation after all peers are lost. The old instance would gossip that they are

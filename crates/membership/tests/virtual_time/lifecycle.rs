@@ -328,6 +328,23 @@ fn member_detects_loss_of_last_peer_after_pause() {
     }
 }
 
+/// The member's control task learns from its own generation in the view that its peers had declared it down.
+#[test]
+fn own_view_has_a_renewed_identity_at_once() {
+    for seed in seeds(0..20) {
+        let mut cluster = started(3, seed);
+        cluster.stall(0, 4 * SECOND);
+        let generation = |cluster: &Cluster| cluster.membership(0).unwrap().identity().generation;
+        let before = generation(&cluster);
+        assert!(
+            cluster.run_until(10 * SECOND, |cluster| generation(cluster) > before).is_some(),
+            "seed {seed}"
+        );
+        let view = cluster.membership(0).unwrap().view();
+        assert_eq!(view.get(MemberId(1)).unwrap().generation, generation(&cluster), "seed {seed}");
+    }
+}
+
 /// Gossip about the suspicion has ended when the network heals, so peers must notify the suspected member directly.
 #[test]
 fn suspicion_is_refuted_promptly_after_short_partition() {

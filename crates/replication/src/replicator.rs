@@ -285,9 +285,10 @@ impl Replicator {
             }
             FlowEventKind::Touched => {
                 self.ensure_timestamp(flows, &mut record);
-                // The owner reports an ended flow by its record, which a backup may have evicted or never received.
+                // A holder reports an ended flow by its record, which another holder may have evicted, expired during a
+                // partition, or never received. Comparisons leave such flows out.
                 if !record.state.is_live()
-                    && self.is_own(&record.key, record.created_at)
+                    && self.holders(&record.key, record.created_at).contains(&Some(self.config.local))
                     && self.needs_replication(&record)
                 {
                     self.replicate(record);

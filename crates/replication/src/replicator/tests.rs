@@ -432,6 +432,26 @@ fn touches_reach_the_backup_only_for_ended_flows() {
     }
 }
 
+/// Comparisons leave ended flows out, so nothing else would bring the record back.
+#[test]
+fn half_closed_flow_returns_to_an_owner_that_lost_it() {
+    let mut world = World::new(&[1, 2, 3]);
+    let n = world.flow_of(1, 2);
+    world.open(n, 1);
+    world.change(1, n, FlowState::Closing);
+    world.exchange();
+    // The backup's reports have not reached the owner for the linger time.
+    world.advance(SECOND * 80);
+    world.event(1, FlowEventKind::Expired, false, world.record(1, n).unwrap());
+    world.exchange();
+    assert_eq!(world.record(1, n), None);
+
+    world.packet(2, n);
+    world.event(2, FlowEventKind::Touched, false, world.record(2, n).unwrap());
+    world.exchange();
+    assert_eq!(world.record(1, n).map(|record| record.state), Some(FlowState::Closing));
+}
+
 /// A member that forwards from its flow cache while partitioned from the owner is the only one that sees the flow.
 /// Without its touches, both holders would expire it.
 #[test]

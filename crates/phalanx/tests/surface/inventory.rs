@@ -146,7 +146,8 @@ pub(crate) fn check_metric(exposition: &str, entry: &str) -> Checked {
     Ok(())
 }
 
-/// A log event: `LEVEL FIELD:TYPE,... live|source MESSAGE`. The cluster test provokes the `live` ones.
+/// A log event: `LEVEL FIELD:TYPE,... live|source|reference MESSAGE`, with `-` for no fields. The cluster test provokes
+/// the `live` ones. The message of a `reference` event is no literal in the call that logs it.
 pub(crate) struct LogEvent<'a> {
     /// The log event's level in the release.
     level: &'a str,
@@ -162,7 +163,8 @@ impl<'a> LogEvent<'a> {
 
     pub(crate) fn parse(entry: &'a str) -> Self {
         let [level, fields, _, message] = columns(entry);
-        let fields = fields.split(',').map(|field| field.split_once(':').expect("FIELD:TYPE")).collect();
+        let fields = fields.split(',').filter(|field| *field != "-");
+        let fields = fields.map(|field| field.split_once(':').expect("FIELD:TYPE")).collect();
         Self { level, fields, message }
     }
 

@@ -1,7 +1,7 @@
 //! The fields of log events. Most events need a fault that is hard to provoke, so this test finds their `tracing` calls
 //! in the source. The cluster test checks the events of a failover in a real JSON log.
 
-use super::inventory::{Checked, LogEvent, assert_kept, ensure};
+use super::inventory::{Checked, LogEvent, assert_kept, columns, crates, ensure};
 use super::source_scan::{Call, calls};
 
 /// Entries are [`LogEvent`]s. Every call with the entry's message must have its fields.
@@ -13,8 +13,15 @@ fn released_log_events_keep_their_fields() {
         "info services:integer source no such event",
         "info other:integer source configuration reloaded",
         "error services:integer source configuration reloaded",
+        "info - reference no such event",
+        "info other:integer reference configuration reloaded",
+        "error services:integer reference configuration reloaded",
     ];
-    assert_kept("log", &controls, |entry| check(&calls, &LogEvent::parse(entry)));
+    let page = std::fs::read_to_string(crates().join("../docs/reference/log-events.md")).expect("the page");
+    assert_kept("log", &controls, |entry| match columns(entry) {
+        [_, _, "reference", _] => check_reference(&page, &LogEvent::parse(entry)),
+        _ => check(&calls, &LogEvent::parse(entry)),
+    });
 }
 
 #[test]
@@ -55,4 +62,20 @@ fn check(calls: &[Call<'_>], event: &LogEvent<'_>) -> Checked {
         }
     }
     Ok(())
+}
+
+/// Checks an event against the page that `cargo xtask reference` generates, which lists each value of a variable message.
+fn check_reference(page: &str, event: &LogEvent<'_>) -> Checked {
+    let start = format!("| `{}`", event.message);
+    let mut is_listed = false;
+    for table in page.split("<!-- generated: ").skip(1) {
+        let Some(fields) = table.lines().find_map(|row| row.strip_prefix(&start)) else { continue };
+        is_listed = true;
+        let [level, _] = columns(table);
+        event.check_level(level)?;
+        for (name, _) in &event.fields {
+            ensure(fields.contains(&format!("`{name}`")), format!("the field {name} is missing"))?;
+        }
+    }
+    ensure(is_listed, "the reference has no event with this message; if it was reworded, update the entry")
 }

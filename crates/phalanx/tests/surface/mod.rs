@@ -11,6 +11,7 @@ mod inventory;
 #[cfg(feature = "lab")]
 mod lab;
 mod log;
+mod problems;
 #[expect(dead_code, reason = "only `cargo xtask reference` reads a call's position and severity")]
 mod source_scan;
 

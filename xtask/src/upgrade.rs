@@ -38,6 +38,8 @@ enum Release {
     V0_2,
     #[value(name = "0.3")]
     V0_3,
+    #[value(name = "0.4")]
+    V0_4,
 }
 
 impl Release {
@@ -46,6 +48,7 @@ impl Release {
             Self::V0_1 => "c412739",
             Self::V0_2 => "c7b7256",
             Self::V0_3 => "842021d0",
+            Self::V0_4 => "e44e9ec5",
         }
     }
 }

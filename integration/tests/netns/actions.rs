@@ -78,8 +78,8 @@ fn timed_drain_expires_and_resets_connections_at_its_deadline() {
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }
     assert_eq!(site.backends_in_use(), [2].into());
-    sleep(Duration::from_secs(10).saturating_sub(begin.elapsed()));
-    assert_eq!(site.backends_in_use(), [1, 2].into());
+    until("the drain expires", || site.backends_in_use() == [1, 2].into());
+    assert!(begin.elapsed() < Duration::from_secs(11), "the drain lasted {:?}", begin.elapsed());
 }
 
 #[test]

@@ -59,8 +59,12 @@ fn each_connection_is_listed_once(forwarder: ForwarderKind) {
         listed(&list(&site, 1, "--state closing,reset")) == closed
     });
 
-    // The ends reach the backups with the next batch.
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    until("the ends have reached the backups", || {
+        closed.iter().all(|(port, _)| {
+            let explain = format!("/v1/explain?src={client}:{port}&dst={target}");
+            site.ids().all(|id| !site.ask(id, &explain)["holders"].to_string().contains("established"))
+        })
+    });
 
     // The first listing begins before member 3 is suspected, and has to ask the others again.
     let expected = backends_by_port(&site, &open);

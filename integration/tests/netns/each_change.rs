@@ -1,4 +1,4 @@
-//! Each kind of cluster change, once per forwarder. This module is the namespace part of the CI gate.
+//! Each kind of cluster change, once per forwarder. The gate runs this module.
 //!
 //! The sites are small and no test measures time, so two tests may run at once. Every run first adds two backends and drains
 //! one, so that most connections survive the change only if their flow records do.

@@ -108,7 +108,10 @@ impl Clients {
         };
         let threads = vec![run(run_long_lived), run(run_short_lived)];
         let clients = Self { seen, stop, threads };
-        sleep(Duration::from_secs(1));
+        until("the clients are connected", || {
+            let seen = *clients.seen.lock().expect("the clients");
+            seen.rounds > 0 && seen.connects > 0
+        });
         clients
     }
 
@@ -265,7 +268,6 @@ fn members_come_and_go(forwarder: ForwarderKind, ipv6: bool) {
 
     // A client without a neighbour entry must get a reply to its own request.
     flush_neighbour(&lan);
-    sleep(Duration::from_millis(500));
     until_client_resolves_to(&lan, first);
     clients.check("the client has asked");
 }
@@ -279,8 +281,9 @@ fn one_member_answers_after_a_partition_heals() {
     lan.until_settled();
     lan.host(first).cut().expect("a link that is down");
     until_client_resolves_to(&lan, other);
-    // Wait until each member has confirmed the other down.
-    sleep(Duration::from_secs(4));
+    until("each member has confirmed the other down", || {
+        lan.ids().all(|id| lan.ask(id, "/v1/members")["lost"][0]["id"] == 3 - id)
+    });
     lan.host(first).restore().expect("a link that is up");
     until_client_resolves_to(&lan, first);
     assert_eq!(lan.agreed_holder(STEADY), first);

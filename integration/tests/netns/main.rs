@@ -19,6 +19,7 @@ mod floating_ip;
 mod handshakes;
 mod health;
 mod hosts;
+mod import;
 mod lab_counters;
 mod lab_reloads;
 mod lab_self_test;

@@ -7,10 +7,11 @@ use std::process::Command;
 use phalanx_integration::{Site, stdout_of, until};
 
 /// Each release's commit, and the commands that it added.
-const RELEASES: [(&str, &[&str]); 3] = [
+const RELEASES: [(&str, &[&str]); 4] = [
     ("c412739", &["members", "services", "explain CLIENT VIP"]),
     ("c7b7256", &["drain web BACKEND --socket SOCKET", "undrain web BACKEND --socket SOCKET"]),
     ("842021d0", &["status", "connections", "export --socket SOCKET", "reload --socket SOCKET"]),
+    ("e44e9ec5", &["events", "top", "services web", "drain --host BACKEND --dry-run --socket SOCKET"]),
 ];
 
 #[test]

@@ -59,8 +59,9 @@ fn crash_is_one_problem_and_its_summary_survives_a_restart_of_all_members() {
     assert_eq!((down.len(), &down[0]["seen_by"]), (1, &json!([1, 2])));
     assert!(site.log(1).contains("member down member=lb3") && !site.log(1).contains("add members or CPUs"));
 
-    // Events are written once per second.
-    std::thread::sleep(std::time::Duration::from_secs(2));
+    until("both have stored the summary", || {
+        [1, 2].iter().all(|id| has_stored(&site, *id, "continued from"))
+    });
     site.restart_all();
     until("the summary is still there", || failovers(&site) == before);
     assert_eq!(json_of(&site, &["events", "--kind", "failover", "--since", "1ms"])["events"], json!([]));
@@ -172,4 +173,12 @@ fn count(site: &Site, filters: &str) -> usize {
 fn nft(site: &Site, id: u32, commands: &str) {
     let result = output(&site.host(id).netns, Command::new("nft").arg(commands));
     assert!(result.status.success(), "{result:?}");
+}
+
+/// Returns true if a file in the member's state directory contains these words.
+fn has_stored(site: &Site, id: u32, words: &str) -> bool {
+    let files = std::fs::read_dir(site.member(id).state_dir()).expect("the state directory").flatten();
+    files
+        .filter_map(|file| std::fs::read(file.path()).ok())
+        .any(|bytes| String::from_utf8_lossy(&bytes).contains(words))
 }

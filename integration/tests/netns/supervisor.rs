@@ -120,8 +120,10 @@ fn watchdog_is_not_fed_while_a_loop_is_stalled() {
     let process = std::fs::read_to_string(supervisor.directory.path().join("pid")).expect("a process");
     let process = Path::new("/proc").join(process.trim());
     supervisor.receive_until("READY=1");
+    // The control task runs on the main thread, which the kernel names after the program's file.
+    let main_thread = std::fs::read_to_string(process.join("comm")).expect("a name");
     for (thread, name) in [
-        ("phalanx", "the control task"),
+        (main_thread.trim(), "the control task"),
         ("membership", "the membership thread"),
         ("phalanx-rx-0", "the forwarder"),
     ] {
@@ -139,15 +141,15 @@ fn watchdog_is_not_fed_while_a_loop_is_stalled() {
 pub(crate) struct Frozen(libc::pid_t);
 
 impl Frozen {
-    /// Stops the oldest thread with this name. Among threads named after the program, that one runs the control task.
+    /// Stops the oldest thread with this name.
     pub(crate) fn thread(process: &Path, name: &str) -> Self {
         let threads = std::fs::read_dir(process.join("task")).expect("threads").flatten();
+        // The kernel lists threads in the order of their creation. Their IDs may wrap around.
         let thread = threads
             .filter(|thread| {
                 std::fs::read_to_string(thread.path().join("comm")).is_ok_and(|own| own.trim() == name)
             })
-            .filter_map(|thread| thread.file_name().to_string_lossy().parse().ok())
-            .min();
+            .find_map(|thread| thread.file_name().to_string_lossy().parse().ok());
         let thread: libc::pid_t = thread.unwrap_or_else(|| panic!("there is no thread {name}"));
         // SAFETY: neither call accesses our memory, because the address, data and status arguments are null.
         let stopped = unsafe {

@@ -133,8 +133,7 @@ fn another_program_is_named_and_never_replaced() {
     assert!(still.is_err(), "the other program is still there");
     // Control: the same configuration starts once the other program is detached.
     drop(other);
-    std::thread::sleep(std::time::Duration::from_millis(300));
-    assert_eq!(start(&netns, &text, &[]).status.code(), RAN);
+    phalanx_integration::until("the daemon starts", || start(&netns, &text, &[]).status.code() == RAN);
 }
 
 #[test]

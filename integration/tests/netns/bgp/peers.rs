@@ -98,3 +98,18 @@ fn large_table_is_read_and_discarded() {
     assert!(anonymous_kib() < before + ROUTES * 4 / 1024, "from {before} to {} KiB", anonymous_kib());
     assert_eq!(peering(&site, 1)["drops"], 0);
 }
+
+/// `failures` measures how long this takes. This test limits no time, so it passes on a busy machine too.
+#[test]
+fn bfd_ends_the_session_of_a_paused_member_before_the_hold_time() {
+    let mut site = site(1);
+    let neighbour = Neighbour { bfd: true, ..Neighbour::new(site.host(1).v4) };
+    let router = BgpRouter::bird(&site.world.router, &[neighbour], "");
+    site.spawn_all(&format!("{}{GATEWAY}bfd = true\nhold_time = \"3m\"\n", site.web()));
+    learned(&router, VIP);
+    until("BFD is up", || peering(&site, 1)["bfd"] == true);
+    site.member_mut(1).pause().expect("SIGSTOP");
+    until_withdrawn(&router, VIP);
+    site.member_mut(1).resume().expect("SIGCONT");
+    learned(&router, VIP);
+}

@@ -1,6 +1,5 @@
 //! A starting member stays out while its cluster runs without it, and starts alone if it does not.
 
-use std::thread::sleep;
 use std::time::Duration;
 
 use phalanx::lab::network::CLIENT_INTERFACE;
@@ -55,9 +54,10 @@ impl Pair {
         for id in [1, 2] {
             self.lab.carry_out(Action::Kill(id)).expect("a kill");
         }
-        // Let the router remove its next hops.
-        sleep(Duration::from_secs(1));
-        self.lab.poll().expect("poll");
+        poll_until(&mut self.lab, SOON, "the router has removed its route", |lab| {
+            let world = lab.world();
+            ip(&world.router, &format!("route show exact {}", world.service())).is_empty()
+        });
         meanwhile(&self.lab);
         self.lab.carry_out(Action::Join(Some(2))).expect("a start");
         self.await_health(STARTS_ALONE, 200, "");

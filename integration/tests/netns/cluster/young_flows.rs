@@ -25,7 +25,6 @@ fn young_connections_are_listed_and_survive_a_crash_and_a_drain(forwarder: Forwa
 
     // Members replicate every connection for 10 s after they have joined.
     let mut connections = Vec::new();
-    sleep(Duration::from_secs(10));
     until("new connections are not replicated", || {
         let before = sent(&site);
         connections = site.connect(WEB);

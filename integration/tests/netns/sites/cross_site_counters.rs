@@ -1,12 +1,10 @@
 //! Compares the members' cross-site counters with the packets seen on the links between sites.
 
 use std::net::UdpSocket;
-use std::thread::sleep;
-use std::time::Duration;
 
 use phalanx::lab::{Action, Lab, LabOptions, metrics};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, poll_until};
+use phalanx_integration::{SOON, poll_until, until};
 use serde_json::Value;
 
 const SOCKETS: u64 = 40;
@@ -36,15 +34,17 @@ fn crossings_are_counted(forwarder: ForwarderKind) {
         })
     });
     let target = lab.world().target();
+    let crossed = || lab.world().wan.as_ref().expect("links between sites").crossed();
     let send = || {
         let sockets: Vec<UdpSocket> =
             (0..SOCKETS).map(|_| UdpSocket::bind("0.0.0.0:0").expect("a socket")).collect();
         for _ in 0..EACH {
+            let before = crossed();
             for socket in &sockets {
                 socket.send_to(&[7; 100], target).expect("sent");
             }
             // The test interfaces queue only 256 frames and drop the rest.
-            sleep(Duration::from_millis(10));
+            until("the packets have crossed", || crossed() >= before + SOCKETS);
         }
     };
     lab.world().client.enter(send).expect("the client's host");

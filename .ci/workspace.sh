@@ -20,14 +20,14 @@ readonly MAX_TARGET_GIB=25
 # share a target directory. The copy has a fixed path. rsync compares contents and gives the current time to exactly the
 # files that differ, so cargo rebuilds what changed, however old or new the checkout's files are.
 enter_cache() {
-    local copy=$PHALANX_CACHE/checkout status=0
+    local copy=$PHALANX_CACHE/checkout script status=0
     [[ $(pwd -P) != "$copy" ]] || return 0
     if ((EUID != 0)); then
         echo "$1 installs packages and creates network namespaces: run it as root" >&2
         exit 2
     fi
     apt-get update -qq
-    install_packages rsync
+    install_packages procps rsync
     mkdir -p "$copy/target"
     exec 9>"$copy.lock"
     flock --nonblock 9 || { echo "Waiting for another run that uses $copy." && flock 9; }
@@ -36,7 +36,11 @@ enter_cache() {
     rsync --recursive --links --perms --checksum --delete --exclude=/.git --exclude=target/ --filter=':- .gitignore' ./ "$copy/"
     # The upgrade test reads earlier releases from the checkout's history.
     echo "gitdir: $(git rev-parse --absolute-git-dir)" >"$copy/.git"
-    bash "$copy/$1" "${@:2}" 9>&- || status=$?
+    # This process holds the lock, which a step's leftovers must not inherit. It passes an interruption on.
+    (trap - INT QUIT && exec bash "$copy/$1" "${@:2}") 9>&- &
+    script=$!
+    trap 'kill "$script"; wait "$script"; exit 130' INT TERM HUP
+    wait "$script" || status=$?
     exit "$status"
 }
 
@@ -57,14 +61,23 @@ step_build() {
     install_packages build-essential jq
     rm -rf "$programs"
     mkdir -p "$programs"
-    cargo build "${workspace[@]}" --locked --bins --test netns --test kernels --example transfer --example trials \
-        --message-format=json-render-diagnostics |
+    cargo build "${workspace[@]}" --locked --bins --test netns --test kernels --test kubernetes \
+        --example transfer --example trials --example kubernetes_scale --message-format=json-render-diagnostics |
         jq --raw-output 'select(.executable) | "\(.target.name) \(.executable)"' |
         while read -r name executable; do cp "$executable" "$programs/$name"; done
+    # The Kubernetes tests look for this program one directory above their own, where cargo puts it.
+    ln -sf "$programs/kubernetes-pod" "$programs/.."
 }
 
 # guest_tests KERNEL [FILTER]...
 guest_tests() {
-    needs build
     PHALANX_PROGRAM=$programs/phalanx PHALANX_GUEST_TESTS=$programs/kernels integration/guest/test "$@"
+}
+
+# require_tests COMMAND...: also fails if the command's filter matched no test, which libtest reports as success.
+require_tests() {
+    local output
+    output=$(mktemp --tmpdir="$programs" output.XXXXXX)
+    "$@" | tee "$output"
+    grep -q '^test result: ok\. [1-9]' "$output" || { echo "no test ran" && return 1; }
 }

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use toml::Table;
 
 mod dependency_policy;
+mod figures;
 pub(crate) mod links;
 mod manual;
 mod patent_claims;
@@ -232,6 +233,10 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         ("core crates ban clocks, and every crate has the workspace's lints", lints(&manifests, &sources)),
         ("no test is ignored", ignored(&sources)),
         ("links between documents resolve", links::check(&sources, &paths)),
+        (
+            "the README's figures are on the pages that it links to",
+            figures::check(text_of("README.md")?, &sources),
+        ),
         ("every claim is backed by tests", patent_claims::check(claims)),
         ("tests and files that the docs refer to exist", manual::named(&sources)),
         ("the manual's lab output matches the lab's format", manual::sample(text_of(manual::LAB_PAGE)?)),

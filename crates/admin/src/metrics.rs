@@ -51,8 +51,10 @@ metrics! {
     PACKETS = Counter "phalanx_packets" ["verdict"] "Packets processed, by verdict";
     DROPS = Counter "phalanx_drops" ["reason"] "Packets dropped, by reason";
     /// It counts the flows that this member holds as owner or backup. The state is `half-open`, or `established` for
-    /// all others.
+    /// all others. Dormant flows are not included.
     FLOWS = Gauge "phalanx_flows" ["state"] "Flows in the flow table, by state";
+    /// It is as of the last scan for expired flows, which takes up to a minute in a large table.
+    DORMANT_FLOWS = Gauge "phalanx_dormant_flows" [] "TCP flows in the flow table that have been idle for longer than idle_timeout";
     /// A crash of this member would lose their records. Should return to zero within a second of any change.
     UNPROTECTED_FLOWS = Gauge "phalanx_unprotected_flows" [] "Flows whose backup has not acknowledged them";
     /// Members report about once per second.
@@ -129,6 +131,11 @@ metrics! {
     REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records replicated to (out) and from (in) other members as flows change";
     REPLICATION_BEHIND = Gauge "phalanx_replication_behind" [] "1 while connections open faster than they are replicated, and until the member has caught up";
     FLOWS_EVICTED = Counter "phalanx_flows_evicted" [] "Closed flows removed before the end of their linger time, because the flow table was nearly full";
+    DORMANT_EVICTED = Counter "phalanx_dormant_flows_evicted" [] "Dormant flows removed early, because the flow table was nearly full";
+    /// The result is `sent`, or `failed` if the host could not send the probe, as without a route to the client.
+    RESET_PROBES = Counter "phalanx_reset_probes" ["result"] "Probes to silent clients whose connections are to be reset";
+    /// Those clients have gone, or a firewall drops the probes. Their servers are not notified.
+    RESETS_UNANSWERED = Counter "phalanx_resets_unanswered" [] "Connections that were to be reset, and whose client answered no probe";
     REPLICATION_PENDING = Gauge "phalanx_replication_pending_records" [] "Flow records waiting to be sent or acknowledged";
     TRANSFER_RECORDS = Counter "phalanx_transfer_records" ["direction"] "Flow records in transfer tables, sent (out) and applied (in)";
     /// It shows the progress of a membership change.
@@ -174,7 +181,7 @@ pub static VERDICTS: &[(&str, &str)] = &[
     ("icmp_steered", "An ICMP error about a connection, sent to that connection's backend."),
     (
         "reset",
-        "Answered with a RST, because the backend is unhealthy and the service has `on_failure = \"reset\"`, \
+        "Answered with a RST to each end, because the backend is unhealthy and the service has `on_failure = \"reset\"`, \
          or because a drain's deadline has passed.",
     ),
     (

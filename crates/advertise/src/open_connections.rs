@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_config::ServiceSpec;
-use phalanx_flow::FlowState;
 use phalanx_forwarder::{Forwarder, RowSet, ServiceKey, ServiceLookup};
 
 use crate::Advertiser;
@@ -45,7 +44,7 @@ fn scan(
     forwarder.visit(&RowSet::All, &mut |record| {
         let Some(service) = lookup.of_flow(&record.key).map(|at| services[at].key()) else { return };
         let counts = watched.get(&service).is_some_and(|dead| !dead.contains(&record.backend));
-        if counts && record.state == FlowState::Established {
+        if counts && record.is_active() {
             open.insert(service, true);
         }
     });

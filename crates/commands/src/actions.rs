@@ -66,7 +66,7 @@ pub struct Drain {
     /// Reset the remaining connections of the backend, or of the member's own server, after this time, for example 30m.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     deadline: Option<Duration>,
-    /// Show the progress, and return when no connection is active in the whole cluster or the deadline has passed.
+    /// Show the progress, and return when no connection is active in the whole cluster. After a deadline, that is once they are reset.
     #[arg(long)]
     wait: bool,
     /// Change nothing, and say which connections and VIPs would move or break.

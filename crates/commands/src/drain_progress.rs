@@ -13,6 +13,9 @@ pub(crate) enum DrainProgress {
     Waiting(String),
     /// No connection was counted, but some may be hidden.
     Uncertain(String),
+    /// The deadline has passed, and members are resetting the remaining TCP connections. `otherwise` describes the end if
+    /// their number stops falling, as it does on members of versions that probe no client.
+    Resetting { line: String, otherwise: String },
     /// The drain has finished: no connection remains.
     Done(String),
     /// The drain is not expected to finish, so waiting for it is pointless.
@@ -95,9 +98,17 @@ impl DrainedBackend {
         let opening = if half_open > 0 { format!(", {half_open} half-open") } else { String::new() };
         let counts = format!("{name}: {active} active, {closing} closing{opening}");
         if active > 0 && before_deadline == 0 {
-            DrainProgress::Done(format!(
+            let otherwise = format!(
                 "{name} has reached its drain deadline; its remaining connections ({active}) end with their next packet"
-            ))
+            );
+            if protocol == "tcp" {
+                DrainProgress::Resetting {
+                    line: format!("{name}: resetting {active} connections"),
+                    otherwise,
+                }
+            } else {
+                DrainProgress::Done(otherwise)
+            }
         } else if before_deadline > 0 || coverage.age_ms > elapsed_ms {
             DrainProgress::Waiting(counts)
         } else if coverage.complete {
@@ -130,11 +141,13 @@ impl DrainProgress {
         elapsed_ms: u64,
     ) -> Self {
         let (mut waiting, mut uncertain) = (0, None);
+        let mut resetting = None;
         for backend in backends {
             match backend.progress(services, elapsed_ms) {
                 failed @ Self::Failed(_) => return failed,
                 progress @ Self::Uncertain(_) => uncertain = Some(progress),
                 Self::Waiting(_) => waiting += 1,
+                progress @ Self::Resetting { .. } => resetting = Some(progress),
                 Self::Done(_) => {}
             }
         }
@@ -143,7 +156,9 @@ impl DrainProgress {
                 Self::Waiting(format!("{host}: waiting for {waiting} of {} services", backends.len()))
             }
             Some(uncertain) => uncertain,
-            None => Self::Done(format!("{host} is drained in all of its services")),
+            None => {
+                resetting.unwrap_or_else(|| Self::Done(format!("{host} is drained in all of its services")))
+            }
         }
     }
 
@@ -190,10 +205,18 @@ impl DrainProgress {
         let connections = counted(open as usize, "connection", "connections");
         let resets_in_ms = member.overridden.as_ref().and_then(|set| set.resets_in_ms);
         if open > 0 && resets_in_ms == Some(0) {
-            return Self::Done(format!(
+            let otherwise = format!(
                 "member {name} can be stopped: it has reached its drain deadline, and the rest of its server's connections \
                  ({open}) end with their next packet"
-            ));
+            );
+            let tcp = served().filter(|(service, _)| service.protocol == "tcp");
+            return match tcp.filter_map(|(_, backend)| Some(backend.usage?.active)).sum::<u64>() {
+                0 => Self::Done(otherwise),
+                active => Self::Resetting {
+                    line: format!("member {name}: resetting {active} connections"),
+                    otherwise,
+                },
+            };
         }
         for (service, backend) in served() {
             match DrainedBackend::of(service, backend.key()).progress(services, elapsed_ms) {
@@ -286,7 +309,7 @@ mod tests {
             usage(all).active = 1;
             all.services[0].backends[0].overridden.as_mut().unwrap().resets_in_ms = Some(0);
         });
-        assert!(overdue.starts_with("Done") && overdue.contains("deadline"), "{overdue}");
+        assert!(overdue.starts_with("Resetting") && overdue.contains("deadline"), "{overdue}");
     }
 
     #[tokio::test]

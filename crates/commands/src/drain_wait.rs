@@ -17,6 +17,10 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the count may stay incomplete before the command gives up. A membership change takes less.
 const UNCERTAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// After a deadline, the wait ends if no connection is reset for this long. A member gives up on a client after 3 s, and
+/// the counts are up to 2 s old.
+const RESET_STALL: Duration = Duration::from_secs(10);
+
 /// What is being drained.
 enum Drained {
     Backend(DrainedBackend),
@@ -58,6 +62,7 @@ pub(crate) async fn after_removal(client: &Client, service: &str, backend: &str)
 
 async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Result<String> {
     let (mut printed, mut certain_at) = (String::new(), began);
+    let mut printed_at = began;
     loop {
         let elapsed_ms = millis(began.elapsed());
         let progress = match drained {
@@ -84,7 +89,12 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
                 bail!("{why}; the drain stays in force: check `phalanx services` on each member")
             }
             DrainProgress::Uncertain(line) => line,
-            DrainProgress::Waiting(line) => {
+            DrainProgress::Resetting { line, otherwise }
+                if line == printed && printed_at.elapsed() > RESET_STALL =>
+            {
+                return Ok(otherwise);
+            }
+            DrainProgress::Waiting(line) | DrainProgress::Resetting { line, .. } => {
                 certain_at = Instant::now();
                 line
             }
@@ -92,6 +102,7 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
         if line != printed {
             print_error(&line);
             printed = line;
+            printed_at = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::row_table::RankingError;
-use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, FlowState, MemberId, MemberSlot, Record};
+use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, MemberId, MemberSlot, Record};
 use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER};
 use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, View};
 use phalanx_replication::{
@@ -15,13 +15,14 @@ use phalanx_replication::{
 
 use crate::partition_guard::Traffic;
 use crate::planned_change::{Action, Input, Phase};
-use crate::planner::{Destinations, Planner, REMAPPED, Service, TableChange};
+use crate::planner::{Destinations, FailedBackends, Planner, REMAPPED, Service, TableChange};
 
 mod anti_entropy;
 mod backend_gc;
 mod cache_recovery;
 mod catch_up;
 mod completed_handshakes;
+mod dormant_flows;
 mod ended_flows;
 mod flow_events;
 mod flow_table_access;
@@ -32,6 +33,8 @@ mod handover;
 mod interval_timer;
 mod lasting_guesses;
 mod nat_retention;
+mod removed_backends;
+mod reset_probes;
 mod row_summary;
 mod row_table_switch;
 mod slot_tables;
@@ -39,7 +42,6 @@ mod stale_records;
 mod table_scan;
 mod terminated_backends;
 mod timers;
-mod udp_eviction;
 mod young_flows;
 
 use anti_entropy::Repair;
@@ -47,6 +49,8 @@ pub use anti_entropy::{REPAIR_EVERY, RepairCounters};
 use cache_recovery::CacheSnapshot;
 use catch_up::CatchUp;
 pub use completed_handshakes::CompletedHandshakes;
+pub use dormant_flows::DORMANT_FOR;
+use dormant_flows::DormantFlows;
 use ended_flows::EndedFlows;
 use flow_table_preallocation::Preallocation;
 use flush_pacing::FlushPacer;
@@ -55,6 +59,9 @@ use handover::HandoverTimers;
 use interval_timer::Interval;
 use lasting_guesses::LastingGuesses;
 use nat_retention::NatRetention;
+use removed_backends::RemovedBackends;
+pub use reset_probes::ProbeCounters;
+use reset_probes::ResetProbes;
 use row_summary::version_of;
 pub use stale_records::mark_all_stale;
 pub use table_scan::SCAN_SLICE;
@@ -185,10 +192,9 @@ pub struct Control {
     retransmit_timer: Interval,
     /// The replicator's count of refused records at the last retransmission, if that left stalled flows out.
     refused_at_retransmission: Option<u64>,
-    /// The time of the next scan for UDP flows whose backend was removed from the configuration.
-    eviction_scan_at: Option<Instant>,
-    /// A backend list that only a lost member had stays valid until this time.
-    lost_list_until: Option<Instant>,
+    removed: RemovedBackends,
+    probes: ResetProbes,
+    dormant: DormantFlows,
     forget_backends: Interval,
     nat: NatRetention,
     terminated: TerminatedBackends,
@@ -240,8 +246,9 @@ impl Control {
             acknowledged: Vec::new(),
             retransmit_timer: Interval::default(),
             refused_at_retransmission: None,
-            eviction_scan_at: None,
-            lost_list_until: None,
+            removed: RemovedBackends::default(),
+            probes: ResetProbes::default(),
+            dormant: DormantFlows::default(),
             forget_backends: Interval::default(),
             nat: NatRetention::default(),
             terminated: TerminatedBackends::default(),
@@ -257,6 +264,7 @@ impl Control {
     #[must_use]
     pub fn resumed(mut self, boot: u64) -> Self {
         self.resumed = Some(boot);
+        self.dormant.has_unseen = true;
         self.adopt_nat_replies();
         self
     }
@@ -321,6 +329,7 @@ impl Control {
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         self.restart_idle_timers_if_unranked(&before);
         self.note_backend_lists(now, &before);
+        self.follow_support_for_dormancy();
         let suspected = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
@@ -382,6 +391,7 @@ impl Control {
         self.update_replicator_view(now);
         if let Some(change) = change {
             self.switch(now, &change, planned_before.as_deref());
+            self.probes.rescan();
         } else if dropped {
             self.drop_planned(now, planned_before.as_deref());
         }
@@ -427,7 +437,7 @@ impl Control {
         let (replicator, mut flows) = self.with_flows(now);
         let result = replicator.handle_data(now, &mut flows, from, bytes);
         if self.replicator.counters().applied > applied {
-            self.evict_ended_flows(now);
+            self.make_room(now);
         }
         self.drain_replicator_events(now);
         result
@@ -511,7 +521,7 @@ impl Control {
     fn note_new_services(&mut self) {
         self.forget_returned_backends();
         self.linger = longest_linger(&self.planner);
-        self.eviction_scan_at = self.last_run;
+        self.removed.scan_at(self.last_run);
     }
 
     /// Handles a step of the system clock: see [`Replicator::raise_clock`].
@@ -566,9 +576,8 @@ impl Control {
         self.planner.set_usable_by_site(usable, now);
     }
 
-    /// Sets the failed backends whose flows are evicted, with one list per service in configuration order. TCP
-    /// connections are reset (`on_failure = "reset"`), and UDP flows move to another backend.
-    pub fn set_failed(&mut self, failed: &[Vec<BackendId>]) {
+    /// Sets the failed backends of each service, in configuration order.
+    pub fn set_failed(&mut self, failed: &[FailedBackends]) {
         let mut changed = false;
         for (index, backends) in failed.iter().enumerate() {
             changed |= self.planner.set_failed(index, backends);
@@ -576,6 +585,7 @@ impl Control {
         if changed {
             self.install();
         }
+        self.note_reset_backends();
     }
 
     /// Sets which services refuse new flows for lack of a backend, in configuration order. The others drop such flows.
@@ -666,7 +676,7 @@ impl Control {
         }
         let mut flows = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            if record.state == FlowState::Established {
+            if record.is_active() {
                 flows.push((record.key, 0));
             }
         });

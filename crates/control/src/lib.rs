@@ -35,11 +35,12 @@ pub mod row_table_cache;
 pub mod self_demotion;
 
 pub use control::{
-    CompletedHandshakes, Control, Event, HALF_OPEN_PER_YOUNG_FLOW, REPAIR_EVERY, RepairCounters, SCAN_SLICE,
-    Settings, forget_flows, mark_all_stale,
+    CompletedHandshakes, Control, DORMANT_FOR, Event, HALF_OPEN_PER_YOUNG_FLOW, ProbeCounters, REPAIR_EVERY,
+    RepairCounters, SCAN_SLICE, Settings, forget_flows, mark_all_stale,
 };
 pub use planner::{
-    Destination, Destinations, Planner, PlannerSettings, Service, Snapshot, TableRanking, are_different_sites,
+    Destination, Destinations, FailedBackends, Planner, PlannerSettings, Service, Snapshot, TableRanking,
+    are_different_sites,
 };
 pub use row_table_cache::SharedTables;
 

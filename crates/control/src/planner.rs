@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::backend_slots::RankedBackend;
+use phalanx_flow::key::TCP;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
 use phalanx_flow::{BackendId, FlowKey, FlowSeed, MemberId, Method, Record, flow_hash};
 use phalanx_forwarder::plan::Rankings;
-use phalanx_forwarder::{Block, Draft, Handoff, NatReply, Plan, SlotSet};
+use phalanx_forwarder::{Block, Draft, Handoff, NatReply, Plan, ServiceKey, SlotSet};
 use phalanx_membership::{KeyRing, MemberView, View};
 
 use crate::row_table_cache::SharedTables;
@@ -31,7 +32,7 @@ use nat_replies::NatReplies;
 pub use replicator_adapter::{SentAhead, TableChange, TableRanking};
 pub use row_counts::RowCounts;
 pub use row_tables::{Rows, Snapshot, are_different_sites};
-pub use service_input::Service;
+pub use service_input::{FailedBackends, Service};
 pub use service_ranking::{affinity_key, service_key};
 use services::Services;
 
@@ -243,12 +244,37 @@ impl Planner {
         }
     }
 
-    /// Sets a service's failed backends, whose flows are evicted. Returns whether the forwarding plan changed.
-    pub fn set_failed(&mut self, service: usize, failed: &[BackendId]) -> bool {
+    /// Sets a service's failed backends. Returns whether the forwarding plan changed.
+    pub fn set_failed(&mut self, service: usize, failed: &FailedBackends) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
-        let changes = plan.failed != failed;
-        plan.failed = failed.to_vec();
+        let changes = plan.failed != *failed;
+        plan.failed.clone_from(failed);
         changes
+    }
+
+    /// Whether the record is of a TCP connection whose backend's connections are reset.
+    pub(crate) fn is_reset(&self, record: &Record) -> bool {
+        record.key.protocol == TCP
+            && self
+                .services
+                .of(&record.key)
+                .is_some_and(|(_, plan)| plan.failed.evicted.contains(&record.backend))
+    }
+
+    /// The backends whose TCP connections are reset, each with its service.
+    pub(crate) fn reset_backends(&self) -> HashSet<(ServiceKey, BackendId)> {
+        let tcp = self.services.iter().filter(|plan| plan.config.protocol == TCP);
+        tcp.flat_map(|plan| plan.failed.evicted.iter().map(|backend| (plan.config.key(), *backend))).collect()
+    }
+
+    /// How long the flow's record would be kept as a dormant one.
+    pub(crate) fn dormancy(&self, key: &FlowKey) -> Duration {
+        self.service_of(key).map_or(Duration::ZERO, |service| self.services.dormancy(service))
+    }
+
+    /// Sets whether some member is too old to keep dormant records, so that none does.
+    pub(crate) const fn suspend_dormancy(&mut self, is_suspended: bool) {
+        self.services.is_dormancy_suspended = is_suspended;
     }
 
     /// Sets whether a service refuses new flows while it has no backend. Returns whether the forwarding plan changed.
@@ -258,8 +284,8 @@ impl Planner {
             .is_some_and(|plan| std::mem::replace(&mut plan.refuses, refuses) != refuses)
     }
 
-    /// Sets the backends that a service's flows still use but its configuration lacks. Their flows are evicted. Returns
-    /// whether the forwarding plan changed.
+    /// Sets the backends that a service's flows still use but its configuration lacks. UDP flows leave them, and
+    /// SYNs avoid them. Returns whether the forwarding plan changed.
     pub fn set_removed(&mut self, service: usize, backends: &[BackendId]) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
         let changes = plan.removed_backends != backends;
@@ -431,6 +457,8 @@ impl Planner {
     pub fn plan(&self) -> Plan {
         let (members, previous) = self.rows.to_plan();
         let gateways: BTreeSet<IpAddr> = self.services().filter_map(|service| service.gateway).collect();
+        let suspects = members.iter().filter(|member| member.liveness == Liveness::Suspect);
+        let suspects: Vec<IpAddr> = suspects.map(|member| member.address).collect();
         Plan {
             local: self.rows.slot_of(self.fixed.local),
             site: self.site(),
@@ -444,7 +472,7 @@ impl Planner {
                 fragment: self.fixed.handoff.fragment || self.fragments && !self.rows.has_legacy(),
                 ..self.fixed.handoff
             },
-            services: self.services.to_plan(&self.backends, self.fixed.replicate_syn),
+            services: self.services.to_plan(&self.backends, self.fixed.replicate_syn, &suspects),
             backends: self.backends.to_plan(),
             nat_replies: Arc::clone(&self.nat.table),
             gateways: gateways.into_iter().collect(),

@@ -14,7 +14,10 @@ pub use decapsulate::{DecapError, open};
 pub use hand_off::{
     GENEVE_LENGTH, GENEVE_PORT, HandOffError, HandOffFlags, HandOffHeader, hand_off_bytes, parse_hand_off,
 };
-pub use icmp::{IcmpError, ReplyError, echo_reply, icmp_error, tcp_reset, too_big};
+pub use icmp::{
+    BareSegment, IcmpError, ReplyError, bare_segment_length, echo_reply, icmp_error, tcp_reset, too_big,
+    write_bare_segment,
+};
 
 use crate::Method;
 use crate::checksum;

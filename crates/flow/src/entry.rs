@@ -72,6 +72,9 @@ impl FlowFlags {
     /// The connection is younger than `replicate_after`, or ended before that. Only its owner has the record, and keeps
     /// it in the half-open table.
     pub const YOUNG: u8 = 32;
+    /// The established connection has been idle for its service's idle timeout. It no longer counts as active, and its
+    /// record is the first to be evicted. Its next packet clears the flag. Versions before 0.5 ignore it.
+    pub const DORMANT: u8 = 64;
     /// The flags that describe one member's entry and not the flow. They are never sent, and are ignored when received.
     pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::PRESUMED | Self::YOUNG;
 
@@ -165,6 +168,12 @@ impl FlowEntry {
         self.flags.has(FlowFlags::YOUNG)
     }
 
+    /// Whether the connection is [dormant](FlowFlags::DORMANT).
+    #[inline(always)]
+    pub const fn is_dormant(&self) -> bool {
+        self.flags.has(FlowFlags::DORMANT)
+    }
+
     /// Whether the connection ended while it was [young](FlowFlags::YOUNG), so that no other member has its record.
     #[inline(always)]
     pub const fn has_ended_young(&self) -> bool {
@@ -216,8 +225,8 @@ pub(crate) const fn picked(backend: BackendIndex, now_ms: u64) -> FlowEntry {
     FlowEntry { last_seen_ms: now_ms, last_reported_ms: now, last_passed_ms: now, backend, ..NO_ENTRY }
 }
 
-/// Applies `packet` to the entry's [`FlowState`], and returns the entry and whether the state changed. `failed` resets
-/// the flow because its backend has failed.
+/// Applies `packet` to the entry's [`FlowState`], and returns the entry and whether the state changed or the flow was
+/// dormant. `failed` resets the flow because its backend has failed.
 #[inline(always)]
 pub(crate) fn advance(mut entry: FlowEntry, packet: &Packet, failed: bool) -> (FlowEntry, bool) {
     let before = entry.flow_state();
@@ -232,6 +241,8 @@ pub(crate) fn advance(mut entry: FlowEntry, packet: &Packet, failed: bool) -> (F
         }
         _ => before,
     };
+    let was_dormant = entry.is_dormant();
     entry.state = after as u8;
-    (entry, before != after)
+    entry.flags = entry.flags.with(FlowFlags::DORMANT, false);
+    (entry, before != after || was_dormant)
 }

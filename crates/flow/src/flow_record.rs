@@ -38,6 +38,16 @@ impl Record {
         }
     }
 
+    /// Whether the connection is [dormant](FlowFlags::DORMANT).
+    pub const fn is_dormant(&self) -> bool {
+        self.flags.has(FlowFlags::DORMANT)
+    }
+
+    /// Whether the flow is established and not dormant.
+    pub const fn is_active(&self) -> bool {
+        matches!(self.state, FlowState::Established) && !self.is_dormant()
+    }
+
     /// Whether this record is replaced by `incoming`, a record of the same flow.
     pub fn is_replaced_by(&self, incoming: &Self) -> bool {
         self.version().is_replaced_by(incoming.version(), self.backend.cmp(&incoming.backend))

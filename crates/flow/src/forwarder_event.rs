@@ -31,7 +31,7 @@ impl FlowEvent {
 pub enum FlowEventKind {
     /// The acting owner recorded a flow, either half-open or as a guess.
     New = 0,
-    /// The state changed: established, closing, reset, or live again.
+    /// The state changed: established, closing, reset, live again, or no longer dormant.
     Changed = 1,
     /// A flow is still active, and a quarter of its timeout has passed since the last report (rule 12). The owner
     /// raises this only for flows that have ended.

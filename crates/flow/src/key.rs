@@ -68,6 +68,19 @@ pub const fn address(octets: [u8; 16], family: u8) -> IpAddr {
 }
 
 impl FlowKey {
+    /// The key of the packets in the other direction.
+    #[inline(always)]
+    #[must_use]
+    pub const fn reversed(&self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+            source_port: self.destination_port,
+            destination_port: self.source_port,
+            ..*self
+        }
+    }
+
     /// The all-zero key, which belongs to no flow.
     pub const NONE: Self = Self {
         source: [0; 16],

@@ -88,6 +88,7 @@ pub struct RawsockForwarder {
     /// A copy of the sockets of `reception.interfaces`, so that reading the counters does not wait for a slow rebind.
     sockets: Mutex<Vec<Arc<OwnedFd>>>,
     frames: FrameSender,
+    to_clients: Mutex<RoutedSender>,
     reception: Mutex<Reception>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -131,6 +132,8 @@ impl RawsockForwarder {
             &selection,
             (new_rings, old_rings),
         )?;
+        let to_clients =
+            RoutedSender::open().map_err(|error| StartError::system("open raw sockets", error))?.into();
         let frames = FrameSender::open()
             .map_err(|error| StartError::system("open a packet socket for sending", error))?;
         let shared = Arc::new(WorkerState {
@@ -174,6 +177,7 @@ impl RawsockForwarder {
             data_address: config.data_address,
             sockets: Mutex::new(interfaces.sockets()),
             frames,
+            to_clients,
             reception: Mutex::new(Reception { ingress, selection, interfaces }),
             threads: Mutex::new(threads),
         })
@@ -321,6 +325,10 @@ impl Forwarder for RawsockForwarder {
     fn send_probe(&self, backend: &BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
         let frame = rewrite::probe_frame(&self.engine.batch(), backend, ip_packet)?;
         Ok(self.frames.send(frame.interface, &frame.bytes)?)
+    }
+
+    fn probe_client(&self, flow: &phalanx_flow::FlowKey) -> io::Result<()> {
+        self.to_clients.lock().unwrap_or_else(PoisonError::into_inner).send(&rewrite::reset_probe(flow))
     }
 
     fn discard_backlog(&self) {

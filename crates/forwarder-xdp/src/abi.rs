@@ -348,7 +348,8 @@ pub fn front_index(first: u64, second: u64, port: u16) -> u32 {
     (mix(first ^ second ^ port as u64) >> 56) as u32
 }
 
-/// The key of `FAILED`: a failed backend of a service.
+/// The key of `FAILED`: a backend of a service whose flows are evicted, or with [`FailedKey::CLOSED`] one that takes no
+/// new connections. The value of the latter is its [`Admission`](phalanx_flow::decide::Admission).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
 pub struct FailedKey {
@@ -356,8 +357,14 @@ pub struct FailedKey {
     pub service: u32,
     /// The backend's index in the `BACKENDS` map.
     pub backend: u32,
-    /// Which of the two forwarding plans in the maps this belongs to: 0 or 1.
+    /// In the lowest bit, which of the two forwarding plans in the maps this belongs to.
     pub plan: u32,
+}
+
+impl FailedKey {
+    /// A bit of `plan`. It is in the key, because the programs of versions before 0.5 evict the flows of every backend
+    /// that they find.
+    pub const CLOSED: u32 = 2;
 }
 
 /// The key of `MEMBER_SLOTS`, which maps a member's id to its index in `MEMBERS`.

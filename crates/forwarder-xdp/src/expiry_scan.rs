@@ -49,12 +49,14 @@ pub(crate) struct Count {
     pub(crate) all: u64,
     /// Those of young flows.
     pub(crate) young: u64,
+    dormant: u64,
 }
 
 impl Count {
     fn add(&mut self, entry: &FlowEntry) {
         self.all += 1;
         self.young += u64::from(entry.is_young());
+        self.dormant += u64::from(entry.is_dormant());
     }
 }
 
@@ -156,6 +158,11 @@ impl XdpForwarder {
             }
         }
         count
+    }
+
+    /// Returns the number of dormant flows that the last scans found.
+    pub(crate) fn dormant(&self) -> u64 {
+        lock(&self.scan).0.iter().map(|scan| scan.count.dormant).sum()
     }
 
     const fn is_small(&self) -> bool {

@@ -179,6 +179,10 @@ impl Forwarder for XdpForwarder {
         Ok(self.frames.send(frame.interface, &frame.bytes)?)
     }
 
+    fn probe_client(&self, flow: &FlowKey) -> std::io::Result<()> {
+        lock(&self.to_clients).send(&rewrite::reset_probe(flow))
+    }
+
     /// There is no backlog, because the kernel processes each packet on arrival.
     fn discard_backlog(&self) {}
 
@@ -226,7 +230,9 @@ impl Forwarder for XdpForwarder {
         counters.table_full += self.table_full.load(Ordering::Relaxed);
         counters.events_lost += lock(&self.events).lost();
         let half_open_table = self.count(Kind::HalfOpen);
-        counters.flows = self.maps.flow_counts().iter().sum::<usize>() as u64 + half_open_table.young;
+        let flows = self.maps.flow_counts().iter().sum::<usize>() as u64;
+        counters.dormant = self.dormant().min(flows);
+        counters.flows = flows - counters.dormant + half_open_table.young;
         counters.half_open = half_open_table.all - half_open_table.young;
         counters.cached = self.count(Kind::Cached).all;
         counters

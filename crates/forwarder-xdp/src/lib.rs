@@ -24,6 +24,7 @@ mod checkpoint;
 mod error;
 mod event_ring;
 mod expiry_scan;
+mod failed_backends;
 mod fd_limit;
 mod flow_operations;
 mod flow_tables;
@@ -71,7 +72,7 @@ use phalanx_flow::decide::DropReason;
 use phalanx_flow::{BackendId, FlowEntry, FlowKey};
 use phalanx_forwarder::engine::{CompiledPlan, Engine, TableLimits};
 use phalanx_forwarder::{Drop as Reason, ForwarderKind, InstallError, NextHops, Plan};
-use phalanx_netlink::{FrameSender, tunnel_socket};
+use phalanx_netlink::{FrameSender, RoutedSender, tunnel_socket};
 
 use abi::drops;
 use attach::Egresses;
@@ -136,6 +137,7 @@ pub struct XdpForwarder {
     links: Arc<Mutex<Interfaces>>,
     egresses: Mutex<Egresses>,
     frames: Arc<FrameSender>,
+    to_clients: Mutex<RoutedSender>,
     /// True once this or an earlier process has put anything into the flow cache. Until then the program skips the
     /// lookup.
     caching: AtomicBool,
@@ -303,6 +305,8 @@ impl XdpForwarder {
         let frames = FrameSender::open()
             .map_err(|error| StartError::system("open a packet socket for sending", error))?;
         let frames = Arc::new(frames);
+        let to_clients =
+            RoutedSender::open().map_err(|error| StartError::system("open raw sockets", error))?.into();
         let entry = entry(&attached).map_err(|error| StartError::system("open the XDP program", error))?;
         let worker = punted_packets::Worker {
             rings,
@@ -330,6 +334,7 @@ impl XdpForwarder {
             links,
             egresses: Mutex::new(egresses),
             frames,
+            to_clients,
             caching: AtomicBool::new(caching),
             installed: AtomicBool::new(adopted.is_none()),
             events: Mutex::new(Events::new(events)),

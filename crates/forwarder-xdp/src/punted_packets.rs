@@ -236,7 +236,7 @@ impl PuntHandler {
         let is_nat_reply = head.why == punt::NAT_REPLY;
         let verdict = match head.why {
             punt::ECHO => Verdict::EchoReply,
-            punt::RESET => Verdict::Reset,
+            punt::RESET => Verdict::Reset(self.backend_of(head).unwrap_or(BackendIndex::NONE)),
             punt::REFUSE => Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend),
             // Replies need no decision.
             punt::NAT_REPLY => Verdict::Pass,

@@ -23,6 +23,7 @@ use crate::abi::{
     SITE_SHIFT, ServiceKey, ServiceValue, backend_key, front_index,
 };
 use crate::attach::Egresses;
+use crate::failed_backends;
 use crate::grace_period::wait_for_packets;
 use crate::maps::{Maps, now_ms};
 use crate::mirror::{ArrayMirror, HashMirror, TrieMirror};
@@ -32,9 +33,6 @@ use crate::slot_table::{Inventory, SlotMap, SlotTable, Wanted, replicates_every_
 use crate::source_filter::{self, SourceFilter};
 use crate::traffic_stats::ServiceId;
 use crate::{lock, port_ranges, slot_preparation};
-
-/// The pairs of a service and a failed backend that `FAILED` holds for each forwarding plan.
-const MAX_FAILED: usize = MAX_BACKENDS as usize;
 
 /// The mapping between backends and their indexes in the kernel's `BACKENDS` map.
 #[derive(Clone, Debug, Default)]
@@ -567,16 +565,7 @@ impl Writer {
                 place(Wanted::new(previous, None, numbers))?;
             }
         }
-        let failed: usize = plan.services.iter().map(|service| service.failed.len()).sum();
-        if failed > MAX_FAILED {
-            // New flows still avoid these backends, which matters more.
-            tracing::warn!(
-                failed,
-                limit = MAX_FAILED,
-                "too many failed backends; flows on some are not reset or moved"
-            );
-        }
-        let (mut services, mut failed) = (HashMap::new(), HashMap::new());
+        let mut services = HashMap::new();
         let mut values = Vec::with_capacity(plan.services.len());
         let mut front = vec![FrontService::EMPTY; FRONT as usize];
         for (index, service) in (0_u32..).zip(&plan.services) {
@@ -607,7 +596,7 @@ impl Writer {
                 affinity: service.slot_affinity().0,
                 filters_sources: source_filter::has_own_list(plan, service).into(),
                 refuses: service.refuses.into(),
-                resets: (!service.failed.is_empty()).into(),
+                resets: (!service.evicted.is_empty()).into(),
                 is_stateless: service.is_stateless.into(),
                 port_be: key.port_be,
             };
@@ -618,10 +607,6 @@ impl Writer {
                 let [port0, port1] = key.port_be;
                 *entry = FrontService { address, rest: [port0, port1, key.protocol, key.plan], value };
             }
-            let backends = service.failed.iter().filter_map(|index| numbers.get(index.0 as usize));
-            let keys =
-                backends.map(|backend| (FailedKey { service: index, backend: *backend, plan: next }, 1));
-            failed.extend(keys.take(MAX_FAILED - failed.len()));
             services.insert(key, value);
         }
         services.extend(plan.addresses().map(|address| {
@@ -633,6 +618,7 @@ impl Writer {
         self.port_ranges.0[next as usize]
             .write(&maps.port_ranges, &ranges)
             .map_err(refused("PORT_RANGES"))?;
+        let failed = failed_backends::entries(&plan.services, numbers, next);
         self.failed[next as usize].write(&maps.failed, &failed).map_err(refused("FAILED"))?;
         self.services[next as usize].write(&maps.services, &services).map_err(refused("SERVICES"))?;
         let keys: Vec<u32> = (next * FRONT..).take(front.len()).collect();

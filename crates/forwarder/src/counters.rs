@@ -164,8 +164,10 @@ pub struct Counters {
     /// Frames for another host's MAC address, as a switch floods them, that the XDP program ignored. They are not
     /// counted in any outcome.
     pub other_host: u64,
-    /// Flows in the flow table, excluding half-open ones. A gauge.
+    /// Flows in the flow table, excluding half-open and dormant ones. A gauge.
     pub flows: u64,
+    /// Dormant flows, as the last scan for expired flows found them. A gauge.
+    pub dormant: u64,
     /// Half-open flows. A gauge.
     pub half_open: u64,
     /// Entries in the flow cache. A gauge.

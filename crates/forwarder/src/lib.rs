@@ -166,6 +166,9 @@ pub trait Forwarder: FlowTable {
     /// Sends one of the daemon's IP packets to a backend, over the same path as client traffic.
     fn send_probe(&self, backend: &BackendId, ip_packet: &[u8]) -> Result<(), SendError>;
 
+    /// Sends a flow's client the [probe](rewrite::reset_probe) that precedes a reset, by the host's routes.
+    fn probe_client(&self, flow: &FlowKey) -> std::io::Result<()>;
+
     /// Sets the MAC addresses of the members that use this host as a layer 2 backend. Their frames are already
     /// balanced, so the forwarder leaves them to the kernel.
     ///

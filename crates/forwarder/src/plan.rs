@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use phalanx_flow::decide::Admission;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{
@@ -186,12 +187,16 @@ pub struct PlanService {
     pub earlier: Option<Arc<Slots>>,
     /// The hash slots whose backend is changing or has just changed. Their new flows are replicated at once.
     pub remapped: Option<Arc<SlotSet>>,
-    /// The failed backends whose TCP flows are reset (`on_failure = "reset"`). The list is short and unordered.
-    pub failed: Arc<[BackendIndex]>,
+    /// The backends whose TCP connections are reset, or whose UDP flows move. The list is short and unordered.
+    pub evicted: Arc<[BackendIndex]>,
+    /// The backends of a TCP service that take no new connections, each with the reason. The list is unordered.
+    pub closed: Arc<[(BackendIndex, Admission)]>,
     /// While `slots` has no backend, answer a new flow with a RST or an ICMP error instead of dropping it.
     pub refuses: bool,
     /// The idle timeout: a flow expires when no owner or backup has seen a packet for this long.
     pub idle: Duration,
+    /// How much longer a [dormant](phalanx_flow::FlowFlags::DORMANT) record is kept.
+    pub dormant: Duration,
     /// How long a closing flow is kept after its last packet.
     pub linger: Duration,
     /// How long a reset flow is kept after its last packet.

@@ -4,6 +4,7 @@
 //!  frame ─► parse ─► decapsulate a hand-off ─► Batch::rule ─► Batch::target ─┬─► backend: TTL, encapsulate
 //!                      │                                                     ├─► member: hand-off header
 //!                      └─► echo: reply, or notify the daemon                 ├─► ping: reply in place
+//!                                                                            ├─► evicted backend: a RST to each end
 //!                                                                            └─► early fragment: queue
 //!  a NAT backend's reply ─► translate ─► by the host's routes to the client
 //!  larger than the path MTU ─► fragment if allowed, or else send the client an ICMP error
@@ -15,6 +16,7 @@
 mod nat;
 mod oversize_frames;
 mod probes;
+mod resets;
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -35,6 +37,7 @@ use crate::plan::NextHop;
 use crate::traffic::Traffic;
 pub use nat::execute_nat_reply;
 pub use probes::{LocalFrame, echo_frame, probe_frame};
+pub use resets::reset_probe;
 
 /// The length of the Ethernet header of every outgoing frame.
 const ETHERNET: usize = 14;
@@ -385,6 +388,7 @@ impl<S: Sink> Processor<'_, '_, S> {
             }
             // A RST depends only on the segment's headers, so a partial checksum does not matter.
             Target::Reset => {
+                self.reset_server(packet, decision);
                 self.reply(frame, packet, link, Offload::NONE, |frame| encap::tcp_reset(frame, packet, None));
             }
             Target::Refuse => match packet.kind {

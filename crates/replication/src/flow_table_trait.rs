@@ -15,6 +15,12 @@ pub trait Flows {
         false
     }
 
+    /// Makes an idle record [dormant](phalanx_flow::FlowFlags::DORMANT), if it has not changed and such records are kept.
+    /// Returns the new version.
+    fn make_dormant(&mut self, _idle: &Record) -> Option<Record> {
+        None
+    }
+
     /// Stores each record, unless the existing one wins by [`Record::is_replaced_by`]. Returns one result per record,
     /// in order. A missing result counts as [`Upserted::Full`]. A record that loses still updates the idle time.
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted>;

@@ -12,7 +12,8 @@ use phalanx_forwarder::engine::TableLimits;
 use rand::RngExt as _;
 
 use crate::schedule::Change::{
-    Adopt, Arrivals, BackendAdd, BackendDrain, Crash, CrashDaemon, Flood, Heal, Leave, Rehash, StraySyns,
+    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, Crash, CrashDaemon, Flood, Heal, Leave, Rehash,
+    StraySyns,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -55,7 +56,7 @@ const FLOOD: Duration = Duration::from_secs(10);
 const SPRAYING: &str = "spraying";
 
 /// All trials.
-pub const TRIALS: [Trial; 13] = [
+pub const TRIALS: [Trial; 15] = [
     Trial { name: SPRAYING, changes: |_| vec![] },
     Trial { name: "rehash", changes: |_| vec![(0, Rehash)] },
     Trial { name: "rehash,stray-syns", changes: |_| vec![(0, Rehash), (100, StraySyns)] },
@@ -63,6 +64,11 @@ pub const TRIALS: [Trial; 13] = [
     Trial {
         name: "drain+flapping",
         changes: |draw| (0..20).map(|flap| (400 * flap, Rehash)).chain([(draw.soon, DRAIN)]).collect(),
+    },
+    Trial { name: "drain,stray-syns", changes: |_| vec![(0, DRAIN), (3_000, StraySyns)] },
+    Trial {
+        name: "backend-fails+crash",
+        changes: |draw| vec![(0, BackendFail(1)), (draw.soon, Crash(draw.first))],
     },
     Trial { name: "crash", changes: |draw| vec![(0, Crash(draw.first))] },
     Trial { name: "drain,crash", changes: |draw| vec![(0, DRAIN), (6_000, Crash(draw.first))] },

@@ -106,11 +106,17 @@ pub enum Fault {
     VotesForged,
     /// Members do not tell their peers which services they reach.
     ServesUnanswered,
+    /// A live record binds a SYN although its backend has failed.
+    FailureIgnored,
+    /// Dormant records expire at once.
+    DormantDropped,
+    /// No probe reaches a client whose connection is to be reset.
+    ProbesLost,
 }
 
 impl Fault {
     /// The faults that random schedules expose.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 32] = [
         Self::WrongTieBreak,
         Self::DroppedAck,
         Self::ForgottenBackup,
@@ -141,6 +147,8 @@ impl Fault {
         Self::NoReports,
         Self::NotInherited,
         Self::CacheNotInvalidated,
+        Self::FailureIgnored,
+        Self::DormantDropped,
     ];
 
     /// The faults that runs with a catalog expose.
@@ -158,7 +166,8 @@ impl Fault {
     pub const NAT: [Self; 2] = [Self::NatReplyDropped, Self::NatListsNotPulled];
 
     /// The faults that runs with coordination expose.
-    pub const COORDINATION: [Self; 3] = [Self::OverridesIgnored, Self::VotesForged, Self::ServesUnanswered];
+    pub const COORDINATION: [Self; 4] =
+        [Self::OverridesIgnored, Self::VotesForged, Self::ServesUnanswered, Self::ProbesLost];
 
     /// Returns the name used in reports and on the command line.
     pub fn name(self) -> &'static str {
@@ -206,6 +215,9 @@ impl Fault {
             Self::AffinityIgnored => "affinity-ignored",
             Self::EarlierSlotsIgnored => "earlier-slots-ignored",
             Self::OverridesIgnored => "overrides-ignored",
+            Self::FailureIgnored => "failure-ignored",
+            Self::DormantDropped => "dormant-dropped",
+            Self::ProbesLost => "probes-lost",
             Self::VotesForged => "votes-forged",
             Self::ServesUnanswered => "serves-unanswered",
         }

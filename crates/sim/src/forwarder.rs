@@ -32,6 +32,8 @@ pub struct SimForwarder {
     installs: AtomicU64,
     /// A copy of the flow cache, for [`Fault::CacheUsedForSyn`].
     cached: Mutex<std::collections::BTreeMap<FlowKey, BackendId>>,
+    /// The flows whose clients the daemon has probed.
+    probes: Mutex<Vec<FlowKey>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -60,6 +62,7 @@ impl SimForwarder {
             microflow_cache: MicroflowCache::new(fault == Some(Fault::IndexNeverEnds)),
             installs: AtomicU64::new(0),
             cached: Mutex::default(),
+            probes: Mutex::default(),
         })
     }
 
@@ -98,6 +101,11 @@ impl SimForwarder {
     /// Returns a cached flow's backend if [`Fault::CacheUsedForSyn`] is planted.
     pub(crate) fn cached_for_syn(&self, key: &FlowKey) -> Option<BackendId> {
         (self.fault == Some(Fault::CacheUsedForSyn)).then(|| lock(&self.cached).get(key).copied()).flatten()
+    }
+
+    /// Takes the flows whose clients the daemon has probed since the last call.
+    pub(crate) fn take_probes(&self) -> Vec<FlowKey> {
+        std::mem::take(&mut lock(&self.probes))
     }
 
     /// Returns the installed forwarding plan.
@@ -298,6 +306,12 @@ impl Forwarder for SimForwarder {
             Some(Fault::EarlierSlotsIgnored) => {
                 plan.services.iter_mut().for_each(|service| service.earlier = None)
             }
+            Some(Fault::FailureIgnored) => {
+                plan.services.iter_mut().for_each(|service| service.closed = Arc::default())
+            }
+            Some(Fault::DormantDropped) => {
+                plan.services.iter_mut().for_each(|service| service.dormant = Duration::ZERO)
+            }
             Some(Fault::NoWindow) => plan.previous = None,
             Some(Fault::NatReplyDropped) => Self::drop_removed_nat_replies(&mut plan),
             Some(Fault::AffinityIgnored) => {
@@ -370,6 +384,13 @@ impl Forwarder for SimForwarder {
 
     fn send_probe(&self, _: &BackendId, _: &[u8]) -> Result<(), SendError> {
         // The schedule determines backend health.
+        Ok(())
+    }
+
+    fn probe_client(&self, flow: &FlowKey) -> std::io::Result<()> {
+        if self.fault != Some(Fault::ProbesLost) {
+            lock(&self.probes).push(*flow);
+        }
         Ok(())
     }
 

@@ -334,6 +334,11 @@ impl Settings {
         }
     }
 
+    /// How much longer than the idle timeout a dormant record is kept.
+    pub fn dormant(&self) -> Duration {
+        self.idle * 2
+    }
+
     /// Adapts the settings for a chaos run: equal members, no background loss and the daemon's linger times.
     #[must_use]
     pub fn for_chaos(self, length: Duration) -> Self {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{ChangeLevel, Event, EventKind, EventSummary, Subject, rough_duration};
 use phalanx_flow::entry::TIMESTAMP_MS_BITS;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{FlowFlags, FlowSeed, FlowState, MemberId, Record, flow_hash};
+use phalanx_flow::{FlowFlags, FlowSeed, MemberId, Record, flow_hash};
 use phalanx_membership::{MemberState, View};
 use serde::{Deserialize, Serialize};
 
@@ -128,7 +128,7 @@ impl FailoverShare {
             }
         } else if is_responsible && created_ms < resumed_ms {
             let has_ended_since = !record.state.is_live() && last_packet_ms >= resumed_ms;
-            self.continued += u64::from(record.state == FlowState::Established || has_ended_since);
+            self.continued += u64::from(record.is_active() || has_ended_since);
         }
     }
 }

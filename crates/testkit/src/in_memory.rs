@@ -157,6 +157,12 @@ impl Forwarder for MemoryForwarder {
         Ok(())
     }
 
+    fn probe_client(&self, flow: &phalanx_flow::FlowKey) -> io::Result<()> {
+        let probe = Output::ToClient(rewrite::reset_probe(flow));
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push(probe);
+        Ok(())
+    }
+
     fn discard_backlog(&self) {}
 
     fn idle_for(&self) -> Duration {

@@ -140,8 +140,8 @@ pub struct ServiceDefinition {
     /// Default: `"l2"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_method: Option<ForwardingMethod>,
-    /// How long a flow may be idle. Its record is removed 25 % later. A later packet goes to the hashed backend, which
-    /// is a different one only if the backends have changed.
+    /// How long a flow may be idle. 25 % later, a TCP connection becomes dormant: it keeps its backend for another day,
+    /// but no longer counts as active. A UDP flow loses its record, so its next datagram goes to the hashed backend.
     ///
     /// Default: `"15m"`, or `"1m"` for UDP.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -327,7 +327,7 @@ pub struct HealthDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fall: Option<u32>,
     /// What happens to an unhealthy backend's TCP connections. `keep` forwards them in case it recovers. `reset`
-    /// answers the client's next packet with a RST, if the other members agree and another backend is healthy. UDP
+    /// sends the client and the server a RST, if the other members agree and another backend is healthy. UDP
     /// flows always move to another backend.
     ///
     /// Default: `"keep"`.

@@ -304,7 +304,7 @@ pub enum OnFailure {
     /// Keep the connections, in case the backend recovers before the client gives up.
     #[default]
     Keep,
-    /// Answer the client's next packet with a RST, so that it can reconnect at once.
+    /// Send the client and the server a RST, so that the client can reconnect at once.
     Reset,
 }
 

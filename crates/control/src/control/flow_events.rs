@@ -54,7 +54,7 @@ impl Control {
             }
             self.handle_flow_event(now, event);
         }
-        self.evict_ended_flows(now);
+        self.make_room(now);
     }
 
     /// Passes a flow event to the replicator, which notifies the members concerned.

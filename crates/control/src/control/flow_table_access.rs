@@ -11,8 +11,10 @@ use phalanx_forwarder::Forwarder;
 use phalanx_forwarder::engine::entry::with_report_delay;
 use phalanx_replication::{FlowVersion, Flows, Replicator};
 
+use super::dormant_flows::DormantFlows;
 use super::ended_flows::EndedFlows;
 use super::handover::HandoverTimers;
+use super::row_summary::version_of;
 use super::{Control, Event};
 use crate::planner::Planner;
 
@@ -28,6 +30,7 @@ pub(super) struct OwnFlows<'a> {
     handover: &'a mut HandoverTimers,
     last_activity: &'a mut Option<Instant>,
     ended: &'a mut EndedFlows,
+    dormant: &'a mut DormantFlows,
     acknowledged: &'a mut Vec<FlowVersion>,
 }
 
@@ -44,6 +47,7 @@ impl Control {
             handover: &mut self.handover,
             last_activity: &mut self.last_activity,
             ended: &mut self.ended,
+            dormant: &mut self.dormant,
             acknowledged: &mut self.acknowledged,
         };
         (&mut self.replicator, flows)
@@ -70,6 +74,20 @@ impl OwnFlows<'_> {
     fn change(&mut self) -> &dyn Forwarder {
         *self.last_activity = Some(self.now);
         self.forwarder
+    }
+
+    /// Makes the flow table's current record of an active flow dormant, and returns the new version.
+    pub(super) fn set_dormant(&mut self, current: &Record) -> Option<Record> {
+        let flags = current.flags.with(FlowFlags::LOCAL, false).with(FlowFlags::DORMANT, true);
+        let dormant = Record { flags, update: current.update.wrapping_add(1), ..*current };
+        if !current.is_active() || self.upsert(&[dormant]) != [Upserted::Applied] {
+            return None;
+        }
+        // The upsert has cleared the flag, although no other member has confirmed the record.
+        if current.flags.has(FlowFlags::STALE) {
+            self.forwarder.set_stale(&[current.key], true);
+        }
+        Some(dormant)
     }
 
     /// Adds the backends of these records to the forwarding plan.
@@ -123,11 +141,20 @@ impl Flows for OwnFlows<'_> {
 
     fn has_expired(&self, record: &Record) -> bool {
         let idle = Duration::from_millis(record.idle_ms.into());
+        let dormancy = if record.is_dormant() { self.planner.dormancy(&record.key) } else { Duration::ZERO };
+        let service = self.planner.service_of(&record.key);
         record.state == FlowState::Established
-            && self
-                .planner
-                .service_of(&record.key)
-                .is_some_and(|service| idle > with_report_delay(service.idle))
+            && service.is_some_and(|service| idle > with_report_delay(service.idle) + dormancy)
+    }
+
+    fn make_dormant(&mut self, idle: &Record) -> Option<Record> {
+        if self.planner.dormancy(&idle.key).is_zero() || self.forwarder.excess() > 0 {
+            return None;
+        }
+        let is_unchanged =
+            |current: &Record| version_of(current) == version_of(idle) && current.idle_ms >= idle.idle_ms;
+        let current = self.forwarder.get(&idle.key).filter(is_unchanged)?;
+        self.set_dormant(&current)
     }
 
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted> {
@@ -155,6 +182,7 @@ impl Flows for OwnFlows<'_> {
         self.mark_unheld(records);
         for (record, _) in records.iter().zip(&answers).filter(|(_, answer)| **answer == Upserted::Applied) {
             self.ended.schedule(self.now, self.planner, record, true);
+            self.dormant.has_unseen |= record.is_dormant();
         }
         answers
     }
@@ -179,7 +207,11 @@ impl Flows for OwnFlows<'_> {
         self.register(&[*record]);
         if self.caches {
             self.remove_stale(&record.key, |stale| stale.is_replaced_by(record));
-            self.change().upsert_cache(&[*record]);
+            if record.is_dormant() {
+                self.change().remove_cache(&[record.key]);
+            } else {
+                self.change().upsert_cache(&[*record]);
+            }
         }
     }
 

@@ -116,6 +116,8 @@ impl Control {
             || self.repair.is_scanning()
             || self.nat.is_scanning()
             || self.terminated.is_scanning()
+            || self.removed.is_scanning()
+            || self.last_run.is_some_and(|now| self.probes.is_busy(now))
             || self.ended.is_late
         {
             Some(URGENT_POLL_INTERVAL)

@@ -50,8 +50,7 @@ impl Control {
             if effect.is_lost && !record.flags.has(FlowFlags::STALE) {
                 lost.push(record.key);
             }
-            let may_live =
-                record.state == FlowState::Established || is_alone && record.state == FlowState::Closing;
+            let may_live = record.is_active() || is_alone && record.state == FlowState::Closing;
             if effect.restarts_timers && may_live {
                 record.idle_ms = 0;
                 restarted.push((record.key, 0));

@@ -1,9 +1,8 @@
 //! Marks the flows of backends whose servers are known to have terminated as closing.
 //!
-//! A server that exits resets its clients, and with DSR no member sees that. The records would stay established until
-//! the idle timeout, and send the SYN of a reused tuple to a backend that no longer answers. A closing record lets that
-//! SYN pick again. Unlike a removed one, it still leads a late FIN to the backend, whose connection tracking would
-//! otherwise keep the tuple for an hour.
+//! A server that exits resets its clients, and with DSR no member sees that. The records would stay active until the idle
+//! timeout, and dormant after it. Unlike a removed record, a closing one still leads a late FIN to the backend, whose
+//! connection tracking would otherwise keep the tuple for an hour.
 
 use std::collections::HashSet;
 use std::time::Instant;
@@ -13,8 +12,8 @@ use phalanx_forwarder::ServiceKey;
 use phalanx_replication::Flows as _;
 
 use super::Control;
+use super::removed_backends::lists_agree;
 use super::table_scan::TableScan;
-use super::udp_eviction::lists_agree;
 
 /// Backends, each with the service that has lost it.
 type Backends = HashSet<(ServiceKey, BackendId)>;
@@ -84,6 +83,6 @@ impl Control {
 
 /// Returns the record as a FIN of the client would leave it.
 fn closed(record: &Record) -> Record {
-    let flags = FlowFlags(record.flags.0 & !FlowFlags::LOCAL);
+    let flags = FlowFlags(record.flags.0 & !(FlowFlags::LOCAL | FlowFlags::DORMANT));
     Record { state: FlowState::Closing, update: record.update.wrapping_add(1), flags, idle_ms: 0, ..*record }
 }

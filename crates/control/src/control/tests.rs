@@ -18,6 +18,8 @@ use phalanx_replication::TransferPlan;
 use phalanx_testkit::conformance::frames::frame;
 use phalanx_testkit::in_memory::MemoryForwarder;
 
+use phalanx_flow::{BackendId, FlowState};
+
 use super::flow_events::RETRANSMIT_EVERY;
 use super::flow_table_preallocation::expected_records;
 use super::handover::{ORPHAN_GRACE, SWEEP_AFTER};
@@ -26,18 +28,20 @@ use crate::planner::PlannerSettings;
 
 mod cache_recovery;
 mod clock_skew;
+mod dormant_flows;
+mod failed_backends;
 mod handover;
 mod missing_member;
 mod nat_retention;
 mod overload;
 mod periodic_work_cost;
 mod record_aging;
+mod removed_backends;
 mod service_changes;
 mod short_connections;
 mod stale_records;
 mod takeover;
 mod terminated_backends;
-mod udp_eviction;
 mod unknown_flow_floods;
 mod young_flows;
 
@@ -67,6 +71,7 @@ fn service() -> Service {
         backends: vec![backend()],
         idle: IDLE,
         linger: LINGER,
+        dormant: Duration::ZERO,
         reset_linger: Duration::from_secs(5),
         half_open: Duration::from_secs(10),
         fragment: false,

@@ -13,7 +13,8 @@ const TASKS: [fn(&mut Control, Instant); 14] = [
     Control::repair_if_due,
     Control::retransmit_if_due,
     |control, now| {
-        control.scan_for_eviction_if_due(now);
+        control.find_removed_backends_if_due(now);
+        control.probe_clients_if_due(now);
         control.end_terminated_flows_if_due(now);
     },
     Control::end_handover_if_due,

@@ -35,6 +35,8 @@ pub struct Service {
     pub gateway: Option<IpAddr>,
     /// A flow that no owner or backup has seen for this long is idle.
     pub idle: Duration,
+    /// How much longer the record of an idle flow is kept, as a dormant one. Zero removes it at once.
+    pub dormant: Duration,
     /// How long a closing flow is kept after its last packet.
     pub linger: Duration,
     /// How long a reset flow is kept after its last packet.
@@ -62,7 +64,16 @@ impl Service {
     }
 
     /// The backends, followed by the previous load balancer.
-    pub(super) fn destinations(&self) -> impl Iterator<Item = BackendId> {
+    pub(crate) fn destinations(&self) -> impl Iterator<Item = BackendId> {
         self.backends.iter().copied().chain(self.previous)
     }
+}
+
+/// The backends of one service that have failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FailedBackends {
+    /// Those that fail this member's health check. A SYN avoids them, unless the service fails open to them.
+    pub unhealthy: Vec<BackendId>,
+    /// Those whose TCP connections are reset, or whose UDP flows move.
+    pub evicted: Vec<BackendId>,
 }

@@ -1,10 +1,13 @@
 //! The services of a forwarding plan, with their current and previous slot tables (hash slot to backend).
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::backend_slots::RankedBackend;
+use phalanx_flow::decide::Admission;
+use phalanx_flow::key::TCP;
 use phalanx_flow::{Affinity, BackendId, BackendIndex, BackendList, FlowKey, FlowSeed, flow_hash};
 use phalanx_forwarder::engine::entry::with_report_delay;
 use phalanx_forwarder::plan::{BackendRanking, Rankings};
@@ -13,7 +16,7 @@ use phalanx_forwarder::{PlanService, ServiceKey, ServiceLookup, SlotSet, Slots};
 use super::backend_indexes::Backends;
 use super::service_ranking::Candidates;
 use super::site_backend_history::Preferences;
-use super::{REMAPPED, Service};
+use super::{FailedBackends, REMAPPED, Service};
 
 /// Time between the last contact with a member and its suspicion. The member may have missed backend changes made
 /// within this time.
@@ -47,7 +50,7 @@ pub(super) struct ServicePlan {
     lost_slots: Option<Arc<Slots>>,
     frozen: Option<Frozen>,
     remapped: Option<Remapped>,
-    pub(super) failed: Vec<BackendId>,
+    pub(super) failed: FailedBackends,
     pub(super) refuses: bool,
     /// Backends that flows still use but the configuration lacks.
     pub(super) removed_backends: Vec<BackendId>,
@@ -106,7 +109,7 @@ impl ServicePlan {
             lost_slots: None,
             frozen: None,
             remapped: None,
-            failed: Vec::new(),
+            failed: FailedBackends::default(),
             refuses: false,
             removed_backends: Vec::new(),
         }
@@ -206,7 +209,7 @@ impl ServicePlan {
 
     /// Freezes the slot table of `last_contact`. Without young flows, no record is missing for longer than a handshake.
     fn freeze(&mut self, last_contact: Instant, now: Instant) {
-        if self.config.protocol == phalanx_flow::key::TCP && !self.config.needs_every_record() {
+        if self.config.protocol == TCP && !self.config.needs_every_record() {
             let frozen = self.frozen.take().map(|frozen| frozen.slots);
             let slots =
                 frozen.unwrap_or_else(|| Arc::clone(self.slots_at(last_contact).unwrap_or(&self.slots)));
@@ -224,20 +227,52 @@ impl ServicePlan {
         self.frozen.as_ref().map(|frozen| &frozen.slots).filter(|slots| !Arc::ptr_eq(slots, &self.slots))
     }
 
-    /// The service in the forwarder's format. `last_contact` is when a missing member was last reachable.
+    /// The backends that flows still use, and that the configuration has not got back since they were found.
+    fn removed(&self) -> impl Iterator<Item = BackendId> {
+        self.removed_backends
+            .iter()
+            .copied()
+            .filter(|id| self.config.destinations().all(|listed| listed != *id))
+    }
+
+    /// The backends whose flows are evicted. A UDP flow has no end, so it must leave a removed backend too.
+    fn evicted(&self) -> impl Iterator<Item = BackendId> {
+        self.failed.evicted.iter().copied().chain(self.removed().filter(|_| self.config.protocol != TCP))
+    }
+
+    /// The backends of a TCP service that take no new connections. The server of a member that is only suspected has not
+    /// failed, because the suspicion may be false. `suspects` has the addresses of those members.
+    fn closed(&self, suspects: &[IpAddr]) -> Vec<(BackendId, Admission)> {
+        let is_all_open =
+            self.usable.len() == self.config.destinations().count() && self.removed_backends.is_empty();
+        if self.config.protocol != TCP || is_all_open {
+            return Vec::new();
+        }
+        let open: HashSet<BackendId> = self.usable.iter().map(|backend| backend.id).collect();
+        let admission = |id: BackendId| {
+            let has_failed = self.failed.unhealthy.contains(&id) && !suspects.contains(&id.ip());
+            (id, if has_failed { Admission::Failed } else { Admission::Draining })
+        };
+        let listed = self.config.destinations().filter(|id| !open.contains(id)).map(admission);
+        listed.chain(self.removed().map(|id| (id, Admission::Failed))).collect()
+    }
+
+    /// The service in the forwarder's format.
     fn to_plan(
         &self,
+        all: &Services,
         backends: &Backends,
-        last_contact: Option<Instant>,
-        is_flooded: bool,
         replicate_syn: bool,
+        suspects: &[IpAddr],
     ) -> PlanService {
         let config = &self.config;
+        let last_contact = all.last_contact.map(|(at, _)| at);
         let earlier = self.takeover.as_ref().or(self.lost_slots.as_ref());
         // The handshakes that the latest missing member could not replicate come first. They used its own table.
         let earlier =
-            earlier.or_else(|| self.frozen_slots().filter(|_| !is_flooded && last_contact.is_none()));
+            earlier.or_else(|| self.frozen_slots().filter(|_| !all.is_flooded && last_contact.is_none()));
         let least_half_open = if self.takeover.is_some() { TAKEOVER_HALF_OPEN } else { Duration::ZERO };
+        let closed = self.closed(suspects).into_iter();
         PlanService {
             address: config.address,
             port: config.port,
@@ -250,15 +285,12 @@ impl ServicePlan {
             slots: Arc::clone(&self.slots),
             earlier: earlier.or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
             remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)),
-            failed: self
-                .failed
-                .iter()
-                .chain(&self.removed_backends)
-                .filter_map(|id| backends.index(id))
-                .collect(),
+            evicted: self.evicted().filter_map(|id| backends.index(&id)).collect(),
+            closed: closed.filter_map(|(id, admission)| Some((backends.index(&id)?, admission))).collect(),
             refuses: self.refuses,
             // Records from before a service became stateless would keep a drain waiting.
             idle: if config.is_stateless { Duration::ZERO } else { config.idle },
+            dormant: all.dormancy(config),
             linger: config.linger,
             reset_linger: config.reset_linger,
             half_open: config.half_open.max(least_half_open),
@@ -302,6 +334,8 @@ pub(super) struct Services {
     last_contact: Option<(Instant, Instant)>,
     /// The forwarder evicts half-open records.
     is_flooded: bool,
+    /// Some member is too old to keep dormant records.
+    pub(super) is_dormancy_suspended: bool,
 }
 
 impl Services {
@@ -369,7 +403,7 @@ impl Services {
         // TCP only: after the loss of a site, an unknown datagram more likely starts a flow of a local client, and the
         // lost site's backends may be unreachable.
         let plans = self.plans.iter_mut().enumerate();
-        for (index, plan) in plans.filter(|(_, plan)| plan.config.protocol == phalanx_flow::key::TCP) {
+        for (index, plan) in plans.filter(|(_, plan)| plan.config.protocol == TCP) {
             let lists = usable.iter().map(|of_site| of_site.get(index).map_or(&[][..], Vec::as_slice));
             let ranked = lists.map(|list| Candidates::new(plan.seed, &plan.config, list).rank(rankings));
             plan.preferences.set(now, ranked.collect());
@@ -442,12 +476,18 @@ impl Services {
         changed
     }
 
-    /// The services in the forwarder's format.
-    pub(super) fn to_plan(&self, backends: &Backends, replicate_syn: bool) -> Vec<PlanService> {
-        let last_contact = self.last_contact.map(|(at, _)| at);
-        self.plans
-            .iter()
-            .map(|plan| plan.to_plan(backends, last_contact, self.is_flooded, replicate_syn))
-            .collect()
+    /// How long the service's dormant records are kept. A UDP flow has no connection that could outlast its timeout.
+    pub(super) fn dormancy(&self, service: &Service) -> Duration {
+        if service.protocol == TCP && !self.is_dormancy_suspended { service.dormant } else { Duration::ZERO }
+    }
+
+    /// The services in the forwarder's format. `suspects` has the addresses of the suspected members.
+    pub(super) fn to_plan(
+        &self,
+        backends: &Backends,
+        replicate_syn: bool,
+        suspects: &[IpAddr],
+    ) -> Vec<PlanService> {
+        self.plans.iter().map(|plan| plan.to_plan(self, backends, replicate_syn, suspects)).collect()
     }
 }

@@ -368,6 +368,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
             .collect(),
         idle: Duration::from_secs(900),
         linger: Duration::from_secs(60),
+        dormant: Duration::ZERO,
         reset_linger: Duration::from_secs(5),
         half_open: Duration::from_secs(10),
         fragment: false,

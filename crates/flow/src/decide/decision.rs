@@ -14,8 +14,8 @@ pub enum Verdict {
     Drop(DropReason),
     /// Turn the ping into its reply.
     EchoReply,
-    /// Answer the segment with a RST ([`crate::encap::tcp_reset`]).
-    Reset,
+    /// Answer the segment with a RST ([`crate::encap::tcp_reset`]), and send one to this backend too.
+    Reset(BackendIndex),
     /// Forward the packet to this backend.
     Forward(BackendIndex),
     /// Hand the packet off to another member.

@@ -87,13 +87,24 @@ pub struct Service {
     pub linger_ms: u32,
     /// Replicate a flow on its first packet, as the patent does (`replicate = "syn"`).
     pub replicate_syn: bool,
-    /// The service evicts flows from failed or removed backends (`on_failure = "reset"`), and currently has such a
-    /// backend. [`Tables::has_failed`] identifies it. TCP connections are evicted with a RST.
-    pub evict_failed: bool,
+    /// The service has a backend whose flows are evicted. [`Tables::is_evicted`] identifies it.
+    pub evicts: bool,
     /// Each datagram goes to its hashed backend from the member where it enters, and no record is kept.
     pub is_stateless: bool,
     /// The part of a flow that selects its hash slot.
     pub affinity: Affinity,
+}
+
+/// Whether a backend of a TCP service takes new connections. It decides whether a live record binds a SYN (rule 5).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Admission {
+    /// The backend takes new connections.
+    Open = 0,
+    /// The backend takes none, but has not failed: it is drained, an idle spare, or at another site.
+    Draining = 1,
+    /// The backend has failed its health check, or no member's configuration lists it.
+    Failed = 2,
 }
 
 /// The time at which a connection began, which selects the backend table to hash it with.
@@ -158,8 +169,11 @@ pub trait Tables {
     fn prefetch_half_open(&self, _hash: u64) {}
     /// Looks a flow up in the flow cache.
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry>;
-    /// Whether this service's flows must be evicted from the backend. Called only if [`Service::evict_failed`] is set.
-    fn has_failed(&self, service: u32, backend: BackendIndex) -> bool;
+    /// Whether this service's flows are evicted from the backend: TCP connections are reset, and UDP flows move. Called
+    /// only if [`Service::evicts`] is set.
+    fn is_evicted(&self, service: u32, backend: BackendIndex) -> bool;
+    /// Whether the backend takes this service's new connections. Called only for a SYN that meets a live record.
+    fn admission(&self, service: u32, backend: BackendIndex) -> Admission;
     /// The hashed backend: the entry for `slot` in the service's consistent-hashing table.
     fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice;
     /// The ports of a fragmented packet, by [`Packet::fragment_key`](crate::packet::Packet::fragment_key).
@@ -186,8 +200,8 @@ pub(crate) const fn is_unreported(entry: &FlowEntry, service: &Service, now_ms: 
     low(now_ms).wrapping_sub(entry.last_reported_ms) > life_ms >> 2
 }
 
-/// Whether the flow's backend has failed or was removed, and the service evicts such flows.
+/// Whether the service evicts the flows of this flow's backend.
 #[inline(always)]
 pub(crate) fn must_evict<T: Tables>(entry: &FlowEntry, tables: &T, service: &Service) -> bool {
-    service.evict_failed && tables.has_failed(service.index, entry.backend)
+    service.evicts && tables.is_evicted(service.index, entry.backend)
 }

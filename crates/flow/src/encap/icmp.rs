@@ -2,9 +2,9 @@
 //! failed backends.
 
 use super::{ETHERNET, EncapError, LinkHeader, headers};
-use crate::checksum;
 use crate::key::{ICMP, ICMPV6, TCP, unmapped};
 use crate::packet::{Fragment, Frame, Packet, PacketKind, tcp_flags};
+use crate::{FlowKey, checksum};
 
 /// The TTL of generated packets.
 const TTL: u8 = 64;
@@ -171,36 +171,68 @@ pub fn tcp_reset<F: Frame>(
         (packet.tcp_acknowledgment, 0, tcp_flags::RST)
     };
     let family = packet.key.family;
-    let (service, client) = (packet.key.destination, packet.key.source);
-    let header = if family == 4 { 20usize } else { 40 };
     let l3 = usize::from(packet.l3_offset);
     // The segment is at least this long, because it has an IP header and a TCP header.
-    if !frame.truncate(l3.wrapping_add(header).wrapping_add(usize::from(TCP_LENGTH))) {
+    if !frame.truncate(l3.wrapping_add(bare_segment_length(family))) {
         return Err(ReplyError::NoRoom);
     }
     let ip = write_link_header(frame, l3, 0, family, link)?;
-    let tcp = ip.wrapping_add(header);
-    let [s0, s1] = packet.key.destination_port;
-    let [c0, c1] = packet.key.source_port;
-    let [q0, q1, q2, q3] = sequence.to_be_bytes();
-    let [a0, a1, a2, a3] = acknowledgment.to_be_bytes();
-    let words = [s0, s1, c0, c1, q0, q1, q2, q3, a0, a1, a2, a3, 5 << 4, flags, 0, 0, 0, 0, 0, 0];
+    write_bare_segment(
+        frame,
+        ip,
+        &BareSegment { key: packet.key.reversed(), sequence, acknowledgment, flags },
+    )
+}
+
+/// A TCP segment without options or payload, and with a window of zero.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BareSegment {
+    /// Its source and destination.
+    pub key: FlowKey,
+    /// Its sequence number.
+    pub sequence: u32,
+    /// Its acknowledgment number.
+    pub acknowledgment: u32,
+    /// Bits of [`tcp_flags`].
+    pub flags: u8,
+}
+
+/// The length of the IP packet of a [`BareSegment`].
+#[inline(always)]
+pub const fn bare_segment_length(family: u8) -> usize {
+    (if family == 4 { 20usize } else { 40 }).wrapping_add(TCP_LENGTH as usize)
+}
+
+/// Writes a segment's IP packet at the offset `ip`. The frame must have [`bare_segment_length`] bytes from there.
+#[inline(always)]
+pub fn write_bare_segment<F: Frame>(
+    frame: &mut F,
+    ip: usize,
+    segment: &BareSegment,
+) -> Result<(), ReplyError> {
+    let FlowKey { source, destination, family, .. } = segment.key;
+    let tcp = ip.wrapping_add(bare_segment_length(family)).wrapping_sub(usize::from(TCP_LENGTH));
+    let [s0, s1] = segment.key.source_port;
+    let [d0, d1] = segment.key.destination_port;
+    let [q0, q1, q2, q3] = segment.sequence.to_be_bytes();
+    let [a0, a1, a2, a3] = segment.acknowledgment.to_be_bytes();
+    let words = [s0, s1, d0, d1, q0, q1, q2, q3, a0, a1, a2, a3, 5 << 4, segment.flags, 0, 0, 0, 0, 0, 0];
     if !frame.write(tcp, words) {
         return Err(ReplyError::NoRoom);
     }
     let Some(sum) = checksum::of_frame(frame, tcp, usize::from(TCP_LENGTH)) else {
         return Err(ReplyError::NoRoom);
     };
-    let pseudo = checksum::pseudo_header(family, &service, &client, TCP, u32::from(TCP_LENGTH));
+    let pseudo = checksum::pseudo_header(family, &source, &destination, TCP, u32::from(TCP_LENGTH));
     let wrote_checksum =
         frame.write(tcp.wrapping_add(16), checksum::finish(sum.wrapping_add(pseudo)).to_be_bytes());
     let wrote_header = if family == 4 {
         let total = TCP_LENGTH.wrapping_add(20);
-        frame.write(ip, headers::ipv4(unmapped(service), unmapped(client), 0, TTL, TCP, total, None))
+        frame.write(ip, headers::ipv4(unmapped(source), unmapped(destination), 0, TTL, TCP, total, None))
     } else {
         frame.write(ip, headers::ipv6_start(0, 0, TCP_LENGTH, TCP, TTL))
-            && frame.write(ip.wrapping_add(8), service)
-            && frame.write(ip.wrapping_add(24), client)
+            && frame.write(ip.wrapping_add(8), source)
+            && frame.write(ip.wrapping_add(24), destination)
     };
     if wrote_checksum && wrote_header { Ok(()) } else { Err(ReplyError::NoRoom) }
 }

@@ -74,10 +74,10 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let Facts { env, records, holders } = &self.facts;
         let Candidate { entry, source, .. } = records.newest;
         let now_ms = env.input.local.now_ms;
-        let is_reset = records.backend_failed && can_be_reset(env.packet);
+        let is_reset = records.backend_evicted && can_be_reset(env.packet);
         let (mut entry, changed) = advance(entry, env.packet, is_reset);
         if is_reset {
-            decision.end(Verdict::Reset, Outcome::Reset);
+            decision.end(Verdict::Reset(entry.backend), Outcome::Reset);
         } else {
             let outcome = if source == Source::Cache { Outcome::CacheHit } else { Outcome::Hit };
             decision.end(Verdict::Forward(entry.backend), outcome);
@@ -231,12 +231,12 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let Facts { env, records, holders } = &self.facts;
         let (newest, now_ms) = (&records.newest, env.input.local.now_ms);
         let choice = self.hashed_backend(Began::Now);
-        let backend = if newest.is_live() { newest.entry.backend } else { choice.backend };
+        let backend = if records.binds_syn { newest.entry.backend } else { choice.backend };
         if backend == BackendIndex::NONE {
             return decision.refuse(DropReason::NoBackend);
         }
         let mut entry = picked(backend, now_ms);
-        if newest.is_live() {
+        if records.binds_syn {
             entry.state = newest.entry.state;
             entry.update = newest.entry.update;
         }
@@ -274,7 +274,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let own_looks_newer = newest.source != Source::HandOff;
         // Replication may have overtaken the SYN.
         let is_same = newest.is_live() && record_timestamp::truncate(newest.entry.created_at) == received_at;
-        if own_looks_newer && (newest.is_opening() || is_same || backend == BackendIndex::NONE) {
+        let is_retransmission = newest.is_opening() && records.binds_syn;
+        if own_looks_newer && (is_retransmission || is_same || backend == BackendIndex::NONE) {
             return decision.end(Verdict::Forward(newest.entry.backend), Outcome::Hit);
         }
         let created_at = if own_looks_newer {

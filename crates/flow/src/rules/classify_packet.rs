@@ -47,7 +47,7 @@ impl Input {
             idle_ms: 0,
             linger_ms: 0,
             replicate_syn: false,
-            evict_failed: false,
+            evicts: false,
             is_stateless: false,
             affinity: Affinity::NONE,
         },

@@ -6,7 +6,7 @@ use super::classify_packet::Env;
 use super::hand_off_metadata::MAX_UPDATE;
 use super::record_timestamp::{self, earlier_timestamp};
 use crate::cache_fill::FRESH_MS;
-use crate::decide::{Tables, must_evict};
+use crate::decide::{Admission, Tables, must_evict};
 use crate::entry::{FlowEntry, FlowFlags, FlowState, NO_ENTRY, low, picked};
 use crate::packet::PacketKind;
 use crate::row::Row;
@@ -30,8 +30,10 @@ pub(super) struct Records {
     pub(super) sees_all_sites: bool,
     /// The hand-off's record is newer than `own`, but the local forwarding plan lacks its backend.
     pub(super) backend_unknown: bool,
-    /// The backend of `newest` has failed or was removed, and the service evicts such flows.
-    pub(super) backend_failed: bool,
+    /// The service evicts the flows of the backend of `newest`.
+    pub(super) backend_evicted: bool,
+    /// Rule 5: the packet is a SYN, and keeps the backend of `newest`.
+    pub(super) binds_syn: bool,
 }
 
 /// A record with its source and age. It is not an `Option`, because the verifier rejects a copy of uninitialised bytes.
@@ -60,7 +62,8 @@ impl Records {
         cached: NO_ENTRY,
         sees_all_sites: true,
         backend_unknown: false,
-        backend_failed: false,
+        backend_evicted: false,
+        binds_syn: false,
     };
 
     #[inline(always)]
@@ -74,8 +77,22 @@ impl Records {
         if env.input.meta_in.backend != 0 {
             self.merge_received(env);
         }
-        self.backend_failed =
+        self.backend_evicted =
             self.newest.is_some() && must_evict(&self.newest.entry, env.tables, &env.input.service);
+        self.binds_syn =
+            env.is_syn() && self.newest.is_live() && !self.backend_evicted && self.admits_syn(env);
+    }
+
+    /// A SYN on a live tuple may be a stray one of the open connection, or begin the next connection. The first matters
+    /// while the backend lives. A dormant connection has more likely ended unseen, so it does not hold up a drain.
+    #[inline(always)]
+    fn admits_syn<T: Tables>(&self, env: &Env<'_, T>) -> bool {
+        let entry = &self.newest.entry;
+        match env.tables.admission(env.input.service.index, entry.backend) {
+            Admission::Open => true,
+            Admission::Draining => !entry.is_dormant(),
+            Admission::Failed => false,
+        }
     }
 
     /// This member may have missed updates of the record.

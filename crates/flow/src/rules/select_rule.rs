@@ -95,7 +95,7 @@ impl<T: Tables> Facts<'_, T> {
             Step::Use
         } else if self.may_pick(route) && !self.cannot_reach_holders() {
             Step::Begin
-        } else if newest.is_live() {
+        } else if self.records.binds_syn {
             Step::ForwardStateless
         } else {
             Step::Refuse
@@ -186,11 +186,14 @@ impl<T: Tables> Facts<'_, T> {
         self.holders.row.owner().is_some() && (route.has_authority || self.records.newest.is_live())
     }
 
-    /// Rule 5: a SYN that is retransmitted promptly changes nothing.
+    /// Rule 5: a SYN that is retransmitted promptly changes nothing, unless its backend has failed.
     #[inline(always)]
     fn is_retransmitted_syn(&self, route: &Route) -> bool {
         let newest = &self.records.newest;
-        newest.source == Source::FlowTable && newest.is_opening() && self.is_authoritative(route)
+        newest.source == Source::FlowTable
+            && newest.is_opening()
+            && self.records.binds_syn
+            && self.is_authoritative(route)
     }
 
     /// Rule 6: the holders (owner and backups) have a record of the tuple and cannot get the new one. They would
@@ -213,7 +216,7 @@ impl<T: Tables> Facts<'_, T> {
 
     #[inline(always)]
     const fn has_failed_udp_backend(&self) -> bool {
-        self.records.backend_failed && self.env.is_udp()
+        self.records.backend_evicted && self.env.is_udp()
     }
 
     /// Only the acting owner moves a UDP flow off a failed backend, and that is another member within reach.

@@ -5,7 +5,9 @@ use super::*;
 use core::cmp::Ordering;
 
 use crate::cache_fill::FRESH_MS;
-use crate::decide::{Action, Began, Choice, DropReason, Local, Outcome, Service, ServiceMatch, Verdict};
+use crate::decide::{
+    Action, Admission, Began, Choice, DropReason, Local, Outcome, Service, ServiceMatch, Verdict,
+};
 use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
 use crate::member::{Liveness, MemberId};
 use crate::packet::{Fragment, Link, parse, tcp_flags, test_packets};
@@ -14,6 +16,7 @@ use crate::{
 };
 
 mod differing_row_tables;
+mod failed_backends;
 mod fast_path;
 mod next_member;
 mod patent_claims;
@@ -57,6 +60,8 @@ struct World {
     named: bool,
     /// A backend that has failed, and a backend that this member does not know.
     failed: Option<BackendIndex>,
+    /// Whether the recorded backend takes new connections.
+    admission: Admission,
     unknown: Option<BackendIndex>,
     uses_cache_fill: bool,
     /// The member's site with `owner_site = "entry"`, where each site has its own row. Otherwise 0.
@@ -90,7 +95,7 @@ impl Tables for World {
             linger_ms: 6_000,
             replicate_syn: false,
             is_stateless: false,
-            evict_failed: self.failed.is_some(),
+            evicts: self.failed.is_some(),
         })
     }
     fn row_of(&self, _: &FlowKey, _: u64, site: u8) -> u32 {
@@ -126,7 +131,11 @@ impl Tables for World {
     fn cached(&self, _: &FlowKey) -> Option<FlowEntry> {
         self.cached
     }
-    fn has_failed(&self, _: u32, backend: BackendIndex) -> bool {
+    fn admission(&self, _: u32, backend: BackendIndex) -> Admission {
+        if backend == RECORDED { self.admission } else { Admission::Open }
+    }
+
+    fn is_evicted(&self, _: u32, backend: BackendIndex) -> bool {
         self.failed == Some(backend)
     }
     fn hashed_choice(&self, _: u32, _: u16, _: Began) -> Choice {
@@ -167,6 +176,7 @@ impl World {
             restarted: None,
             named: false,
             failed: None,
+            admission: Admission::Open,
             unknown: None,
             uses_cache_fill: true,
             site: 0,
@@ -508,7 +518,7 @@ fn record_with_an_unknown_backend_is_passed_on_unchanged() {
 fn failed_backend_resets_tcp_and_moves_udp() {
     let owner = World { flow: idle_for(0), failed: Some(RECORDED), ..World::of(OWNER) };
     let reset = owner.decide_wire(ACK);
-    assert_eq!((reset.verdict, reset.entry.flow_state()), (Verdict::Reset, FlowState::Reset));
+    assert_eq!((reset.verdict, reset.entry.flow_state()), (Verdict::Reset(RECORDED), FlowState::Reset));
     assert_eq!(
         World { failed: Some(HASHED), ..owner.clone() }.decide_wire(ACK).verdict,
         FORWARDED,

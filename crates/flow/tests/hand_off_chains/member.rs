@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use phalanx_flow::decide::{Action, Began, Choice, Local, Service, ServiceMatch, Tables, Verdict};
+use phalanx_flow::decide::{Action, Admission, Began, Choice, Local, Service, ServiceMatch, Tables, Verdict};
 use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Fragment, Packet, PacketKind, tcp_flags};
@@ -64,7 +64,11 @@ pub(crate) struct Member {
 }
 
 impl Tables for Member {
-    fn has_failed(&self, _: u32, backend: BackendIndex) -> bool {
+    fn admission(&self, _: u32, _: BackendIndex) -> Admission {
+        Admission::Open
+    }
+
+    fn is_evicted(&self, _: u32, backend: BackendIndex) -> bool {
         self.failed == Some(backend)
     }
     fn local(&self) -> Local {
@@ -186,7 +190,7 @@ pub(crate) const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
     linger_ms: 6_000,
     replicate_syn: false,
     is_stateless: false,
-    evict_failed: true,
+    evicts: true,
 });
 
 /// The members that a packet visited, in order, and the last verdict. A chain is cut off after 32 hand-offs.

@@ -4,7 +4,7 @@ use core::cell::Cell;
 use core::cmp::Ordering;
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_coarse_ns};
-use phalanx_flow::decide::{Began, Choice, Local, Service, ServiceMatch, Tables};
+use phalanx_flow::decide::{Admission, Began, Choice, Local, Service, ServiceMatch, Tables};
 use phalanx_flow::entry::low;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
@@ -115,7 +115,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
             idle_ms: value.idle_ms,
             linger_ms: value.linger_ms,
             replicate_syn: value.replicate_syn != 0,
-            evict_failed: value.resets != 0,
+            evicts: value.resets != 0,
             is_stateless: value.is_stateless != 0,
             affinity: Affinity(value.affinity),
         })
@@ -308,7 +308,18 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     }
 
     #[inline(always)]
-    fn has_failed(&self, service: u32, backend: BackendIndex) -> bool {
+    fn admission(&self, service: u32, backend: BackendIndex) -> Admission {
+        let key = FailedKey { service, backend: backend.0, plan: self.plan | FailedKey::CLOSED };
+        // SAFETY: the pointer comes from a map lookup.
+        match FAILED.get_ptr(&key).map(|value| unsafe { *value }) {
+            None => Admission::Open,
+            Some(value) if value == Admission::Failed as u32 => Admission::Failed,
+            Some(_) => Admission::Draining,
+        }
+    }
+
+    #[inline(always)]
+    fn is_evicted(&self, service: u32, backend: BackendIndex) -> bool {
         FAILED.get_ptr(&FailedKey { service, backend: backend.0, plan: self.plan }).is_some()
     }
 

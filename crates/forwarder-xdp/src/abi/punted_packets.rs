@@ -12,7 +12,7 @@ pub mod punt {
     pub const ECHO: u8 = 4;
     /// The program cannot send the packet: there is no route or neighbour yet, or XDP cannot transmit on the interface.
     pub const NO_NEXT_HOP: u8 = 5;
-    /// The flow's backend has failed. The daemon answers the segment with a RST.
+    /// The flow's backend has failed. The daemon sends a RST to each end.
     pub const RESET: u8 = 6;
     /// The service has no backend, and refuses new flows. The daemon answers with a RST or an ICMP error.
     pub const REFUSE: u8 = 16;

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::sync::OnceLock;
 
 use hashbrown::{HashMap, HashSet};
-use phalanx_flow::decide::{Began, Choice, Service, ServiceMatch};
+use phalanx_flow::decide::{Admission, Began, Choice, Service, ServiceMatch};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowKey, FlowState, MemberId, MemberSlot, Row};
 
@@ -63,7 +63,7 @@ impl CompiledPlan {
                 idle_ms: u32::try_from(service.idle.as_millis()).unwrap_or(u32::MAX),
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 replicate_syn: service.replicate_syn,
-                evict_failed: !service.failed.is_empty(),
+                evicts: !service.evicted.is_empty(),
                 is_stateless: service.is_stateless,
                 affinity: service.slot_affinity(),
             };
@@ -209,8 +209,16 @@ impl CompiledPlan {
         self.slots.get(&id).copied().unwrap_or(MemberSlot::NONE)
     }
 
-    pub(super) fn has_failed(&self, service: u32, backend: BackendIndex) -> bool {
-        self.service(service).is_some_and(|service| service.failed.contains(&backend))
+    pub(super) fn is_evicted(&self, service: u32, backend: BackendIndex) -> bool {
+        self.service(service).is_some_and(|service| service.evicted.contains(&backend))
+    }
+
+    pub(super) fn admission(&self, service: u32, backend: BackendIndex) -> Admission {
+        let closed = self.service(service).map_or(&[][..], |service| &service.closed);
+        closed
+            .iter()
+            .find(|(index, _)| *index == backend)
+            .map_or(Admission::Open, |(_, admission)| *admission)
     }
 
     pub(super) fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice {

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use phalanx_flow::decide::{Began, Choice, Local, ServiceMatch, Tables};
+use phalanx_flow::decide::{Admission, Began, Choice, Local, ServiceMatch, Tables};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendIndex, FlowEntry, FlowKey, MemberId, MemberSlot, Row};
 
@@ -80,8 +80,12 @@ impl Tables for FlowSnapshot {
         self.cached
     }
 
-    fn has_failed(&self, service: u32, backend: BackendIndex) -> bool {
-        self.plan.has_failed(service, backend)
+    fn admission(&self, service: u32, backend: BackendIndex) -> Admission {
+        self.plan.admission(service, backend)
+    }
+
+    fn is_evicted(&self, service: u32, backend: BackendIndex) -> bool {
+        self.plan.is_evicted(service, backend)
     }
 
     fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice {

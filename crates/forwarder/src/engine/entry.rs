@@ -100,5 +100,7 @@ fn lifetime_in(service: &PlanService, state: FlowState) -> Duration {
 
 /// How long an entry of the flow table is kept after its last packet.
 pub fn lifetime(plan: &CompiledPlan, key: &FlowKey, entry: &FlowEntry) -> Duration {
-    plan.service_of(key).map_or(ORPHAN_LIFE, |service| lifetime_in(service, entry.flow_state()))
+    let Some(service) = plan.service_of(key) else { return ORPHAN_LIFE };
+    let dormancy = if entry.is_dormant() { service.dormant } else { Duration::ZERO };
+    lifetime_in(service, entry.flow_state()) + dormancy
 }

@@ -35,7 +35,9 @@ impl Engine {
             work += flows + half_open;
             shard.next_scan_ms = now_ms + SCAN_EVERY_MS.max(flows as u64 / FLOWS_PER_MS);
             let mut ended_young = Vec::new();
+            let mut dormant = 0;
             for (key, hash, entry) in shard.iter() {
+                dormant += usize::from(entry.is_dormant());
                 let idle_ms = now_ms.saturating_sub(entry.last_seen_ms);
                 // Nearly all entries are younger than the shortest lifetime, which saves the service lookup.
                 if idle_ms > plan.shortest_lifetime_ms(entry.flow_state())
@@ -48,6 +50,7 @@ impl Engine {
                     }
                 }
             }
+            shard.dormant = dormant;
             for (hash, key) in ended_young {
                 shard.remove(hash, &key);
             }

@@ -62,6 +62,8 @@ pub(crate) struct Shard {
     max_half_open: usize,
     /// The time at which the next scan for expired entries is due.
     pub(crate) next_scan_ms: u64,
+    /// The dormant flows that the last scan found.
+    pub(crate) dormant: usize,
     /// The number of flows to preallocate for before the next upsert.
     pending_reserve: usize,
     /// The last known address of the tags and number of buckets. Used only for prefetching.
@@ -93,6 +95,7 @@ impl Shard {
             eviction_threshold: share(eviction_threshold(limits.flows + limits.flows / 8)),
             max_half_open: share(limits.half_open),
             next_scan_ms: 0,
+            dormant: 0,
             pending_reserve: 0,
             known_tags: (0, 0),
         }

@@ -311,7 +311,9 @@ impl Engine {
         let mut counters = self.counters.read();
         for shard in self.table.shards() {
             let (flows, half_open, cached) = shard.len();
-            counters.flows += flows as u64;
+            let dormant = shard.dormant.min(flows);
+            counters.flows += (flows - dormant) as u64;
+            counters.dormant += dormant as u64;
             counters.half_open += half_open as u64;
             counters.cached += cached as u64;
         }

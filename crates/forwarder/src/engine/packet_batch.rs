@@ -10,8 +10,8 @@ use std::sync::{Arc, MutexGuard};
 use arc_swap::Guard;
 use hashbrown::HashMap;
 use phalanx_flow::decide::{
-    Action, Began, Choice, Decision, DropReason, HandOff, Hit, Local, OUTCOMES, Outcome, ServiceMatch,
-    Tables, hit,
+    Action, Admission, Began, Choice, Decision, DropReason, HandOff, Hit, Local, OUTCOMES, Outcome,
+    ServiceMatch, Tables, hit,
 };
 use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
@@ -213,8 +213,12 @@ impl Tables for View<'_, '_> {
         self.with_shard(|shard, _| shard.cache.get(key).copied())
     }
 
-    fn has_failed(&self, service: u32, backend: BackendIndex) -> bool {
-        self.plan().has_failed(service, backend)
+    fn admission(&self, service: u32, backend: BackendIndex) -> Admission {
+        self.plan().admission(service, backend)
+    }
+
+    fn is_evicted(&self, service: u32, backend: BackendIndex) -> bool {
+        self.plan().is_evicted(service, backend)
     }
 
     fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice {
@@ -354,7 +358,7 @@ impl Batch<'_> {
             }
             Verdict::Drop(_) => return Target::Drop,
             Verdict::EchoReply => return Target::EchoReply,
-            Verdict::Reset => return Target::Reset,
+            Verdict::Reset(_) => return Target::Reset,
             Verdict::Hold => return Target::Hold,
             Verdict::Forward(index) => (|| {
                 Some(Target::Backend {

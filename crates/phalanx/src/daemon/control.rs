@@ -361,6 +361,8 @@ impl ControlDriver {
 
     fn publish_status(&mut self, now: Instant) {
         self.log.counters.evicted_flows = self.core.evicted_flows();
+        self.log.counters.evicted_dormant_flows = self.core.evicted_dormant_flows();
+        self.log.counters.probes = self.core.probe_counters();
         self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
         let status = Status {
             counters: self.log.counters.clone(),

@@ -38,6 +38,10 @@ pub struct DriverCounters {
     pub found_by_scan: u64,
     /// Ended flows that were removed early to make room in the flow table.
     pub evicted_flows: u64,
+    /// Dormant flows that were removed to make room.
+    pub evicted_dormant_flows: u64,
+    /// The probes that precede a reset.
+    pub probes: phalanx_control::ProbeCounters,
     /// Replication lags behind the traffic.
     pub is_behind: bool,
 }

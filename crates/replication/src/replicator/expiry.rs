@@ -1,13 +1,14 @@
 //! Flow expiry.
 //!
-//! Only the owner knows the packets of an established flow, so it announces the end once no holder has seen one. Every
-//! holder is notified of the packets of an ended flow, and removes that record on its own.
+//! Only the owner knows the packets of an established flow, so it decides once no holder has seen one: the record becomes
+//! dormant, or is removed and its end announced. Every holder is notified of the packets of an ended flow, and removes that
+//! record on its own.
 
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
-use super::idle_records::{BACKUP_WAIT, OWNER_WAIT};
+use super::idle_records::{BACKUP_WAIT, OWNER_WAIT, Waiting};
 use super::tombstones::SEEN_SLACK;
 use super::{Flows, Item, Replicator, aged};
 
@@ -24,6 +25,14 @@ impl Replicator {
         self.advance(now);
         let is_protected = self.unprotected.remove(&key).is_none();
         self.finish(key, created_at, self.seen(idle_ms, self.now), is_protected);
+    }
+
+    /// Removes a dormant record to make room, unless it has seen a packet. Returns whether it did. The other holders remove
+    /// theirs too, because a repair would bring it back.
+    pub fn evict_dormant(&mut self, now: Instant, flows: &mut dyn Flows, record: &Record) -> bool {
+        self.advance(now);
+        let current = flows.get(&record.key).filter(Record::is_dormant);
+        current.is_some_and(|current| self.remove(flows, &current, self.now, true))
     }
 
     /// Adds the tombstone of an own flow that has ended. The end is announced only if some member may lack the flow's
@@ -57,7 +66,7 @@ impl Replicator {
         }
     }
 
-    /// Sends the next idle query for a waiting flow, or removes the flow if no owner or backup is left to ask or the
+    /// Sends the next idle query for a waiting flow, or retires the flow if no owner or backup is left to ask or the
     /// wait has timed out.
     pub(super) fn query_idle(&mut self, flows: &mut dyn Flows, key: &FlowKey) {
         let Some(waiting) = self.idle.get(key).cloned() else { return };
@@ -75,13 +84,11 @@ impl Replicator {
         match other {
             // There is no other holder, or none has seen a packet.
             None => {
-                self.idle.remove(key);
-                self.remove(flows, &waiting.record, waiting.since, own);
+                self.retire(flows, &waiting, own);
             }
             Some(_) if waited >= if own { BACKUP_WAIT } else { OWNER_WAIT } => {
                 self.counters.unanswered += 1;
-                self.idle.remove(key);
-                self.remove(flows, &waiting.record, waiting.since, false);
+                self.retire(flows, &waiting, false);
             }
             Some(other) => {
                 self.push(other, Item::IdleQuery { key: *key, created_at: waiting.record.created_at });
@@ -108,17 +115,27 @@ impl Replicator {
                 self.idle.remove(key);
                 flows.touch(key, theirs);
             }
-            // The owner has the record and will announce its end. Keep querying, in case it sees a packet.
+            // The owner has the record, and will make it dormant or announce its end. Keep querying, in case it sees a packet.
             Some(_) if !self.is_own(key, created_at) => {}
             // Another backup may have seen it.
             _ if self.is_own(key, created_at) => {
                 self.idle.note_idle_at(key, from);
                 self.query_idle(flows, key);
             }
-            _ => {
-                self.idle.remove(key);
-                self.remove(flows, &waiting.record, waiting.since, false);
-            }
+            _ => self.retire(flows, &waiting, false),
+        }
+    }
+
+    /// Ends the wait for an idle flow. Its owner makes the record dormant if it can, and otherwise it is removed.
+    fn retire(&mut self, flows: &mut dyn Flows, waiting: &Waiting, announce: bool) {
+        let record = &waiting.record;
+        self.idle.remove(&record.key);
+        if self.is_own(&record.key, record.created_at)
+            && let Some(dormant) = flows.make_dormant(record)
+        {
+            self.replicate(dormant);
+        } else {
+            self.remove(flows, record, waiting.since, announce);
         }
     }
 

@@ -12,6 +12,7 @@
 //!        │  both:   the flow sees a packet, is replaced, or its end is announced
 //!        └────────────────────────────────────────────┘
 //! ```
+//! Where it can, the owner makes the record dormant instead of removing it, and replicates that.
 //! Every path out of WAITING has a timeout, so no record stays forever.
 
 use std::collections::{BTreeSet, HashMap};

@@ -230,6 +230,9 @@ impl Replicator {
         for ((record, index), answer) in records.iter().zip(indexes).zip(answers) {
             if answer == Upserted::Applied {
                 self.counters.applied += 1;
+                if record.is_dormant() {
+                    self.idle.remove(&record.key);
+                }
                 self.forward_to_holders(flows, record, from);
             } else {
                 refused.extend(self.handle_not_stored(flows, from, record, answer).map(|why| (index, why)));

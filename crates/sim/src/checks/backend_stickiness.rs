@@ -340,6 +340,10 @@ impl Checker for Sticky {
             // The client has sent its ACK, but no member has seen it yet.
             Phase::Open if flow.established.is_none() => world.settings.half_open,
             Phase::HalfClosed | Phase::Closing => world.settings.linger,
+            // A full table evicts dormant records without counting them as refused.
+            _ if flow.key.protocol == TCP && world.settings.cramped.is_none() => {
+                world.settings.idle + world.settings.dormant()
+            }
             _ => world.settings.idle,
         };
         let over = world.now.saturating_sub(last_reported_activity(world, packet)) > life;

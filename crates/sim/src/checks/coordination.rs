@@ -1,4 +1,4 @@
-//! The `coordinates` checker: members reset only a dead backend's connections, the member that reaches no backend
+//! The `coordinates` checker: members reset exactly the connections of dead backends, the member that reaches no backend
 //! demotes itself, and an operator's last word on a backend is in force everywhere.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +10,7 @@ use phalanx_flow::Verdict;
 use super::{Checker, Findings};
 use crate::coordination_schedule::CoordinationChange;
 use crate::schedule::Change;
+use crate::world::traffic::Phase;
 use crate::world::{PacketDecision, World};
 
 /// The time allowed for a demotion to begin: two rounds of queries, of which one may time out.
@@ -37,7 +38,7 @@ impl Checker for Coordinates {
         let flow = &world.flows[decided.packet.flow];
         let is_alive =
             flow.life == decided.packet.life && flow.backend.is_some_and(|at| world.backends[at].alive);
-        if decided.decision.verdict == Verdict::Reset && is_alive {
+        if matches!(decided.decision.verdict, Verdict::Reset(_)) && is_alive {
             findings.violate(format!(
                 "m{} resets flow {}, whose backend is alive",
                 decided.node + 1,
@@ -76,6 +77,12 @@ impl Checker for Coordinates {
     fn on_settled(&mut self, world: &World, findings: &mut Findings) {
         if !world.settings.coordination {
             return;
+        }
+        for flow in &world.flows {
+            let has_record = flow.established.is_some() && !flow.lost && !flow.guessed && !flow.broken;
+            if flow.orphaned && flow.phase == Phase::Open && has_record && !flow.was_reset {
+                findings.violate(format!("flow {} still waits for its dead backend", flow.key));
+            }
         }
         let dead: BTreeSet<usize> =
             (0..world.backends.len()).filter(|at| !world.backends[*at].alive).collect();

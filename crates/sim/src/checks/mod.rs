@@ -7,6 +7,7 @@ pub mod client_affinity;
 pub mod convergence;
 pub mod coordination;
 pub mod dead_peer_bypass;
+pub mod failed_backends;
 pub mod hand_off_loops;
 pub mod memory_leaks;
 pub mod nat_translation;
@@ -101,6 +102,7 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(record_placement::Held),
         Box::new(convergence::Converges),
         Box::new(dead_peer_bypass::Diverts::default()),
+        Box::new(failed_backends::Avoids::default()),
         Box::new(memory_leaks::NoGrowth::default()),
         Box::new(memory_leaks::NoImmortal),
         Box::new(catalog_durability::Durable),
@@ -112,13 +114,14 @@ pub fn all() -> Vec<Box<dyn Checker>> {
 }
 
 /// The names of all checkers, and of the errors that the simulated daemons report.
-pub const NAMES: [&str; 15] = [
+pub const NAMES: [&str; 16] = [
     "one-owner",
     "no-loop",
     "sticky",
     "held",
     "converges",
     "diverts",
+    "avoids",
     "no-growth",
     "no-immortal",
     "durable",

@@ -133,6 +133,9 @@ impl World {
                         flow.waiting_since = None;
                     }
                 }
+                if phalanx {
+                    self.plan_retries(backend);
+                }
                 self.spread_health(backend, false);
             }
             Change::Rehash => self.salt = self.salt.wrapping_add(0x1234_5678_9abc_def1),

@@ -398,6 +398,7 @@ impl World {
         process.tick = None;
         process.control.set_site_delay(self.settings.site_delay);
         process.control.handle_timeout(clock);
+        self.answer_probes(at);
         self.exchange_nat_replies(at);
         self.after_control(at);
         self.schedule_tick(at, self.settings.idle_tick);

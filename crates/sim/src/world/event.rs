@@ -187,6 +187,11 @@ pub(crate) enum Event {
     },
     /// A router on the path to a client sends an ICMP error.
     IcmpTurn,
+    /// A client gives up its connection to a dead backend.
+    Retry {
+        flow: usize,
+        life: u32,
+    },
     /// A backend retransmits its SYN-ACK if the handshake is still incomplete.
     SynAckRetransmit {
         flow: usize,

@@ -396,6 +396,7 @@ impl World {
             Event::AtClient { flow, life, sequence, backend, reply } => {
                 self.at_client(flow, life, sequence, backend, reply);
             }
+            Event::Retry { flow, life } => self.retry(flow, life),
             Event::IcmpTurn => self.icmp_turn(),
             Event::Client { flow, token } => self.client(flow, token),
             Event::SynAckRetransmit { flow, life, sequence, backend, tries } => {
@@ -496,8 +497,12 @@ impl World {
                     self.push_in(late, Event::AtMember { node: to, packet, arrival });
                 }
             }
-            // The simulator generates no pings or fragments. The clients of a dead backend give up without a reset.
-            Verdict::Pass | Verdict::Drop(_) | Verdict::EchoReply | Verdict::Reset | Verdict::Hold => {}
+            Verdict::Reset(_) => {
+                let flow = &mut self.flows[packet.flow];
+                flow.was_reset |= flow.life == packet.life;
+            }
+            // The simulator generates no pings or fragments.
+            Verdict::Pass | Verdict::Drop(_) | Verdict::EchoReply | Verdict::Hold => {}
         }
     }
 

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
-    Control, Planner, PlannerSettings, Service, Settings as ControlSettings, SharedTables, Snapshot,
+    Control, FailedBackends, Planner, PlannerSettings, Service, Settings as ControlSettings, SharedTables,
+    Snapshot,
 };
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
@@ -135,6 +136,20 @@ impl Process {
 }
 
 impl Node {
+    /// Returns the dead backends to which the member must send no SYN. Without its daemon it has an old plan, and
+    /// without a usable backend it fails open.
+    pub fn avoided_backends(&self) -> BTreeSet<usize> {
+        let known = || (0..self.dead.len()).filter(|backend| !self.lacks.contains(backend));
+        if !self.runs() || !known().any(|backend| self.is_usable(backend)) {
+            return BTreeSet::new();
+        }
+        known().filter(|backend| self.dead[*backend]).collect()
+    }
+
+    fn is_usable(&self, backend: usize) -> bool {
+        self.usable[backend] && !self.unreachable.contains(&backend) && !self.drained.contains(&backend)
+    }
+
     /// Returns true if the daemon is running and not paused.
     pub fn runs(&self) -> bool {
         self.process.is_some() && self.stalled.is_none()
@@ -255,6 +270,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             previous: None,
             gateway: None,
             idle: settings.idle,
+            dormant: settings.dormant(),
             linger: settings.linger,
             reset_linger: settings.reset_linger,
             half_open: settings.half_open,
@@ -277,9 +293,7 @@ pub(super) fn usable_elsewhere(settings: &Settings, node: &Node) -> Vec<Vec<Vec<
 }
 
 fn usable_lists_at(site: usize, settings: &Settings, node: &Node) -> Vec<Vec<RankedBackend>> {
-    let is_usable = |backend: &usize| {
-        node.usable[*backend] && !node.unreachable.contains(backend) && !node.drained.contains(backend)
-    };
+    let is_usable = |backend: &usize| node.is_usable(*backend);
     let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
     let open = !known().any(|backend| is_usable(&backend));
     let is_near = |backend: usize| backend % settings.sites == site;
@@ -293,15 +307,20 @@ fn usable_lists_at(site: usize, settings: &Settings, node: &Node) -> Vec<Vec<Ran
     addresses(settings).into_iter().flat_map(|vip| [list(vip), list(vip)]).collect()
 }
 
-/// Returns each service's backends whose flows must move. For UDP these are the dead ones, unless no backend is usable.
-/// TCP flows are reset only by agreement.
-pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<Vec<BackendId>> {
+/// Returns each service's failed backends. UDP flows leave the dead ones, unless no backend is usable. TCP flows are reset
+/// only by agreement.
+pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<FailedBackends> {
     let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
     let open = !known().any(|backend| node.usable[backend]);
-    let dead = || known().filter(|backend| !open && node.dead[*backend]);
-    let ids = |vip| dead().map(|backend| backend_id(settings, vip, backend)).collect();
-    let reset = |vip| node.reset.iter().map(|backend| backend_id(settings, vip, *backend)).collect();
-    addresses(settings).into_iter().flat_map(|vip| [reset(vip), ids(vip)]).collect()
+    let of_vip = |vip| {
+        let id = |backend| backend_id(settings, vip, backend);
+        let is_unhealthy = |backend: &usize| node.dead[*backend] || node.unreachable.contains(backend);
+        let unhealthy: Vec<BackendId> = known().filter(is_unhealthy).map(id).collect();
+        let reset = node.reset.iter().copied().map(id).collect();
+        let dead = known().filter(|backend| !open && node.dead[*backend]).map(id).collect();
+        [reset, dead].map(|evicted| FailedBackends { unhealthy: unhealthy.clone(), evicted })
+    };
+    addresses(settings).into_iter().flat_map(of_vip).collect()
 }
 
 /// Returns a stand-in for the digest of the member's backend lists.

@@ -29,9 +29,9 @@ const COLD_START_LIMIT: Duration = Duration::from_secs(120);
 /// The wait between convergence and the checks on the settled cluster.
 const REST: Duration = Duration::from_secs(2);
 
-/// All records must be gone this many idle timeouts after traffic ends. That covers the timeout itself, idle queries to
-/// other holders (owners or backups), and slack.
-const FORGOTTEN_AFTER: u32 = 5;
+/// All records must be gone this many idle timeouts after traffic ends. That covers the timeout itself, the dormancy,
+/// idle queries to other holders (owners or backups), and slack.
+const FORGOTTEN_AFTER: u32 = 8;
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
@@ -381,7 +381,7 @@ impl World {
     fn is_empty(&self) -> bool {
         self.nodes.iter().filter_map(|node| node.forwarder.as_ref()).all(|forwarder| {
             let counters = phalanx_forwarder::Forwarder::counters(&**forwarder);
-            counters.flows + counters.half_open + counters.cached == 0
+            counters.flows + counters.dormant + counters.half_open + counters.cached == 0
         })
     }
 }

@@ -106,6 +106,8 @@ pub struct Flow {
     pub unreported: BTreeMap<usize, (u64, Duration)>,
     /// Its backend died.
     pub orphaned: bool,
+    /// A member has reset the connection.
+    pub was_reset: bool,
     /// The time at which a UDP flow's backend died, if no other backend has replied since.
     pub backend_dead_since: Option<Duration>,
     /// The time since which the client has been waiting for a reply.
@@ -204,6 +206,7 @@ impl World {
                 changed: self.now,
                 unreported: BTreeMap::new(),
                 orphaned: false,
+                was_reset: false,
                 backend_dead_since: None,
                 waiting_since: None,
                 asked: BTreeSet::new(),
@@ -245,7 +248,9 @@ impl World {
         }
         match rng.random_range(0..100) {
             0..=34 => Profile::Steady(pause(*pick(rng, &[150, 400, 1_000, 2_500]))),
-            35..=49 => Profile::Steady(seldom),
+            35..=44 => Profile::Steady(seldom),
+            // A pooled connection, whose record is dormant between its requests.
+            45..=49 => Profile::Steady(seldom + idle.mul_f64(1.5)),
             50..=57 => Profile::Short(rng.random_range(1..8)),
             58..=67 => Profile::HalfClosed(Duration::from_millis(*pick(rng, &[300, 1_200])) * half_closed),
             68..=72 => Profile::Resetting(rng.random_range(1..8)),
@@ -329,19 +334,56 @@ impl World {
             (Phase::Over, Profile::Reusing(_) | Profile::Downloading(_) | Profile::Vanishing(_))
                 if !self.ending =>
             {
-                entry.life += 1;
-                entry.phase = Phase::Opening;
-                entry.backend = None;
-                entry.established = None;
-                entry.asked.clear();
-                entry.unreported.clear();
-                entry.heard = 0;
-                entry.sent = 0;
-                (entry.broken, entry.excused, entry.lost) = (false, false, false);
-                (entry.orphaned, entry.guessed, entry.forwarded) = (false, false, self.now);
-                self.send_new(flow, Kind::Syn);
+                self.reconnect(flow);
             }
             _ => {}
+        }
+    }
+
+    /// Opens the next connection on the flow's tuple.
+    fn reconnect(&mut self, flow: usize) {
+        let entry = &mut self.flows[flow];
+        entry.life += 1;
+        entry.phase = Phase::Opening;
+        entry.backend = None;
+        entry.established = None;
+        entry.asked.clear();
+        entry.unreported.clear();
+        entry.heard = 0;
+        entry.sent = 0;
+        (entry.broken, entry.excused, entry.lost) = (false, false, false);
+        (entry.orphaned, entry.was_reset, entry.guessed) = (false, false, false);
+        entry.forwarded = self.now;
+        self.send_new(flow, Kind::Syn);
+    }
+
+    /// Has half of the TCP clients of a backend that has just died time out, and reconnect from the same port.
+    pub(super) fn plan_retries(&mut self, backend: usize) {
+        for flow in (0..self.flows.len()).step_by(2) {
+            let entry = &self.flows[flow];
+            if entry.orphaned && entry.backend == Some(backend) && entry.phase == Phase::Open {
+                let life = entry.life;
+                let timeout = Duration::from_millis(FRESH_MS + self.extras.random_range(500..4_000));
+                self.push_in(timeout, Event::Retry { flow, life });
+            }
+        }
+    }
+
+    pub(super) fn retry(&mut self, flow: usize, life: u32) {
+        if self.flows[flow].life == life && !self.ending {
+            self.reconnect(flow);
+        }
+    }
+
+    /// Delivers the probes that a daemon has sent. The client of an open connection answers with an ACK.
+    pub(super) fn answer_probes(&mut self, node: usize) {
+        let probes = self.nodes[node].forwarder.as_ref().map(|forwarder| forwarder.take_probes());
+        for key in probes.into_iter().flatten() {
+            let Some(&flow) = self.by_key.get(&key) else { continue };
+            let entry = &self.flows[flow];
+            if matches!(entry.phase, Phase::Open | Phase::HalfClosed) && !entry.was_reset {
+                self.send(flow, Kind::Ack, entry.sequence);
+            }
         }
     }
 

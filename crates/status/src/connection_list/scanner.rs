@@ -165,7 +165,10 @@ impl Search {
     fn add(&mut self, local: MemberId, identity: Identity, record: &Record, holders: Holders) {
         let is_ours = Predecessors::of(local, holders).is_some_and(|others| others.are_among(&self.absent));
         let holders = holders.map(|holder| holder.map(|id| id.0));
-        if is_ours && self.selection.owner.is_none_or(|owner| holders[0] == Some(owner)) {
+        if is_ours
+            && !record.is_dormant()
+            && self.selection.owner.is_none_or(|owner| holders[0] == Some(owner))
+        {
             let (backend, state) = (BackendKey::of(&record.backend), connection_state(record.state));
             self.matched += 1;
             if let Some(grouping) = self.grouping {

@@ -3,6 +3,8 @@ use std::sync::Arc;
 use phalanx_flow::{BackendId, FlowKey, Method};
 use phalanx_membership::{Digest, MemberView, Metadata};
 
+use phalanx_flow::FlowState;
+
 use super::*;
 
 const RESUMED_MS: u64 = 1_000_000;

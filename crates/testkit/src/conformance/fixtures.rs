@@ -14,6 +14,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use phalanx_flow::decide::Admission;
 use phalanx_flow::encap::parse_hand_off;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Link, PacketKind, parse};
@@ -127,6 +128,8 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
             "backend" => world.backend = value.parse().expect("a backend"),
             "earlier" => world.earlier = Some(value.parse().expect("a backend")),
             "failed" => world.failed = Some(value.parse().expect("a backend")),
+            "unhealthy" => world.closed = Some((value.parse().expect("a backend"), Admission::Failed)),
+            "draining" => world.closed = Some((value.parse().expect("a backend"), Admission::Draining)),
             "mtu" => world.mtu = value.parse().expect("an MTU"),
             "remapped" => world.remapped = true,
             "replicate-syn" => world.replicate_syn = true,
@@ -211,7 +214,7 @@ fn flow_of(bytes: &[u8]) -> Option<FlowKey> {
     Some(packet.key)
 }
 
-/// Parses `STATE@BACKEND[,AGE_MS][,recovered]`.
+/// Parses `STATE@BACKEND[,AGE_MS][,recovered][,dormant]`.
 fn record(key: FlowKey, text: &str) -> Record {
     let (state, rest) = text.split_once('@').expect("STATE@BACKEND");
     let mut words = rest.split(',');
@@ -234,6 +237,7 @@ fn record(key: FlowKey, text: &str) -> Record {
     for word in words {
         match word {
             "recovered" => record.flags = record.flags.with(FlowFlags::RECOVERED, true),
+            "dormant" => record.flags = record.flags.with(FlowFlags::DORMANT, true),
             age => record.idle_ms = age.parse().expect("an age"),
         }
     }

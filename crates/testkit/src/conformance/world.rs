@@ -11,6 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_flow::decide::Admission;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{
     BackendId, BackendIndex, FlowKey, FlowSeed, MemberId, MemberSlot, Method, Row, RowFunction,
@@ -115,6 +116,8 @@ pub struct World {
     pub remapped: bool,
     /// A backend that has failed and whose flows are reset.
     pub failed: Option<u32>,
+    /// A backend that takes no new connections, and the reason.
+    pub closed: Option<(u32, Admission)>,
     /// The UDP services keep no records.
     pub stateless: bool,
     /// Replicate on the first packet.
@@ -145,6 +148,7 @@ impl Default for World {
             earlier: None,
             remapped: false,
             failed: None,
+            closed: None,
             stateless: false,
             replicate_syn: false,
             fragment_hand_offs: false,
@@ -219,7 +223,13 @@ impl World {
             slots: slots(self.backend),
             earlier: self.earlier.map(slots),
             remapped: self.remapped.then(|| Arc::new(SlotSet::differing([slots(0), slots(1)]))),
-            failed: self.failed.map(BackendIndex).into_iter().collect(),
+            evicted: self.failed.map(BackendIndex).into_iter().collect(),
+            closed: self
+                .closed
+                .map(|(index, admission)| (BackendIndex(index), admission))
+                .into_iter()
+                .collect(),
+            dormant: Duration::from_secs(3_600),
             refuses: false,
             idle: Duration::from_secs(60),
             linger: Duration::from_secs(10),

@@ -66,7 +66,7 @@ fn udp_flow_in_a_port_range_is_evicted_from_a_removed_backend() {
         cluster.forwarder(1).upsert(&[Record { key, backend: range.backends[0], ..record(0) }]);
         cluster.reload(1, &[Service { backends: backends.to_vec(), ..range.clone() }]);
         cluster.pass(TICK);
-        cluster.control(1).planner().plan().services[0].failed.len()
+        cluster.control(1).planner().plan().services[0].evicted.len()
     };
     assert_eq!(failed_after_reload(&mut cluster, &range.backends[..3]), 0);
     assert_eq!(failed_after_reload(&mut cluster, &range.backends[1..]), 1);

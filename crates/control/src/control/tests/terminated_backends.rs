@@ -46,8 +46,8 @@ fn late_fin_still_reaches_the_terminated_backend() {
 }
 
 #[test]
-fn owner_ends_the_flow_on_all_holders_so_that_its_tuple_can_be_reused() {
-    for (is_terminated, expected) in [(true, successor()), (false, backend())] {
+fn owner_ends_the_flow_on_all_holders() {
+    for is_terminated in [true, false] {
         let mut cluster = after_replacement();
         let [owner, _] = cluster.holders(0);
         if is_terminated {
@@ -57,13 +57,13 @@ fn owner_ends_the_flow_on_all_holders_so_that_its_tuple_can_be_reused() {
         assert_eq!(states(&cluster), closing_if(is_terminated));
         assert!(cluster.send(1, 0, "S") && cluster.send(1, 0, "A"));
         cluster.pass(TICK);
-        assert_eq!(cluster.recorded(0), [Some(expected); 2]);
+        assert_eq!(cluster.recorded(0), [Some(successor()); 2]);
     }
 }
 
 #[test]
 fn cache_of_the_entry_member_does_not_bring_the_record_back() {
-    for (is_entry_told, expected) in [(true, successor()), (false, backend())] {
+    for is_entry_told in [true, false] {
         let mut cluster = after_replacement();
         let [owner, backup] = cluster.holders(0);
         let entry = 6 - owner - backup;
@@ -80,7 +80,7 @@ fn cache_of_the_entry_member_does_not_bring_the_record_back() {
         assert_eq!(cluster.forwarder(entry).cached().is_empty(), is_entry_told);
         assert!(cluster.send(entry, 0, "S") && cluster.send(entry, 0, "A"));
         cluster.pass(TICK);
-        assert_eq!(cluster.recorded(0), [Some(expected); 2]);
+        assert_eq!(cluster.recorded(0), [Some(successor()); 2]);
     }
 }
 

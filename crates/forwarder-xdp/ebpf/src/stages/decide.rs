@@ -109,7 +109,7 @@ pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut W
             tail_call(ctx, counters, stage::PUNT)
         }
         // Resets are rare and short-lived, so user space builds them.
-        Verdict::Reset => {
+        Verdict::Reset(_) => {
             work.why = punt::RESET;
             tail_call(ctx, counters, stage::PUNT)
         }

@@ -175,7 +175,7 @@ unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut Pu
         let mut ports = work.arrival.ports;
         let mut token = 0;
         match work.decision.verdict {
-            Verdict::Forward(index) => (*head).backend = index.0,
+            Verdict::Forward(index) | Verdict::Reset(index) => (*head).backend = index.0,
             Verdict::HandOff(to) => {
                 (*head).member = to.to.0;
                 (*head).bypassed = to.bypassed.0;

@@ -55,6 +55,7 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
         is_stateless: service.is_stateless,
         gateway: service.gateway,
         idle: service.idle_timeout,
+        dormant: phalanx_control::DORMANT_FOR,
         linger: service.linger,
         reset_linger: service.reset_linger,
         half_open: service.half_open_timeout,

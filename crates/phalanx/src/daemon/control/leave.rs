@@ -9,8 +9,8 @@ use phalanx_advertise::{Advertisements, GRACEFUL_FOR, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec, counted};
 use phalanx_control::Control;
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
+use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{FlowState, MemberId};
 use phalanx_forwarder::{Forwarder, RowSet};
 use phalanx_membership::View;
 
@@ -103,7 +103,7 @@ impl Leave {
         let all = !has_successor(core.view(), file.member.id) || !file.cluster.replication;
         let (mut held, mut unreplicated) = (0, 0);
         forwarder.visit(&RowSet::All, &mut |record| {
-            if record.state == FlowState::Established {
+            if record.is_active() {
                 held += 1;
                 let is_unreachable = self.abandoned_vips.contains(&record.key.destination_address());
                 unreplicated += u64::from(all || is_unreachable || replicator.is_unprotected(&record.key));

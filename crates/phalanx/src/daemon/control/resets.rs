@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, OnFailure, OnRecovery, Protocol, ServiceSpec};
+use phalanx_control::FailedBackends;
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Overrides, Subject};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
@@ -85,8 +86,9 @@ impl Resets {
         agreed.map(drain).collect()
     }
 
-    /// Takes this member's own results, which follow `before`, and returns each service's backends whose flows are evicted: those whose drain
-    /// deadline has passed, and the evictable ones. TCP connections are reset only if the other members agree.
+    /// Takes this member's own results, which follow `before`, and returns each service's failed backends. Flows are evicted
+    /// from those whose drain deadline has passed, and from the evictable ones. TCP connections are reset only if the other
+    /// members agree.
     pub(super) fn update(
         &mut self,
         now: Instant,
@@ -94,7 +96,7 @@ impl Resets {
         before: &HealthTable,
         health: &HealthTable,
         overrides: &Overrides,
-    ) -> Vec<Vec<BackendId>> {
+    ) -> Vec<FailedBackends> {
         let tcp = services.iter().filter(|service| service.protocol == Protocol::Tcp);
         let to_reset = tcp.flat_map(|service| {
             evictable(service, health).into_iter().map(|id| (service.key(), BackendKey::of(&id)))
@@ -119,14 +121,18 @@ impl Resets {
         }
         self.agreement.handle_unhealthy(now, &self.to_reset | &self.to_drain);
         let failed = |service: &ServiceSpec| {
-            let mut failed = overdue(now, service, overrides);
+            let mut evicted = overdue(now, service, overrides);
             for id in evictable(service, health) {
                 let is_agreed = self.agreement.is_agreed(&(service.key(), BackendKey::of(&id)));
-                if (is_agreed || service.protocol == Protocol::Udp) && !failed.contains(&id) {
-                    failed.push(id);
+                if (is_agreed || service.protocol == Protocol::Udp) && !evicted.contains(&id) {
+                    evicted.push(id);
                 }
             }
-            failed
+            let ids = service.backends.iter().map(|backend| service.backend_id(backend));
+            FailedBackends {
+                unhealthy: ids.filter(|id| health.is_unhealthy(service.key(), *id)).collect(),
+                evicted,
+            }
         };
         services.iter().map(failed).collect()
     }

@@ -51,6 +51,9 @@ impl Source {
         let (mut flows, mut counts) = (BackendFlows::new(), FlowCounts::default());
         let services = service_directory(&status);
         self.forwarder.visit(&RowSet::All, &mut |record| {
+            if record.is_dormant() {
+                return;
+            }
             let service = services.key_of(record);
             *flows.entry((service, record.backend)).or_default() += 1;
             counts.add(self.local, service, record, status.holders(record));

@@ -166,8 +166,8 @@ fn describe_action(
             }
         }
         .to_owned(),
-        (Verdict::Reset, _) => {
-            "the flow's backend has failed: this member replies with a TCP reset".to_owned()
+        (Verdict::Reset(_), _) => {
+            "the flow's backend has failed or reached its drain deadline: this member sends both ends a TCP reset".to_owned()
         }
         (Verdict::Pass, _) => "the destination is not a VIP: packets are passed to the kernel".to_owned(),
         // These verdicts cannot occur, because the synthetic packet is never a ping or a fragment.

@@ -68,6 +68,10 @@ impl Source {
         });
         push(&metrics::REPLICATION_BEHIND, &[], u64::from(status.counters.is_behind));
         push(&metrics::FLOWS_EVICTED, &[], status.counters.evicted_flows);
+        push(&metrics::DORMANT_EVICTED, &[], status.counters.evicted_dormant_flows);
+        push(&metrics::RESET_PROBES, &["sent"], status.counters.probes.sent);
+        push(&metrics::RESET_PROBES, &["failed"], status.counters.probes.failed);
+        push(&metrics::RESETS_UNANSWERED, &[], status.counters.probes.unanswered);
         push(&metrics::REPLICATION_PENDING, &[], status.replication_pending);
         push(&metrics::TRANSFER_RECORDS, &["out"], status.replication.transferred);
         push(&metrics::TRANSFER_RECORDS, &["in"], status.replication.applied_of_transfers);
@@ -234,6 +238,7 @@ fn forwarder_samples(counters: &Counters) -> Vec<Sample> {
     for (metric, labels, value) in [
         (&metrics::FLOWS, &["established"][..], counters.flows),
         (&metrics::FLOWS, &["half-open"], counters.half_open),
+        (&metrics::DORMANT_FLOWS, &[], counters.dormant),
         (&metrics::CACHED_FLOWS, &[], counters.cached),
         (&metrics::HANDOFFS, &["out"], out),
         (&metrics::HANDOFFS, &["in"], counters.handoffs_in),

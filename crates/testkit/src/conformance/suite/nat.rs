@@ -313,9 +313,14 @@ pub(super) fn hand_offs_and_resets(start: &mut Start<'_>) {
         harness.forwarder().install(World { failed: Some(backend), ..world() }.plan()).expect("a plan");
         let established = record(flow(family, "tcp", 80), 0, FlowState::Established);
         harness.forwarder().upsert(&[Record { backend: family.nat_backend_id(), ..established }]);
-        let (_, reset) = one(&mut *harness, &family.line("CLIENT>VIP tcp 40000>80 A"));
-        assert_eq!(reset.tcp_flags(), tcp_flags::RST);
-        assert_eq!((reset.key.source_address(), reset.key.source_port), (ip(family.vip), [0, 80]));
+        let packets = exchange(&mut *harness, &[family.line("CLIENT>VIP tcp 40000>80 A")], 3);
+        let resets: Vec<_> =
+            packets.iter().map(|bytes| parse(&bytes[..], Link::Ip).expect("a packet")).collect();
+        assert!(resets.iter().all(|reset| reset.tcp_flags() == tcp_flags::RST));
+        let to_server = resets.iter().filter(|reset| reset.key.destination_address() == ip(family.backend));
+        assert_eq!(to_server.count(), 2);
+        let from_vip = (ip(family.vip), [0, 80]);
+        assert!(resets.iter().any(|reset| (reset.key.source_address(), reset.key.source_port) == from_vip));
     }
 }
 

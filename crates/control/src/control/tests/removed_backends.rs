@@ -3,7 +3,7 @@
 use phalanx_flow::key::UDP;
 
 use super::*;
-use crate::control::udp_eviction::{AFTER_CHANGE, LOST_LIST_LIFETIME};
+use crate::control::removed_backends::{AFTER_CHANGE, LOST_LIST_LIFETIME};
 
 #[test]
 fn backend_list_of_a_lost_member_stays_valid_for_a_while() {
@@ -23,7 +23,7 @@ fn backend_list_of_a_lost_member_stays_valid_for_a_while() {
         cluster.members.remove(&2);
         cluster.cut.push((1, 2));
         cluster.see(&[1], &[], 2, None);
-        let gone = |cluster: &Cluster| cluster.members[&1].0.planner().plan().services[0].failed.len();
+        let gone = |cluster: &Cluster| cluster.members[&1].0.planner().plan().services[0].evicted.len();
         cluster.pass(counts_for - TICK);
         assert_eq!(gone(&cluster), 0, "{list:?}");
         cluster.pass(2 * TICK);

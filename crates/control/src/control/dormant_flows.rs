@@ -1,0 +1,101 @@
+//! Dormant flows: TCP connections that have outlasted their idle timeout, and keep their record while there is room.
+//!
+//! ```text
+//!   active ── no holder has seen a packet for the idle timeout ──► dormant ── a day, or a full table ──► removed
+//!      ▲                                                              │
+//!      └──────────────────────────── any packet ──────────────────────┘
+//! ```
+//! Dormancy is a flag of the replicated record, and not derived from its idle time: only the owner knows that time, and a
+//! host that has just booted cannot represent a long one.
+
+use std::time::{Duration, Instant};
+
+use phalanx_flow::Record;
+
+use super::Control;
+use super::table_scan::TableScan;
+
+/// How long a dormant record is kept. Linux sends its first keep-alive after two hours.
+pub const DORMANT_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+/// The version prefixes of the releases that take a dormant record for an expired one.
+const WITHOUT_DORMANCY: [&str; 4] = ["0.1.", "0.2.", "0.3.", "0.4."];
+
+/// The most slices of the flow table that one turn searches for dormant flows.
+const SLICES_PER_TURN: usize = 8;
+
+/// The search for dormant flows to evict.
+#[derive(Debug, Default)]
+pub(super) struct DormantFlows {
+    /// The flow table has got a dormant record since the last scan began.
+    pub(super) has_unseen: bool,
+    scan: Option<TableScan>,
+    /// The dormant flows of the last slice. The last one is evicted first.
+    candidates: Vec<Record>,
+    evicted: u64,
+}
+
+impl Control {
+    /// The number of dormant flows that were removed early, to make room in the flow table.
+    pub const fn evicted_dormant_flows(&self) -> u64 {
+        self.dormant.evicted
+    }
+
+    /// Keeps no dormant records beside a member that would remove them again after each repair.
+    pub(super) fn follow_support_for_dormancy(&mut self) {
+        let is_older = |version: &str| WITHOUT_DORMANCY.iter().any(|prefix| version.starts_with(prefix));
+        self.planner
+            .suspend_dormancy(self.view.members.iter().any(|member| is_older(&member.metadata.version)));
+    }
+
+    /// Removes dormant flows, and then ended ones, until the flow table is no longer nearly full.
+    pub(super) fn make_room(&mut self, now: Instant) {
+        self.evict_dormant_flows(now);
+        self.evict_ended_flows(now);
+    }
+
+    fn evict_dormant_flows(&mut self, now: Instant) {
+        let DormantFlows { has_unseen, scan, candidates, .. } = &self.dormant;
+        if !has_unseen && scan.is_none() && candidates.is_empty() {
+            return;
+        }
+        let mut excess = self.forwarder.excess();
+        let mut slices = 0;
+        while excess > 0 {
+            if let Some(record) = self.dormant.candidates.pop() {
+                let (replicator, mut flows) = self.with_flows(now);
+                if replicator.evict_dormant(now, &mut flows, &record) {
+                    self.dormant.evicted += 1;
+                    excess -= 1;
+                }
+            } else if slices < SLICES_PER_TURN && self.search_next_slice() {
+                slices += 1;
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Collects the dormant flows of the next slice. Returns false if there can be none.
+    fn search_next_slice(&mut self) -> bool {
+        let DormantFlows { has_unseen, scan, candidates, .. } = &mut self.dormant;
+        if scan.is_none() && !std::mem::take(has_unseen) {
+            return false;
+        }
+        let is_complete =
+            scan.get_or_insert_default().advance(&*self.forwarder, self.settings.scan_slice, |record| {
+                if record.is_dormant() {
+                    candidates.push(*record);
+                }
+            });
+        if is_complete {
+            *scan = None;
+        }
+        // A connection on its hashed backend survives the loss of its record.
+        let is_hashed = |record: &Record| {
+            self.planner.hashed_backend(&record.key).is_some_and(|(_, hashed)| hashed == Some(record.backend))
+        };
+        candidates.sort_by_cached_key(|record| (is_hashed(record), record.idle_ms, record.key));
+        true
+    }
+}

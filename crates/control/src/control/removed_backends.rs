@@ -1,0 +1,118 @@
+//! Finds the backends that flows still use although they were removed from the configuration.
+//!
+//! A UDP flow has no end, so it would stay on such a backend for as long as its client sends. So would a TCP client that
+//! reconnects from the same port. However, a backend that this member lacks may also be a new one in the other members'
+//! configuration. No backend counts as removed while members' backend lists differ, and a lost member's list stays valid
+//! for a while.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use phalanx_flow::{BackendId, key};
+use phalanx_membership::{Digest, View};
+
+use super::Control;
+use super::table_scan::TableScan;
+
+/// Delay before a scan after a backend list has changed, because a new configuration reaches the members one by one.
+pub(super) const AFTER_CHANGE: Duration = Duration::from_secs(2);
+
+/// Scan interval for as long as such UDP flows are found.
+const RESCAN_EVERY: Duration = Duration::from_secs(10);
+
+/// Time for which a list that only a lost member had stays valid. Within it the member returns or the others get its
+/// list, so its loss moves no flows.
+pub(super) const LOST_LIST_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The digests of the members' backend lists.
+fn lists(view: &View) -> impl Iterator<Item = Digest> + '_ {
+    view.members.iter().filter(|member| member.known).map(|member| member.metadata.backends)
+}
+
+/// Whether all members have the same backend lists.
+pub(super) fn lists_agree(view: &View) -> bool {
+    let first = lists(view).next();
+    lists(view).all(|list| Some(list) == first)
+}
+
+/// The backends that flows use, by the position of their service.
+type InUse = HashMap<usize, BTreeSet<BackendId>>;
+
+/// The schedule and progress of the search.
+#[derive(Debug, Default)]
+pub(super) struct RemovedBackends {
+    next_scan: Option<Instant>,
+    /// A backend list that only a lost member had stays valid until this time.
+    lost_list_until: Option<Instant>,
+    scan: Option<(TableScan, InUse)>,
+}
+
+impl RemovedBackends {
+    /// Replaces the scan that is planned or in progress by one at this time.
+    pub(super) fn scan_at(&mut self, time: Option<Instant>) {
+        self.next_scan = time;
+        self.scan = None;
+    }
+
+    pub(super) const fn is_scanning(&self) -> bool {
+        self.scan.is_some()
+    }
+}
+
+impl Control {
+    /// Schedules a scan if the members or their backend lists differ from those in `before`. A change of members brings
+    /// records from other flow tables.
+    pub(super) fn note_backend_lists(&mut self, now: Instant, before: &View) {
+        if !lists(before).eq(lists(&self.view)) || before.digest != self.view.digest {
+            self.removed.scan_at(Some(now + AFTER_CHANGE));
+        }
+        let mut gone =
+            before.members.iter().filter(|member| member.known && self.view.get(member.id).is_none());
+        if gone.any(|member| lists(&self.view).all(|list| list != member.metadata.backends)) {
+            self.removed.lost_list_until = Some(now + LOST_LIST_LIFETIME);
+        }
+    }
+
+    pub(super) fn find_removed_backends_if_due(&mut self, now: Instant) {
+        let removed = &mut self.removed;
+        if removed.next_scan.is_some_and(|due| due <= now) {
+            removed.next_scan = removed.lost_list_until.filter(|until| now < *until);
+            if removed.next_scan.is_some() || !lists_agree(&self.view) {
+                return self.set_backends_in_use(now, &InUse::new());
+            }
+            removed.scan = Some(Default::default());
+        }
+        let complete = removed.scan.take_if(|(scan, in_use)| {
+            scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
+                if let Some(service) = self.planner.service_index(&record.key) {
+                    in_use.entry(service).or_default().insert(record.backend);
+                }
+            })
+        });
+        if let Some((_, in_use)) = complete {
+            self.set_backends_in_use(now, &in_use);
+        }
+    }
+
+    /// Passes those of the backends to the planner that their service's configuration lacks.
+    fn set_backends_in_use(&mut self, now: Instant, in_use: &InUse) {
+        let mut lists: Vec<Vec<BackendId>> = Vec::new();
+        for (index, service) in self.planner.services().enumerate() {
+            let mut removed = in_use.get(&index).cloned().unwrap_or_default();
+            for listed in service.destinations() {
+                removed.remove(&listed);
+            }
+            if service.protocol == key::UDP && !removed.is_empty() {
+                self.removed.next_scan = Some(now + RESCAN_EVERY);
+            }
+            lists.push(removed.into_iter().collect());
+        }
+        let mut changed = false;
+        for (service, removed) in lists.iter().enumerate() {
+            changed |= self.planner.set_removed(service, removed);
+        }
+        if changed {
+            self.install();
+        }
+    }
+}

@@ -29,7 +29,8 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::row::RANKS;
 use phalanx_flow::{BackendId, BackendIndex, FlowSeed, MemberId, MemberSlot, Method, Row};
 use phalanx_forwarder::{
-    Forwarder as _, Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, Slots,
+    Forwarder as _, Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, ServiceSettings,
+    Slots,
 };
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_netlink::{Address, BpfFilter, BpfInstruction, Mac, Netlink, Veth};
@@ -332,28 +333,30 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             uses_cache_fill: false,
         },
         services: vec![PlanService {
-            address: VIP.into(),
-            port: PORT,
-            last_port: PORT,
-            protocol: 17,
-            affinity: None,
-            allowed_sources: [].into(),
-            denied_sources: [].into(),
-            direct_clients: [].into(),
+            settings: ServiceSettings {
+                address: VIP.into(),
+                port: PORT,
+                last_port: PORT,
+                protocol: 17,
+                affinity: None,
+                allowed_sources: [].into(),
+                denied_sources: [].into(),
+                direct_clients: [].into(),
+                dormant: Duration::ZERO,
+                idle: life,
+                linger: life,
+                reset_linger: life,
+                half_open: life,
+                is_stateless: false,
+                replicate_syn: false,
+                fragment: false,
+            },
             slots: Arc::new(Slots::all(BackendIndex(0))),
             earlier: None,
             remapped: None,
             evicted: [].into(),
             closed: [].into(),
-            dormant: Duration::ZERO,
             refuses: false,
-            idle: life,
-            linger: life,
-            reset_linger: life,
-            half_open: life,
-            is_stateless: false,
-            replicate_syn: false,
-            fragment: false,
         }],
         backends: vec![PlanBackend {
             id: BackendId::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), Method::L2, 0),

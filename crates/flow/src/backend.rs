@@ -28,6 +28,35 @@ impl Method {
             _ => None,
         }
     }
+
+    // The predicates name every method, so that a new one cannot pass them unnoticed.
+
+    /// Whether packets get the backend's address and port, so that its replies must return through a member.
+    #[inline(always)]
+    pub const fn translates(self) -> bool {
+        match self {
+            Self::Nat => true,
+            Self::L2 | Self::IpIp | Self::Gue => false,
+        }
+    }
+
+    /// Whether packets are encapsulated.
+    #[inline(always)]
+    pub const fn is_tunnel(self) -> bool {
+        match self {
+            Self::IpIp | Self::Gue => true,
+            Self::L2 | Self::Nat => false,
+        }
+    }
+
+    /// Whether a port is part of a backend's [identity](BackendId::port).
+    #[inline(always)]
+    const fn has_port(self) -> bool {
+        match self {
+            Self::Gue | Self::Nat => true,
+            Self::L2 | Self::IpIp => false,
+        }
+    }
 }
 
 /// Identifies a backend on all members, by address, port and method. The service follows from the flow's key.
@@ -49,8 +78,13 @@ impl BackendId {
     /// The id of the backend at `address`. `port` is ignored unless `method` is GUE or NAT.
     pub const fn new(address: IpAddr, method: Method, port: u16) -> Self {
         let (octets, family) = crate::key::octets(address);
-        let port = if matches!(method, Method::Gue | Method::Nat) { port.to_be_bytes() } else { [0; 2] };
+        let port = if method.has_port() { port.to_be_bytes() } else { [0; 2] };
         Self { address: octets, port, method: method as u8, family }
+    }
+
+    /// Whether the backend's method [translates](Method::translates).
+    pub const fn is_translated(&self) -> bool {
+        matches!(Method::from_u8(self.method), Some(method) if method.translates())
     }
 
     /// The backend's IP address.

@@ -3,9 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 
-use phalanx_flow::Method;
 use phalanx_flow::key::octets;
-use phalanx_forwarder::{NatReply, NextHops, Plan, PlanService, ServiceKey, SlowInterface};
+use phalanx_forwarder::{NatReply, NextHops, Plan, PlanService, ServiceKey, ServiceSettings, SlowInterface};
 
 use crate::abi::{FRONT_REPLY_ENTRIES, FrontReply, Prefix, ReplySource, exempt, front_reply_index};
 use crate::interfaces::Interfaces;
@@ -62,7 +61,9 @@ impl NatReplies {
             plan.cluster_addresses(next_hops).map(|address| (host(next, address), 1)).collect();
         let shared = plan.shared_vips(next_hops).into_iter();
         own.extend(shared.map(|vip| (Prefix { protocol: exempt::SHARED_VIP, ..host(next, vip) }, 1)));
-        for (service, PlanService { direct_clients, .. }) in with_direct_clients() {
+        for (service, PlanService { settings: ServiceSettings { direct_clients, .. }, .. }) in
+            with_direct_clients()
+        {
             let key = |clients| Prefix { protocol: exempt::DIRECT_CLIENT, service, ..network(next, clients) };
             own.extend(direct_clients.iter().map(|clients| (key(clients), 1)));
         }
@@ -82,7 +83,7 @@ impl NatReplies {
 pub(crate) fn slow_interfaces(plan: &Plan, next_hops: &NextHops, links: &Interfaces) -> Vec<SlowInterface> {
     let backends = plan.backends.iter().zip(&next_hops.backends);
     let used: BTreeSet<(&str, u8)> = backends
-        .filter(|(backend, _)| backend.id.method == Method::Nat as u8)
+        .filter(|(backend, _)| backend.id.is_translated())
         .filter_map(|(backend, hop)| Some((links.name(hop.as_ref()?.interface)?, backend.id.family)))
         .collect();
     let slow = used.into_iter().filter_map(|(name, family)| {

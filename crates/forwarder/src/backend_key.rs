@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use phalanx_flow::{BackendId, Method};
+use phalanx_flow::BackendId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Identifies a backend within its service. It is written as `10.0.2.21`, `10.0.2.21:8080` or `[2001:db8::1]:8080`.
@@ -21,7 +21,7 @@ pub struct BackendKey {
 impl BackendKey {
     /// The key of the backend with this id.
     pub fn of(id: &BackendId) -> Self {
-        Self { address: id.ip(), port: (id.method == Method::Nat as u8).then(|| u16::from_be_bytes(id.port)) }
+        Self { address: id.ip(), port: id.is_translated().then(|| u16::from_be_bytes(id.port)) }
     }
 
     /// Whether this key names `other`. A bare address names every backend that has it.
@@ -98,6 +98,8 @@ impl<'de> Deserialize<'de> for BackendKey {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_flow::Method;
+
     use super::*;
 
     #[test]

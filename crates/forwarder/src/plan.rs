@@ -2,24 +2,24 @@
 
 mod backend_ranking;
 mod backend_slots;
+mod service_settings;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::time::Duration;
 
 use ipnet::IpNet;
 use phalanx_flow::decide::Admission;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{
-    Affinity, BackendId, BackendIndex, FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash,
-};
+use phalanx_flow::{BackendId, BackendIndex, FlowSeed, MemberId, MemberSlot, Row};
 use serde::{Deserialize, Serialize};
 
 use crate::ServiceKey;
 pub use backend_ranking::{BackendRanking, Rankings};
 pub use backend_slots::{SLOTS, SlotSet, Slots};
+pub use service_settings::ServiceSettings;
 
 /// Everything a forwarder needs to process packets.
 ///
@@ -160,26 +160,11 @@ pub struct Handoff {
     pub uses_cache_fill: bool,
 }
 
-/// A service: one VIP, one protocol, and a port or a range of ports.
+/// A service's settings, and the state of its backends.
 #[derive(Clone, Debug)]
 pub struct PlanService {
-    /// The VIP.
-    pub address: IpAddr,
-    /// The service's port, or the first port of its range.
-    pub port: u16,
-    /// The last port of the range, which equals `port` for a single one. The range 0 to 65,535 takes the ports that no
-    /// other service has.
-    pub last_port: u16,
-    /// IP protocol number: 6 or 17.
-    pub protocol: u8,
-    /// With client affinity, the length of the client's prefix that selects the hash slot.
-    pub affinity: Option<u8>,
-    /// The clients that may use the service. An empty list allows all.
-    pub allowed_sources: Arc<[IpNet]>,
-    /// The clients that may not use the service, even if `allowed_sources` covers them.
-    pub denied_sources: Arc<[IpNet]>,
-    /// The hosts to which the packets of the service's NAT backends are not translated.
-    pub direct_clients: Arc<[IpNet]>,
+    /// The settings in force. Their fields can be used as the service's own.
+    pub settings: ServiceSettings,
     /// The hashed backend of each hash slot.
     pub slots: Arc<Slots>,
     /// The hash slots by which a lost member picked backends: `slots` when that member was last reachable, if it has
@@ -193,43 +178,19 @@ pub struct PlanService {
     pub closed: Arc<[(BackendIndex, Admission)]>,
     /// While `slots` has no backend, answer a new flow with a RST or an ICMP error instead of dropping it.
     pub refuses: bool,
-    /// The idle timeout: a flow expires when no owner or backup has seen a packet for this long.
-    pub idle: Duration,
-    /// How much longer a [dormant](phalanx_flow::FlowFlags::DORMANT) record is kept.
-    pub dormant: Duration,
-    /// How long a closing flow is kept after its last packet.
-    pub linger: Duration,
-    /// How long a reset flow is kept after its last packet.
-    pub reset_linger: Duration,
-    /// How long a half-open flow is kept after its last packet.
-    pub half_open: Duration,
-    /// Forward each datagram to its hashed backend, without a record or a hand-off.
-    pub is_stateless: bool,
-    /// Replicate on the first packet.
-    pub replicate_syn: bool,
-    /// Fragment an outer packet that exceeds the path MTU to the backend, instead of sending the client an ICMP error.
-    pub fragment: bool,
 }
 
-impl PlanService {
-    /// The service's identity.
-    pub const fn key(&self) -> ServiceKey {
-        ServiceKey { address: self.address, port: self.port, protocol: self.protocol }
-    }
+impl Deref for PlanService {
+    type Target = ServiceSettings;
 
-    /// The service's affinity in the form that the decision reads.
-    pub const fn slot_affinity(&self) -> Affinity {
-        Affinity::new(self.affinity, phalanx_flow::key::octets(self.address).1)
+    fn deref(&self) -> &ServiceSettings {
+        &self.settings
     }
+}
 
-    /// The hash slot of one of the service's flows.
-    pub fn slot(&self, seed: FlowSeed, key: &FlowKey) -> u16 {
-        self.slot_affinity().slot(seed, key, flow_hash(seed, key))
-    }
-
-    /// Whether the service takes the ports that no other service of its VIP and protocol has.
-    pub const fn takes_all_ports(&self) -> bool {
-        self.port == 0 && self.last_port == u16::MAX
+impl DerefMut for PlanService {
+    fn deref_mut(&mut self) -> &mut ServiceSettings {
+        &mut self.settings
     }
 }
 

@@ -354,7 +354,7 @@ impl<S: Sink> Processor<'_, '_, S> {
                 let (source, family) = phalanx_flow::key::octets(backend.source);
                 let port = u16::from_be_bytes(backend.id.port);
                 let outer = Outer::new(method, family, source, backend.id.address, port, decision.hash);
-                if method == Method::Nat {
+                if method.translates() {
                     return self.send_nat_request(frame, packet, &backend.id, outer, &next_hop, offload);
                 }
                 let encapsulation = Encapsulation::Backend { outer, fragment };

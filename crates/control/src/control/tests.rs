@@ -12,7 +12,7 @@ use phalanx_flow::row_table::SiteRule;
 use phalanx_flow::score::Scoring;
 use phalanx_flow::{FlowFlags, FlowSeed, Method, Record};
 use phalanx_forwarder::engine::{Clock, TableLimits};
-use phalanx_forwarder::{FlowTable as _, Handoff};
+use phalanx_forwarder::{FlowTable as _, Handoff, ServiceSettings};
 use phalanx_membership::{ChangeRequest, MemberState, Metadata};
 use phalanx_replication::TransferPlan;
 use phalanx_testkit::conformance::frames::frame;
@@ -58,25 +58,27 @@ fn backend() -> BackendId {
 
 fn service() -> Service {
     Service {
-        address: IpAddr::from([192, 0, 2, 1]),
-        port: 80,
-        last_port: 80,
-        affinity: None,
-        allowed_sources: Arc::default(),
-        denied_sources: Arc::default(),
-        direct_clients: Arc::default(),
+        settings: ServiceSettings {
+            address: IpAddr::from([192, 0, 2, 1]),
+            port: 80,
+            last_port: 80,
+            affinity: None,
+            allowed_sources: Arc::default(),
+            denied_sources: Arc::default(),
+            direct_clients: Arc::default(),
+            protocol: phalanx_flow::key::TCP,
+            idle: IDLE,
+            linger: LINGER,
+            dormant: Duration::ZERO,
+            reset_linger: Duration::from_secs(5),
+            half_open: Duration::from_secs(10),
+            fragment: false,
+            is_stateless: false,
+            replicate_syn: false,
+        },
         previous: None,
         gateway: None,
-        protocol: phalanx_flow::key::TCP,
         backends: vec![backend()],
-        idle: IDLE,
-        linger: LINGER,
-        dormant: Duration::ZERO,
-        reset_linger: Duration::from_secs(5),
-        half_open: Duration::from_secs(10),
-        fragment: false,
-        is_stateless: false,
-        replicate_syn: false,
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of port ranges, affinity and the other settings of a service.
 
 use phalanx_flow::key::{TCP, UDP};
+use phalanx_forwarder::ServiceSettings;
 
 use super::tests::{of_three, ranked, service};
 use super::*;
@@ -30,7 +31,10 @@ fn nat(host: u8, port: u16) -> BackendId {
 
 #[test]
 fn flow_belongs_to_the_range_with_its_port_or_else_to_all_ports() {
-    let of = |port, last_port| Service { port, last_port, ..service(&[1]) };
+    let of = |port, last_port| Service {
+        settings: ServiceSettings { port, last_port, ..service(&[1]).settings },
+        ..service(&[1])
+    };
     let planner = planner_with(&[of(0, u16::MAX), of(80, 80), of(20_000, 20_100)]);
     let index = |protocol, port| {
         let vip = service(&[]).address;
@@ -44,13 +48,19 @@ fn flow_belongs_to_the_range_with_its_port_or_else_to_all_ports() {
 #[test]
 fn services_with_affinity_give_a_client_one_address_whatever_their_method_and_ports() {
     for affinity in [Some(32), Some(24), None] {
-        let web = Service { affinity, ..service(&[1, 2, 3]) };
+        let web = Service {
+            settings: ServiceSettings { affinity, ..service(&[1, 2, 3]).settings },
+            ..service(&[1, 2, 3])
+        };
         let backends = vec![nat(3, 7), nat(1, 9), nat(2, 8)];
         let other = Service {
-            address: [192, 0, 2, 2].into(),
-            port: 53,
-            last_port: 53,
-            protocol: UDP,
+            settings: ServiceSettings {
+                address: [192, 0, 2, 2].into(),
+                port: 53,
+                last_port: 53,
+                protocol: UDP,
+                ..web.settings.clone()
+            },
             backends,
             ..web.clone()
         };
@@ -65,8 +75,11 @@ fn services_with_affinity_give_a_client_one_address_whatever_their_method_and_po
 
 #[test]
 fn failure_of_one_of_two_backends_on_an_address_moves_only_its_clients() {
-    let web =
-        Service { affinity: Some(32), backends: vec![nat(1, 80), nat(1, 81), nat(2, 80)], ..service(&[]) };
+    let web = Service {
+        settings: ServiceSettings { affinity: Some(32), ..service(&[]).settings },
+        backends: vec![nat(1, 80), nat(1, 81), nat(2, 80)],
+        ..service(&[])
+    };
     let mut planner = planner_with(std::slice::from_ref(&web));
     let before = backends_by_client(&planner, &web, 1024);
     assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), 3);
@@ -87,7 +100,10 @@ fn failure_of_one_of_two_backends_on_an_address_moves_only_its_clients() {
 fn earlier_slot_tables_are_dropped_when_the_affinity_changes() {
     for (affinity, has_earlier) in [(None, true), (Some(24), false)] {
         let (mut planner, now) = (planner_with(&[service(&[1, 2])]), crate::test_epoch());
-        let changed = Service { affinity, ..service(&[1, 2, 3]) };
+        let changed = Service {
+            settings: ServiceSettings { affinity, ..service(&[1, 2, 3]).settings },
+            ..service(&[1, 2, 3])
+        };
         planner.set_services(std::slice::from_ref(&changed));
         planner.set_usable(0, &ranked(&changed), now);
         planner.note_missing(now, true, None);
@@ -99,12 +115,21 @@ fn earlier_slot_tables_are_dropped_when_the_affinity_changes() {
 fn plan_has_allowed_sources_gateways_and_the_previous_load_balancer() {
     let [gateway, old] = [254, 5].map(|host| IpAddr::from([10, 0, 1, host]));
     let web = Service {
-        allowed_sources: ["10.0.0.0/8".parse().unwrap()].into(),
+        settings: ServiceSettings {
+            allowed_sources: ["10.0.0.0/8".parse().unwrap()].into(),
+            ..service(&[1]).settings
+        },
         gateway: Some(gateway),
         previous: Some(BackendId::new(old, Method::L2, 0)),
         ..service(&[1])
     };
-    let planner = planner_with(&[web.clone(), Service { port: 81, last_port: 81, ..web.clone() }]);
+    let planner = planner_with(&[
+        web.clone(),
+        Service {
+            settings: ServiceSettings { port: 81, last_port: 81, ..web.settings.clone() },
+            ..web.clone()
+        },
+    ]);
     let plan = planner.plan();
     assert_eq!((&plan.services[0].allowed_sources, plan.gateways), (&web.allowed_sources, vec![gateway]));
     let earlier = |plan: &[phalanx_forwarder::PlanService]| plan[0].earlier.clone().unwrap();

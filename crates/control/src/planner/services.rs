@@ -11,7 +11,7 @@ use phalanx_flow::key::TCP;
 use phalanx_flow::{Affinity, BackendId, BackendIndex, BackendList, FlowKey, FlowSeed, flow_hash};
 use phalanx_forwarder::engine::entry::with_report_delay;
 use phalanx_forwarder::plan::{BackendRanking, Rankings};
-use phalanx_forwarder::{PlanService, ServiceKey, ServiceLookup, SlotSet, Slots};
+use phalanx_forwarder::{PlanService, ServiceKey, ServiceLookup, ServiceSettings, SlotSet, Slots};
 
 use super::backend_indexes::Backends;
 use super::service_ranking::Candidates;
@@ -274,29 +274,20 @@ impl ServicePlan {
         let least_half_open = if self.takeover.is_some() { TAKEOVER_HALF_OPEN } else { Duration::ZERO };
         let closed = self.closed(suspects).into_iter();
         PlanService {
-            address: config.address,
-            port: config.port,
-            last_port: config.last_port,
-            protocol: config.protocol,
-            affinity: config.affinity,
-            allowed_sources: Arc::clone(&config.allowed_sources),
-            denied_sources: Arc::clone(&config.denied_sources),
-            direct_clients: Arc::clone(&config.direct_clients),
+            settings: ServiceSettings {
+                // Records from before a service became stateless would keep a drain waiting.
+                idle: if config.is_stateless { Duration::ZERO } else { config.idle },
+                dormant: all.dormancy(config),
+                half_open: config.half_open.max(least_half_open),
+                replicate_syn: replicate_syn || config.needs_every_record(),
+                ..config.settings.clone()
+            },
             slots: Arc::clone(&self.slots),
             earlier: earlier.or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
             remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)),
             evicted: self.evicted().filter_map(|id| backends.index(&id)).collect(),
             closed: closed.filter_map(|(id, admission)| Some((backends.index(&id)?, admission))).collect(),
             refuses: self.refuses,
-            // Records from before a service became stateless would keep a drain waiting.
-            idle: if config.is_stateless { Duration::ZERO } else { config.idle },
-            dormant: all.dormancy(config),
-            linger: config.linger,
-            reset_linger: config.reset_linger,
-            half_open: config.half_open.max(least_half_open),
-            is_stateless: config.is_stateless,
-            replicate_syn: replicate_syn || config.needs_every_record(),
-            fragment: config.fragment,
         }
     }
 }

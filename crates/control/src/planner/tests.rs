@@ -1,3 +1,4 @@
+use phalanx_forwarder::ServiceSettings;
 use std::collections::BTreeSet;
 
 use phalanx_flow::Method;
@@ -352,28 +353,30 @@ fn leaving_member_is_unranked_but_reachable() {
 
 pub(super) fn service(backends: &[u8]) -> Service {
     Service {
-        address: IpAddr::from([192, 0, 2, 1]),
-        port: 80,
-        last_port: 80,
-        affinity: None,
-        allowed_sources: Arc::default(),
-        denied_sources: Arc::default(),
-        direct_clients: Arc::default(),
+        settings: ServiceSettings {
+            address: IpAddr::from([192, 0, 2, 1]),
+            port: 80,
+            last_port: 80,
+            affinity: None,
+            allowed_sources: Arc::default(),
+            denied_sources: Arc::default(),
+            direct_clients: Arc::default(),
+            protocol: TCP,
+            idle: Duration::from_secs(900),
+            linger: Duration::from_secs(60),
+            dormant: Duration::ZERO,
+            reset_linger: Duration::from_secs(5),
+            half_open: Duration::from_secs(10),
+            fragment: false,
+            is_stateless: false,
+            replicate_syn: false,
+        },
         previous: None,
         gateway: None,
-        protocol: TCP,
         backends: backends
             .iter()
             .map(|last| BackendId::new([10, 0, 1, *last].into(), Method::IpIp, 0))
             .collect(),
-        idle: Duration::from_secs(900),
-        linger: Duration::from_secs(60),
-        dormant: Duration::ZERO,
-        reset_linger: Duration::from_secs(5),
-        half_open: Duration::from_secs(10),
-        fragment: false,
-        is_stateless: false,
-        replicate_syn: false,
     }
 }
 
@@ -503,7 +506,10 @@ fn flows_of_a_lost_site_use_the_backends_that_it_preferred() {
     let lost = |protocol: u8, last_of_b: MemberView| {
         let fixed = PlannerSettings { sites: sites.clone().into(), site: "a".to_owned(), ..fixed(1) };
         let mut planner = Planner::new(fixed).unwrap();
-        planner.set_services(&[Service { protocol, ..both.clone() }]);
+        planner.set_services(&[Service {
+            settings: ServiceSettings { protocol, ..both.settings.clone() },
+            ..both.clone()
+        }]);
         planner.set_usable(0, &prefers(1)[0], now);
         planner.set_usable_by_site(&[prefers(1), prefers(1)], now);
         planner.set_usable_by_site(&[prefers(1), prefers(2)], now + Duration::from_secs(5));

@@ -147,7 +147,7 @@ pub fn probe_frame(
     let next_hop =
         batch.next_hops().backends.get(index.0 as usize).copied().flatten().ok_or(SendError::NoNextHop)?;
     let method = Method::from_u8(backend.id.method).ok_or(SendError::Unknown)?;
-    if method == Method::Nat {
+    if method.translates() {
         return Err(SendError::Nat);
     }
     let packet = parse(ip_packet, Link::Ip).map_err(|_| SendError::Unknown)?;

@@ -1,5 +1,6 @@
 //! A simulated member: its daemon, forwarder and clocks.
 
+use phalanx_forwarder::ServiceSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU32;
@@ -258,25 +259,27 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
         .into_iter()
         .flat_map(|address| ports.map(|(port, protocol)| (address, port, protocol)))
         .map(|(address, port, protocol)| Service {
-            address,
-            port,
-            last_port: port,
-            protocol,
+            settings: ServiceSettings {
+                address,
+                port,
+                last_port: port,
+                protocol,
+                affinity: settings.affinity.then(|| prefix(address)),
+                allowed_sources: Arc::default(),
+                denied_sources: Arc::default(),
+                direct_clients: Arc::default(),
+                idle: settings.idle,
+                dormant: settings.dormant(),
+                linger: settings.linger,
+                reset_linger: settings.reset_linger,
+                half_open: settings.half_open,
+                fragment: false,
+                is_stateless: false,
+                replicate_syn: settings.near,
+            },
             backends: backends(address, protocol),
-            affinity: settings.affinity.then(|| prefix(address)),
-            allowed_sources: Arc::default(),
-            denied_sources: Arc::default(),
-            direct_clients: Arc::default(),
             previous: None,
             gateway: None,
-            idle: settings.idle,
-            dormant: settings.dormant(),
-            linger: settings.linger,
-            reset_linger: settings.reset_linger,
-            half_open: settings.half_open,
-            fragment: false,
-            is_stateless: false,
-            replicate_syn: settings.near,
         })
         .collect()
 }

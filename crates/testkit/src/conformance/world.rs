@@ -7,6 +7,7 @@
 //!  with `nat`, all services use 6: 10.9.2.21:8080 or 7: [2001:db8:9:2::21]:8080, which are routed like the clients
 //! ```
 
+use phalanx_forwarder::ServiceSettings;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -212,14 +213,24 @@ impl World {
         };
         let slots = |backend| Arc::new(Slots::all(BackendIndex(backend)));
         let service = |address: &str, port, protocol| PlanService {
-            address: ip(address),
-            port,
-            last_port: port,
-            protocol,
-            affinity: None,
-            allowed_sources: Arc::default(),
-            denied_sources: Arc::default(),
-            direct_clients: Arc::default(),
+            settings: ServiceSettings {
+                address: ip(address),
+                port,
+                last_port: port,
+                protocol,
+                affinity: None,
+                allowed_sources: Arc::default(),
+                denied_sources: Arc::default(),
+                direct_clients: Arc::default(),
+                dormant: Duration::from_secs(3_600),
+                idle: Duration::from_secs(60),
+                linger: Duration::from_secs(10),
+                reset_linger: Duration::from_secs(1),
+                half_open: Duration::from_secs(5),
+                is_stateless: self.stateless && protocol == phalanx_flow::key::UDP,
+                replicate_syn: self.replicate_syn,
+                fragment: false,
+            },
             slots: slots(self.backend),
             earlier: self.earlier.map(slots),
             remapped: self.remapped.then(|| Arc::new(SlotSet::differing([slots(0), slots(1)]))),
@@ -229,15 +240,7 @@ impl World {
                 .map(|(index, admission)| (BackendIndex(index), admission))
                 .into_iter()
                 .collect(),
-            dormant: Duration::from_secs(3_600),
             refuses: false,
-            idle: Duration::from_secs(60),
-            linger: Duration::from_secs(10),
-            reset_linger: Duration::from_secs(1),
-            half_open: Duration::from_secs(5),
-            is_stateless: self.stateless && protocol == phalanx_flow::key::UDP,
-            replicate_syn: self.replicate_syn,
-            fragment: false,
         };
         let plan = Plan {
             local: MemberSlot(0),
@@ -264,7 +267,10 @@ impl World {
             },
             services: vec![
                 service("192.0.2.1", 80, 6),
-                PlanService { fragment: true, ..service("192.0.2.1", 443, 6) },
+                PlanService {
+                    settings: ServiceSettings { fragment: true, ..service("192.0.2.1", 443, 6).settings },
+                    ..service("192.0.2.1", 443, 6)
+                },
                 PlanService { slots: slots(u32::MAX), ..service("192.0.2.1", 81, 6) },
                 service("192.0.2.1", 53, 17),
                 service("2001:db8::1", 80, 6),

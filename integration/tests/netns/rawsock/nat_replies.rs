@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_flow::packet::{Link, parse};
-use phalanx_forwarder::{Drop, Forwarder as _, NatReply, NextHops, PlanService};
+use phalanx_forwarder::{Drop, Forwarder as _, NatReply, NextHops, PlanService, ServiceSettings};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder, drop_after_leaving};
 use phalanx_integration::veth_fixture::{CLIENTS_MAC, INTERFACE, Wire, ip, seen};
 use phalanx_netlink::{Mac, NextHop, Route, RouteKind};
@@ -179,7 +179,10 @@ fn many_vips_and_backends_fit_the_socket_filter_of_old_kernels() {
         let template = plan.services[0].clone();
         let mut replies = plan.nat_replies.to_vec();
         for n in first..first + 1000 {
-            let service = PlanService { address: scattered(n), ..template.clone() };
+            let service = PlanService {
+                settings: ServiceSettings { address: scattered(n), ..template.settings.clone() },
+                ..template.clone()
+            };
             replies.push(NatReply {
                 backend: SocketAddr::new(scattered(n + 2000), 7 * n as u16),
                 service: service.key(),

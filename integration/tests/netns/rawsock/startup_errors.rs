@@ -1,5 +1,6 @@
 //! A forwarder that cannot start names the cause and leaves the host unchanged.
 
+use phalanx_forwarder::ServiceSettings;
 use std::net::{IpAddr, UdpSocket};
 
 use phalanx_forwarder::Plan;
@@ -94,7 +95,10 @@ fn too_many_vips_are_refused_with_the_limit() {
     let mut plan = World::default().plan();
     let service = plan.services[0].clone();
     plan.services.extend((0..3000_u32).map(|n| phalanx_forwarder::PlanService {
-        address: IpAddr::V4(std::net::Ipv4Addr::from(0xc633_0000 + n)),
+        settings: ServiceSettings {
+            address: IpAddr::V4(std::net::Ipv4Addr::from(0xc633_0000 + n)),
+            ..service.settings.clone()
+        },
         ..service.clone()
     }));
     let message = refusal(&wire, &config(), plan);

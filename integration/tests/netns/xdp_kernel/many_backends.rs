@@ -39,7 +39,7 @@ fn install(site: &VethForwarder, plan: &Plan) {
 
 /// Opens a connection that `service` hashes to the backend `index`, and asserts that its packets go there and are counted.
 fn assert_forwards(site: &VethForwarder, plan: &Plan, service: &PlanService, index: u32) {
-    let PlanService { address, port, protocol, .. } = *service;
+    let phalanx_forwarder::ServiceKey { address, port, protocol } = service.key();
     let is_wanted = |client: &(IpAddr, u16)| {
         let key = FlowKey::new(protocol, *client, (address, port)).expect("a key");
         service.slots.get(flow_hash(plan.seed, &key) as u16).0 == index && site.forwarder.get(&key).is_none()

@@ -1,6 +1,6 @@
 //! The kernel's tables for port ranges and allowed sources: their traffic counters, and their adoption with those of NAT.
 
-use phalanx_forwarder::{Plan, PlanService};
+use phalanx_forwarder::{Plan, PlanService, ServiceSettings};
 use phalanx_testkit::conformance::world::FAMILIES;
 
 use super::nat::{LIMITS, world};
@@ -10,11 +10,11 @@ use super::*;
 fn with_ranges(mut plan: Plan) -> Plan {
     let plain = World::default().plan().services.swap_remove(0);
     let allowed_sources = ["10.9.0.0/24".parse().expect("a prefix")].into();
-    let restricted = PlanService { allowed_sources, ..plain };
+    let restricted =
+        PlanService { settings: ServiceSettings { allowed_sources, ..plain.settings.clone() }, ..plain };
     let ranges = [(1000, 1999), (0, u16::MAX)];
     plan.services.extend(ranges.map(|(port, last_port)| PlanService {
-        port,
-        last_port,
+        settings: ServiceSettings { port, last_port, ..restricted.settings.clone() },
         ..restricted.clone()
     }));
     plan

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use phalanx_flow::{BackendIndex, BackendList, RankedBackend, flow_hash};
-use phalanx_forwarder::{Draft, Plan, PlanService, SlotSet, Slots};
+use phalanx_forwarder::{Draft, Plan, PlanService, ServiceSettings, SlotSet, Slots};
 
 use super::*;
 
@@ -22,7 +22,7 @@ pub(super) fn slots(number: u64, count: usize) -> Arc<Slots> {
 pub(super) fn plan(slots: &[Arc<Slots>], before: Option<&[Arc<Slots>]>) -> Plan {
     let plan = World::default().plan();
     let service = |(index, slots): (usize, &Arc<Slots>)| PlanService {
-        port: 80 + index as u16,
+        settings: ServiceSettings { port: 80 + index as u16, ..plan.services[0].settings.clone() },
         slots: Arc::clone(slots),
         remapped: before.map(|before| Arc::new(SlotSet::differing([&before[index], slots].map(Arc::clone)))),
         ..plan.services[0].clone()

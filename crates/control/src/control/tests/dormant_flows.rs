@@ -8,7 +8,7 @@ const DORMANT: Duration = Duration::from_secs(120);
 const EXPIRED: Duration = Duration::from_secs(14);
 
 fn with_dormancy(dormant: Duration) -> Service {
-    Service { idle: SHORT_IDLE, dormant, ..service() }
+    Service { settings: ServiceSettings { idle: SHORT_IDLE, dormant, ..service().settings }, ..service() }
 }
 
 /// Returns a cluster whose only connection has outlasted its idle timeout.

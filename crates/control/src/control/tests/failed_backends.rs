@@ -19,7 +19,11 @@ fn with_connections(count: u16, listed: Vec<BackendId>) -> Cluster {
         assert!(cluster.send(1, n, "S") && cluster.send(1, n, "A"));
     }
     cluster.pass(TICK);
-    let services = [Service { backends: listed, dormant: IDLE, ..service() }];
+    let services = [Service {
+        settings: ServiceSettings { dormant: IDLE, ..service().settings },
+        backends: listed,
+        ..service()
+    }];
     for id in 1..=3 {
         let now = cluster.now;
         let usable = [vec![RankedBackend { id: other(), weight: 1 }]];

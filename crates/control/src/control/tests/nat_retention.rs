@@ -70,7 +70,13 @@ fn configured_entry_wins_a_conflict() {
     let now = cluster.now;
     cluster.control(1).set_peer_nat_replies(now, vec![of_port(79), of_port(80)]);
     assert_eq!(installed(&cluster, 1), [of_port(80)]);
-    cluster.reload(1, &[Service { port: 81, last_port: 81, ..with_ports(&[8080]) }]);
+    cluster.reload(
+        1,
+        &[Service {
+            settings: ServiceSettings { port: 81, last_port: 81, ..with_ports(&[8080]).settings },
+            ..with_ports(&[8080])
+        }],
+    );
     assert_eq!(installed(&cluster, 1), [of_port(81)]);
 }
 

@@ -39,7 +39,10 @@ fn ten_thousand_services_change_their_backends_at_once() {
     };
     let services: Vec<Service> = (0..10_000_u32)
         .map(|n| Service {
-            address: [198, 18, (n >> 8) as u8, n as u8].into(),
+            settings: ServiceSettings {
+                address: [198, 18, (n >> 8) as u8, n as u8].into(),
+                ..service().settings
+            },
             backends: backends(n),
             ..service()
         })

@@ -12,7 +12,10 @@ fn backend_list_of_a_lost_member_stays_valid_for_a_while() {
         let mut cluster = Cluster::new(&[1, 2]);
         cluster.see(&[1, 2], &[], 1, None);
         let (control, _) = cluster.members.get_mut(&1).expect("the member exists");
-        control.set_services(&[Service { protocol: UDP, ..service() }]);
+        control.set_services(&[Service {
+            settings: ServiceSettings { protocol: UDP, ..service().settings },
+            ..service()
+        }]);
         let mut view = View::clone(control.view());
         view.members[1].metadata = Arc::new(Metadata { weight: 100, backends: list, ..Metadata::default() });
         cluster.show(view);

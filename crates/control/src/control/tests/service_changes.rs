@@ -35,8 +35,14 @@ fn is_replicated_by_reload(before: &[Service], after: &[Service]) -> bool {
 #[test]
 fn open_connections_are_replicated_when_their_hashed_backend_may_change() {
     let plain = with_backends(service());
-    let by = |prefix| Service { affinity: Some(prefix), ..plain.clone() };
-    let of = |port, last_port| Service { port, last_port, ..plain.clone() };
+    let by = |prefix| Service {
+        settings: ServiceSettings { affinity: Some(prefix), ..plain.settings.clone() },
+        ..plain.clone()
+    };
+    let of = |port, last_port| Service {
+        settings: ServiceSettings { port, last_port, ..plain.settings.clone() },
+        ..plain.clone()
+    };
     let all = of(0, u16::MAX);
     let takeover =
         Service { previous: Some(BackendId::new([10, 0, 1, 9].into(), Method::L2, 0)), ..plain.clone() };
@@ -52,14 +58,21 @@ fn open_connections_are_replicated_when_their_hashed_backend_may_change() {
     ] {
         assert!(is_replicated_by_reload(&before, &after), "{before:?} to {after:?}");
     }
-    let other_timeout = Service { idle: 2 * IDLE, ..by(32) };
+    let other_timeout = Service { settings: ServiceSettings { idle: 2 * IDLE, ..by(32).settings }, ..by(32) };
     assert!(!is_replicated_by_reload(&[by(32)], &[other_timeout]), "negative control");
 }
 
 #[test]
 fn udp_flow_in_a_port_range_is_evicted_from_a_removed_backend() {
-    let range =
-        Service { protocol: phalanx_flow::key::UDP, port: 70, last_port: 90, ..with_backends(service()) };
+    let range = Service {
+        settings: ServiceSettings {
+            protocol: phalanx_flow::key::UDP,
+            port: 70,
+            last_port: 90,
+            ..with_backends(service()).settings
+        },
+        ..with_backends(service())
+    };
     let mut cluster = Cluster::of_three(std::slice::from_ref(&range));
     let key = FlowKey { protocol: range.protocol, ..key(0) };
     let failed_after_reload = |cluster: &mut Cluster, backends: &[BackendId]| {

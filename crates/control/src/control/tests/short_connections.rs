@@ -87,7 +87,10 @@ fn half_closed_download_stays_on_both_holders_and_returns_to_a_backup_that_lost_
 fn urgent_records_wait_for_as_long_as_the_link_to_the_other_site_takes() {
     // With each connection, one urgent record is due every 2 ms.
     let frames = |delay| {
-        let mut cluster = Cluster::of_three(&[Service { replicate_syn: true, ..service() }]);
+        let mut cluster = Cluster::of_three(&[Service {
+            settings: ServiceSettings { replicate_syn: true, ..service().settings },
+            ..service()
+        }]);
         cluster.pass(24 * TICK);
         cluster.members.values_mut().for_each(|(control, _)| control.pacer.set_site_delay(delay));
         let before = cluster.frames_sent();

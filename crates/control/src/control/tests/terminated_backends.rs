@@ -14,7 +14,7 @@ fn after_replacement() -> Cluster {
     cluster.pass(TICK);
     let services = [
         Service { backends: vec![successor()], ..service() },
-        Service { port: 81, last_port: 81, ..service() },
+        Service { settings: ServiceSettings { port: 81, last_port: 81, ..service().settings }, ..service() },
     ];
     (1..=3).for_each(|id| cluster.reload(id, &services));
     cluster.set_next_hops();

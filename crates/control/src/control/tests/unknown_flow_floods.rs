@@ -36,7 +36,10 @@ impl Cluster {
 
     pub(super) fn with_services(self) -> Self {
         let mut cluster = self;
-        let udp = Service { protocol: phalanx_flow::key::UDP, ..service() };
+        let udp = Service {
+            settings: ServiceSettings { protocol: phalanx_flow::key::UDP, ..service().settings },
+            ..service()
+        };
         for (control, forwarder) in cluster.members.values_mut() {
             control.set_services(&[service(), udp.clone()]);
             control.set_usable(

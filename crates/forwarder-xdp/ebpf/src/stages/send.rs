@@ -44,7 +44,7 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
         work.why = punt::NO_NEXT_HOP;
         return tail_call(&ctx, counters, stage::PUNT);
     }
-    if method == Method::Nat
+    if method.translates()
         && !is_translatable(&XdpFrame { ctx: &ctx }, &work.packet, in_map(&work.packet.key))
     {
         work.why = punt::NAT_REQUEST;

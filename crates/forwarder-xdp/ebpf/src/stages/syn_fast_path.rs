@@ -72,7 +72,7 @@ fn record_and_send(
     if !hop.is_direct() || !is_forwardable(packet, method, backend.family, hop.mtu) {
         return None;
     }
-    if method == Method::Nat && !is_translatable(&XdpFrame { ctx }, packet, words) {
+    if method.translates() && !is_translatable(&XdpFrame { ctx }, packet, words) {
         return None;
     }
     // The fast view reads only the main flow table, so both branches must detect a half-open flow.

@@ -11,7 +11,7 @@ use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_control::{Control, Service};
 use phalanx_flow::BackendId;
 use phalanx_flow::backend_slots::RankedBackend;
-use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_forwarder::{BackendKey, ServiceKey, ServiceSettings};
 use phalanx_health::{
     BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
 };
@@ -42,25 +42,27 @@ impl Selection {
 /// Converts the configured services to the representation that `phalanx_control` uses.
 pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service> {
     let service = |service: &ServiceSpec| Service {
-        address: service.address,
-        port: service.port,
-        last_port: service.last_port,
-        protocol: service.protocol.number(),
+        settings: ServiceSettings {
+            address: service.address,
+            port: service.port,
+            last_port: service.last_port,
+            protocol: service.protocol.number(),
+            affinity: service.affinity,
+            allowed_sources: service.allowed_sources.as_slice().into(),
+            denied_sources: service.denied_sources.as_slice().into(),
+            direct_clients: service.direct_clients.as_slice().into(),
+            is_stateless: service.is_stateless,
+            idle: service.idle_timeout,
+            dormant: phalanx_control::DORMANT_FOR,
+            linger: service.linger,
+            reset_linger: service.reset_linger,
+            half_open: service.half_open_timeout,
+            fragment: service.fragment,
+            replicate_syn: prefers_site(config, service),
+        },
         backends: service.backends.iter().map(|backend| service.backend_id(backend)).collect(),
-        affinity: service.affinity,
-        allowed_sources: service.allowed_sources.as_slice().into(),
-        denied_sources: service.denied_sources.as_slice().into(),
-        direct_clients: service.direct_clients.as_slice().into(),
         previous: service.previous_id(),
-        is_stateless: service.is_stateless,
         gateway: service.gateway,
-        idle: service.idle_timeout,
-        dormant: phalanx_control::DORMANT_FOR,
-        linger: service.linger,
-        reset_linger: service.reset_linger,
-        half_open: service.half_open_timeout,
-        fragment: service.fragment,
-        replicate_syn: prefers_site(config, service),
     };
     services.iter().map(service).collect()
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::{BackendIndex, BackendList, FlowState, RankedBackend};
-use phalanx_forwarder::{Block, Drop, Plan, PlanService, Slots};
+use phalanx_forwarder::{Block, Drop, Plan, PlanService, ServiceSettings, Slots};
 
 use super::{HANDED, assert_no_output, begin, begin_with, destination, record, take_events};
 use crate::conformance::Start;
@@ -89,7 +89,11 @@ pub(super) fn port_ranges(start: &mut Start<'_>) {
         for single in plan.services.clone().iter().filter(|service| matches!(service.port, 53 | 80)) {
             let range = |port, last_port, backend| {
                 let slots = Arc::new(Slots::all(BackendIndex(backend)));
-                PlanService { port, last_port, slots, ..single.clone() }
+                PlanService {
+                    settings: ServiceSettings { port, last_port, ..single.settings.clone() },
+                    slots,
+                    ..single.clone()
+                }
             };
             plan.services.extend([range(1000, 1999, 2), range(65_000, 65_535, 3)]);
             plan.services.extend(has_all_ports.then(|| range(0, 65_535, 4)));

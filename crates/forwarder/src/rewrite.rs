@@ -388,8 +388,8 @@ impl<S: Sink> Processor<'_, '_, S> {
             }
             // A RST depends only on the segment's headers, so a partial checksum does not matter.
             Target::Reset => {
-                self.reset_server(packet, decision);
                 self.reply(frame, packet, link, Offload::NONE, |frame| encap::tcp_reset(frame, packet, None));
+                self.reset_server(packet, decision);
             }
             Target::Refuse => match packet.kind {
                 PacketKind::TcpSyn => {

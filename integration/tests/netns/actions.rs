@@ -1,6 +1,6 @@
 //! Operator commands: one that is sent to any member takes effect on all of them, and breaks no connection. Needs root.
 
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{ErrorKind, Read as _};
 use std::os::unix::net::UnixStream;
 use std::process::Output;
 use std::thread::sleep;
@@ -72,8 +72,6 @@ fn timed_drain_expires_and_resets_connections_at_its_deadline() {
             connection.assert_works();
             continue;
         }
-        // The RST answers the client's next packet.
-        let _ = connection.client.write_all(b"ping");
         let error = connection.client.read(&mut [0]).expect_err("the drain deadline has passed");
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }

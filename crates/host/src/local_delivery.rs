@@ -1,20 +1,23 @@
 //! Delivers clients' packets to a server on this host.
 //!
 //! ```text
-//!  this member ─► phx-out ═══ phx-in ─┐                    own_backend
-//!  a tunnel ────────────► phx-decap ──┼─► kernel ─► server ─► eth0 ─► client
-//!  another member, l2 ─────────► eth0 ┘                    with XDP: second_mac
+//!  this member ─► phx-out ═══ phx-in ─┐
+//!  a tunnel ────────────► phx-decap ──┼─ redirect ─► the VIP's interface ─► firewall ─► server
+//!  another member, l2 ─────────► eth0 ┘
 //! ```
 //!
-//! `phx-in` and `phx-decap` receive packets from clients that they do not lead to. The kernel and some servers assume
-//! the opposite, so both are run as a [`DeliveryDevice`], which makes up for that:
+//! `own_backend` has the first path, and `second_mac` the last with XDP. Where no `redirect` applies, as on a backend that
+//! is no member, `phx-in` and `phx-decap` receive packets from clients that they do not lead to. The kernel and some servers
+//! assume the opposite, so both are run as a [`DeliveryDevice`], which makes up for that:
 //!
 //! - The reverse path filter is never strict on the device, whoever changes it later.
 //! - A UDP reply that a server sends through the device is routed again (`replies.rs`).
 //!
 //! IPv4 settings are changed through netlink, which also works where `/proc/sys` is read-only.
 
+pub(crate) mod interface_settings;
 pub mod own_backend;
+pub(crate) mod redirect;
 mod replies;
 pub(crate) mod second_mac;
 

@@ -231,10 +231,11 @@ impl Task {
                 hops.next_hops.client_subnets = self.client_subnets.current().to_vec();
                 hops.next_hops.shared_vips = self.shared_vips.current().clone();
                 *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
+                // No packet may reach this host's server before it takes the path through the firewall.
+                let mut conditions = self.local_backend.update(&*self.forwarder, &destinations, &hops.local);
                 self.forwarder.set_next_hops(hops.next_hops);
-                let mut conditions = obstacle::conditions(&hops.unreachable, hops.reachable);
+                conditions.extend(obstacle::conditions(&hops.unreachable, hops.reachable));
                 conditions.extend(nat_host_check::conditions(&hops.nat_interfaces, &self.interfaces));
-                conditions.extend(self.local_backend.update(&*self.forwarder, &destinations, &hops.local));
                 self.reporter.report(now, conditions);
                 *lock(&self.published) = Published {
                     unresolved: hops.unresolved,

@@ -7,8 +7,9 @@
 //! With the VIP on `lo`, the kernel would deliver the host's own connections to its own server, even a failed or drained
 //! one. The hairpin balances them like any others. Its routes end with the process, and the local table then applies,
 //! except to a VIP with one active member: that is unreachable, because this host's server may be on standby.
+//!
+//! A standby also routes the packets of its containers and of other networks to the VIP, as a host without the VIP would.
 
-mod interface_settings;
 mod open_sockets;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -22,8 +23,10 @@ use phalanx_netlink::{Address, Family, Netlink, Route, RouteKind};
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use self::interface_settings::InterfaceSettings;
 use crate::Hairpin;
+use crate::local_delivery::DELIVERY_INTERFACES;
+use crate::local_delivery::interface_settings::InterfaceSettings;
+use crate::local_delivery::redirect::is_neighbour;
 use crate::node::TunnelEnd;
 
 /// The interval at which the setup is repaired, because network managers remove what they do not know.
@@ -35,6 +38,9 @@ const IDLE_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// The index of `lo` in every network namespace.
 const LOOPBACK: u32 = 1;
 
+/// `RTPROT_KERNEL`: the protocol of the routes that the kernel adds with an address.
+const KERNEL_ROUTE: u8 = 2;
+
 /// The metric of the unreachable routes, which is above the hairpin's in both families.
 const UNREACHABLE_METRIC: u32 = 4096;
 
@@ -45,6 +51,8 @@ pub struct Needs {
     pub vips: BTreeSet<IpAddr>,
     /// Those of `vips` that have a service with one active member.
     pub exclusive: BTreeSet<IpAddr>,
+    /// Those of `exclusive` whose active member is another one.
+    pub standby: BTreeSet<IpAddr>,
     /// The VIPs of other services whose backend on this host has been out of service. If they are on `lo`, they get only
     /// the hairpin.
     pub bypassed: BTreeSet<IpAddr>,
@@ -147,6 +155,7 @@ impl Drop for OwnServer {
         *needs = Needs::default();
         for vip in guarded.difference(&in_use) {
             let _ = netlink.delete_route(&unreachable(*vip, *tag));
+            let _ = netlink.deliver_local_address(*vip);
         }
         if guarded.is_disjoint(&in_use) {
             remove_rules(netlink, *tag);
@@ -219,7 +228,7 @@ impl State {
             .obstacles
             .first_key_value()
             .map(|(vip, why)| format!("this member's server gets no connections to {vip}, because {why}"));
-        let mut result = self.guard_standby();
+        let mut result = self.guard_standby().and_then(|()| self.route_past_standby(&addresses));
         // Before it has joined, the member may not know the services for which its predecessor kept a VIP.
         if self.needs.has_joined {
             remove_addresses(&mut self.netlink, self.tag, &self.needs.vips);
@@ -229,8 +238,11 @@ impl State {
             }
             result = result.and(self.route_own_connections(&vips, &addresses));
         }
-        let own_programs =
-            |error| format!("programs on this host reach only its own server through the VIPs: {error:#}");
+        let own_programs = |error| {
+            format!(
+                "programs and containers on this host reach only its own server through the VIPs: {error:#}"
+            )
+        };
         let problem = problem.or_else(|| result.err().map(own_programs));
         let incomplete = |detail: String| {
             condition!(Code::HostSetup, Severity::Warning, "cannot set this host up as a backend", detail)
@@ -282,6 +294,35 @@ impl State {
         self.add_rules(&self.needs.exclusive.iter().copied().collect::<Vec<_>>())
     }
 
+    /// Has the host route packets to the VIPs of its standby servers, except those that members deliver to it.
+    fn route_past_standby(&mut self, addresses: &[Address]) -> anyhow::Result<()> {
+        for vip in self.needs.vips.difference(&self.needs.standby) {
+            self.netlink.deliver_local_address(*vip)?;
+        }
+        for &vip in &self.needs.standby {
+            let mut local_on: BTreeSet<String> = DELIVERY_INTERFACES.map(str::to_owned).into();
+            local_on.extend(self.interfaces.iter().cloned());
+            for own in addresses.iter().filter(|own| is_neighbour(own, vip) || own.address == self.member) {
+                let link = self.netlink.link_by_index(own.index)?;
+                if vip.is_ipv6()
+                    && is_neighbour(own, vip)
+                    && let Err(error) = self.settings.keep_ipv6_sources(&link)
+                {
+                    tracing::debug!(interface = link.name, %error, "cannot set use_oif_addrs_only");
+                }
+                local_on.extend((!link.loopback).then_some(link.name));
+            }
+            if vip.is_ipv6() {
+                // An IPv6 address on `lo` brings a route in the main table that rejects its packets.
+                let _ = self
+                    .netlink
+                    .delete_route(&Route { protocol: KERNEL_ROUTE, ..Route::new(vip, 128, Vec::new()) });
+            }
+            self.netlink.route_local_address(vip, &local_on)?;
+        }
+        Ok(())
+    }
+
     /// Puts this member's table before the local one, in the families of `vips`.
     fn add_rules(&mut self, vips: &[IpAddr]) -> anyhow::Result<()> {
         for family in [Family::V4, Family::V6] {
@@ -317,11 +358,6 @@ impl State {
     }
 }
 
-/// Returns true if `vip` is another address in the subnet of `own`.
-fn is_neighbour(own: &Address, vip: IpAddr) -> bool {
-    own.address != vip && IpNet::new(own.address, own.prefix).is_ok_and(|subnet| subnet.contains(&vip))
-}
-
 fn on_loopback(vip: IpAddr) -> Address {
     Address { index: LOOPBACK, address: vip, prefix: IpNet::from(vip).prefix_len() }
 }
@@ -331,13 +367,14 @@ fn unreachable(vip: IpAddr, table: u32) -> Route {
     Route { kind: RouteKind::Unreachable, table, metric: Some(UNREACHABLE_METRIC), ..to_vip }
 }
 
-/// Removes this member's VIPs and their unreachable routes, except those to `keep`. Returns true if it removed any.
+/// Removes this member's VIPs and their routes and rules, except those to `keep`. Returns true if it removed any.
 fn remove_addresses(netlink: &mut Netlink, tag: u32, keep: &BTreeSet<IpAddr>) -> bool {
     let own = netlink.passive_addresses(tag).unwrap_or_default();
     let mut has_removed = false;
     for own in own.iter().filter(|own| !keep.contains(&own.address)) {
         has_removed |= netlink.delete_address(own).is_ok();
         let _ = netlink.delete_route(&unreachable(own.address, tag));
+        let _ = netlink.deliver_local_address(own.address);
     }
     has_removed
 }

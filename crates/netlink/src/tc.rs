@@ -2,9 +2,12 @@
 
 use std::os::fd::AsRawFd as _;
 
-use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla};
+use netlink_packet_core::{DefaultNla, Emitable as _, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
+use netlink_packet_route::tc::{
+    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption, TcActionType,
+    TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption,
+};
 
 use crate::classic_bpf::BpfInstruction;
 use crate::{LoadedProgram, Netlink, Result};
@@ -13,6 +16,8 @@ use crate::{LoadedProgram, Netlink, Result};
 /// attributes.
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
+/// `TCA_BPF_ACT`: the actions for the packets that the program selects.
+const TCA_BPF_ACT: u16 = 1;
 /// `TCA_BPF_FD`: the descriptor of an eBPF program.
 const TCA_BPF_FD: u16 = 6;
 /// `ETH_P_ALL`.
@@ -97,11 +102,39 @@ impl Netlink {
         let message = message_of(
             (index, priority, handle),
             ingress(),
-            vec![TcOption::Bpf(TcFilterBpfOption::Other(DefaultNla::new(TCA_BPF_FD, descriptor)))],
+            vec![bpf_option(TCA_BPF_FD, descriptor), DIRECT_ACTION],
         );
         self.request(
             &|| format!("set filter {priority}:{handle} on link {index}"),
             RouteNetlinkMessage::NewTrafficFilter(message),
+            NLM_F_CREATE | NLM_F_REPLACE,
+        )
+        .map(drop)
+    }
+
+    /// Adds or replaces an ingress filter that makes the packets which it selects arrive on the link `to` instead. The
+    /// program is no direct-action one: it returns `u32::MAX` to select a packet, and otherwise 0.
+    pub fn replace_redirect_filter(&mut self, filter: &BpfFilter, to: u32) -> Result<()> {
+        let mut mirror = TcMirror::default();
+        mirror.generic.action = TcActionType::Stolen;
+        mirror.eaction = TcMirrorActionType::IngressRedir;
+        mirror.ifindex = to;
+        let mut action = TcAction::default();
+        action.attributes = vec![
+            TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
+            TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))]),
+        ];
+        let mut actions = vec![0; action.buffer_len()];
+        action.emit(&mut actions);
+        let mut options = classic_options(&filter.program);
+        options.push(bpf_option(TCA_BPF_ACT, actions));
+        self.request(
+            &|| format!("redirect packets from link {} to link {to}", filter.index),
+            RouteNetlinkMessage::NewTrafficFilter(message_of(
+                (filter.index, filter.priority, filter.handle),
+                ingress(),
+                options,
+            )),
             NLM_F_CREATE | NLM_F_REPLACE,
         )
         .map(drop)
@@ -182,28 +215,35 @@ fn clsact_message(index: u32) -> TcMessage {
     message
 }
 
-fn filter_message(filter: &BpfFilter, parent: TcHandle) -> TcMessage {
-    let count = u16::try_from(filter.program.len().min(MAX_INSTRUCTIONS + 1)).unwrap_or(u16::MAX);
-    let bytes: Vec<u8> = filter.program.iter().flat_map(|instruction| to_bytes(*instruction)).collect();
-    let classic = |kind, value| TcOption::Bpf(TcFilterBpfOption::Other(DefaultNla::new(kind, value)));
-    message_of(
-        (filter.index, filter.priority, filter.handle),
-        parent,
-        vec![classic(TCA_BPF_OPS_LEN, count.to_ne_bytes().to_vec()), classic(TCA_BPF_OPS, bytes)],
-    )
+/// The option that makes a program's return value the verdict.
+const DIRECT_ACTION: TcOption = TcOption::Bpf(TcFilterBpfOption::Flags(TcBpfFlags::DirectAction));
+
+fn bpf_option(kind: u16, value: Vec<u8>) -> TcOption {
+    TcOption::Bpf(TcFilterBpfOption::Other(DefaultNla::new(kind, value)))
 }
 
-/// The message for a direct-action filter, whose program `options` describe.
+fn classic_options(program: &[BpfInstruction]) -> Vec<TcOption> {
+    let count = u16::try_from(program.len().min(MAX_INSTRUCTIONS + 1)).unwrap_or(u16::MAX);
+    let bytes: Vec<u8> = program.iter().flat_map(|instruction| to_bytes(*instruction)).collect();
+    vec![bpf_option(TCA_BPF_OPS_LEN, count.to_ne_bytes().to_vec()), bpf_option(TCA_BPF_OPS, bytes)]
+}
+
+fn filter_message(filter: &BpfFilter, parent: TcHandle) -> TcMessage {
+    let mut options = classic_options(&filter.program);
+    options.push(DIRECT_ACTION);
+    message_of((filter.index, filter.priority, filter.handle), parent, options)
+}
+
+/// The message for a BPF filter with these options.
 fn message_of(
     (index, priority, handle): (u32, u16, u32),
     parent: TcHandle,
-    mut options: Vec<TcOption>,
+    options: Vec<TcOption>,
 ) -> TcMessage {
     let mut message = TcMessage::with_index(index.cast_signed());
     message.header.parent = parent;
     message.header.handle = TcHandle::from(handle);
     message.header.info = info(priority);
-    options.push(TcOption::Bpf(TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)));
     message.attributes.push(TcAttribute::Kind("bpf".to_owned()));
     message.attributes.push(TcAttribute::Options(options));
     message

@@ -17,10 +17,10 @@ use anyhow::Context as _;
 use phalanx_forwarder::NextHop;
 use phalanx_netlink::{Netlink, Veth, capture_ipv4, merge_received};
 
-use super::{DeliveryDevice, MTU, PLACEHOLDER_ADDRESS, second_mac};
+use super::{DeliveryDevice, MTU, PLACEHOLDER_ADDRESS, redirect, second_mac};
 
 /// The two ends of the veth pair.
-const OUT: &str = "phx-out";
+pub(crate) const OUT: &str = "phx-out";
 pub(super) const IN: &str = "phx-in";
 
 /// The kernel's devices that decapsulate IPv4 packets from any sender.
@@ -86,7 +86,9 @@ pub(crate) fn accept_own_checks_from_tunnels(netlink: &mut Netlink) -> phalanx_n
 
 /// Removes what a member has set up for a backend on its host. Returns true if there was anything.
 pub fn remove() -> bool {
-    Netlink::open().is_ok_and(|mut netlink| remove_pair(&mut netlink) | second_mac::remove(&mut netlink))
+    Netlink::open().is_ok_and(|mut netlink| {
+        remove_pair(&mut netlink) | second_mac::remove(&mut netlink) | redirect::remove(&mut netlink)
+    })
 }
 
 /// Returns true if another member on this host uses the pair too. Each has a packet socket for IPv4 on [`OUT`].
@@ -102,7 +104,7 @@ fn remove_pair(netlink: &mut Netlink) -> bool {
 }
 
 /// Sets `accept_local`, and returns true if that is a change. Each write causes a link event, and so another call.
-fn accept_local(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<bool> {
+pub(super) fn accept_local(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<bool> {
     let is_missing = !netlink.source_validation(index)?.accept_local;
     if is_missing {
         netlink.set_accept_local(index)?;

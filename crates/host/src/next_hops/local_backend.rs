@@ -11,8 +11,9 @@ use phalanx_forwarder::{Forwarder, NextHops};
 use phalanx_netlink::{Mac, Netlink, Waker};
 use phalanx_status::{Code, Condition, Severity, condition};
 
+use crate::local_delivery::redirect::Redirects;
 use crate::local_delivery::second_mac::SecondMacs;
-use crate::own_backend::accept_own_checks_from_tunnels;
+use crate::own_backend::{OUT, accept_own_checks_from_tunnels};
 
 /// The most MAC addresses of members that are remembered. Each adds to the filter that a leaving member installs.
 const MAX_REMEMBERED: usize = 512;
@@ -31,6 +32,7 @@ pub(super) struct LocalState {
 pub(super) struct LocalBackend {
     netlink: Netlink,
     second_macs: SecondMacs,
+    redirects: Redirects,
     /// The member's address, if its host is a Kubernetes node that is reached by `l2`. A node counts as a backend even
     /// without pods, because other members may learn of a pod first, or while this member is away.
     node: Option<IpAddr>,
@@ -44,7 +46,13 @@ impl LocalBackend {
         let is_node =
             config.kubernetes.as_ref().is_some_and(|own| own.node.is_some() && own.method == Method::L2);
         let node = is_node.then_some(config.member.address);
-        Ok(Self { netlink: Netlink::open()?, second_macs, node, l2_peers: None })
+        Ok(Self {
+            netlink: Netlink::open()?,
+            second_macs,
+            redirects: Redirects::new(config),
+            node,
+            l2_peers: None,
+        })
     }
 
     /// Returns true once after the effect of [`Self::use_second_macs`] has changed.
@@ -76,13 +84,17 @@ impl LocalBackend {
         let (l2, tunnelled): (Vec<Destination>, Vec<Destination>) =
             local.backends.iter().partition(|backend| backend.is_on_link());
         let l2: Vec<IpAddr> = l2.iter().map(|backend| backend.address).chain(self.node).collect();
-        let peer_macs = if l2.is_empty() { &[][..] } else { &local.member_macs };
+        let mut peer_macs = if l2.is_empty() { Vec::new() } else { local.member_macs.clone() };
         let mut known = self.l2_peers.take().filter(|known| known.len() < MAX_REMEMBERED).unwrap_or_default();
-        known.extend(peer_macs);
+        known.extend(&peer_macs);
         self.l2_peers = (!l2.is_empty()).then_some(known);
 
+        // The frames that this member has balanced to its own host return on the VIP's interface.
+        if !local.backends.is_empty() {
+            peer_macs.extend(self.netlink.link(OUT).ok().and_then(|link| link.mac).map(|mac| mac.0));
+        }
         // Raw sockets recognise members by their source address. XDP needs a second destination address.
-        let hidden = if forwarder.set_peer_macs(peer_macs) { &[][..] } else { &l2 };
+        let hidden = if forwarder.set_peer_macs(&peer_macs) { &[][..] } else { &l2 };
         let l2_problem = self.accept_second_macs(hidden).err().map(|error| {
             format!(
                 "other members cannot reach the l2 backend on this host, which needs a second MAC address with XDP: \
@@ -102,7 +114,14 @@ impl LocalBackend {
         let needs_ipv6 = !local.backends.is_empty() && destinations.vips.iter().any(IpAddr::is_ipv6)
             || tunnelled.iter().any(|backend| backend.address.is_ipv6());
         let ipv6_problem = local.ipv6_problem.clone().filter(|_| needs_ipv6);
-        let details = [l2_problem, tunnel_problem, ipv6_problem].into_iter().flatten();
+        let redirects = self.redirects.update(&mut self.netlink, &local.backends, &destinations.vips);
+        let redirect_problem = redirects.err().map(|error| {
+            format!(
+                "the host's firewall sees some clients' packets on phx-in or a tunnel device instead of the VIP's interface: \
+                 {error:#}; load the kernel modules cls_bpf and act_mirred"
+            )
+        });
+        let details = [l2_problem, tunnel_problem, ipv6_problem, redirect_problem].into_iter().flatten();
         details
             .map(|detail| {
                 condition!(Code::HostSetup, Severity::Warning, "local delivery is incomplete", detail)

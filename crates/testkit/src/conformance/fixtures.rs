@@ -157,7 +157,9 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
     harness.forwarder().set_stale(&stale, true);
     harness.forwarder().upsert_cache(&cached);
     let before = harness.forwarder().counters();
-    let emitted = harness.exchange(&input, case.output.len());
+    let mut emitted = harness.exchange(&input, case.output.len());
+    // Packets for the kernel to route take another socket than frames, so their order is not defined.
+    emitted.sort_by_key(|emitted| matches!(emitted, Emitted::Frame(_)));
     let verdict = verdict(&*harness, &before, subject.as_ref());
     let output = emitted
         .into_iter()

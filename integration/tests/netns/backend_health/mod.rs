@@ -4,7 +4,7 @@ mod checks;
 mod connections;
 mod failures;
 mod kinds;
-mod protocols;
 mod postgresql;
+mod protocols;
 mod reloads;
 mod spares;

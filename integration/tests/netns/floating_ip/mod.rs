@@ -1,6 +1,7 @@
 //! Two machines that are members and run the servers (`backends = "members"`), with a VIP of each address family.
 //! Their hosts get no setup by hand, and have a strict reverse path filter.
 
+mod firewall;
 mod haproxy;
 mod hooks;
 mod servers;

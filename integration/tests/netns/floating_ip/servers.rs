@@ -156,8 +156,7 @@ fn one_member_is_active_by_priority_and_connections_stay_when_the_vip_moves() {
     assert!(MEMBERS.iter().all(|id| !pair.log(*id).contains("spare")), "a standby is no spare");
 
     let done = pair.run_ok(2, &["drain", "--member", "lb1", "--wait", "--deadline", "2s"]);
-    assert!(done.contains("can be stopped: it has reached its drain deadline"), "{done}");
-    until("the deadline is in force", || served_by(&on_first[0].0).is_err());
+    assert!(done.contains("can be stopped") && done.contains("its server has no connections"), "{done}");
     assert_eq!(served_by(&on_first[SAMPLE].0).map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset));
     assert_unbroken(&on_second);
 }

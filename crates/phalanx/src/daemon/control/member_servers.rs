@@ -137,6 +137,10 @@ impl MemberServers {
             exclusive: on_members(services)
                 .filter_map(|(service, settings)| (settings.active == Active::One).then_some(service.address))
                 .collect(),
+            standby: on_members(services)
+                .filter(|(service, _)| service.server_of(file.member.id).is_some_and(|own| own.spare))
+                .map(|(service, _)| service.address)
+                .collect(),
             bypassed: self.bypassed.clone(),
             tunnel_senders: has_tunnels.then(|| members.collect()),
             has_joined: view.get(file.member.id).is_some_and(|own| own.state != MemberState::Joining),

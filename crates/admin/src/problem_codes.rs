@@ -154,6 +154,18 @@ codes! {
     BfdDown = "bfd_down" Warning raise_after 5
         "BGP is established but BFD is down, so the router notices a hung member only after the hold time"
         "Enable single-hop BFD for this member on the router and let UDP port 3784 pass, or set `bfd = false`";
+    /// See [the router](../set-up/lan.md#the-router).
+    RouterMissesMember = "router_misses_member" Warning raise_after 1
+        "The router answers other members but not this one, so its VIPs and gateways have moved to them"
+        "Check that member's switch port for isolation, a missing VLAN or a filter";
+    /// See [the router](../set-up/lan.md#the-router).
+    RouterSilent = "router_silent" Critical raise_after 3
+        "The router does not answer the member that has a VIP or a gateway, and no member that it answers can take it"
+        "Check the router, the switch between it and the members, and the members' default route";
+    /// See [the router](../set-up/lan.md#the-router).
+    RouterMissesVip = "router_misses_vip" Critical
+        "The router reaches the member that has a VIP, but no longer sends that VIP's packets to a member"
+        "Clear the router's ARP or neighbour entry for the VIP, and remove any static entry, route or filter for it";
     MemberNotOnLan = "member_not_on_lan" Warning raise_after 2
         "Broadcasts do not pass between two members of one LAN, so both advertise its VIPs"
         "Check both members' switch ports: VLAN, port isolation and ARP suppression";
@@ -199,6 +211,14 @@ codes! {
     PathMtuBlackHole = "path_mtu_black_hole" Critical
         "The path to a member or a backend drops full-size packets without an ICMP error, so uploads hang"
         "Raise the MTU of every switch port on the path, or lower it on the members' interfaces or routes";
+    /// It ends within a minute of the last losses. See [a lossy link](../on-call/symptoms.md#a-member-is-suspected-again-and-again).
+    MemberUnstable = "member_unstable" Warning clear_after 5
+        "Most members keep losing packets to one member, or suspecting it, so it leaves its VIPs to stable ones"
+        "Drain that member, and check its cable, its switch port and its host's load";
+    /// It ends within a minute of the last losses. See [a lossy link](../on-call/symptoms.md#a-member-is-suspected-again-and-again).
+    LinkUnstable = "link_unstable" Warning raise_after 15
+        "Packets between two members keep getting lost, and no two others can tell which of them is at fault"
+        "Check the cables, switch ports and load of both, and the links between them";
     PeerSlow = "peer_slow" Warning clear_after 60
         "A member answers probes so late that it may be taken for dead"
         "Give both daemons more CPU time, or set `profile = \"wan\"` if the latency is normal";

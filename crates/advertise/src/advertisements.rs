@@ -1,6 +1,6 @@
 //! The result of one evaluation: for each VIP, what this member can advertise and which members do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use phalanx_admin::{Announcement, VipStatus};
 use phalanx_config::Placement;
 use phalanx_flow::MemberId;
 
+use crate::handicap::RouterPath;
 use crate::member_servers::{self, ServerOffer};
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Reason;
@@ -23,6 +24,8 @@ pub struct Advertisements {
     pub(crate) placements: Arc<Placements>,
     /// The members of the membership view, sorted by ID.
     pub(crate) members: Vec<Member>,
+    /// The members to which most others keep losing packets.
+    pub(crate) unstable: BTreeSet<MemberId>,
     pub(crate) vips: BTreeMap<IpAddr, Advertisement>,
 }
 
@@ -43,6 +46,8 @@ pub(crate) struct Advertisement {
     pub(crate) route: Option<Result<(), Reason>>,
     /// Whether this member advertises the VIP over an established peering. `None` without `[bgp]`, and for a gateway.
     pub(crate) bgp: Option<Result<(), Reason>>,
+    /// This member answers for the VIP, although this router does not answer it.
+    pub(crate) silent_router: Option<RouterPath>,
     pub(crate) elected: Option<MemberId>,
     pub(crate) routed_by: Vec<MemberId>,
     /// This member advertises the VIP.

@@ -20,12 +20,13 @@ use phalanx_forwarder::ServiceKey;
 use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, View};
 use phalanx_netlink::Waker;
-use phalanx_status::Readiness;
+use phalanx_status::{Readiness, Reporter};
 use tokio::sync::watch;
 
 use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
+use crate::handicap::{self, RouterPath};
 use crate::hook_state::HookOffer;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::{Link, Peerings};
@@ -51,6 +52,8 @@ pub type Placements = BTreeMap<IpAddr, Placement>;
 pub struct Advertiser {
     local: MemberId,
     readiness: Arc<Readiness>,
+    /// Reports silent routers and lossy links.
+    reporter: Reporter,
     state: Mutex<State>,
     current: ArcSwap<Advertisements>,
     /// Wakes the ARP and NDP thread.
@@ -81,7 +84,13 @@ pub struct Fetch {
 
 impl Advertiser {
     /// Creates the advertiser of a member that has not joined yet. `digest` is as for [`Self::set_services`].
-    pub fn new(config: &Config, services: &[ServiceSpec], digest: Digest, readiness: Arc<Readiness>) -> Self {
+    pub fn new(
+        config: &Config,
+        services: &[ServiceSpec],
+        digest: Digest,
+        readiness: Arc<Readiness>,
+        reporter: Reporter,
+    ) -> Self {
         let inputs = Inputs {
             services: service_digests(services),
             gateways: gateways(services),
@@ -107,6 +116,7 @@ impl Advertiser {
         Self {
             local: config.member.id,
             readiness,
+            reporter,
             state: Mutex::new(state),
             current,
             waker: OnceLock::new(),
@@ -226,7 +236,9 @@ impl Advertiser {
             let only_digests_differ =
                 before.len() == members.len() && before.iter().zip(&members).all(is_same);
             let matters = !only_digests_differ || state.evaluator.has_new_vips();
-            replace(&mut state.inputs.members, members) && matters
+            let lossy =
+                view.members.iter().filter(|member| member.is_lossy).map(|member| member.id).collect();
+            (replace(&mut state.inputs.members, members) && matters) | replace(&mut state.inputs.lossy, lossy)
         });
     }
 
@@ -261,6 +273,10 @@ impl Advertiser {
     /// Sets the link state of each VIP. A VIP without an entry is not offered by ARP or NDP.
     pub(crate) fn set_links(&self, links: BTreeMap<IpAddr, Link>) {
         self.change(|state| replace(&mut state.inputs.links, links));
+    }
+
+    pub(crate) fn set_routers(&self, routers: BTreeMap<IpAddr, RouterPath>) {
+        self.change(|state| replace(&mut state.inputs.routers, routers));
     }
 
     pub(crate) fn set_lacks_default_route(&self, lacks: bool) {
@@ -301,6 +317,7 @@ impl Advertiser {
     fn publish(&self, state: &mut State) {
         let result = state.evaluator.evaluate(&state.inputs);
         if result != **self.current.load() {
+            self.reporter.report(Instant::now(), handicap::conditions(self.local, &result));
             self.current.store(Arc::new(result));
             self.changes.send_replace(());
             if let Some(waker) = self.waker.get() {

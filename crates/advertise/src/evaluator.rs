@@ -13,6 +13,7 @@ use crate::advertisements::{Advertisement, Advertisements};
 use crate::announcer_election::elect;
 use crate::backend_monitor::Backends;
 use crate::gateway_groups::Groups;
+use crate::handicap::{Handicaps, RouterPath, RouterState};
 use crate::hook_state::HookOffer;
 use crate::member_servers::{OwnServer, ServerOffer, Situation};
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
@@ -45,6 +46,10 @@ pub(crate) struct Inputs {
     pub(crate) open: BTreeMap<ServiceKey, bool>,
     /// This member's link to the LAN of each VIP and gateway.
     pub(crate) links: BTreeMap<IpAddr, Link>,
+    /// The router of each VIP and gateway that has one.
+    pub(crate) routers: BTreeMap<IpAddr, RouterPath>,
+    /// The peers to which this member keeps losing packets.
+    pub(crate) lossy: BTreeSet<MemberId>,
     /// The routes that the kernel refused, with its errors. `None` without `member.route_table`.
     pub(crate) refused_routes: Option<BTreeMap<IpAddr, String>>,
     /// `None` without `[bgp]`.
@@ -101,6 +106,8 @@ pub(crate) struct Evaluator {
     initial: BTreeMap<IpAddr, Digest>,
     states: BTreeMap<IpAddr, VipState>,
     offer: Arc<Offer>,
+    /// The addresses that this member has left to a peer because of their router.
+    yielded: BTreeSet<IpAddr>,
 }
 
 /// The results of [`can_advertise`] for ARP or NDP, for a kernel route, and for BGP.
@@ -108,7 +115,7 @@ type Verdicts = [Option<Result<(), Reason>>; 3];
 
 impl Evaluator {
     pub(crate) fn new(local: MemberId, initial: BTreeMap<IpAddr, Digest>) -> Self {
-        Self { local, initial, states: BTreeMap::new(), offer: Arc::default() }
+        Self { local, initial, states: BTreeMap::new(), offer: Arc::default(), yielded: BTreeSet::new() }
     }
 
     pub(crate) fn evaluate(&mut self, inputs: &Inputs) -> Advertisements {
@@ -132,7 +139,11 @@ impl Evaluator {
             standing: inputs.standing,
             servers: ServerOffer::default(),
             hooks: inputs.hook_offers.clone(),
+            routers: Some(inputs.routers.iter().map(|(address, path)| (*address, path.state)).collect()),
+            lossy: Some(inputs.lossy.iter().map(|peer| peer.0).collect()),
         };
+        let handicaps = Handicaps::new(self.local, &inputs.members);
+        let yielded = std::mem::take(&mut self.yielded);
         let awaits_offers = inputs.lacks_offers(self.local) && !inputs.has_given_up_waiting;
         // A peer whose offer is missing may have the VIP, and keep it.
         let mut unclaimed: BTreeSet<IpAddr> = BTreeSet::new();
@@ -144,7 +155,11 @@ impl Evaluator {
         for (address, services) in inputs.addresses() {
             let mut facts = self.advance(inputs, address, services);
             facts.ready &= !unclaimed.contains(&address);
-            let of_vip = judge(inputs, address, self.link(inputs, address), &facts);
+            let mut of_vip = judge(inputs, address, self.link(inputs, address), &facts);
+            defer(&mut of_vip, inputs, address, &handicaps, yielded.contains(&address));
+            if let [Some(Err(Reason::RouterSilent(_))), ..] = of_vip {
+                self.yielded.insert(address);
+            }
             let [l2, route, bgp] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
             let route = route || bgp;
             let services = services.unwrap_or(Digest(0));
@@ -177,6 +192,7 @@ impl Evaluator {
             awaits_offers,
             offer: Arc::clone(&self.offer),
             placements: Arc::clone(&inputs.placements),
+            unstable: Handicaps::new(self.local, &members).unstable,
             members,
             vips,
         }
@@ -289,6 +305,11 @@ impl Evaluator {
             is_taken: answers || routes && elected.is_none() && !is_standby,
             is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting,
             is_gateway: inputs.gateways.contains_key(&address),
+            silent_router: inputs
+                .routers
+                .get(&address)
+                .filter(|path| answers && path.state == RouterState::Silent)
+                .cloned(),
             l2,
             route,
             bgp,
@@ -329,6 +350,24 @@ fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Ve
         inputs.refused_routes.as_ref().filter(|_| inputs.services.contains_key(&address)).map(route),
         inputs.peerings.filter(|_| inputs.services.contains_key(&address)).map(bgp),
     ]
+}
+
+/// Withdraws the methods by which a peer serves the clients of `address` better.
+fn defer(
+    verdicts: &mut Verdicts,
+    inputs: &Inputs,
+    address: IpAddr,
+    handicaps: &Handicaps<'_>,
+    has_yielded: bool,
+) {
+    let is_gateway = inputs.gateways.contains_key(&address);
+    let of_l2 = handicaps.of_l2(address, is_gateway, inputs.routers.get(&address), has_yielded);
+    let of_route = handicaps.of_route(address);
+    for (verdict, reason) in verdicts.iter_mut().zip([of_l2, of_route.clone(), of_route]) {
+        if let (Some(Ok(())), Some(reason)) = (&verdict, reason) {
+            *verdict = Some(Err(reason));
+        }
+    }
 }
 
 /// Returns the floating gateways of the services' backends.

@@ -13,6 +13,7 @@ mod bgp_speaker;
 mod cluster_probe;
 mod evaluator;
 mod gateway_groups;
+mod handicap;
 mod hook_state;
 mod hooks;
 mod l2_announcer;

@@ -14,6 +14,7 @@ use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferS
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Standing;
+use crate::handicap::RouterState;
 use crate::hook_state::HookOffer;
 use crate::member_servers::{Claim, ServerOffer};
 
@@ -45,6 +46,12 @@ pub struct Offer {
     /// The VIPs for which the member has hooks.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) hooks: BTreeMap<IpAddr, HookOffer>,
+    /// Whether the router of each VIP and gateway that has one reaches the member. `None` before version 0.5.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) routers: Option<BTreeMap<IpAddr, RouterState>>,
+    /// The IDs of the peers to which the member keeps losing packets. `None` before version 0.5.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) lossy: Option<BTreeSet<u32>>,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.
@@ -97,6 +104,7 @@ pub(crate) struct Member {
     pub(crate) id: MemberId,
     /// Identifies the member's process, and so the sequence that the serial numbers of its VIP lists belong to.
     pub(crate) fingerprint: [u8; 32],
+    pub(crate) site: String,
     pub(crate) active: bool,
     /// The member is active, admitted to the cluster and not suspected of having failed.
     pub(crate) eligible: bool,
@@ -114,6 +122,7 @@ impl Member {
         Self {
             id: member.id,
             fingerprint: member.metadata.fingerprint,
+            site: member.metadata.site.clone(),
             active: member.state == MemberState::Active,
             eligible: member.is_in_force() && member.liveness == Liveness::Alive,
             backends: member.metadata.backends,
@@ -145,6 +154,24 @@ impl Member {
 
     pub(crate) fn vip(&self, address: IpAddr) -> Option<&VipOffer> {
         self.offer.as_ref()?.vips.get(&address)
+    }
+
+    /// Returns whether the router of a VIP or gateway reaches the member, if the member knows of one.
+    pub(crate) fn router(&self, address: IpAddr) -> Option<RouterState> {
+        self.offer.as_ref()?.routers.as_ref()?.get(&address).copied()
+    }
+
+    /// Returns true if the member publishes to which peers it keeps losing packets.
+    pub(crate) fn judges_peers(&self) -> bool {
+        self.offer.as_ref().is_some_and(|offer| offer.lossy.is_some())
+    }
+
+    /// Returns true if the member keeps losing packets to `peer`.
+    pub(crate) fn accuses(&self, peer: MemberId) -> bool {
+        self.offer
+            .as_ref()
+            .and_then(|offer| offer.lossy.as_ref())
+            .is_some_and(|lossy| lossy.contains(&peer.0))
     }
 
     /// Returns the member's claim to the VIP of a service on the members.
@@ -222,6 +249,7 @@ pub(crate) mod tests {
         Member {
             id: MemberId(id),
             fingerprint: [0; 32],
+            site: String::new(),
             active: true,
             eligible: true,
             backends: Digest(0),

@@ -19,6 +19,7 @@ use phalanx_bgp::Families;
 use phalanx_flow::MemberId;
 
 use crate::backend_monitor::Backends;
+use crate::handicap::RouterPath;
 
 /// The life cycle of one VIP on this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -145,6 +146,10 @@ pub(crate) enum Reason {
     NoInterface(Vec<String>),
     LinkDown(String),
     NoReplyPath(String),
+    /// This router does not answer this member, but a peer's does.
+    RouterSilent(RouterPath),
+    /// The peers keep losing packets to this member, and a stable one offers the VIP.
+    Unstable,
     Awaits(MemberId),
     Backends(Backends),
     /// The kernel refused the VIP's route, with this error.
@@ -198,6 +203,10 @@ impl fmt::Display for Reason {
             }
             Self::LinkDown(interface) => write!(f, "interface {interface} is down or has no carrier"),
             Self::NoReplyPath(why) => write!(f, "replies would not reach the clients, because {why}"),
+            Self::RouterSilent(RouterPath { router, interface, .. }) => {
+                write!(f, "router {router} does not answer on {interface}, but answers another member")
+            }
+            Self::Unstable => f.write_str("this member is unstable, and a stable one can advertise it"),
             Self::Awaits(member) => write!(
                 f,
                 "the VIP is new, and member {member} does not have the same services yet; update its configuration \

@@ -33,6 +33,10 @@ pub enum Fault {
     SmallBackendMtu(u32),
     /// A backend answers ARP for the VIP on the client-side LAN.
     BackendArp(u32),
+    /// The client-side LAN's switch drops the router's frames to a member.
+    IsolateFromRouter(u32),
+    /// A member's link loses some frames in both directions.
+    LossyLink(u32),
 }
 
 /// A UDP port between the members.
@@ -57,7 +61,7 @@ pub enum Direction {
 
 impl Fault {
     /// Returns one fault of each kind, for the given member and backend.
-    pub const fn all(member: u32, backend: u32) -> [Self; 12] {
+    pub const fn all(member: u32, backend: u32) -> [Self; 14] {
         [
             Self::FilterSources(Some(member)),
             Self::FilterSources(None),
@@ -71,6 +75,8 @@ impl Fault {
             Self::SmallMemberMtu(member),
             Self::SmallBackendMtu(backend),
             Self::BackendArp(backend),
+            Self::IsolateFromRouter(member),
+            Self::LossyLink(member),
         ]
     }
 
@@ -88,6 +94,8 @@ impl Fault {
             Self::SmallMemberMtu(_) => "small-member-mtu",
             Self::SmallBackendMtu(_) => "small-backend-mtu",
             Self::BackendArp(_) => "backend-arp",
+            Self::IsolateFromRouter(_) => "isolate-from-router",
+            Self::LossyLink(_) => "lossy-link",
         }
     }
 
@@ -99,7 +107,9 @@ impl Fault {
             | Self::Block(_, _, number)
             | Self::SmallMemberMtu(number)
             | Self::SmallBackendMtu(number)
-            | Self::BackendArp(number) => Some(number),
+            | Self::BackendArp(number)
+            | Self::IsolateFromRouter(number)
+            | Self::LossyLink(number) => Some(number),
         }
     }
 
@@ -140,13 +150,13 @@ mod tests {
 
     #[test]
     fn each_round_has_every_kind_in_an_order_that_depends_on_the_seed() {
-        let faults = |seed| schedule(seed, 3, 2).take(24).collect::<Vec<_>>();
+        let faults = |seed| schedule(seed, 3, 2).take(28).collect::<Vec<_>>();
         assert_eq!(faults(1), faults(1));
         assert_ne!(faults(1), faults(2));
-        for round in faults(1).chunks(12) {
+        for round in faults(1).chunks(14) {
             let kinds: BTreeSet<_> =
                 round.iter().map(|fault| (fault.name(), fault.target().is_some())).collect();
-            assert_eq!(kinds.len(), 12);
+            assert_eq!(kinds.len(), 14);
         }
     }
 }

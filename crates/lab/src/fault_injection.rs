@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::Result;
 use phalanx_flow::key::UDP;
 use phalanx_netlink::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
-use phalanx_netlink::{BpfFilter, BpfInstruction, Netlink};
+use phalanx_netlink::{BpfFilter, BpfInstruction, Mac, Netlink};
 
 use super::environment::Direction;
 
@@ -30,6 +30,8 @@ pub enum LinkFault {
     Port(u16, Direction),
     /// Drops the host's IP packets, unless their source is one of these addresses or is link-local.
     OwnSources([IpAddr; 2]),
+    /// Drops the frames from this MAC address to the link's host.
+    NotFrom(Mac),
     /// Takes the router's end of the link down, so that the host loses its carrier.
     NoCarrier,
     /// Emulates the loss of the client-side link for a host that has only one link. Packets from the host still pass.
@@ -50,6 +52,7 @@ const HANDLE: u32 = 1;
 /// `SKF_AD_OFF + SKF_AD_RANDOM` (include/uapi/linux/filter.h): 32 random bits.
 const RANDOM: u32 = (-0x1000_i32 + 56) as u32;
 /// Offsets in an untagged Ethernet frame.
+const ETHER_SOURCE: u32 = 6;
 const ETHER_TYPE: u32 = 12;
 const IPV4_PROTOCOL: u32 = 23;
 const IPV6_NEXT_HEADER: u32 = 20;
@@ -74,6 +77,7 @@ impl LinkFault {
             Self::NoCarrier | Self::NoClients { .. } => 4,
             Self::NoUdp => 5,
             Self::OwnSources(_) => 6,
+            Self::NotFrom(_) => 7,
             Self::Port(port, direction) => 2 * *port + *direction as u16,
         }
     }
@@ -160,6 +164,14 @@ impl LinkFault {
                     op(RET, 0, 0, PASS),
                 ])
                 .collect(),
+            Self::NotFrom(Mac([a, b, c, d, e, f])) => vec![
+                op(LD_W_ABS, 0, 0, ETHER_SOURCE),
+                op(JEQ, 0, 3, u32::from_be_bytes([*a, *b, *c, *d])),
+                op(LD_H_ABS, 0, 0, ETHER_SOURCE + 4),
+                op(JEQ, 0, 1, u16::from_be_bytes([*e, *f]).into()),
+                op(RET, 0, 0, DROP),
+                op(RET, 0, 0, PASS),
+            ],
             // With method `l2`, the member's packets to backends are addressed to the VIP too.
             Self::NoClients { .. } if other == IPV4_DESTINATION => vec![op(RET, 0, 0, PASS)],
             Self::NoClients { vip, bgp_peer } => {

@@ -155,6 +155,9 @@ impl Lab {
             backend_rps: true,
             nat: options.uses_nat(),
         })?;
+        if options.checks_problems {
+            world.add_client_lan_routes()?;
+        }
         world.add_client_addresses(
             (1..=options.client_addresses()).map(|number| client_address(options.ipv6, number)),
         )?;

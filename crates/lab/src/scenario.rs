@@ -256,6 +256,12 @@ pub struct ScenarioArgs {
     /// Make a backend answer ARP for the VIP. Needs --topology arp.
     #[arg(long, value_name = "ID@TIME[+LENGTH]")]
     pub backend_arp: Vec<When>,
+    /// Drop the router's frames to a member on the client-side LAN. Needs --topology arp.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub isolate_from_router: Vec<When>,
+    /// Make a member's link lose 7 % of its frames.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub lossy_link: Vec<When>,
 }
 
 impl ScenarioArgs {
@@ -311,6 +317,8 @@ impl ScenarioArgs {
             ("small-member-mtu", &self.small_member_mtu),
             ("small-backend-mtu", &self.small_backend_mtu),
             ("backend-arp", &self.backend_arp),
+            ("isolate-from-router", &self.isolate_from_router),
+            ("lossy-link", &self.lossy_link),
         ];
         let mut events = Vec::new();
         for (name, whens) in lists {

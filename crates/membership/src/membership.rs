@@ -16,7 +16,7 @@ use crate::{
     config::{Config, ConfigError, SharedField, SharedSettings, timing_digest},
     crypto::{Crypto, KeyRing, SessionId},
     digest::Digest,
-    echoes::ECHO_LOSSES,
+    echo_history::EchoHistory,
     event::{Counters, Event, Transmit, Warning},
     identity::Identity,
     incompatible_peers::IncompatiblePeers,
@@ -142,7 +142,7 @@ pub struct Membership {
     rebuild: bool,
     connectivity: Connectivity,
     known_addresses: BTreeMap<MemberId, SocketAddr>,
-    echo_losses: BTreeMap<MemberId, u8>,
+    echo_history: BTreeMap<MemberId, EchoHistory>,
     /// For each peer, the number of consecutive slow acknowledgements and the time of the last one counted.
     slow_answers: BTreeMap<MemberId, (u8, Option<Instant>)>,
     /// The last time each reachable peer was notified that it is suspected.
@@ -279,7 +279,7 @@ impl Membership {
             rebuild: true,
             connectivity: Connectivity::Healthy,
             known_addresses: BTreeMap::new(),
-            echo_losses: BTreeMap::new(),
+            echo_history: BTreeMap::new(),
             slow_answers: BTreeMap::new(),
             suspicion_notified: BTreeMap::new(),
             suspected_since: BTreeMap::new(),
@@ -414,15 +414,13 @@ impl Membership {
         if ok {
             self.handle_echo_reply(now, peer);
         }
-        let losses = self.echo_losses.entry(peer).or_default();
-        let failing = *losses >= ECHO_LOSSES;
-        *losses = if ok { 0 } else { losses.saturating_add(1) };
-        if failing != (*losses >= ECHO_LOSSES) {
-            self.rebuild = true;
-            if !failing {
-                self.events.push_back(Event::Warning(Warning::EchoFails(peer)));
-                self.report_neighbour(now, peer);
-            }
+        let history = self.echo_history.entry(peer).or_default();
+        let before = (history.is_failing(), history.is_lossy());
+        history.handle_result(now, ok);
+        self.rebuild |= before != (history.is_failing(), history.is_lossy());
+        if history.is_failing() && !before.0 {
+            self.events.push_back(Event::Warning(Warning::EchoFails(peer)));
+            self.report_neighbour(now, peer);
         }
         self.update(now);
     }

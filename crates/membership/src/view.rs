@@ -59,6 +59,8 @@ pub struct MemberView {
     pub suspected: bool,
     /// Its hand-off echoes do not return.
     pub echo_failing: bool,
+    /// Its hand-off echoes get lost again and again, although it keeps returning.
+    pub is_lossy: bool,
 }
 
 impl MemberView {
@@ -281,6 +283,7 @@ pub(crate) mod tests {
             liveness: Liveness::Alive,
             suspected: false,
             echo_failing: false,
+            is_lossy: false,
         }
     }
 

@@ -60,6 +60,16 @@ fn blocked_ports_and_a_backend_that_answers_arp_are_named() {
 }
 
 #[test]
+fn unreached_member_and_lossy_link_are_named() {
+    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
+        let faults = [Fault::IsolateFromRouter(1), Fault::LossyLink(2)];
+        let options =
+            LabOptions { forwarder, topology: Topology::Arp, ..options(&faults, Duration::from_secs(33)) };
+        assert_named(options);
+    }
+}
+
+#[test]
 fn checker_fails_when_clients_fail_and_no_member_can_tell_why() {
     let report = run_in(options(&[Fault::SmallBackendMtu(1)], FAULT_LENGTH), |world| {
         world.backends[0].netns.sysctl(&[("net/ipv4/icmp_echo_ignore_all", "1")]).expect("sysctl");

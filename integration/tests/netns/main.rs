@@ -24,6 +24,7 @@ mod lab_counters;
 mod lab_reloads;
 mod lab_self_test;
 mod lan;
+mod lan_faults;
 mod lan_protocol;
 mod nat;
 mod netlink;

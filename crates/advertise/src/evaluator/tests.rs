@@ -362,3 +362,73 @@ fn drained_site_withdraws_routes_but_still_answers_on_its_lan() {
     cluster.inputs(1).site_drained = true;
     assert_eq!(cluster.advertisers(0), (1, 0));
 }
+
+impl Cluster {
+    fn set_router(&mut self, id: usize, state: RouterState) {
+        let path = RouterPath { router: address(254), interface: "eth0".to_owned(), state };
+        self.inputs(id).routers = [(address(0), path)].into();
+    }
+
+    fn accuse(&mut self, id: usize, peers: &[usize]) {
+        self.inputs(id).lossy = peers.iter().map(|peer| MemberId(*peer as u32)).collect();
+    }
+
+    /// Returns the member that answers for VIP 0, and the codes of all members' problems. Neither may keep changing.
+    fn outcome(&mut self) -> (usize, Vec<&'static str>) {
+        self.settle();
+        let all = self.settle();
+        assert_eq!(all, self.round());
+        let elected = all[0].elected(address(0)).expect("a member");
+        assert!(all.iter().all(|own| own.elected(address(0)) == Some(elected)));
+        let conditions =
+            all.iter().zip(1..).flat_map(|(own, id)| crate::handicap::conditions(MemberId(id), own));
+        (elected.0 as usize, conditions.map(|condition| condition.code.name()).collect())
+    }
+}
+
+#[test]
+fn vip_leaves_a_member_only_for_a_peer_that_the_router_answers() {
+    use RouterState::{Answering, Silent, Unsure};
+    let mut cluster = Cluster::new(2);
+    let (first, _) = cluster.outcome();
+    let second = 3 - first;
+    for (own, peer, holder, codes) in [
+        (Unsure, Answering, first, &[][..]),
+        (Silent, Unsure, first, &["router_silent"]),
+        (Silent, Silent, first, &["router_silent"]),
+        (Silent, Answering, second, &["router_misses_member"]),
+        (Unsure, Answering, second, &["router_misses_member"]),
+        (Answering, Answering, first, &[]),
+    ] {
+        cluster.set_router(first, own);
+        cluster.set_router(second, peer);
+        assert_eq!(cluster.outcome(), (holder, codes.to_vec()), "{own:?}, {peer:?}");
+    }
+    cluster.set_router(first, Silent);
+    cluster.inputs(second).disabled = true;
+    assert_eq!(cluster.outcome(), (first, vec!["router_silent"]), "the peer cannot advertise");
+}
+
+#[test]
+fn unstable_member_keeps_a_vip_only_if_no_stable_one_can_serve_it() {
+    let mut cluster = Cluster::new(3);
+    let (first, _) = cluster.outcome();
+    let others = [first % 3 + 1, (first + 1) % 3 + 1];
+    cluster.accuse(first, &others);
+    cluster.accuse(others[0], &[first]);
+    assert_eq!(cluster.outcome(), (first, vec!["link_unstable"; 3]), "one accuser is not enough");
+    cluster.accuse(others[1], &[first]);
+    let (holder, codes) = cluster.outcome();
+    assert!(holder != first && codes == ["member_unstable"; 3], "{holder}, {codes:?}");
+    assert_eq!(cluster.advertisers(0), (1, 2));
+
+    cluster.set_router(first, RouterState::Answering);
+    for other in others {
+        cluster.set_router(other, RouterState::Silent);
+    }
+    assert_eq!(cluster.outcome().0, first, "the router reaches only the unstable member");
+    for other in others {
+        cluster.inputs(other).disabled = true;
+    }
+    assert_eq!(cluster.advertisers(0), (1, 1));
+}

@@ -2,6 +2,7 @@
 //!
 //! Members also claim each other's VIPs for a moment whenever one moves. So a member's claim counts only if it is
 //! repeated, and an announcement only if this member still holds the VIP some time later.
+//! Members that see each other are not partitioned, however often a lossy link makes one take the other's VIP.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -94,6 +95,15 @@ impl ConflictDetector {
             claims.kind = claims.kind.max(kind);
             claims.has_announced |= kind == ClaimKind::Announcement;
             claims.member = member.or(claims.member);
+        }
+    }
+
+    /// Discounts the announcements so far of the members that `is_responsive` selects.
+    pub(super) fn excuse_members(&mut self, now: Instant, is_responsive: impl Fn(MemberId) -> bool) {
+        for claims in self.claims.values_mut() {
+            if claims.has_announced && claims.member.is_some_and(&is_responsive) {
+                claims.first = now;
+            }
         }
     }
 

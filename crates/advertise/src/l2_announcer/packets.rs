@@ -159,12 +159,22 @@ pub(super) fn probe(address: IpAddr, mac: Mac, own: Option<IpAddr>) -> Option<Ve
         (IpAddr::V4(address), _) => {
             Some(arp(BROADCAST, REQUEST, (mac, Ipv4Addr::UNSPECIFIED), ([0; 6], address)))
         }
-        (IpAddr::V6(address), Some(IpAddr::V6(own))) => {
+        (IpAddr::V6(_), own) => request(address, None, (own?, mac)),
+    }
+}
+
+/// Builds a request for `address` from this host's `own` addresses. Without `to`, it goes to any host that may have it.
+pub(super) fn request(address: IpAddr, to: Option<Mac>, (own, mac): (IpAddr, Mac)) -> Option<Vec<u8>> {
+    match (address, own) {
+        (IpAddr::V4(address), IpAddr::V4(own)) => {
+            Some(arp(to.unwrap_or(BROADCAST), REQUEST, (mac, own), ([0; 6], address)))
+        }
+        (IpAddr::V6(address), IpAddr::V6(own)) => {
             // The solicited-node group (RFC 4291 §2.7.1) and its MAC address (RFC 2464 §7).
             let [.., a, b, c] = address.octets();
             let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
-            let message = ndp_message(SOLICITATION, 0, address, mac);
-            Some(icmpv6((mac, own), ([0x33, 0x33, 0xff, a, b, c], group), message))
+            let to = to.map_or(([0x33, 0x33, 0xff, a, b, c], group), |to| (to, address));
+            Some(icmpv6((mac, own), to, ndp_message(SOLICITATION, 0, address, mac)))
         }
         _ => None,
     }

@@ -170,9 +170,9 @@ impl Speaker {
         changes
     }
 
-    /// Announces again all VIPs for which this member answers ARP or NDP.
-    pub(super) fn reannounce(&mut self, now: Instant) {
-        self.responder.reannounce(now, |_| true);
+    /// Announces again the selected VIPs for which this member answers ARP or NDP.
+    pub(super) fn reannounce(&mut self, now: Instant, select: impl Fn(IpAddr) -> bool) {
+        self.responder.reannounce(now, select);
     }
 
     /// Handles a received ARP or NDP packet.

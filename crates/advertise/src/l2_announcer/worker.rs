@@ -16,13 +16,16 @@ use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
 use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
 
+use super::hello_frame;
 use super::host_settings_check::{off_link_warning, on_interface_warning};
 use super::protocol::{Elections, Speaker};
 use super::reply_paths::ReplyPaths;
+use super::router_check::RouterCheck;
+use super::vip_interfaces::{self, Segment};
 use super::warnings::{self, Warnings};
-use super::{hello_frame, vip_interfaces};
 use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
+use crate::handicap::RouterState;
 use crate::{Advertisements, Advertiser, Link, Placements};
 
 /// The interval at which warnings and the host's own access to the VIPs are updated.
@@ -72,6 +75,9 @@ pub(super) struct Worker {
     warnings: Warnings,
     hairpin: Hairpin,
     reply_paths: ReplyPaths,
+    router_check: RouterCheck,
+    /// The routers' states when they were last passed to the advertiser.
+    router_states: Vec<RouterState>,
     /// The host has had a default route since it has had gateways.
     had_default_route: bool,
     /// When the interfaces were last read, and when to read them next.
@@ -114,6 +120,8 @@ impl Worker {
             warnings: Warnings::default(),
             hairpin: Hairpin::new(SocketAddr::new(config.member.address, config.cluster.handoff_port)),
             reply_paths: ReplyPaths::default(),
+            router_check: RouterCheck::open().context("cannot open the ICMP sockets")?,
+            router_states: Vec::new(),
             had_default_route: false,
             segments_read: now,
             segments_at: now,
@@ -138,14 +146,12 @@ impl Worker {
             if poll_at <= now {
                 poll_at = now + POLL_INTERVAL;
                 self.speaker.handle_timeout(now);
+                self.check_routers(now);
                 self.advertiser.poll(now);
             }
             self.follow_election(now);
             while let Some((index, frame)) = self.speaker.poll_transmit(now) {
-                // A lost frame is harmless: requests are retried, and announcements are repeated.
-                if let Err(error) = self.sender.send(index, &frame) {
-                    tracing::debug!(index, %error, "cannot send ARP or NDP frame");
-                }
+                self.send(index, &frame);
             }
             if self.housekeeping_at <= now {
                 self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
@@ -157,6 +163,13 @@ impl Worker {
             }
             self.hairpin.relay(self.state.cookie.load(Ordering::Relaxed));
             self.wait(poll_at.min(self.segments_at));
+        }
+    }
+
+    fn send(&self, index: u32, frame: &[u8]) {
+        // A lost frame is harmless: requests are retried, and announcements are repeated.
+        if let Err(error) = self.sender.send(index, frame) {
+            tracing::debug!(index, %error, "cannot send ARP or NDP frame");
         }
     }
 
@@ -233,15 +246,47 @@ impl Worker {
             );
         }
         self.segment_reporter.report(now, conditions);
+        self.read_routers(now, &found);
         self.speaker.set_segments(now, found);
         self.check_reply_paths();
     }
 
+    fn read_routers(&mut self, now: Instant, segments: &BTreeMap<IpAddr, Segment>) {
+        let Some(gateways) = &self.advertisements.offer().gateways else { return };
+        let routers = &mut self.router_check.routers;
+        let before = routers.addresses();
+        if let Err(error) = routers.read(now, &mut self.netlink, &self.interfaces, segments, gateways) {
+            tracing::debug!(%error, "cannot find the routers");
+        }
+        self.advertiser.set_routers(routers.states());
+        if routers.addresses() != before {
+            self.select_packets();
+        }
+    }
+
+    fn check_routers(&mut self, now: Instant) {
+        for (index, frame) in self.router_check.poll(now, &self.vips, &mut self.speaker) {
+            self.send(index, &frame);
+        }
+        let states = self.router_check.routers.summary();
+        if states != self.router_states {
+            self.router_states = states;
+            self.advertiser.set_routers(self.router_check.routers.states());
+        }
+    }
+
+    /// Lets the socket receive the packets about the VIPs and the routers.
+    fn select_packets(&self) {
+        let addresses = self.vips.keys().copied().chain(self.router_check.routers.addresses()).collect();
+        if let Err(error) = self.socket.select(&addresses, hello_frame::MAGIC) {
+            tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
+        }
+    }
+
     fn check_reply_paths(&mut self) {
         let Some(gateways) = &self.advertisements.offer().gateways else { return };
-        let hears_all = |vip| matches!(self.speaker.link(vip), Link::Up { unheard } if unheard.is_empty());
         let has_gateways = !gateways.is_empty();
-        match self.reply_paths.update(&mut self.netlink, &self.interfaces, gateways, hears_all) {
+        match self.reply_paths.update(&mut self.netlink, &self.interfaces, gateways) {
             Ok(true) => self.publish_links(),
             Ok(false) => {}
             Err(error) => tracing::debug!(%error, "cannot check the paths to NAT clients"),
@@ -279,7 +324,7 @@ impl Worker {
         }
         // A new member may have answered for this member's VIPs during a partition.
         if advertisements.has_newcomers(&self.advertisements) {
-            self.speaker.reannounce(now);
+            self.speaker.reannounce(now, |_| true);
         }
         self.advertisements = advertisements;
         self.follow_vips(now);
@@ -290,9 +335,7 @@ impl Worker {
         let addresses: BTreeSet<IpAddr> = self.vips.keys().copied().collect();
         let placed = std::mem::replace(&mut self.placements, Arc::clone(&self.advertisements.placements));
         if before != self.vips || placed != self.placements {
-            if let Err(error) = self.socket.select(&addresses, hello_frame::MAGIC) {
-                tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
-            }
+            self.select_packets();
             self.read_segments(now);
             self.publish_links();
         }
@@ -330,14 +373,17 @@ impl Worker {
         for _ in 0..PACKETS_AT_ONCE {
             let Some(received) = self.socket.receive(&mut buffer) else { return };
             let packet = &buffer[..received.length.min(PACKET_BYTES)];
+            self.router_check.routers.handle_packet(now, &received, packet);
             self.speaker.handle_packet(now, &received, packet, &*self.advertisements);
         }
     }
 
     fn report(&mut self, now: Instant) {
         let unheard = warnings::unheard(self.speaker.unheard(&*self.advertisements));
+        let is_responsive = |id| self.view.get(id).is_some_and(|member| !member.is_unresponsive());
+        self.speaker.conflicts().excuse_members(now, is_responsive);
         let conflicts = self.warnings.conflicts(now, self.speaker.conflicts(), &mut self.netlink, &self.vips);
-        self.lan_reporter.report(now, unheard.chain(conflicts));
+        self.lan_reporter.report(now, unheard.chain(conflicts).chain(self.router_check.conditions()));
     }
 
     /// Lets this host reach the VIPs that this member holds: through a peer if possible, and otherwise by the hairpin.

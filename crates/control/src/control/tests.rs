@@ -212,6 +212,7 @@ impl Cluster {
             liveness: Liveness::Alive,
             suspected: false,
             echo_failing: false,
+            is_lossy: false,
         };
         let change_request = Some(ChangeRequest { active: true, weight: 100, serial: 2 });
         let members = active.iter().map(|&id| member(id, MemberState::Active, None));

@@ -44,6 +44,7 @@ fn member(id: u32, boot: u64, state: MemberState, liveness: Liveness) -> MemberV
         liveness,
         suspected: liveness != Liveness::Alive,
         echo_failing: false,
+        is_lossy: false,
     }
 }
 

@@ -37,6 +37,13 @@ impl Cause {
                 is(Code::PathMtuBlackHole) && self.is_about_host(problem)
             }
             Fault::BackendArp(_) => is(Code::VipConflict) && problem.subject.vip == Some(self.vip),
+            Fault::IsolateFromRouter(_) => {
+                (is(Code::RouterMissesMember) || is(Code::RouterSilent)) && self.is_about_host(problem)
+            }
+            Fault::LossyLink(member) => {
+                is(Code::MemberUnstable) && problem.subject.member == Some(member)
+                    || is(Code::LinkUnstable) && self.is_about_host(problem)
+            }
         }
     }
 
@@ -49,6 +56,8 @@ impl Cause {
             Fault::Block(Channel::HandOffs, ..) => {
                 &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
             }
+            // The member's own health checks fail now and then.
+            Fault::LossyLink(_) => &[Code::BackendUnhealthy],
             _ => &[],
         };
         self.is_named_by(problem) || consequences.iter().any(|code| problem.code == code.name())

@@ -13,6 +13,9 @@ use crate::network::{CLIENT_BRIDGE, CLIENT_INTERFACE, CLIENT_MTU, Host, INTERFAC
 /// An MTU below the clients', as on an overlay network.
 const SMALL_MTU: u32 = 1400;
 
+/// The share of frames that a lossy link drops, in percent.
+const LOSS_PERCENT: u32 = 7;
+
 impl Channel {
     /// The configuration's default, which the lab's members use.
     const fn port(self) -> u16 {
@@ -26,8 +29,17 @@ impl Channel {
 
 impl World {
     /// Returns true if the network has a LAN on which a backend can answer ARP for the VIP.
-    pub(crate) fn has_arp_lan(&self) -> bool {
+    fn has_arp_lan(&self) -> bool {
         self.options.topology == Topology::Arp && !self.options.ipv6 && !self.options.nat
+    }
+
+    /// Returns true if the network has what the fault needs.
+    pub(crate) fn supports(&self, fault: Fault) -> bool {
+        match fault {
+            Fault::BackendArp(_) => self.has_arp_lan(),
+            Fault::IsolateFromRouter(_) => self.options.topology == Topology::Arp,
+            _ => true,
+        }
     }
 
     /// Applies a fault, or removes it.
@@ -51,12 +63,22 @@ impl World {
             }
             Fault::SmallBackendMtu(_) => self.set_port_mtu(host, is_active.then_some(SMALL_MTU)),
             Fault::BackendArp(_) => self.set_answers_arp(host, is_active),
+            Fault::IsolateFromRouter(_) => self.set_isolated_from_router(host, is_active),
+            Fault::LossyLink(_) => self.set_filter(host, &LinkFault::Loss(LOSS_PERCENT), is_active),
         })
     }
 
     fn set_filter(&self, host: &Host, filter: &LinkFault, is_active: bool) -> Result<()> {
         let mut netlink = self.router_of(host).netlink()?;
         if is_active { filter.begin(&mut netlink, host.port) } else { filter.end(&mut netlink, host.port) }
+    }
+
+    fn set_isolated_from_router(&self, member: &Host, is_active: bool) -> Result<()> {
+        let port = member.client_port.context("this needs --topology arp")?;
+        let mut switch = self.router.netlink()?;
+        let filter =
+            LinkFault::NotFrom(switch.link(CLIENT_BRIDGE)?.mac.context("the router has no MAC address")?);
+        if is_active { filter.begin(&mut switch, port) } else { filter.end(&mut switch, port) }
     }
 
     /// Hides the clients' prefixes from a backend's default route, which health checks may need.

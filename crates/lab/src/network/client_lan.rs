@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
-use phalanx_netlink::Address;
+use phalanx_netlink::{Address, Route};
 
 use super::{Builder, Host, Topology, World};
 use crate::topology::vip_subnet;
@@ -21,6 +21,8 @@ pub(crate) const CLIENT_BRIDGE: &str = "client-lan";
 const ROUTER: u8 = 254;
 /// The last byte of a member's addresses is its number plus this. Lower ones are VIPs.
 const FIRST_MEMBER: u32 = 10;
+/// It exceeds the default metric of both address families.
+const FALLBACK_METRIC: u32 = 2048;
 
 impl Builder<'_> {
     /// Creates the client-side LAN and connects the members to it, if the topology has one.
@@ -60,6 +62,18 @@ impl Host {
 }
 
 impl World {
+    /// Gives the members a second default route, by which they know the router of the client-side LAN. Only runs whose
+    /// links stay up may have it, because gossip would take it when a member's other link is cut.
+    pub(crate) fn add_client_lan_routes(&self) -> Result<()> {
+        for host in self.members.iter().filter(|host| host.client_port.is_some()) {
+            let mut netlink = host.netns.netlink()?;
+            let index = netlink.link(CLIENT_INTERFACE)?.index;
+            let route = Route::default_via(index, vip_subnet(self.options.ipv6, ROUTER));
+            netlink.add_route(&Route { metric: Some(FALLBACK_METRIC), ..route })?;
+        }
+        Ok(())
+    }
+
     /// Returns the member to which the router's neighbour table maps a VIP. If the table has no usable entry, makes the
     /// router resolve the VIP and returns `None`.
     pub fn answering_member(&self, vip: IpAddr) -> Result<Option<u32>> {

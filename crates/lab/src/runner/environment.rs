@@ -75,11 +75,10 @@ impl Lab {
 
     /// Injects one random fault after another until the run's time is up.
     pub(super) fn random_faults(&mut self, seed: u64) -> Result<()> {
-        let (members, backends, has_arp_lan) =
-            (self.options.members, self.options.backends, self.world.has_arp_lan());
-        for fault in
-            schedule(seed, members, backends).filter(|it| has_arp_lan || !matches!(it, Fault::BackendArp(_)))
-        {
+        for fault in schedule(seed, self.options.members, self.options.backends) {
+            if !self.world.supports(fault) {
+                continue;
+            }
             // A problem of an earlier fault must not pass for this one's.
             let cause = self.cause(fault);
             self.wait_for_problems(|observer| !observer.current().iter().any(|it| cause.is_named_by(it)))?;

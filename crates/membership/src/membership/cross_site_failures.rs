@@ -7,6 +7,7 @@ use foca::{Member, State};
 use phalanx_flow::MemberId;
 
 use super::Membership;
+use crate::echo_history::EchoHistory;
 use crate::echoes::LAN_PROBE_PERIOD;
 
 impl Membership {
@@ -29,7 +30,7 @@ impl Membership {
     /// Returns true if a suspicion from `sender` is better explained by a bad link between sites, because `suspect`
     /// replies to our echoes.
     pub(super) fn is_contradicted_by_echoes(&self, sender: MemberId, suspect: MemberId) -> bool {
-        let answers = |id: MemberId| self.echo_losses.get(&id) == Some(&0);
+        let answers = |id: MemberId| self.echo_history.get(&id).is_some_and(EchoHistory::is_answering);
         let [ours, senders] = [self.config.id, sender].map(|id| self.view.site_of(id));
         ours != senders
             && answers(suspect)

@@ -5,9 +5,10 @@ use std::{cmp::Ordering, sync::Arc, time::Instant};
 use foca::State;
 use phalanx_flow::{MemberId, member::Liveness};
 
-use super::{Connectivity, ECHO_LOSSES, Membership, RECOVERY_INTERVALS, swim};
+use super::{Connectivity, Membership, RECOVERY_INTERVALS, swim};
 use crate::{
     digest::Digest,
+    echo_history::EchoHistory,
     event::{DownReason, Event, Warning},
     identity::Identity,
     item::{Items, MemberState, Metadata},
@@ -94,7 +95,7 @@ impl Membership {
         for member in members {
             // Echo losses from before a restart do not count against the new process.
             if self.view.get(member.id).is_some_and(|known| known.boot != member.boot) {
-                self.echo_losses.remove(&member.id);
+                self.echo_history.remove(&member.id);
             }
             self.admit_if_joining(member.id);
         }
@@ -159,6 +160,7 @@ impl Membership {
     fn member_view(&self, items: &Items, identity: &Identity, suspected: bool) -> MemberView {
         // A metadata item from an earlier boot does not describe this process.
         let item = items.get(identity.id).filter(|item| item.head.boot == identity.boot);
+        let echoes = self.echo_history.get(&identity.id);
         MemberView {
             id: identity.id,
             address: identity.address,
@@ -176,7 +178,8 @@ impl Membership {
             view_digest: item.map_or(Digest(0), |item| item.view_digest),
             liveness: Liveness::Alive,
             suspected,
-            echo_failing: self.echo_losses.get(&identity.id).is_some_and(|losses| *losses >= ECHO_LOSSES),
+            echo_failing: echoes.is_some_and(EchoHistory::is_failing),
+            is_lossy: echoes.is_some_and(EchoHistory::is_lossy),
         }
     }
 
@@ -234,7 +237,7 @@ impl Membership {
         }
         for id in gone {
             self.met.remove(&id);
-            self.echo_losses.remove(&id);
+            self.echo_history.remove(&id);
             self.slow_answers.remove(&id);
             self.suspicion_notified.remove(&id);
             self.heard.remove(&id);

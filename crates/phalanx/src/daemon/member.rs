@@ -255,7 +255,13 @@ impl Member {
         let status = Status::of(Instant::now(), core, effective);
         readiness.update(status.at, Arc::clone(&status.view), loss_risks(&status, local));
         let digest = Digest(effective.configured.backends_digest);
-        let advertiser = Arc::new(Advertiser::new(file, &effective.services, digest, Arc::clone(&readiness)));
+        let advertiser = Arc::new(Advertiser::new(
+            file,
+            &effective.services,
+            digest,
+            Arc::clone(&readiness),
+            problems.reporter(),
+        ));
         phalanx_advertise::watch_connections(Arc::clone(&advertiser), forwarder);
         Arc::new(DaemonState {
             status: ArcSwap::from_pointee(status),

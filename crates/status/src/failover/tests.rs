@@ -27,6 +27,7 @@ fn view(change: impl Fn(&mut MemberView) -> bool) -> View {
         liveness: Liveness::Alive,
         suspected: false,
         echo_failing: false,
+        is_lossy: false,
     };
     let mut members = vec![member(1), member(2)];
     members.retain_mut(|member| member.id.0 == 1 || change(member));

@@ -25,15 +25,6 @@ fn gateway_of_a_routed_vip_needs_the_uplink() {
 fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp: bool) {
     let mut site = NatSite::new(forwarder);
     site.cluster_subnet = 2;
-    for member in site.network.members.iter().filter(|_| !answer_arp) {
-        // Without hellos, only the kernel's timers tell. By default the kernel takes up to 53 s to find that a neighbour has gone.
-        for family in ["ipv4", "ipv6"] {
-            let path = |setting| format!("net/{family}/neigh/eth0/{setting}");
-            member
-                .sysctl(&[(&path("base_reachable_time_ms"), "1000"), (&path("delay_first_probe_time"), "1")])
-                .unwrap();
-        }
-    }
     site.start(&format!("answer_arp = {answer_arp}"), &web_services(0..3));
     let network = &site.network;
     // The second fault leaves the carrier on.

@@ -35,6 +35,8 @@ fn crossings_are_counted(forwarder: ForwarderKind) {
     });
     let target = lab.world().target();
     let crossed = || lab.world().wan.as_ref().expect("links between sites").crossed();
+    // Starting members have pinged the VIP.
+    let at_start = crossed();
     let send = || {
         let sockets: Vec<UdpSocket> =
             (0..SOCKETS).map(|_| UdpSocket::bind("0.0.0.0:0").expect("a socket")).collect();
@@ -51,7 +53,8 @@ fn crossings_are_counted(forwarder: ForwarderKind) {
     let packets = SOCKETS * EACH;
     poll_until(&mut lab, SOON, "every crossing is counted", |lab| {
         let [to_members, to_backends] = counted(lab);
-        let crossed = lab.world().wan.as_ref().expect("links between sites").crossed();
+        let crossed = lab.world().wan.as_ref().expect("links between sites").crossed() - at_start;
+        println!("{crossed} packets crossed; counted: {to_members} to members, {to_backends} to backends");
         // Every packet must cross, either to a backend or to a member that then forwards it.
         crossed >= packets && to_backends > 0 && to_members + to_backends == crossed
     });

@@ -11,7 +11,10 @@ const RELEASES: [(&str, &[&str]); 4] = [
     ("c412739", &["members", "services", "explain CLIENT VIP"]),
     ("c7b7256", &["drain web BACKEND --socket SOCKET", "undrain web BACKEND --socket SOCKET"]),
     ("842021d0", &["status", "connections", "export --socket SOCKET", "reload --socket SOCKET"]),
-    ("e44e9ec5", &["events", "top", "services web", "drain --host BACKEND --dry-run --socket SOCKET"]),
+    (
+        "e44e9ec5",
+        &["events", "top", "services web", "drain --host BACKEND --dry-run --force --socket SOCKET"],
+    ),
 ];
 
 #[test]

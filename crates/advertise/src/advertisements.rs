@@ -10,6 +10,7 @@ use phalanx_flow::MemberId;
 
 use crate::handicap::RouterPath;
 use crate::member_servers::{self, ServerOffer};
+use crate::takeover_delay::Delayed;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Reason;
 use crate::{Placements, Standing};
@@ -20,6 +21,7 @@ pub struct Advertisements {
     /// `member.advertise` is false.
     pub(crate) disabled: bool,
     pub(crate) awaits_offers: bool,
+    pub(crate) delayed: Delayed,
     pub(crate) offer: Arc<Offer>,
     pub(crate) placements: Arc<Placements>,
     /// The members of the membership view, sorted by ID.
@@ -128,6 +130,11 @@ impl Advertisements {
         member_servers::preference(vip, &self.members)
     }
 
+    /// Returns the silent member that had `vip`, while this member waits for `takeover_delay`.
+    pub fn silent_holder(&self, vip: IpAddr) -> Option<MemberId> {
+        *self.delayed.get(&vip)?
+    }
+
     /// Returns the priority that `member` has for `vip`.
     pub fn priority(&self, member: MemberId, vip: IpAddr) -> Option<u32> {
         self.member(member)?.claim(vip).map(|claim| claim.priority)
@@ -175,6 +182,9 @@ impl Advertisements {
 
     /// Describes [`Self::irreplaceable`], as a reason why this member is not safe to lose.
     pub fn loss_risk(&self) -> Option<String> {
+        if let Some(vip) = self.delayed.keys().next() {
+            return Some(format!("no member has VIP {vip} yet, because of its takeover_delay"));
+        }
         let mut vips = self.irreplaceable();
         let first = vips.next()?;
         Some(format!("no other member can advertise {}{}", self.name(first), and_more(vips.count())))
@@ -201,7 +211,9 @@ impl Advertisements {
         let orphans = self.vips.iter().filter(|(_, vip)| vip.elected.is_none() && vip.routed_by.is_empty());
         let describe = |(address, vip): (&IpAddr, &Advertisement)| {
             // A member that is not ready knows too little of the others, and has its own problem.
-            let reason = vip.obstacle().filter(|why| !matches!(why, Reason::NotReady | Reason::Leaving))?;
+            let reason = vip
+                .obstacle()
+                .filter(|why| !matches!(why, Reason::NotReady | Reason::Leaving | Reason::Delayed))?;
             Some((*address, format!("no member advertises {}: {reason}", self.name(*address))))
         };
         orphans.filter_map(describe).collect()

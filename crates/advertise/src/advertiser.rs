@@ -28,6 +28,7 @@ use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
 use crate::handicap::{self, RouterPath};
 use crate::hook_state::HookOffer;
+use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::{Link, Peerings};
 use crate::{OwnServer, Standing, hooks};
@@ -45,7 +46,7 @@ const OFFER_PATIENCE: Duration = Duration::from_secs(5);
 /// The withdrawal reason of a VIP that a reload has removed.
 pub(crate) const UNUSED_VIP: &str = "no service uses it any more";
 
-/// The VIPs that only Kubernetes Services have, each with where this member may advertise it.
+/// The VIPs that only Kubernetes Services have or whose services name an interface, each with where this member may advertise it.
 pub type Placements = BTreeMap<IpAddr, Placement>;
 
 /// The source of this member's [`Advertisements`].
@@ -63,6 +64,8 @@ pub struct Advertiser {
 }
 
 struct State {
+    /// The origin of [`Inputs::now`].
+    started: Instant,
     inputs: Inputs,
     evaluator: Evaluator,
     backends: BackendMonitor,
@@ -105,6 +108,7 @@ impl Advertiser {
         let mut evaluator = Evaluator::new(config.member.id, inputs.services.clone());
         let current = ArcSwap::from_pointee(evaluator.evaluate(&inputs));
         let state = State {
+            started: Instant::now(),
             inputs,
             evaluator,
             backends: BackendMonitor::default(),
@@ -146,6 +150,7 @@ impl Advertiser {
             let gives_up = since.is_some_and(|since| now.saturating_duration_since(since) >= OFFER_PATIENCE);
             replace(&mut state.inputs.ready, ready)
                 | replace(&mut state.inputs.has_given_up_waiting, gives_up)
+                | !self.current.load().delayed.is_empty()
         });
         self.current()
     }
@@ -182,6 +187,10 @@ impl Advertiser {
 
     pub(crate) fn set_hook_vips(&self, vips: BTreeSet<IpAddr>) {
         self.change(|state| replace(&mut state.inputs.hook_vips, vips));
+    }
+
+    pub(crate) fn set_priority_changes(&self, changes: Vec<PriorityChange>) {
+        self.change(|state| replace(&mut state.inputs.priority_changes, changes));
     }
 
     pub(crate) fn set_hook_offers(&self, offers: BTreeMap<IpAddr, HookOffer>) {
@@ -315,6 +324,7 @@ impl Advertiser {
     }
 
     fn publish(&self, state: &mut State) {
+        state.inputs.now = state.started.elapsed();
         let result = state.evaluator.evaluate(&state.inputs);
         if result != **self.current.load() {
             self.reporter.report(Instant::now(), handicap::conditions(self.local, &result));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use phalanx_config::{Placement, ServiceSpec};
 use phalanx_flow::MemberId;
@@ -15,7 +16,9 @@ use crate::backend_monitor::Backends;
 use crate::gateway_groups::Groups;
 use crate::handicap::{Handicaps, RouterPath, RouterState};
 use crate::hook_state::HookOffer;
-use crate::member_servers::{OwnServer, ServerOffer, Situation};
+use crate::member_servers::{OwnServer, ServerOffer, ServerState, Situation};
+use crate::takeover_delay::{self, Delayed, Takeovers};
+use crate::trackers::PriorityChange;
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Peerings, Reason, VipEvent, VipState, can_advertise};
 use crate::{DeferenceCause, Placements, Standing};
@@ -63,6 +66,9 @@ pub(crate) struct Inputs {
     /// The VIPs that a hook advertises, instead of ARP or NDP.
     pub(crate) hook_vips: BTreeSet<IpAddr>,
     pub(crate) hook_offers: BTreeMap<IpAddr, HookOffer>,
+    pub(crate) priority_changes: Vec<PriorityChange>,
+    /// The time of the evaluation, since a fixed instant.
+    pub(crate) now: Duration,
 }
 
 impl Inputs {
@@ -108,6 +114,7 @@ pub(crate) struct Evaluator {
     offer: Arc<Offer>,
     /// The addresses that this member has left to a peer because of their router.
     yielded: BTreeSet<IpAddr>,
+    takeovers: Takeovers,
 }
 
 /// The results of [`can_advertise`] for ARP or NDP, for a kernel route, and for BGP.
@@ -115,7 +122,14 @@ type Verdicts = [Option<Result<(), Reason>>; 3];
 
 impl Evaluator {
     pub(crate) fn new(local: MemberId, initial: BTreeMap<IpAddr, Digest>) -> Self {
-        Self { local, initial, states: BTreeMap::new(), offer: Arc::default(), yielded: BTreeSet::new() }
+        Self {
+            local,
+            initial,
+            states: BTreeMap::new(),
+            offer: Arc::default(),
+            yielded: BTreeSet::new(),
+            takeovers: Takeovers::default(),
+        }
     }
 
     pub(crate) fn evaluate(&mut self, inputs: &Inputs) -> Advertisements {
@@ -151,6 +165,7 @@ impl Evaluator {
             let vips = inputs.servers.iter().map(|server| server.service.address);
             unclaimed.extend(vips.filter(|vip| !self.offer.servers.holds(*vip)));
         }
+        let delayed = self.delayed(inputs, awaits_offers);
         let mut verdicts = Vec::with_capacity(inputs.services.len());
         for (address, services) in inputs.addresses() {
             let mut facts = self.advance(inputs, address, services);
@@ -159,6 +174,10 @@ impl Evaluator {
             defer(&mut of_vip, inputs, address, &handicaps, yielded.contains(&address));
             if let [Some(Err(Reason::RouterSilent(_))), ..] = of_vip {
                 self.yielded.insert(address);
+            }
+            // Routes stay, because all members have them.
+            if of_vip[0] == Some(Ok(())) && delayed.contains_key(&address) {
+                of_vip[0] = Some(Err(Reason::Delayed));
             }
             let [l2, route, bgp] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
             let route = route || bgp;
@@ -177,6 +196,8 @@ impl Evaluator {
             is_leaving: inputs.leaving,
             is_drained: inputs.drained,
             awaits_offers,
+            delayed: &delayed,
+            priority_changes: &inputs.priority_changes,
         };
         offer.servers = self.offer.servers.next(&situation, &offer.vips);
         if offer != *self.offer {
@@ -190,12 +211,27 @@ impl Evaluator {
         Advertisements {
             disabled: inputs.disabled,
             awaits_offers,
+            delayed,
             offer: Arc::clone(&self.offer),
             placements: Arc::clone(&inputs.placements),
             unstable: Handicaps::new(self.local, &members).unstable,
             members,
             vips,
         }
+    }
+
+    fn delayed(&mut self, inputs: &Inputs, awaits_offers: bool) -> Delayed {
+        let members: Vec<Member> = inputs.members.iter().map(|member| self.with_own_offer(member)).collect();
+        let holds_any = inputs.servers.iter().any(|server| self.offer.servers.holds(server.service.address));
+        self.takeovers.evaluate(&takeover_delay::Facts {
+            now: inputs.now,
+            local: self.local,
+            servers: &inputs.servers,
+            own: &self.offer.servers,
+            members: &members,
+            links: &inputs.links,
+            can_judge: inputs.ready && (holds_any || !awaits_offers),
+        })
     }
 
     /// Returns true if a VIP is [`VipState::New`]. Only then does the result depend on the members' backend digests.
@@ -298,11 +334,20 @@ impl Evaluator {
         // All members may have a route to a VIP that only one of them serves.
         let is_standby = !self.offer.servers.holds(address)
             && inputs.servers.iter().any(|server| server.is_exclusive && server.service.address == address);
-        let is_waiting =
-            [&l2, &route, &bgp].into_iter().any(|verdict| matches!(verdict, Some(Err(Reason::NotReady))));
+        let is_by_hook = inputs.hook_vips.contains(&address);
+        // Otherwise a restart of the primary's daemon would run the replica's hook, and promote it.
+        let only_forwards = !is_by_hook
+            && inputs.servers.iter().any(|server| {
+                server.must_pass
+                    && server.service.address == address
+                    && matches!(server.state, ServerState::Unhealthy(_))
+            });
+        let is_waiting = [&l2, &route, &bgp]
+            .into_iter()
+            .any(|verdict| matches!(verdict, Some(Err(Reason::NotReady | Reason::Delayed))));
         Advertisement {
-            is_by_hook: inputs.hook_vips.contains(&address),
-            is_taken: answers || routes && elected.is_none() && !is_standby,
+            is_by_hook,
+            is_taken: !only_forwards && (answers || routes && elected.is_none() && !is_standby),
             is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting,
             is_gateway: inputs.gateways.contains_key(&address),
             silent_router: inputs

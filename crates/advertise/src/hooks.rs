@@ -158,7 +158,9 @@ impl Task {
                 ("PHALANX_MEMBER_ADDRESS", self.address.to_string()),
             ];
             self.running.spawn(async move {
-                let result = run_program(run.command(), &environment, run.hook.timeout).await;
+                let result =
+                    run_program(run.command(), run.hook.run_as().as_ref(), &environment, run.hook.timeout)
+                        .await;
                 (address, run, result)
             });
         }

@@ -21,6 +21,8 @@ mod member_servers;
 mod open_connections;
 mod routes;
 mod standing;
+mod takeover_delay;
+mod trackers;
 mod vip_offer;
 mod vip_state;
 
@@ -34,5 +36,6 @@ pub use member_servers::{OwnServer, ServerOffer, ServerState};
 pub use open_connections::watch_connections;
 pub use routes::{Routes, WITHDRAWN_FOR};
 pub use standing::{Deference, DeferenceCause, Standing};
+pub use trackers::Trackers;
 pub use vip_offer::Offer;
 pub use vip_state::Link;

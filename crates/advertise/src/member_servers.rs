@@ -6,12 +6,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;
 use serde::{Deserialize, Serialize};
 
+use crate::takeover_delay::Delayed;
+use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, VipOffer, octets};
 use crate::vip_state::Link;
 
@@ -51,12 +54,16 @@ pub struct OwnServer {
     pub is_drained: bool,
     /// Only one member takes the service's new connections.
     pub is_exclusive: bool,
+    /// While the server fails, the member may answer for the VIP to forward its packets, but does not take it.
+    pub must_pass: bool,
     /// This member's priority.
     pub priority: u32,
     /// The value of `service.preempt`.
     pub preempt: bool,
     /// The value of `service.group`.
     pub group: Option<String>,
+    /// The value of `service.takeover_delay`.
+    pub takeover_delay: Duration,
 }
 
 /// The part of a member's offer that is about its own servers. This is a wire format.
@@ -97,6 +104,10 @@ impl Claim {
     pub(crate) const fn has_failures(&self) -> bool {
         self.fitness.failed.0 > 0
     }
+
+    pub(crate) const fn is_available(&self) -> bool {
+        self.fitness.is_available
+    }
 }
 
 /// The order among the claims to one VIP.
@@ -130,6 +141,28 @@ pub(crate) struct Situation<'a> {
     pub(crate) is_drained: bool,
     /// A peer's offer is yet to arrive, and may claim a VIP.
     pub(crate) awaits_offers: bool,
+    pub(crate) delayed: &'a Delayed,
+    pub(crate) priority_changes: &'a [PriorityChange],
+}
+
+/// Returns the servers that move together.
+pub(crate) fn groups(servers: &[OwnServer]) -> BTreeMap<Vec<u8>, Vec<&OwnServer>> {
+    let mut groups: BTreeMap<Vec<u8>, Vec<&OwnServer>> = BTreeMap::new();
+    for server in servers {
+        groups.entry(group_of(server)).or_default().push(server);
+    }
+    groups
+}
+
+/// Returns this member's priority for a group, with the weights of its trackers.
+fn priority(group: &[&OwnServer], changes: &[PriorityChange]) -> u32 {
+    let applies = |change: &&PriorityChange| {
+        change.addresses.is_empty()
+            || group.iter().any(|server| change.addresses.contains(&server.service.address))
+    };
+    let total =
+        changes.iter().filter(applies).fold(0_i32, |total, change| total.saturating_add(change.amount));
+    group[0].priority.saturating_add_signed(total)
 }
 
 /// What moves together: a named group, or else one VIP.
@@ -150,9 +183,7 @@ impl ServerOffer {
     pub(crate) fn next(&self, situation: &Situation<'_>, vips: &BTreeMap<IpAddr, VipOffer>) -> Self {
         let mut next =
             Self { is_leaving: situation.is_leaving && !situation.servers.is_empty(), ..Self::default() };
-        let mut groups: BTreeMap<Vec<u8>, Vec<&OwnServer>> = BTreeMap::new();
         for server in situation.servers {
-            groups.entry(group_of(server)).or_default().push(server);
             let state = match situation.links.get(&server.service.address) {
                 Some(Link::Down { interface }) => {
                     ServerState::Unreachable(format!("its interface {interface} is down or has no carrier"))
@@ -161,7 +192,7 @@ impl ServerOffer {
             };
             next.states.insert(server.service, state);
         }
-        for (group, servers) in groups {
+        for (group, servers) in groups(situation.servers) {
             let (first, count) = (servers[0], |test: &dyn Fn(&OwnServer) -> bool| {
                 servers.iter().filter(|one| test(one)).count()
             });
@@ -171,17 +202,24 @@ impl ServerOffer {
                 ServerState::Undecided { .. } if held => server.is_drained,
                 state => server.is_drained || !state.is_usable(),
             };
+            let is_delayed = situation.delayed.contains_key(&first.service.address);
+            // Peers must not conclude that it has released the VIP.
+            let is_informed = !(is_delayed && situation.awaits_offers);
+            let priority = priority(&servers, situation.priority_changes);
             let is_unadvertised = |server: &OwnServer| {
-                !vips.get(&server.service.address).is_some_and(|vip| vip.l2 || vip.route)
+                is_delayed || !vips.get(&server.service.address).is_some_and(|vip| vip.l2 || vip.route)
             };
             let claim = |holds: bool| Claim {
                 fitness: Fitness {
-                    is_available: situation.is_ready && !situation.is_leaving && !situation.is_drained,
+                    is_available: is_informed
+                        && situation.is_ready
+                        && !situation.is_leaving
+                        && !situation.is_drained,
                     failed: Reverse(count(&has_failed)),
                     unadvertised: Reverse(count(&is_unadvertised)),
                 },
                 preempts: first.preempt,
-                priority: first.priority,
+                priority,
                 holds,
                 score: Digest::of(&[&group[..], &situation.local.0.to_be_bytes()].concat()).0,
             };
@@ -191,7 +229,7 @@ impl ServerOffer {
             let of_peers = of_peers.filter_map(|peer| {
                 Some((servers.iter().find_map(|server| peer.claim(server.service.address))?, peer.id))
             });
-            let may_hold = situation.is_ready && (held || !situation.awaits_offers);
+            let may_hold = situation.is_ready && !is_delayed && (held || !situation.awaits_offers);
             let best = best_first(of_peers.chain([(claim(held), situation.local)]).collect())[0];
             let claim = claim(may_hold && best == situation.local);
             next.claims.extend(servers.iter().map(|server| (server.service.address, claim)));

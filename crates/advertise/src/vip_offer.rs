@@ -179,6 +179,19 @@ impl Member {
         self.offer.as_ref()?.servers.claims.get(&address).copied()
     }
 
+    /// Returns true if the member does not have the VIP by its own decision, and not for lack of readiness or information.
+    pub(crate) fn has_released(&self, address: IpAddr) -> bool {
+        self.offer.as_ref().is_some_and(|offer| {
+            self.claim(address).is_none_or(|claim| {
+                !claim.holds
+                    && (offer.drained
+                        || offer.servers.is_leaving
+                        || claim.has_failures()
+                        || claim.is_available())
+            })
+        })
+    }
+
     /// Returns true if the member knows the VIP's LAN. Version 0.3 offers ARP and NDP only if it does.
     pub(crate) fn knows_lan_of(&self, address: IpAddr) -> bool {
         self.offer.as_ref().is_some_and(|offer| match offer.gateways {

@@ -137,12 +137,14 @@ pub(crate) struct Facts<'a> {
 pub(crate) enum Reason {
     Leaving,
     NotReady,
+    /// The member waits for `service.takeover_delay`.
+    Delayed,
     Disabled,
     Barred(String),
     OffSubnet,
     /// Like [`Self::OffSubnet`], for a Kubernetes Service.
     OffPoolSubnet,
-    /// The member has none of these interfaces of the VIP's pool.
+    /// The member has none of these interfaces of the VIP's service or pool.
     NoInterface(Vec<String>),
     LinkDown(String),
     NoReplyPath(String),
@@ -192,14 +194,15 @@ impl fmt::Display for Reason {
             Self::Leaving => f.write_str("this member is leaving"),
             Self::NotReady => f.write_str("this member is not ready"),
             Self::Disabled => f.write_str("member.advertise is false; set it to true and reload"),
-            Self::OffSubnet => f.write_str("the address is in no subnet of forwarder.interfaces"),
+            Self::Delayed => f.write_str("this member waits for takeover_delay"),
+            Self::OffSubnet => f.write_str("the address is in no subnet of forwarder.interfaces, and its service has no interface"),
             Self::OffPoolSubnet => f.write_str(
                 "the member receives on no interface in that subnet; restart the members if the interface is new, or add \
                  it to forwarder.interfaces if that is set",
             ),
             Self::Barred(why) => f.write_str(why),
             Self::NoInterface(names) => {
-                write!(f, "forwarder.interfaces has none of the pool's interfaces ({})", names.join(", "))
+                write!(f, "forwarder.interfaces has none of the VIP's interfaces ({})", names.join(", "))
             }
             Self::LinkDown(interface) => write!(f, "interface {interface} is down or has no carrier"),
             Self::NoReplyPath(why) => write!(f, "replies would not reach the clients, because {why}"),

@@ -1,5 +1,6 @@
 //! What the host reveals: its interfaces, routes and files, and the checks of a configuration against them.
 
+pub(crate) mod accounts;
 pub(crate) mod checks;
 pub(crate) mod environment;
 pub(crate) mod member_identity;

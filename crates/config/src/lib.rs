@@ -39,6 +39,7 @@ mod tests;
 
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use escaping::{printable_json, printable_lines, printable_toml};
+pub use host::accounts::Account;
 pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
@@ -60,6 +61,7 @@ pub use model::old_members::{ignores_blocks, ignores_site_drains, unsupported_se
 pub use model::on_members::{Active, BackendSource, OnMembers, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;
+pub use model::run_as::RunAs;
 pub use model::server_name::server_name;
 pub use model::service_spec::{
     AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous, Protocol,
@@ -70,6 +72,7 @@ pub use model::settings::{
     MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
 };
 pub use model::settings_digest::{ClusterDigests, FieldDigest, backends_digest};
+pub use model::tracker::TrackerConfig;
 pub use phalanx_forwarder::ForwarderKind;
 pub use read::client_settings::parse_source;
 pub use read::from_toml::{field_names, has_only_services};
@@ -130,6 +133,8 @@ pub struct Config {
     pub services: Vec<ServiceSpec>,
     /// The hooks, in the order of the configuration file.
     pub hooks: Vec<HookConfig>,
+    /// The trackers, in the order of the configuration file.
+    pub trackers: Vec<TrackerConfig>,
     /// Settings that are valid but risky, or that cannot work in the host's current state, ordered by line.
     pub warnings: Vec<ConfigWarning>,
 }

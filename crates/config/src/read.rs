@@ -21,4 +21,6 @@ pub(crate) mod service;
 pub(crate) mod service_fields;
 pub(crate) mod service_rules;
 pub(crate) mod takeover;
+pub(crate) mod tracker;
 pub(crate) mod validator;
+pub(crate) mod vip_interface;

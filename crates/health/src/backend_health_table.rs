@@ -111,7 +111,7 @@ impl HealthTable {
             health: self.get(service.key(), service.backend_id(backend)).unwrap_or(Health::Healthy),
         };
         let candidates: Vec<Candidate> = service.backends.iter().map(candidate).collect();
-        usable_backends(&candidates, service.all_down, self.fallback(service.key()))
+        usable_backends(&candidates, service.when_all_down(), self.fallback(service.key()))
     }
 
     fn fallback(&self, service: ServiceKey) -> Fallback {

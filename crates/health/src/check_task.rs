@@ -190,9 +190,9 @@ impl<N: Network> Task<N> {
                     if exchange.expect.is_some() { result } else { silence.judge(Instant::now(), result) };
                 return Some((result, None));
             }
-            HealthKind::Script { command } => {
+            HealthKind::Script { command, run_as } => {
                 return Some((
-                    Box::pin(self.scripts.run(command, &self.key, &self.local_errors)).await,
+                    Box::pin(self.scripts.run(command, run_as.as_ref(), &self.key, &self.local_errors)).await,
                     None,
                 ));
             }

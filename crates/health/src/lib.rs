@@ -21,6 +21,7 @@
 //! unbounded channel, which is safe because each backend changes at most twice per `interval × min(rise, fall)`.
 
 mod backend_health_table;
+mod change_user;
 mod check;
 mod check_failure;
 mod check_results;
@@ -53,6 +54,7 @@ mod usable_backends;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use backend_health_table::HealthTable;
+pub use change_user::execute_script_if_asked;
 pub use check_results::{BackendCheck, HealthChange, HealthStatusHandle};
 pub use driver::{HealthDriver, HealthError};
 pub use failure_diagnosis::silent_vip_causes;

@@ -9,7 +9,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_config::{CheckKey, printable, shown};
+use phalanx_config::{CheckKey, CheckTarget, RunAs, printable, shown};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe::{self, Receiver};
@@ -17,6 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::change_user;
 use super::check_failure::CheckFailure;
 use super::local_error::LocalErrorReporter;
 
@@ -47,6 +48,7 @@ impl Scripts {
     pub(crate) async fn run(
         &self,
         command: &[String],
+        run_as: Option<&RunAs>,
         key: &CheckKey,
         local_errors: &LocalErrorReporter,
     ) -> Result<(), CheckFailure> {
@@ -65,17 +67,20 @@ impl Scripts {
             ("PHALANX_VIP", key.socket.ip().to_string()),
             ("PHALANX_PORT", key.socket.port().to_string()),
         ];
-        run(command, &environment, key.timeout, slot).await
+        // A script that judges the backend as a whole runs once for all VIPs.
+        let environment = if key.target == CheckTarget::Backend { &environment[..1] } else { &environment };
+        run(command, run_as, environment, key.timeout, slot).await
     }
 }
 
 /// Runs a program as a script check does, and returns why it failed. `command` has its path and its arguments.
 pub async fn run_program(
     command: &[String],
+    run_as: Option<&RunAs>,
     environment: &[(&str, String)],
     limit: Duration,
 ) -> Result<(), String> {
-    run(command, environment, limit, ()).await.map_err(|failure| match failure {
+    run(command, run_as, environment, limit, ()).await.map_err(|failure| match failure {
         CheckFailure::Local(cause) => cause,
         failure => failure.to_string(),
     })
@@ -84,13 +89,14 @@ pub async fn run_program(
 /// Runs a script, and drops `slot` when its process has ended.
 async fn run(
     command: &[String],
+    run_as: Option<&RunAs>,
     environment: &[(&str, String)],
     limit: Duration,
     slot: impl Send + 'static,
 ) -> Result<(), CheckFailure> {
     let program = shown(&command[0]);
     let local = |error| CheckFailure::Local(format!("cannot run script {program}: {error}"));
-    let (mut child, mut pipe) = spawn(command, environment).map_err(local)?;
+    let (mut child, mut pipe) = spawn(command, run_as, environment).map_err(local)?;
     let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let mut output = Vec::new();
     let ended = timeout(limit, wait(&mut child, &mut pipe, &mut output)).await;
@@ -98,9 +104,13 @@ async fn run(
     // A process in uninterruptible sleep outlives the signal, and keeps its slot.
     tokio::spawn(async move { drop((child.wait().await, slot)) });
     let output = quote(output, &pipe);
-    match ended {
-        Ok(status) => verify(status.map_err(local)?, &output),
-        Err(_) => Err(CheckFailure::ScriptTimeout(limit, output)),
+    let Ok(status) = ended else { return Err(CheckFailure::ScriptTimeout(limit, output)) };
+    let status = status.map_err(local)?;
+    match run_as.zip(change_user::failure(status, &output)) {
+        Some((run_as, why)) => {
+            Err(CheckFailure::Local(format!("cannot run script {program} as {run_as}{why}")))
+        }
+        None => verify(status, &output),
     }
 }
 
@@ -117,10 +127,15 @@ impl Drop for Group {
 }
 
 /// Starts a script in a new process group, and returns it with the pipe from its standard output and error.
-fn spawn(command: &[String], environment: &[(&str, String)]) -> io::Result<(Child, Receiver)> {
+fn spawn(
+    command: &[String],
+    run_as: Option<&RunAs>,
+    environment: &[(&str, String)],
+) -> io::Result<(Child, Receiver)> {
     let (writer, reader) = pipe::pipe()?;
     let writer = writer.into_blocking_fd()?;
-    let child = Command::new(&command[0])
+    let child = run_as
+        .map_or_else(|| Command::new(&command[0]), |run_as| change_user::command(run_as, &command[0]))
         .args(&command[1..])
         .env_clear()
         .env("PATH", PATH)
@@ -187,7 +202,8 @@ mod tests {
 
     async fn run(command: &[&str], timeout: Duration) -> Result<(), String> {
         let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
-        let result = Scripts::default().run(&command, &key(timeout), &LocalErrorReporter::default()).await;
+        let result =
+            Scripts::default().run(&command, None, &key(timeout), &LocalErrorReporter::default()).await;
         result.map_err(|failure| failure.to_string())
     }
 
@@ -253,7 +269,7 @@ mod tests {
             until(|| !problems.of(Severity::Warning).is_empty()).await;
             drop(taken);
         };
-        tokio::join!(scripts.run(&command, &key, &reporter), release).0.unwrap();
+        tokio::join!(scripts.run(&command, None, &key, &reporter), release).0.unwrap();
         until(|| scripts.slots.available_permits() == MAX_RUNNING).await;
     }
 }

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use phalanx_config::Config;
+use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
 use phalanx_netlink::{Address, Family, Netlink, Route, RouteKind};
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -31,6 +32,12 @@ use crate::node::TunnelEnd;
 
 /// The interval at which the setup is repaired, because network managers remove what they do not know.
 const REPAIR_EVERY: Duration = Duration::from_secs(2);
+
+/// How long an expiring VIP outlives a killed daemon. Two repairs may be late.
+const LIFETIME: Duration = Duration::from_secs(7);
+
+/// How long an expiring VIP stays for the server's connections after an orderly exit, so that a restart breaks none.
+const LIFETIME_AFTER_EXIT: Duration = Duration::from_secs(300);
 
 /// The longest that the thread waits before it notices a new hairpin device, or that it should end.
 const IDLE_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
@@ -85,6 +92,8 @@ struct State {
     interfaces: Vec<String>,
     /// See [`tag`].
     tag: u32,
+    /// The VIPs expire without the daemon.
+    expires: bool,
     needs: Needs,
     /// The VIPs that have an unreachable route.
     guarded: BTreeSet<IpAddr>,
@@ -104,6 +113,8 @@ impl OwnServer {
             member: config.member.address,
             interfaces: config.forwarder.interfaces.clone(),
             tag: tag(config),
+            // `kubeadm reset` kills the static pod, and the node must then reach the other nodes through the VIP.
+            expires: config.cluster.handoff_port == STATIC_POD_HANDOFF_PORT,
             needs: Needs::default(),
             guarded: BTreeSet::new(),
             settings: InterfaceSettings::default(),
@@ -151,7 +162,7 @@ impl Drop for OwnServer {
         }
         // The other members go on forwarding these connections, so that a restart of the daemon breaks none.
         let in_use = &self.needs.vips & &open_sockets::local_addresses();
-        let State { netlink, tag, needs, guarded, settings, .. } = &mut *lock(&self.state);
+        let State { netlink, tag, expires, needs, guarded, settings, .. } = &mut *lock(&self.state);
         *needs = Needs::default();
         for vip in guarded.difference(&in_use) {
             let _ = netlink.delete_route(&unreachable(*vip, *tag));
@@ -161,6 +172,9 @@ impl Drop for OwnServer {
             remove_rules(netlink, *tag);
         }
         remove_addresses(netlink, *tag, &in_use);
+        for vip in in_use.iter().filter(|_| *expires) {
+            let _ = netlink.add_passive_address(&on_loopback(*vip), *tag, Some(LIFETIME_AFTER_EXIT));
+        }
         if in_use.is_empty() {
             settings.restore();
         } else {
@@ -217,10 +231,12 @@ impl State {
             let address = on_loopback(vip);
             let obstacle = match &shared {
                 Err(error) => Some(format!("{error:#}")),
-                Ok(()) if addresses.contains(&address) => None,
-                Ok(()) => {
-                    self.netlink.add_passive_address(&address, self.tag).err().map(|error| error.to_string())
-                }
+                Ok(()) if addresses.contains(&address) && !self.expires => None,
+                Ok(()) => self
+                    .netlink
+                    .add_passive_address(&address, self.tag, self.expires.then_some(LIFETIME))
+                    .err()
+                    .map(|error| error.to_string()),
             };
             self.obstacles.extend(obstacle.map(|why| (vip, format!("its host is not set up: {why}"))));
         }

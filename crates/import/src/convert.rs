@@ -123,6 +123,7 @@ fn service(
         ports,
         protocol: server.protocol,
         method: first.map_or(Method::DirectRouting, |real| real.method),
+        interface: None,
         is_stateless: false,
         has_affinity: false,
         affinity_prefix: None,

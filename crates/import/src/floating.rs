@@ -3,13 +3,13 @@
 //! VRRP moves a whole address, so each gets a TCP and a UDP service for all ports. The virtual server of a database pair
 //! adds a service for its own port, with its check.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use phalanx_config::{Environment, Protocol};
+use phalanx_config::{Environment, Protocol, RunAs};
 
-use crate::ipvs::{Check, Director, Frontend, Ports, Probe, VirtualServer};
+use crate::ipvs::{Check, Director, Frontend, Ports, Probe, Program, VirtualServer};
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::validate::Validator;
 use crate::{Imported, Options, member, render};
@@ -21,6 +21,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Group {
     pub(crate) priority: u32,
     pub(crate) preempt: bool,
+    pub(crate) takeover_delay: Duration,
     pub(crate) trackers: Vec<At<Tracker>>,
     pub(crate) hooks: Vec<At<Hook>>,
     pub(crate) instances: Vec<Instance>,
@@ -32,21 +33,24 @@ pub(crate) struct Instance {
     pub(crate) hooks: Vec<At<Hook>>,
 }
 
-/// A `vrrp_script`.
+/// A `vrrp_script`, or a script that stands for a tracked process or interface.
 #[derive(Clone)]
 pub(crate) struct Tracker {
-    pub(crate) command: Vec<String>,
+    pub(crate) program: Program,
+    /// The script only reads what all users can, so its user does not matter.
+    pub(crate) suits_any_user: bool,
     pub(crate) interval: Duration,
     pub(crate) timeout: Duration,
     pub(crate) rise: u32,
     pub(crate) fall: u32,
-    /// With 0, a failure gives the address up. `None` stands for a reversed weight.
-    pub(crate) weight: Option<i32>,
+    /// With 0, a failure gives the address up.
+    pub(crate) weight: i32,
 }
 
 pub(crate) struct Hook {
     pub(crate) on_take: Option<Vec<String>>,
     pub(crate) on_release: Option<Vec<String>>,
+    pub(crate) run_as: Option<RunAs>,
 }
 
 /// A service on the members, as it appears in the output.
@@ -59,6 +63,7 @@ pub(crate) struct Service<'a> {
     /// The lowest of the addresses that move together, if there are several. Unlike an instance's name, it is the same
     /// in the files of all machines.
     pub(crate) leader: Option<IpAddr>,
+    pub(crate) interface: Option<&'a str>,
     pub(crate) health: Option<Health<'a>>,
 }
 
@@ -106,6 +111,7 @@ pub(crate) fn import(
     }
     let vips: HashSet<IpAddr> = director.floating.iter().map(|floating| floating.address).collect();
     let member = member::settings_for(director, &[], &vips, options, host, notes)?;
+    let interfaces = member::vip_interfaces(director, &member, host, notes);
     let mut output = Output {
         validator: Validator::new(render::header(&member, options), host),
         services_only: options.services_only,
@@ -116,7 +122,7 @@ pub(crate) fn import(
     };
     let own_ports = output.own_ports(director, &vips);
     for group in &director.groups {
-        output.group(group, &own_ports);
+        output.group(group, &own_ports, &interfaces);
     }
     let Output { validator, body, keys, left_out, notes, .. } = output;
     if keys.is_empty() {
@@ -127,6 +133,9 @@ pub(crate) fn import(
     let what = "stop keepalived on a machine before you start its member, which takes the packets for the addresses \
                 even without advertising them";
     notes.review_traffic(file, what);
+    let what = "open connections stay on their machine's server when an address moves, where keepalived breaks them: for a \
+                database or a broker, set on_failure = \"reset\" in the check, and drain with a deadline";
+    notes.changed(file, what);
     if member.is_alone && !options.services_only {
         let what = format!(
             "the only seed is this host ({}): name all machines with --seeds, or each takes the VIP",
@@ -194,26 +203,38 @@ impl Output<'_> {
         found
     }
 
-    fn group(&mut self, group: &Group, own_ports: &[OwnPort]) {
+    fn group(&mut self, group: &Group, own_ports: &[OwnPort], interfaces: &HashMap<IpAddr, String>) {
         let all: Vec<IpAddr> =
             group.instances.iter().flat_map(|one| &one.addresses).map(|at| at.value).collect();
         let leader = all.iter().copied().min().filter(|_| all.len() > 1);
         let mut first_of_group = None;
         for instance in &group.instances {
-            let tracker = combined(group.trackers.iter().chain(&instance.trackers).collect(), self.notes);
+            let unweighted =
+                group.trackers.iter().chain(&instance.trackers).filter(|one| one.value.weight == 0);
+            let tracker = combined(unweighted.collect(), self.notes);
             let mut first = None;
             for address in &instance.addresses {
                 let health = tracker.as_ref().map(Health::Tracker);
-                let whole =
-                    Service { address, protocol: Protocol::Tcp, ports: Ports::All, group, leader, health };
+                let interface = interfaces.get(&address.value).map(String::as_str);
+                let whole = Service {
+                    address,
+                    protocol: Protocol::Tcp,
+                    ports: Ports::All,
+                    group,
+                    leader,
+                    interface,
+                    health,
+                };
                 if self.address(whole, own_ports) {
                     first.get_or_insert(address.value);
                 }
             }
             self.hooks(&instance.hooks, first);
+            self.trackers(&instance.trackers, first);
             first_of_group = first_of_group.or(first);
         }
         self.hooks(&group.hooks, first_of_group);
+        self.trackers(&group.trackers, first_of_group);
     }
 
     /// Adds the services of an address, and returns true if it has any.
@@ -239,7 +260,7 @@ impl Output<'_> {
         }
         self.add(&whole);
         self.add(&Service { protocol: Protocol::Udp, ..whole });
-        let what = "the address carries only TCP and UDP, and is on lo on every member: a program or script that looks \
+        let what = "the address carries only TCP, UDP and ping, and is on lo on every member: a program or script that looks \
                     for it there cannot tell the active machine";
         self.notes.review(location, what);
         true
@@ -259,15 +280,26 @@ impl Output<'_> {
     /// keepalived runs a script once for all addresses of its block, so its hook follows only `first`.
     fn hooks(&mut self, hooks: &[At<Hook>], first: Option<IpAddr>) {
         for hook in hooks {
-            let text = first.map(|address| render::floating::hook(hook, address));
-            let text = text.ok_or_else(|| "none of its addresses is left".to_owned());
-            match text.and_then(|text| self.validator.document(&text).map(|_| text)) {
-                Ok(text) => self.body += &text,
-                Err(why) => self.notes.lost(&hook.location, "the notify script", why),
-            }
-            if self.services_only {
-                self.notes.review(&hook.location, "only the configuration file can have a hook");
-            }
+            self.section(&hook.location, "hook", first.map(|address| render::floating::hook(hook, address)));
+        }
+    }
+
+    /// Adds the scripts that have a weight. The address `first` stands for its group.
+    fn trackers(&mut self, trackers: &[At<Tracker>], first: Option<IpAddr>) {
+        for tracker in trackers.iter().filter(|tracker| tracker.value.weight != 0) {
+            let text = first.map(|address| render::floating::tracker(tracker, address));
+            self.section(&tracker.location, "tracker", text);
+        }
+    }
+
+    fn section(&mut self, location: &Location, kind: &str, text: Option<String>) {
+        let text = text.ok_or_else(|| "none of its addresses is left".to_owned());
+        match text.and_then(|text| self.validator.document(&text).map(|_| text)) {
+            Ok(text) => self.body += &text,
+            Err(why) => self.notes.lost(location, "the script", why),
+        }
+        if self.services_only {
+            self.notes.review(location, format!("only the configuration file can have a {kind}"));
         }
     }
 
@@ -284,32 +316,35 @@ impl Health<'_> {
 }
 
 /// Returns one script that passes if all of `trackers` do.
-fn combined(trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Option<Tracker> {
-    for tracker in trackers.iter().filter(|tracker| tracker.value.weight != Some(0)) {
-        let what = "a script's weight is not added to the priority: the VIP always goes to a member whose script passes";
-        notes.changed(&tracker.location, what);
-    }
-    if trackers.iter().any(|tracker| tracker.value.weight != Some(0)) {
-        for tracker in trackers.iter().filter(|tracker| tracker.value.weight == Some(0)) {
-            let what = "the VIP stays if this script fails on all members, because its check also runs a script with a \
-                        weight; set all_down = \"withdraw\" to give the VIP up when either fails everywhere";
-            notes.changed(&tracker.location, what);
+fn combined(mut trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Option<Tracker> {
+    trackers.sort_by_key(|tracker| tracker.value.suits_any_user);
+    let mut all = trackers.first()?.value.clone();
+    trackers.retain(|At { value: tracker, location }| {
+        let fits = tracker.suits_any_user || tracker.program.run_as == all.program.run_as;
+        if !fits {
+            let why =
+                "an instance's scripts without a weight become one check, which has the user of the first";
+            notes.lost(location, "the script", why);
         }
+        fits
+    });
+    if !all.suits_any_user {
+        let what = "if the script passes only on a primary, set primary_only = true in its services, or the other machines \
+                    count as problems and `phalanx wait --safe` never ends";
+        notes.review(&trackers[0].location, what);
     }
-    let (first, others) = trackers.split_first()?;
-    let mut all = first.value.clone();
-    for At { value: other, location } in others.iter().copied() {
+    for At { value: other, location } in trackers[1..].iter().copied() {
         let what = "an instance's scripts become one check, with their shortest interval, lowest fall and highest rise";
         notes.changed(location, what);
         all.interval = all.interval.min(other.interval);
         all.timeout = (all.timeout + other.timeout).min(MAX_TIMEOUT);
-        (all.rise, all.fall) = (all.rise.max(other.rise), all.fall.min(other.fall));
-        // The check withdraws the VIP only if each script does.
-        all.weight = if all.weight == Some(0) { other.weight } else { all.weight };
+        all.rise = all.rise.max(other.rise);
+        all.fall = all.fall.min(other.fall);
     }
-    if !others.is_empty() {
-        let commands: Vec<String> = trackers.into_iter().map(|one| shell_words(&one.value.command)).collect();
-        all.command = shell(commands.join(" && "));
+    if trackers.len() > 1 {
+        let commands: Vec<String> =
+            trackers.iter().map(|one| shell_words(&one.value.program.command)).collect();
+        all.program.command = shell(commands.join(" && "));
     }
     Some(all)
 }

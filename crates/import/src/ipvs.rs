@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::time::Duration;
 
-use phalanx_config::Protocol;
+use phalanx_config::{Protocol, RunAs};
 
 use crate::floating::Group;
 use crate::notes::{At, Location};
@@ -139,7 +139,14 @@ pub(crate) enum Probe {
         name: Option<String>,
         record_type: Option<String>,
     },
-    Script(Vec<String>),
+    Script(Program),
+}
+
+/// A command, and its user unless that is the daemon's.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Program {
+    pub(crate) command: Vec<String>,
+    pub(crate) run_as: Option<RunAs>,
 }
 
 impl Probe {
@@ -162,7 +169,9 @@ impl Probe {
                 path.len() + optional(host) + size_of_val(&statuses[..]) + optional(body)
             }
             Self::Dns { name, record_type } => optional(name) + optional(record_type),
-            Self::Script(command) => command.iter().map(|word| 2 * size_of::<String>() + word.len()).sum(),
+            Self::Script(program) => {
+                program.command.iter().map(|word| 2 * size_of::<String>() + word.len()).sum()
+            }
         }
     }
 }

@@ -9,6 +9,8 @@
 use std::path::Path;
 use std::str::FromStr;
 
+use phalanx_config::{Environment, RunAs};
+
 use crate::files::Files;
 use crate::ipvs::{self, Director};
 use crate::notes::{At, Location, Notes, Refusal};
@@ -26,16 +28,20 @@ mod parser;
 mod passwords;
 mod preprocessor;
 mod quoting;
+mod sandbox;
 mod scheduling;
 mod script_check;
 mod statement;
 mod tokenizer;
+mod trackers;
 mod udp_check;
 mod unused;
+mod users;
 mod virtual_server;
 mod vrrp;
 
 use passwords::Passwords;
+use sandbox::Sandbox;
 use statement::{Scope, Statement, Usage};
 
 pub(crate) fn read(
@@ -43,16 +49,26 @@ pub(crate) fn read(
     path: &Path,
     options: &Options,
     files: &dyn Files,
+    host: &dyn Environment,
     notes: &mut Notes,
 ) -> Result<Director, Refusal> {
     let mut passwords = Passwords::default();
     let lines = preprocessor::expand(text, path, &options.config_id, files, &mut passwords, notes)?;
     let root = parser::parse(&lines, &mut passwords, notes)?;
-    let mut reader = Reader { notes, passwords, refusal: None };
+    let mut reader = Reader {
+        notes,
+        passwords,
+        sandbox: Sandbox::new(files),
+        default_user: None,
+        is_on_members: false,
+        refusal: None,
+    };
+    reader.default_user = users::default(&root, host, &mut reader);
     let mut director = Director::default();
     virtual_server::read_all(&root, &mut director, &mut reader)?;
     let instances = vrrp::read_all(&root, &options.marks, &mut director, &mut reader);
     director.is_on_members = !instances.is_empty() && floating::applies(&director, options);
+    reader.is_on_members = director.is_on_members;
     if director.is_on_members {
         let (count, file) = (director.floating.len(), Location::file(path));
         limits::check(count, limits::MAX_ADDRESSES_ON_MEMBERS, "floating addresses", &file)?;
@@ -67,6 +83,11 @@ pub(crate) fn read(
 struct Reader<'a> {
     notes: &'a mut Notes,
     passwords: Passwords,
+    sandbox: Sandbox<'a>,
+    /// The user of the scripts that name none, unless that is root.
+    default_user: Option<RunAs>,
+    /// See [`Director::is_on_members`]. It is set after the virtual servers have been read.
+    is_on_members: bool,
     /// The first template variable where a value is needed. It ends the import.
     refusal: Option<Refusal>,
 }

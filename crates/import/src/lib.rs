@@ -132,7 +132,7 @@ fn run(
     let director = if ipvsadm::is_rules(&text) {
         ipvsadm::read(&text, &file, files, notes)?
     } else {
-        keepalived::read(&text, input.path, options, files, notes)?
+        keepalived::read(&text, input.path, options, files, host, notes)?
     };
     if director.is_on_members {
         return floating::import(&director, options, host, &file, notes);
@@ -148,6 +148,10 @@ fn run(
     floating::note_possible_pair(&director, notes);
     let mut services = convert::services(&director, options, notes)?;
     let member = member::settings(&director, &services, options, host, notes)?;
+    let interfaces = member::vip_interfaces(&director, &member, host, notes);
+    for service in &mut services {
+        service.interface = interfaces.get(&service.address).cloned();
+    }
     let validator = Validator::new(render::header(&member, options), host);
     services = validator.accepted(services, notes)?;
     if services.is_empty() {

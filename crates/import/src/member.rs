@@ -1,12 +1,12 @@
 //! Derives the settings of the members from VRRP, the options and this host.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use phalanx_config::{Environment, Network, shown, source_address};
 
 use crate::Options;
-use crate::ipvs::{Director, Method};
+use crate::ipvs::{Director, FloatingAddress, Method};
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::render::{self, Member};
 use crate::service::Service;
@@ -97,6 +97,46 @@ pub(crate) fn settings_for(
     }
     check(&member).map_err(Refusal::of_options)?;
     Ok(member)
+}
+
+/// Returns the interface of each VIP that is in no subnet of this host, so that the members would not find it.
+pub(crate) fn vip_interfaces(
+    director: &Director,
+    member: &Member,
+    host: &dyn Environment,
+    notes: &mut Notes,
+) -> HashMap<IpAddr, String> {
+    let Some(network) = host.network().filter(|_| member.answer_arp) else { return HashMap::new() };
+    // While keepalived runs, this host may have the floating addresses and their subnets.
+    let floating: HashSet<IpAddr> = director.floating.iter().map(|floating| floating.address).collect();
+    let fixed = network.addresses().into_iter().filter(|(address, _)| !floating.contains(address));
+    let subnets: Vec<(ipnet::IpNet, Option<String>)> = fixed
+        .filter_map(|(address, prefix)| {
+            Some((ipnet::IpNet::new(address, prefix).ok()?, network.interface_with(address)))
+        })
+        .collect();
+    let mut found = HashMap::new();
+    for FloatingAddress { address, interface, location, .. } in
+        director.floating.iter().filter(|one| one.is_vip)
+    {
+        let name = interface.as_ref().map(|at| &at.value).filter(|name| member.interfaces.contains(name));
+        let is_there = |own: &Option<String>| name.is_none() || own.as_ref() == name;
+        if subnets.iter().any(|(subnet, own)| subnet.contains(address) && is_there(own)) {
+            continue;
+        }
+        let what = match name {
+            Some(name) => {
+                found.insert(*address, name.clone());
+                "the address is in no subnet of its interface, and brings no route: the machines must reach its neighbours \
+                 and its router by other routes"
+            }
+            None => {
+                "the address is in no subnet of this host: on the machines it must be, or its services need interface"
+            }
+        };
+        notes.review_traffic(location, what);
+    }
+    found
 }
 
 /// Notes the addresses that are advertised differently than before.

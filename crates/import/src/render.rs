@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use phalanx_config::{GUE_PORT, Protocol, printable, printable_toml};
+use phalanx_config::{GUE_PORT, Protocol, RunAs, printable, printable_toml};
 use toml::Value;
 
 use crate::Options;
-use crate::ipvs::{Check, HttpProbe, Method, Probe, UdpProbe};
+use crate::ipvs::{Check, HttpProbe, Method, Probe, Program, UdpProbe};
 use crate::service::{Backend, Service};
 
 pub(crate) mod floating;
@@ -62,6 +62,7 @@ pub(crate) fn service(service: &Service) -> String {
         Method::Gue(port) => ("gue", Some(port)),
     };
     out.field("method", method);
+    out.optional("interface", service.interface.as_deref());
     out.optional("gue_port", gue_port.filter(|port| *port != GUE_PORT).map(number));
     out.optional("gateway", service.gateway.as_ref().map(|at| at.value.to_string()));
     out.optional("stateless", service.is_stateless.then_some(true));
@@ -156,9 +157,9 @@ impl Toml {
                 self.optional("query_name", name.as_deref());
                 self.optional("query_type", record_type.as_deref());
             }
-            Probe::Script(command) => {
+            Probe::Script(program) => {
                 self.field("kind", "script");
-                self.field("command", command.clone());
+                self.program(program);
             }
         }
         let has_target = method != Method::Nat && !matches!(check.probe, Probe::Script(_));
@@ -172,6 +173,16 @@ impl Toml {
         self.field("rise", 1);
         self.field("fall", check.fall);
         self.optional("on_failure", check.ends_connections.then_some("reset"));
+    }
+
+    fn program(&mut self, program: &Program) {
+        self.field("command", program.command.clone());
+        self.user(program.run_as.as_ref());
+    }
+
+    fn user(&mut self, run_as: Option<&RunAs>) {
+        self.optional("user", run_as.map(|run_as| &*run_as.user));
+        self.optional("group", run_as.and_then(|run_as| run_as.group.as_deref()));
     }
 
     fn udp(&mut self, probe: &UdpProbe) {

@@ -16,6 +16,8 @@ pub(crate) struct Service {
     pub(crate) ports: Ports,
     pub(crate) protocol: Protocol,
     pub(crate) method: Method,
+    /// Where the VIP is answered, if it is in no subnet of this host.
+    pub(crate) interface: Option<String>,
     pub(crate) is_stateless: bool,
     pub(crate) has_affinity: bool,
     pub(crate) affinity_prefix: Option<At<u8>>,

@@ -1,6 +1,7 @@
 //! IP addresses of interfaces.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::address::{
@@ -44,16 +45,22 @@ impl Netlink {
 
     /// Adds an address that the host accepts packets for, but never chooses as a source. `tag` marks its creator, and
     /// is stored as its metric.
-    pub fn add_passive_address(&mut self, address: &Address, tag: u32) -> Result<()> {
+    /// With a `lifetime`, the kernel removes the address unless it is added again in time.
+    pub fn add_passive_address(
+        &mut self,
+        address: &Address,
+        tag: u32,
+        lifetime: Option<Duration>,
+    ) -> Result<()> {
         let mut message = address_message(address);
         message.attributes.push(AddressAttribute::RoutePriority(tag));
+        let mut lifetimes = CacheInfo::default();
+        lifetimes.ifa_valid = lifetime.and_then(|time| time.as_secs().try_into().ok()).unwrap_or(u32::MAX);
         if address.address.is_ipv4() {
             message.header.scope = AddressScope::Host;
-        } else {
-            let mut lifetimes = CacheInfo::default();
-            (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
-            message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
+            lifetimes.ifa_preferred = lifetimes.ifa_valid;
         }
+        message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
         let operation = || format!("add {} to link {}", address.address, address.index);
         self.request(&operation, RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
             .map(drop)

@@ -118,6 +118,9 @@ pub enum Command {
 
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
+    if let Some(failure) = phalanx_health::execute_script_if_asked() {
+        return failure;
+    }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         // clap quotes a wrong argument as it is.

@@ -42,6 +42,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("[service.bgp]", &[]),
     ("[kubernetes.pool.bgp]", &[]),
     ("[[hook]]", &["HookConfig"]),
+    ("[[tracker]]", &["TrackerConfig"]),
 ];
 
 /// Begins the comment of a struct's field that the file does not have.

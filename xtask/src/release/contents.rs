@@ -21,6 +21,7 @@ const FILES: &[(&str, &str, u32)] = &[
     ("packaging/phalanx.toml", "/etc/phalanx/phalanx.toml", 0o640),
     ("docs/reference/phalanx.toml", "/usr/share/doc/phalanx/phalanx.toml", 0o644),
     ("docs/reference/configuration.md", "/usr/share/doc/phalanx/configuration.md", 0o644),
+    ("packaging/script-users.conf", "/usr/share/phalanx/script-users.conf", 0o644),
     ("packaging/monitoring/alerts.yml", "/usr/share/phalanx/alerts.yml", 0o644),
     ("packaging/monitoring/dashboard.json", "/usr/share/phalanx/dashboard.json", 0o644),
     ("LICENSE", "/usr/share/doc/phalanx/copyright", 0o644),

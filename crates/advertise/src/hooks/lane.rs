@@ -155,6 +155,8 @@ mod tests {
             addresses: Vec::new(),
             on_take: command.clone(),
             on_release: command,
+            user: None,
+            group: None,
             timeout: MAX_PAUSE,
             advertises,
         }

@@ -12,6 +12,7 @@ use rustix::fs::Access;
 
 use crate::host::uplinks;
 use crate::keys::{self, ClusterKey, KeyFileError};
+use crate::{Account, RunAs};
 
 /// The host on which a configuration is validated.
 pub trait Environment {
@@ -33,6 +34,14 @@ pub trait Environment {
     }
     /// Returns why the daemon cannot or should not run a program, worded to follow its path.
     fn program_problem(&self, _path: &Path) -> Option<String> {
+        None
+    }
+    /// Returns true if the host is known to have this user.
+    fn has_user(&self, _name: &str) -> bool {
+        false
+    }
+    /// Returns why the daemon cannot run programs as this user, as a clause.
+    fn user_problem(&self, _run_as: &RunAs) -> Option<String> {
         None
     }
     /// Returns true if the program has the Kubernetes controller.
@@ -116,6 +125,20 @@ impl Environment for System {
 
     fn program_problem(&self, path: &Path) -> Option<String> {
         program_problem(path)
+    }
+
+    fn has_user(&self, name: &str) -> bool {
+        Account::find(&RunAs { user: name.to_owned(), group: None }).is_ok()
+    }
+
+    fn user_problem(&self, run_as: &RunAs) -> Option<String> {
+        match Account::find(run_as) {
+            // The capabilities of an operator who checks a file say nothing about the daemon's.
+            Ok(account) => {
+                account.obstacle().filter(|_| rustix::process::geteuid().is_root()).map(str::to_owned)
+            }
+            Err(why) => Some(why),
+        }
     }
 
     fn has_kubernetes(&self) -> bool {

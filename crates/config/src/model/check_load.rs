@@ -22,7 +22,7 @@ const MAX_CHECK_BYTES: usize = 50_000_000;
 /// actions are not, because each service applies them to the results.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckKey {
-    /// The address and port that the check is sent to. For a script, the address is the VIP.
+    /// The address and port that the check is sent to. For a script that judges the backend as a whole, the port is 0.
     pub socket: SocketAddr,
     /// Whether `socket` has the VIP or the backend's own address.
     pub target: CheckTarget,
@@ -60,6 +60,9 @@ impl ServiceSpec {
         self.health_of(backend).map(|health| CheckKey {
             socket: match health.target {
                 CheckTarget::Vip => SocketAddr::new(self.address, health.port_of(backend)),
+                CheckTarget::Backend if health.kind.protocol().is_none() => {
+                    SocketAddr::new(backend.address, 0)
+                }
                 CheckTarget::Backend => SocketAddr::new(backend.address, health.port_of(backend)),
             },
             target: health.target,
@@ -108,7 +111,9 @@ fn size(kind: &HealthKind) -> usize {
             exchange.request().len() + expected
         }
         HealthKind::Grpc { service, host, .. } => service.len() + host.as_ref().map_or(0, String::len),
-        HealthKind::Script { command } => command.iter().map(|word| size_of::<String>() + word.len()).sum(),
+        HealthKind::Script { command, .. } => {
+            command.iter().map(|word| size_of::<String>() + word.len()).sum()
+        }
     }
 }
 

@@ -82,6 +82,25 @@ pub struct ServiceDefinition {
     /// Value: a name. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
+    /// With `backends = "members"`: how long no member must have had the VIP before this one takes it, because its holder
+    /// is silent, or this member has started or regained its link. A planned move and a failed check do not wait.
+    /// Services that move together need the same value.
+    ///
+    /// Default: `"0s"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takeover_delay: Option<String>,
+    /// With `backends = "members"`: if true, the check is meant to pass on only one server, such as a database's primary.
+    /// The others' failures are then no problem while one passes, and `phalanx wait --safe` does not wait for a second.
+    ///
+    /// Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub primary_only: Option<bool>,
+    /// The interface on which members answer ARP or NDP for the VIP. It must be one of `forwarder.interfaces`, and the same
+    /// in all services of the VIP that have this field.
+    ///
+    /// Value: an interface's name. Default: the interface in whose subnet the VIP is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
     /// Only if `method` or `previous_method` is `gue`: the UDP port on which the recipient decapsulates.
     ///
     /// Default: `6080`.
@@ -175,7 +194,7 @@ pub struct ServiceDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub local_percent: Option<u32>,
     /// What happens when no backend is healthy. With `use`, all backends are used (fail open). With `withdraw`, the VIP
-    /// is also withdrawn, and packets that still arrive go to all backends. It is also withdrawn when all backends are
+    /// is also withdrawn, and packets that still arrive go to all backends, or are refused with `backends = "members"`. It is also withdrawn when all backends are
     /// drained or removed and the last connection has ended.
     ///
     /// Default: `"use"`.
@@ -207,7 +226,8 @@ pub struct HealthDefinition {
     /// certificate. `grpc` passes if the standard health service reports SERVING, `dns` if a query gets NOERROR, and
     /// `script` if `command` exits with status 0.
     pub kind: CheckProtocol,
-    /// The address to check: the VIP on the backend, or the backend's own address. Not for scripts.
+    /// The address to check: the VIP on the backend, or the backend's own address. With `backend`, a script gets no VIP
+    /// and no port, and runs once for all services that have the same check.
     ///
     /// Default: `"vip"`; with `nat`, only `"backend"`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -300,6 +320,16 @@ pub struct HealthDefinition {
     /// Value: a list of strings. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
+    /// Scripts only: the user as whom the program runs. That needs the drop-in `script-users.conf` for the systemd unit.
+    ///
+    /// Value: a name or a number. Default: the daemon's user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// With `user`: the primary group.
+    ///
+    /// Value: a name or a number. Default: the user's group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
     /// The time between checks of a backend, with 10 % jitter.
     ///
     /// Default: `"1s"`.

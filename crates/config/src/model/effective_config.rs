@@ -28,6 +28,42 @@ struct Shown<'a> {
     service: Vec<ServiceDefinition>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     hook: Vec<Hook<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tracker: Vec<Tracker<'a>>,
+}
+
+#[derive(Serialize)]
+struct Tracker<'a> {
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    addresses: &'a [IpAddr],
+    command: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<&'a str>,
+    weight: i32,
+    #[serde(serialize_with = "time")]
+    interval: Duration,
+    #[serde(serialize_with = "time")]
+    timeout: Duration,
+    rise: u32,
+    fall: u32,
+}
+
+impl<'a> Tracker<'a> {
+    fn of(tracker: &'a crate::TrackerConfig) -> Self {
+        Self {
+            addresses: &tracker.addresses,
+            command: &tracker.command,
+            user: tracker.user.as_deref(),
+            group: tracker.group.as_deref(),
+            weight: tracker.weight,
+            interval: tracker.interval,
+            timeout: tracker.timeout,
+            rise: tracker.rise,
+            fall: tracker.fall,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -38,6 +74,10 @@ struct Hook<'a> {
     on_take: Option<&'a [String]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     on_release: Option<&'a [String]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<&'a str>,
     #[serde(serialize_with = "time")]
     timeout: Duration,
     advertises: bool,
@@ -49,6 +89,8 @@ impl<'a> Hook<'a> {
             addresses: &hook.addresses,
             on_take: hook.on_take.as_deref(),
             on_release: hook.on_release.as_deref(),
+            user: hook.user.as_deref(),
+            group: hook.group.as_deref(),
             timeout: hook.timeout,
             advertises: hook.advertises,
         }
@@ -351,6 +393,7 @@ impl Config {
             kubernetes: self.kubernetes.as_ref().map(Kubernetes::of),
             service: services.iter().map(ServiceSpec::effective_definition).collect(),
             hook: self.hooks.iter().map(Hook::of).collect(),
+            tracker: self.trackers.iter().map(Tracker::of).collect(),
         }
     }
 }

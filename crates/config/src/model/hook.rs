@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::RunAs;
+
 /// A `[[hook]]` section. Only the configuration file can have one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HookConfig {
@@ -18,7 +20,16 @@ pub struct HookConfig {
     ///
     /// Value: a list of strings. Default: none.
     pub on_release: Option<Vec<String>>,
-    /// The time limit of one run. A program that exceeds it is killed, and is run again like one that fails.
+    /// The user as whom the programs run. That needs the drop-in `script-users.conf` for the systemd unit.
+    ///
+    /// Value: a name or a number. Default: the daemon's user.
+    pub user: Option<String>,
+    /// With `user`: the primary group.
+    ///
+    /// Value: a name or a number. Default: the user's group.
+    pub group: Option<String>,
+    /// The time limit of one run. A program that exceeds it is killed, and is run again like one that fails. A hook that
+    /// advertises may have at most two minutes.
     ///
     /// Default: `"30s"`.
     pub timeout: Duration,
@@ -30,6 +41,11 @@ pub struct HookConfig {
 }
 
 impl HookConfig {
+    /// Returns `user` and `group`.
+    pub fn run_as(&self) -> Option<RunAs> {
+        RunAs::new(self.user.as_ref(), self.group.as_ref())
+    }
+
     /// Returns true if the hook runs for `vip`.
     pub fn covers(&self, vip: IpAddr) -> bool {
         self.addresses.is_empty() || self.addresses.contains(&vip)

@@ -36,6 +36,13 @@ impl ServiceSpec {
             ((0, 4), !self.bgp.is_empty(), "[service.bgp]"),
             ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
             ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
+            ((0, 5), self.is_primary_only(), "primary_only"),
+            ((0, 5), self.interface.is_some(), "interface"),
+            (
+                (0, 5),
+                self.on_members.as_ref().is_some_and(|own| !own.takeover_delay.is_zero()),
+                "takeover_delay",
+            ),
             ((0, 5), has_check(|kind| matches!(kind, HealthKind::Udp(_))), "kind = \"udp\""),
             ((0, 5), has_check(|kind| matches!(kind, HealthKind::Grpc { .. })), "kind = \"grpc\""),
             (

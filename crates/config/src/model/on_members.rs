@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -20,11 +21,22 @@ pub struct OnMembers {
     pub preempt: bool,
     /// The name of the VIPs that move together, default none.
     pub group: Option<String>,
+    /// How long no member must have had the VIP before this one takes it: up to 30 min, default 0.
+    pub takeover_delay: Duration,
+    /// If true, only one server is expected to pass the check. Default false.
+    pub primary_only: bool,
 }
 
 impl Default for OnMembers {
     fn default() -> Self {
-        Self { active: Active::All, priority: Priority::default(), preempt: true, group: None }
+        Self {
+            active: Active::All,
+            priority: Priority::default(),
+            preempt: true,
+            group: None,
+            takeover_delay: Duration::ZERO,
+            primary_only: false,
+        }
     }
 }
 

@@ -36,7 +36,7 @@ impl fmt::Display for LabelRequirement {
     }
 }
 
-/// Where this member may advertise the address of a Kubernetes Service.
+/// Where this member may advertise the address of a Kubernetes Service, or of a service that names an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Placement {
     /// By a route, and by ARP or NDP on any interface.

@@ -34,6 +34,7 @@ const RELOADABLE: [(&str, CopySetting); 8] = [
 pub fn is_reloadable(setting: &str) -> bool {
     setting.starts_with("service.")
         || setting.starts_with("hook.")
+        || setting.starts_with("tracker.")
         || setting.starts_with("bgp.")
         || setting.starts_with("kubernetes.pool.")
         || RELOADABLE.iter().any(|(name, _)| *name == setting)
@@ -44,7 +45,7 @@ impl Config {
     #[must_use]
     pub fn reloaded(&self, new: Self) -> Self {
         let settings = self.with_reloadable_settings_of(&new);
-        Self { services: new.services, hooks: new.hooks, ..settings }
+        Self { services: new.services, hooks: new.hooks, trackers: new.trackers, ..settings }
     }
 
     /// Returns the sections in which `new` has changes that a reload cannot apply.

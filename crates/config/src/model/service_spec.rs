@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::notation::ports_text;
-use crate::{DnsQuery, Exchange, ExpectedResponse, OnMembers, RouteAttributes};
+use crate::{DnsQuery, Exchange, ExpectedResponse, OnMembers, RouteAttributes, RunAs};
 
 /// The defaults of a service's fields, where they differ from those of the fields' types.
 pub(crate) mod defaults {
@@ -70,6 +70,8 @@ pub struct ServiceSpec {
     pub protocol: Protocol,
     /// The forwarding method by which packets reach the backends. Required.
     pub method: Method,
+    /// The interface on which ARP or NDP is answered, default the one in whose subnet the VIP is.
+    pub interface: Option<String>,
     /// UDP port of the GUE decapsulator: 1 to 65535, default 6080. Only if [`Self::uses_gue`].
     pub gue_port: u16,
     /// The floating address that the backends use as their gateway, default none. For method nat only.
@@ -164,7 +166,7 @@ pub enum AllDown {
     #[default]
     Use,
     /// The route to the VIP is withdrawn, which affects every service on it. Packets that still arrive use all
-    /// backends.
+    /// backends, or are refused if those are the members.
     Withdraw,
     /// New connections get a RST or an ICMP error, and the VIP stays advertised.
     Refuse,
@@ -249,7 +251,7 @@ impl BackendSpec {
 pub struct HealthSpec {
     /// The kind of health check and its success criterion.
     pub kind: HealthKind,
-    /// The address that is checked: default the VIP, and the backend's with method nat. For scripts it is the VIP.
+    /// The address that is checked: default the VIP, and the backend's with method nat. For scripts the default is always the VIP.
     pub target: CheckTarget,
     /// The port that is checked: 1 to 65535, default the service's. Required if the protocol is not the service's,
     /// and for a service with several ports. With method nat the default is 0, which stands for each backend's port:
@@ -354,6 +356,8 @@ pub enum HealthKind {
     Script {
         /// The program's absolute path, followed by its arguments.
         command: Vec<String>,
+        /// The program's user, default the daemon's.
+        run_as: Option<RunAs>,
     },
 }
 
@@ -384,6 +388,7 @@ impl ServiceSpec {
             last_port: socket.port(),
             protocol,
             method,
+            interface: None,
             gue_port: crate::GUE_PORT,
             gateway: None,
             direct_clients: Vec::new(),
@@ -466,6 +471,20 @@ impl ServiceSpec {
     /// Returns the backends that the service's definition lists, which the members are not.
     pub fn listed_backends(&self) -> &[BackendSpec] {
         if self.on_members.is_some() { &[] } else { &self.backends }
+    }
+
+    /// Returns what happens to new connections while no backend is healthy. After the withdrawal of a floating IP,
+    /// neighbours still send to the member that had it, and must not reach its failed server.
+    pub const fn when_all_down(&self) -> AllDown {
+        match self.all_down {
+            AllDown::Withdraw if self.on_members.is_some() => AllDown::Refuse,
+            other => other,
+        }
+    }
+
+    /// Returns true if the service is on the members, and only one server is expected to pass its check.
+    pub fn is_primary_only(&self) -> bool {
+        self.on_members.as_ref().is_some_and(|own| own.primary_only)
     }
 
     /// Returns true if a backend that failed may stay drained.

@@ -13,9 +13,9 @@ use crate::model::notation::source_text;
 use crate::model::service_spec::defaults;
 use crate::{
     Active, Affinity, AllDown, BackendDefinition, BackendSource, BackendSpec, BytePattern, CheckProtocol,
-    DEFAULT_WEIGHT, Exchange, ExpectedReply, GUE_PORT, HealthDefinition, HealthKind, HealthSpec, OnFailure,
-    OnRecovery, Payload, Priority, Protocol, RecordType, ReplyLength, ServiceDefinition, ServicePorts,
-    ServiceSpec, StatusList, StatusRange, Statuses,
+    CheckTarget, DEFAULT_WEIGHT, Exchange, ExpectedReply, GUE_PORT, HealthDefinition, HealthKind, HealthSpec,
+    OnFailure, OnRecovery, Payload, Priority, Protocol, RecordType, ReplyLength, ServiceDefinition,
+    ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
 };
 
 impl ServiceSpec {
@@ -85,6 +85,9 @@ impl Defaults {
             priority: on_members.and_then(|own| self.field(own.priority.clone(), Priority::default())),
             preempt: on_members.and_then(|own| self.field(own.preempt, true)),
             group: on_members.and_then(|own| own.group.clone()),
+            takeover_delay: on_members.and_then(|own| self.duration(own.takeover_delay, Duration::ZERO)),
+            primary_only: on_members.and_then(|own| self.field(own.primary_only, false)),
+            interface: service.interface.clone(),
             gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
             gateway: service.gateway,
             direct_clients: prefix_list(&service.direct_clients),
@@ -168,9 +171,12 @@ impl Defaults {
                 query_type: self.field(query.record_type, RecordType::default()),
                 ..common
             },
-            HealthKind::Script { command } => HealthDefinition {
+            HealthKind::Script { command, run_as } => HealthDefinition {
                 kind: CheckProtocol::Script,
-                target: None,
+                // With NAT, the default of a script cannot be written.
+                target: Some(health.target).filter(|target| *target == CheckTarget::Backend),
+                user: run_as.as_ref().map(|run_as| run_as.user.clone()),
+                group: run_as.as_ref().and_then(|run_as| run_as.group.clone()),
                 command: Some(command.clone()),
                 ..common
             },

@@ -33,8 +33,7 @@ use crate::{
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
 pub(crate) static SCHEMA: Schema = Schema::new(|| {
-    let all =
-        "[[bgp.peer]]\n[[kubernetes.pool]]\n[[hook]]\n[[service]]\n[service.health]\n[[service.backend]]";
+    let all = "[[bgp.peer]]\n[[kubernetes.pool]]\n[[hook]]\n[[tracker]]\n[[service]]\n[service.health]\n[[service.backend]]";
     build_with_known(Path::new(""), all, &EmptyEnvironment, Purpose::Start).1.known
 });
 
@@ -127,6 +126,7 @@ fn config(
         root.warn(0, "service", message);
     }
     let hooks = hooks(&mut root, environment);
+    let trackers = super::tracker::trackers(&mut root, environment);
     root.finish();
 
     let config = Config {
@@ -141,6 +141,7 @@ fn config(
         node,
         services,
         hooks,
+        trackers,
         warnings: Vec::new(),
     };
     let ClusterConfig { owner_site, sites, .. } = &config.cluster;

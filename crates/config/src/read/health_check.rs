@@ -61,7 +61,7 @@ pub(crate) fn read(
     let is_nat = service.method == Some(Method::Nat);
     let port = port.unwrap_or(defaults::check_port(is_nat, *service.ports.start()));
     let mut fields = KindFields { section: &mut section, kind };
-    let target = fields.take("target", &[Tcp, Udp, Http, Https, Grpc, Dns], |value| {
+    let target = fields.take("target", &[Tcp, Udp, Http, Https, Grpc, Dns, Script], |value| {
         values::choice(value, &[("vip", CheckTarget::Vip), ("backend", CheckTarget::Backend)])
     });
     let default_target = defaults::check_target(is_nat && fields.line_if(&[Script]).is_none());
@@ -247,6 +247,7 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
     }
 
     fn script(&mut self, service: &str, host: &HostChecks<'_>) -> Option<HealthKind> {
+        let account = ["user", "group"].map(|key| self.take(key, &[Script], script_check::account));
         let Some(line) = self.line_if(&[Script]) else {
             self.take("command", &[Script], script_check::command);
             return None;
@@ -265,6 +266,9 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
         if let Some(message) = script_check::warning(&command.value[0], host) {
             self.section.warn(command.line, "command", message);
         }
-        Some(HealthKind::Script { command: command.value })
+        Some(HealthKind::Script {
+            command: command.value,
+            run_as: script_check::run_as(self.section, account, host),
+        })
     }
 }

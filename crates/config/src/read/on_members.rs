@@ -1,13 +1,14 @@
 //! Reads `backends = "members"` and the fields that depend on it.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use phalanx_flow::Method;
 use toml::de::DeValue;
 
 use crate::error::ConfigErrorKind as Kind;
 use crate::syntax::toml_reader::Section;
-use crate::syntax::values::{self, Read};
+use crate::syntax::values::{self, MINUTE, Read};
 use crate::{Active, GUE_PORT, OnMembers, Priority, ServiceSpec, method_name, shown};
 
 /// The advice for a backend that is added to a service on the members.
@@ -33,9 +34,13 @@ pub(crate) fn read(section: &mut Section<'_, '_>) -> Option<OnMembers> {
         priority: section.take("priority", priority).map_or(defaults.priority, |at| at.value),
         preempt: section.boolean("preempt", defaults.preempt),
         group: section.take("group", values::name).map(|at| at.value),
+        takeover_delay: section
+            .duration("takeover_delay", Duration::ZERO..=30 * MINUTE, Duration::ZERO)
+            .value,
+        primary_only: section.boolean("primary_only", defaults.primary_only),
     };
     if section.skip("backends").is_none() {
-        for key in ["active", "priority", "preempt", "group"] {
+        for key in ["active", "priority", "preempt", "group", "takeover_delay", "primary_only"] {
             if let Some(line) = section.skip(key) {
                 section.fail(
                     line,
@@ -89,6 +94,11 @@ pub(crate) fn check(section: &mut Section<'_, '_>, service: &ServiceSpec) {
             service.gue_port != GUE_PORT,
             "members receive GUE on the default port: remove the field",
         ),
+        (
+            "primary_only",
+            service.is_primary_only() && service.health.is_none(),
+            "only a check can tell which server is the primary: add [service.health]",
+        ),
         ("backend", !service.backends.is_empty(), TAKES_NO_BACKENDS),
         (
             "health",
@@ -116,6 +126,7 @@ pub(crate) fn check_across(root: &Section<'_, '_>, services: &[ServiceSpec], lin
                 ("group", own.group != other.group),
                 ("priority", own.priority != other.priority),
                 ("preempt", own.preempt != other.preempt),
+                ("takeover_delay", own.takeover_delay != other.takeover_delay),
             ];
             fields.into_iter().find(|(_, differs)| *differs).map(|(field, _)| (shared, name, field))
         });

@@ -10,6 +10,7 @@ use toml::de::DeValue;
 
 use crate::model::service_spec::defaults;
 use crate::read::service_rules::{self, Identities, Lines};
+use crate::read::vip_interface;
 use crate::read::{client_settings, gateway, health_check, on_members, takeover};
 use crate::syntax::{keepalived_terms, port_range};
 
@@ -115,6 +116,7 @@ pub(crate) fn service(
         last_port: *ports.end(),
         protocol,
         method: method.unwrap_or(Method::IpIp),
+        interface: section.take("interface", vip_interface::name).map(|at| at.value),
         gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
         gateway,
         direct_clients: client_settings::direct_clients(section, address, method),

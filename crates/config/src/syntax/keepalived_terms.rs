@@ -99,13 +99,18 @@ const FIELDS: &[(&[&str], &str)] = &[
         "remove it: an unhealthy backend keeps its connections unless on_failure = \"reset\"",
     ),
     (
-        &["vrrp_instance", "virtual_router_id", "advert_int"],
+        &["vrrp_instance", "virtual_router_id"],
         "remove it: there is no VRRP; with answer_arp = true in [member], members elect the one that answers for a VIP",
     ),
     (&["priority"], "write priority, in a [[service]] with backends = \"members\""),
+    (&["advert_int"], "write takeover_delay, in a [[service]] with backends = \"members\""),
+    (&["script_user"], "write user, in each [service.health], [[hook]] and [[tracker]]"),
     (&["nopreempt"], "write preempt = false, in a [[service]] with backends = \"members\""),
     (&["vrrp_sync_group"], "write group, in each [[service]] with backends = \"members\""),
-    (&["vrrp_script", "track_script"], "write [service.health] with kind = \"script\" and command"),
+    (
+        &["vrrp_script", "track_script"],
+        "write [service.health] with kind = \"script\" and command, or for a weight a [[tracker]]",
+    ),
     (
         &["notify", "notify_master", "notify_backup", "notify_fault"],
         "write a [[hook]] with on_take and on_release",

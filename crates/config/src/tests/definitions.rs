@@ -84,6 +84,10 @@ active = "one"
 priority = 150
 preempt = false
 group = "front"
+takeover_delay = "3s 600ms"
+interface = "eth1"
+primary_only = true
+health = { kind = "tcp" }
 "#;
 
 fn web() -> Value {
@@ -128,8 +132,12 @@ fn definition_has_exactly_the_fields_that_differ_from_their_defaults() {
         let pointer = format!("/{}", field.replace("backend.", "backend/0/").replace('.', "/"));
         let backends = unusual.iter().filter_map(|service| service["backend"].as_array()).flatten();
         let value = unusual.iter().chain(backends).find_map(|one| one.pointer(&pointer));
-        // Only the configuration file may have a command.
-        assert_eq!(value.is_some(), field != "health.command", "{field}");
+        // Only the configuration file may have a script.
+        assert_eq!(
+            value.is_some(),
+            !["health.command", "health.user", "health.group"].contains(&field),
+            "{field}"
+        );
     }
 }
 

@@ -80,7 +80,9 @@ fn invalid_fields_get_advice() {
         ("script", "command = \"/bin/check -v\"", "write [\"/bin/check\", \"-v\"]"),
         ("script", "command = [\"check\"]", "absolute path"),
         ("script", "command = [\"/bin/check\", \"\\u0000\"]", "NUL"),
-        ("script", "command = [\"/bin/check\"]\ntarget = \"vip\"", "target: applies only"),
+        ("script", "command = [\"/bin/check\"]\ngroup = \"adm\"", "applies only with user"),
+        ("script", "command = [\"/bin/check\"]\nuser = \"a:b\"", "one name or number"),
+        ("tcp", "user = \"nobody\"", "only with kind = \"script\""),
     ] {
         let error = single_error(BACKEND, &with_health(&format!("kind = \"{kind}\"\n{line}")));
         assert!(error.contains(words), "{line}: {error}");
@@ -125,7 +127,10 @@ fn script_is_accepted_only_from_the_file() {
     refusals.push(validator.backend(&on_backend, "10.0.2.21", &backend, Json).unwrap_err());
     for service in [service(SCRIPT), on_backend] {
         let command = vec!["/bin/check".to_owned(), "a b".to_owned()];
-        assert_eq!(service.check_key(&service.backends[0]).unwrap().kind, HealthKind::Script { command });
+        assert_eq!(
+            service.check_key(&service.backends[0]).unwrap().kind,
+            HealthKind::Script { command, run_as: None }
+        );
         let exported = ServiceDefinitions { service: vec![service.effective_definition()] }.to_toml();
         let (head, _) = SMALL.split_once("[[service]]").unwrap();
         assert_eq!(good(&format!("{head}{exported}")).services[0], service);
@@ -166,6 +171,34 @@ fn checks_of_the_own_address_are_shared_between_vips() {
     let key = service.check_key(&service.backends[0]).unwrap();
     assert_eq!(key.socket.to_string(), "10.0.2.21:80");
     assert_eq!(other.check_key(&other.backends[0]), Some(key));
+}
+
+#[test]
+fn script_that_judges_the_backend_is_shared_between_vips_and_ports() {
+    for (target, is_shared) in [("backend", true), ("vip", false)] {
+        let key = |port: u16| {
+            let service = service(&format!("{SCRIPT}\ntarget = \"{target}\"\nport = {port}"));
+            let service = ServiceSpec { address: [192, 0, 2, port as u8].into(), ..service };
+            service.check_key(&service.backends[0])
+        };
+        assert_eq!(key(1) == key(2), is_shared);
+    }
+}
+
+#[test]
+fn users_and_trackers_survive_the_effective_configuration() {
+    let script = with_health(&format!("{SCRIPT}\ntarget = \"backend\"\nuser = 7\ngroup = \"adm\""));
+    let sections = "[[hook]]\non_take = [\"/bin/a\"]\nuser = \"nobody\"\ntimeout = \"1h\"\n\
+                    [[tracker]]\ncommand = [\"/bin/b\"]\nweight = -2_0\nuser = \"a\"\ngroup = \"b\"\n";
+    let config = good(&(SMALL.replace(BACKEND, &script) + sections));
+    assert_eq!([true, false].map(|passes| config.trackers[0].change(passes)), [0, -20]);
+    let (head, _) = SMALL.split_once("[[service]]").unwrap();
+    let effective = config.to_toml().unwrap();
+    let shown = good(&format!("{head}{}", &effective[effective.find("[[service]]").unwrap()..]));
+    assert_eq!(
+        (shown.services, shown.hooks, shown.trackers),
+        (config.services, config.hooks, config.trackers)
+    );
 }
 
 #[test]

@@ -131,7 +131,8 @@ fn terms_of_keepalived_and_ipvs_are_translated() {
         (BACKEND, &health("SSL_GET", ""), "write \"https\"."),
         (BACKEND, &health("tcp", "delay_loop = 6"), "write interval"),
         ("port = 80", "port = 80\nlb_algo = \"wrr\"", "consistent hash"),
-        ("id = 1", "id = 1\nadvert_int = 1", "answer_arp"),
+        ("id = 1", "id = 1\nvirtual_router_id = 1", "answer_arp"),
+        ("id = 1", "id = 1\nadvert_int = 1", "takeover_delay"),
         ("id = 1", "id = 1\npriority = 100", "backends = \"members\""),
     ] {
         assert_advice(from, to, words);

@@ -1,32 +1,31 @@
 //! Reads the VRRP instances and sync groups of machines that run the servers themselves.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::statement::{Scope, Statement};
+use super::trackers::Definitions;
 use super::vrrp::Addresses;
-use super::{Reader, checks, leading_number, notify, script_check, unused};
+use super::{Reader, checks, leading_number, notify};
 use crate::floating::{Group, Instance, Tracker};
 use crate::notes::At;
 
-/// The most scripts of an instance, or of a sync group. Each service of its addresses has a copy.
-const MAX_TRACKERS: usize = 8;
-
-/// The defaults of keepalived 2.2 (`VRRP_PRIO_DFL` and `VRRP_SCRIPT_DI`).
+/// The defaults of keepalived 2.2 (`VRRP_PRIO_DFL`, `VRRP_ADVER_DFL` and `VRRP_DOWN_TIMER_ADVERTS`).
 const DEFAULT_PRIORITY: u32 = 100;
-const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_ADVERT_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_MISSED_ADVERTS: u32 = 3;
 
-/// The `vrrp_script` blocks by name, each with its content once an instance has tracked it.
-struct Scripts<'a> {
-    blocks: HashMap<&'a str, &'a Statement>,
-    read: HashMap<&'a str, Option<At<Tracker>>>,
-}
+/// The priority of the router that owns the addresses (RFC 9568 §5.2.4).
+const OWNER: u32 = 255;
+
+/// The valid values of `takeover_delay`.
+const DELAYS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(30 * 60);
 
 /// Returns the instances that have addresses, with those that move together in one group.
 pub(super) fn read(root: &Statement, instances: Vec<Addresses<'_>>, reader: &mut Reader<'_>) -> Vec<Group> {
-    let blocks = root.children().iter().filter(|child| child.keyword == "vrrp_script");
-    let blocks = blocks.filter_map(|block| Some((block.peek(1)?, block))).collect();
-    let mut scripts = Scripts { blocks, read: HashMap::new() };
+    let mut scripts = Definitions::new(root);
+    let globals: Vec<&Statement> = root.all(&["global_defs"]).collect();
     let sync_groups: Vec<&Statement> = root.all(&["vrrp_sync_group"]).collect();
     let mut sync_group_of = HashMap::new();
     for (index, block) in sync_groups.iter().enumerate() {
@@ -46,15 +45,22 @@ pub(super) fn read(root: &Statement, instances: Vec<Addresses<'_>>, reader: &mut
             continue;
         }
         let sync_group = block.argument(0).and_then(|name| sync_group_of.get(name).copied());
-        let (priority, preempt) = (priority(block, reader), preempt(block, reader));
+        let outer = sync_group.map(|index| sync_groups[index]);
+        let priority = priority(block, reader);
+        let preempt = preempt(block, reader);
+        let is_ipv6 = addresses[0].value.is_ipv6();
+        let takeover_delay =
+            takeover_delay(Scope(&[&[block], &globals[..]].concat()), priority, is_ipv6, reader);
         let position =
             sync_group.map_or(groups.len(), |index| *positions.entry(index).or_insert(groups.len()));
         if position == groups.len() {
-            let outer = sync_group.map(|index| sync_groups[index]);
             groups.push(Group {
                 priority,
                 preempt,
-                trackers: outer.map(|outer| scripts.tracked_by(outer, reader)).unwrap_or_default(),
+                takeover_delay,
+                trackers: outer
+                    .map(|outer| scripts.tracked_by(outer, owner_ignores(priority), reader))
+                    .unwrap_or_default(),
                 hooks: outer.map(|outer| notify::read(outer, "GROUP", 0, reader)).unwrap_or_default(),
                 instances: Vec::new(),
             });
@@ -64,9 +70,16 @@ pub(super) fn read(root: &Statement, instances: Vec<Addresses<'_>>, reader: &mut
             let what = "the instances of a sync group all get the priority and nopreempt of the first";
             reader.notes.changed(&block.location, what);
         }
+        // The instances of a sync group leave the state BACKUP only together.
+        group.takeover_delay = group.takeover_delay.max(takeover_delay);
+        let group_ignores = outer
+            .filter(|outer| outer.last(&["sync_group_tracking_weight", "global_tracking"]).is_none())
+            .map(|_| "it has a weight, so keepalived ignores it too in an instance of a sync group");
+        let trackers = scripts.tracked_by(block, owner_ignores(priority).or(group_ignores), reader);
+        note_weights(group, &trackers, block, reader);
         group.instances.push(Instance {
             addresses,
-            trackers: scripts.tracked_by(block, reader),
+            trackers,
             hooks: notify::read(block, "INSTANCE", priority, reader),
         });
     }
@@ -82,6 +95,56 @@ fn words(entry: &Statement) -> impl Iterator<Item = &str> {
 fn priority(block: &Statement, reader: &mut Reader<'_>) -> u32 {
     let parse = |word: &str| word.parse().ok().filter(|priority| (1..=255).contains(priority));
     reader.setting(Scope(&[block]), &["priority"], "1 to 255", parse).map_or(DEFAULT_PRIORITY, |at| at.value)
+}
+
+fn owner_ignores(priority: u32) -> Option<&'static str> {
+    (priority == OWNER).then_some("it has a weight, so keepalived ignores it too with priority 255")
+}
+
+/// Returns VRRP's `Active_Down_Interval` (RFC 9568 §6.1). `scope` has the instance, and then the global blocks.
+fn takeover_delay(scope: Scope<'_>, priority: u32, is_ipv6: bool, reader: &mut Reader<'_>) -> Duration {
+    let instance = scope.0[0];
+    let interval = checks::seconds(Scope(&[instance]), "advert_int", reader);
+    let interval = interval.unwrap_or_else(|| instance.location.with(DEFAULT_ADVERT_INTERVAL));
+    let in_range = |word: &str| leading_number(word).filter(|count| (1..=100).contains(count));
+    let missed =
+        reader.setting(scope, &["down_timer_adverts", "vrrp_down_timer_adverts"], "1 to 100", in_range);
+    let version = reader.setting(scope, &["version", "vrrp_version"], "2 or 3", leading_number::<u8>);
+    // In version 2, the skew is a fraction of a second (RFC 3768 §6.1).
+    let skew = if is_ipv6 || version.is_some_and(|at| at.value == 3) {
+        interval.value
+    } else {
+        Duration::from_secs(1)
+    };
+    let missed = interval.value.saturating_mul(missed.map_or(DEFAULT_MISSED_ADVERTS, |at| at.value));
+    let delay = missed.saturating_add((skew / 256).saturating_mul(256 - priority));
+    if priority == OWNER {
+        let what = "with priority 255 keepalived takes the address as soon as it starts, while a member that finds no \
+                    holder waits for takeover_delay";
+        reader.notes.changed(&instance.location, what);
+    }
+    let delay = checks::limited(&interval.location.with(delay), "takeover_delay", &DELAYS, reader);
+    Duration::from_millis(delay.as_millis() as u64)
+}
+
+/// Notes the weights that do not do what they seem to.
+fn note_weights(group: &Group, own: &[At<Tracker>], instance: &Statement, reader: &mut Reader<'_>) {
+    let weights =
+        || group.trackers.iter().chain(own).map(|tracker| tracker.value.weight).filter(|weight| *weight != 0);
+    if weights().next().is_none() {
+        return;
+    }
+    if !group.preempt {
+        let what = "with nopreempt a weight never moves the address, as in keepalived: remove the weight and import again if \
+                    a failure should";
+        reader.notes.review(&instance.location, what);
+    }
+    let [lowest, highest] = [i32::min, i32::max]
+        .map(|part| group.priority.cast_signed() + weights().map(|weight| part(weight, 0)).sum::<i32>());
+    if lowest < 1 || highest >= OWNER.cast_signed() {
+        let what = "the priority with its weights is at least 0 and has no upper limit, while keepalived keeps it within 1 to 254";
+        reader.notes.changed(&instance.location, what);
+    }
 }
 
 fn preempt(block: &Statement, reader: &mut Reader<'_>) -> bool {
@@ -115,73 +178,5 @@ fn note_failover_scripts(root: &Statement, reader: &mut Reader<'_>) {
                        that part from a hook";
             reader.leave_out(script, why);
         }
-    }
-}
-
-impl<'a> Scripts<'a> {
-    /// Reads what an instance or a sync group tracks.
-    fn tracked_by(&mut self, block: &'a Statement, reader: &mut Reader<'_>) -> Vec<At<Tracker>> {
-        let mut trackers = Vec::new();
-        for entry in block.all(&["track_script"]).flat_map(Statement::children) {
-            let Some((name, script)) = entry.word(0).and_then(|name| self.blocks.get_key_value(name)) else {
-                reader.leave_out(entry, "no vrrp_script has this name, so keepalived ignores it too");
-                continue;
-            };
-            let Some(mut tracker) = self.read.entry(name).or_insert_with(|| tracker(script, reader)).clone()
-            else {
-                entry.dismiss();
-                continue;
-            };
-            tracker.value.weight = weight(entry.arguments(), tracker.value.weight);
-            match tracker.value.weight {
-                None => reader.leave_out_entry(entry, "a check cannot be reversed"),
-                Some(_) if trackers.len() == MAX_TRACKERS => {
-                    reader.leave_out_entry(entry, "there are too many scripts; combine them in one");
-                }
-                Some(_) => trackers.push(tracker),
-            }
-        }
-        let own =
-            block.children().iter().rfind(|child| child.keyword == "interface").and_then(|one| one.peek(1));
-        for list in block.all(&["track_interface", "track_process", "track_file", "track_bfd"]) {
-            if list.keyword == "track_interface" && list.children().iter().all(|entry| entry.peek(0) == own) {
-                reader.skip(list, unused::NOT_NEEDED);
-            } else {
-                reader.leave_out_entry(
-                    list,
-                    "only a check and the VIP's own link move it, so add a script check",
-                );
-            }
-        }
-        trackers
-    }
-}
-
-fn tracker(block: &Statement, reader: &mut Reader<'_>) -> Option<At<Tracker>> {
-    block.argument(0);
-    let script = block.last(&["script"]).ok_or("it has no script");
-    let command = script.and_then(|script| script_check::command(script, reader));
-    let command = command.inspect_err(|why| reader.leave_out_entry(block, why)).ok()?;
-    let scope = Scope(&[block]);
-    let interval = checks::seconds(scope, "interval", reader)
-        .map_or(DEFAULT_INTERVAL, |at| checks::limited(&at, "interval", &checks::INTERVALS, reader));
-    let timeout = checks::seconds(scope, "timeout", reader).unwrap_or_else(|| block.location.with(interval));
-    let timeout = checks::limited(&timeout, "timeout", &checks::TIMEOUTS, reader);
-    let [rise, fall] = ["rise", "fall"].map(|keyword| {
-        let parse = |word: &str| leading_number(word).filter(|count| (1..=checks::MAX_FALL).contains(count));
-        reader.setting(scope, &[keyword], "1 to 100", parse).map_or(1, |at| at.value)
-    });
-    let written =
-        block.last(&["weight"]).map(|statement| words(statement).map(str::to_owned).collect::<Vec<_>>());
-    let weight = weight(&written.unwrap_or_default(), Some(0));
-    Some(block.location.with(Tracker { command, interval, timeout, rise, fall, weight }))
-}
-
-/// Reads `weight N [reverse|noreverse]`. Returns `None` for a reversed weight.
-fn weight(words: &[String], default: Option<i32>) -> Option<i32> {
-    match words {
-        [_, _, reverse, ..] if reverse == "reverse" => None,
-        [keyword, number, ..] if keyword == "weight" => Some(number.parse().unwrap_or(0)),
-        _ => default,
     }
 }

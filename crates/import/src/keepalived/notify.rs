@@ -1,8 +1,9 @@
 //! Converts the notify scripts of a VRRP instance or a sync group to hooks.
 
 use super::statement::Statement;
-use super::{Reader, script_check};
+use super::{Reader, script_check, users};
 use crate::floating::{Hook, shell, shell_words};
+use crate::ipvs::{self, Program};
 use crate::notes::At;
 
 /// The reasons for a release that stand for VRRP's states FAULT and STOP, as patterns of the shell. All others are BACKUP.
@@ -17,28 +18,46 @@ pub(super) fn read(block: &Statement, kind: &str, priority: u32, reader: &mut Re
             let statement = block.first(&[keyword])?;
             let command = script_check::command(statement, reader);
             let command = command.inspect_err(|why| reader.leave_out_entry(statement, why)).ok()?;
-            Some(statement.location.with(command))
+            let account = &statement.arguments()[1..];
+            if !account.is_empty() {
+                reader.refuse_if(account.iter().any(|word| ipvs::has_variable(word)), statement);
+                let what = "the words after the command name its user and group, as in keepalived: if they are meant as \
+                            arguments, move them into the command";
+                reader.notes.review(&statement.location, what);
+            }
+            let run_as = users::of_words(account, &statement.location, reader);
+            Some(statement.location.with(Program { command, run_as }))
         });
-    let mut hooks = Vec::new();
-    if let Some(first) = [&master, &backup, &fault, &stop].into_iter().flatten().next() {
-        let command = |script: &Option<At<Vec<String>>>| script.as_ref().map(|at| at.value.clone());
-        // keepalived goes from FAULT to BACKUP, but a member releases a VIP only once.
-        let fault = command(&fault).or_else(|| command(&backup));
-        let on_release = by_reason([fault, command(&stop), command(&backup)]);
-        hooks.push(first.location.with(Hook { on_take: command(&master), on_release }));
+    // keepalived goes from FAULT to BACKUP, but a member releases a VIP only once.
+    let fault = fault.or_else(|| backup.clone());
+    let mut hooks: Vec<At<Hook>> = Vec::new();
+    // A hook has one user.
+    for At { value: Program { run_as, .. }, location } in
+        [&master, &backup, &fault, &stop].into_iter().flatten()
+    {
+        if hooks.iter().any(|hook| hook.value.run_as == *run_as) {
+            continue;
+        }
+        let command = |script: &Option<At<Program>>| {
+            script.as_ref().filter(|at| at.value.run_as == *run_as).map(|at| at.value.command.clone())
+        };
+        let on_release = by_reason([&fault, &stop, &backup].map(command));
+        hooks.push(location.with(Hook { on_take: command(&master), on_release, run_as: run_as.clone() }));
     }
-    if let Some(At { value: command, location }) = generic {
+    if let Some(At { value: Program { command, run_as }, location }) = generic {
         let name = block.argument(0).unwrap_or_default();
         let with = |state: &str| {
             let arguments = [kind, name, state, &priority.to_string()].map(str::to_owned);
             Some([&command[..], &arguments].concat())
         };
         let on_release = by_reason(["FAULT", "STOP", "BACKUP"].map(with));
-        hooks.push(location.with(Hook { on_take: with("MASTER"), on_release }));
+        hooks.push(location.with(Hook { on_take: with("MASTER"), on_release, run_as }));
     }
     for hook in &hooks {
         let what = "a notify script becomes a hook, which is repeated until it exits with status 0, and runs only when \
                     the member starts, takes the VIP or releases it: not when a standby fails, recovers or stops";
+        reader.notes.changed(&hook.location, what);
+        let what = "a hook holds up the VIP's next hook until it exits, and its background processes are then killed";
         reader.notes.changed(&hook.location, what);
     }
     hooks

@@ -4,8 +4,8 @@
 //! (`misc_path_handler` in `check_misc.c`).
 
 use super::statement::Statement;
-use super::{Reader, passwords, quoting};
-use crate::ipvs::{self, Probe};
+use super::{Reader, passwords, quoting, users};
+use crate::ipvs::{self, Probe, Program};
 
 /// A word that starts with one of these was probably written for a shell.
 const SHELL_OPERATORS: &[&str] = &["|", "&", ";", "<", ">", "2>", "1>"];
@@ -25,7 +25,7 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
         reader.notes.changed(&dynamic.location, what);
         command.splice(..0, DYNAMIC_WRAPPER.map(str::to_owned));
     }
-    Ok(Probe::Script(command))
+    Ok(Probe::Script(Program { command, run_as: users::of_block(checker, reader) }))
 }
 
 /// Reads the command that is the first argument of `path`.
@@ -50,14 +50,12 @@ pub(super) fn command(path: &Statement, reader: &mut Reader<'_>) -> Result<Vec<S
                     credential, let the script read it from a file";
         reader.notes.review(location, what);
     }
-    if !ignored.is_empty() {
-        let why = if is_hook {
-            "they name a user and a group, unless the whole command is in quotes, and hooks run with the daemon's"
-        } else {
-            "keepalived ignores them too, unless the whole command is in quotes"
-        };
+    // The words after a notify script name its user and group.
+    if ignored.len() > if is_hook { 2 } else { 0 } {
+        let why = "keepalived ignores them too, unless the whole command is in quotes";
         reader.notes.left_out(location, format!("the arguments of {}", path.keyword), why);
     }
+    reader.sandbox.note(&command, location, reader.notes);
     if let Some(file) = opened_file(&command) {
         // Only bash knows /dev/tcp, which is the usual reason for this form.
         command = ["/bin/bash", "-c", ": <\"$1\"", "bash", file].map(str::to_owned).into();
@@ -78,7 +76,7 @@ pub(super) fn command(path: &Statement, reader: &mut Reader<'_>) -> Result<Vec<S
     }
     reader.notes.review(
         location,
-        "install the script on every member, where it needs a #! line and runs with the daemon's user and sandbox",
+        "install the script on every member, where it needs a #! line and runs in the daemon's sandbox",
     );
     Ok(command)
 }

@@ -76,7 +76,6 @@ const HARMLESS: &[(&[&str], &str)] = &[
             "max_auto_priority",
             "mh_fallback",
             "omega",
-            "script_user",
             "sh_fallback",
             "warmup",
         ],
@@ -100,13 +99,40 @@ const CHANGES: &[(&[&str], &str)] = &[
     (&["quorum", "hysteresis"], "a service uses its regular backends as long as one is healthy"),
     (&["uthreshold", "lthreshold"], "backends have no connection limit"),
     (&["bindto", "bind_*", "fwmark"], "checks use the member's routes and source address"),
-    (&["user"], "scripts run with the daemon's user"),
+    (&["vrrp_notify_fifo*", "lvs_notify_fifo*"], "there is no FIFO; use a hook, or `phalanx events`"),
     (&["ssl"], "HTTPS checks send no client certificate and do not verify the server's"),
     (&["http_protocol"], "checks always use HTTP/1.1"),
     (&["lb_kind"], "keepalived reads it only in a virtual_server; a real_server takes lvs_method"),
     (&["static_*", "virtual_routes", "virtual_rules"], "configure this in the host's network settings"),
     (&["virtual_server_group"], "no imported virtual server uses it"),
     (&["real_server", "sorry_server"], "it is outside a virtual_server block; check the braces above it"),
+];
+
+/// Like [`CHANGES`], and before it, where the machines run the servers themselves. There VRRP decides which server is used.
+const CHANGES_ON_MEMBERS: &[(&[&str], &str)] = &[
+    (&["dont_track_primary"], "a member whose link is down always gives the VIP up"),
+    (&["vrrp_startup_delay"], "a starting member waits only for takeover_delay"),
+    (
+        &["vrrp_strict", "strict_mode", "no_accept"],
+        "with it keepalived may drop all packets to the addresses, while the members always accept them",
+    ),
+    (&["garp_master_refresh", "vrrp_garp_master_refresh"], "members repeat their gratuitous ARP every 30 s"),
+    (&["smtp_alert*"], "Phalanx sends no mail when a VIP moves; use a hook, or alert on its metrics"),
+    (&["init_fail"], "the first result of a script decides, whatever its rise"),
+    (
+        &["notify_priority_changes", "vrrp_notify_priority_changes"],
+        "no hook runs when only the priority changes",
+    ),
+    (
+        &["vrrp_script", "vrrp_track_process", "vrrp_track_file"],
+        "no imported instance tracks it, so it has no effect",
+    ),
+    (&["group"], "it is outside a vrrp_sync_group; check the braces above it"),
+    (
+        &["enable_script_security"],
+        "a script that other users can change runs all the same; `phalanx check` warns of it",
+    ),
+    (&["notify_master_rx_lower_pri"], "no hook runs when a partition ends, unless it advertises the VIP"),
 ];
 
 pub(super) fn note(block: &Statement, reader: &mut Reader<'_>) {
@@ -128,7 +154,8 @@ pub(super) fn note(block: &Statement, reader: &mut Reader<'_>) {
             Usage::Unread => {
                 // A variable in place of a keyword may stand for whole blocks.
                 reader.refuse_if(statement.peek(0).is_some_and(ipvs::has_variable), statement);
-                match (reason(CHANGES, statement), reason(HARMLESS, statement)) {
+                let on_members = reason(CHANGES_ON_MEMBERS, statement).filter(|_| reader.is_on_members);
+                match (on_members.or_else(|| reason(CHANGES, statement)), reason(HARMLESS, statement)) {
                     (None, Some(why)) => {
                         reader.notes.harmless(location, label, why);
                         // A sync group can have hooks and trackers.

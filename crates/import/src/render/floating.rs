@@ -1,17 +1,24 @@
-//! Writes services on the members, and hooks.
+//! Writes services on the members, hooks and trackers.
 
 use std::net::IpAddr;
 
 use phalanx_config::{Protocol, printable};
 
 use super::{Toml, duration, number};
-use crate::floating::{Health, Hook, Service};
+use crate::floating::{Health, Hook, Service, Tracker};
 use crate::ipvs::{Check, Method, Probe};
 use crate::notes::At;
 
 pub(crate) fn service(service: &Service<'_>) -> String {
-    let Service { address: At { value: address, location }, protocol, ports, group, leader, health } =
-        *service;
+    let Service {
+        address: At { value: address, location },
+        protocol,
+        ports,
+        group,
+        leader,
+        interface,
+        health,
+    } = *service;
     let mut out = Toml::default();
     out.section(&format!("# From {}\n[[service]]", printable(&location.to_string())));
     out.field("name", format!("{}-{address}-{ports}", protocol.as_str()).replace(':', "_"));
@@ -23,17 +30,17 @@ pub(crate) fn service(service: &Service<'_>) -> String {
     out.line(&format!("priority = {}    # this machine's", group.priority));
     out.optional("preempt", (!group.preempt).then_some(false));
     out.optional("group", leader.map(|leader| format!("with-{leader}").replace(':', "_")));
+    out.field("takeover_delay", duration(group.takeover_delay));
+    out.optional("interface", interface);
     match health {
         Some(Health::Tracker(tracker)) => {
             // In VRRP's state FAULT, a machine gives the address up even if no other takes it.
-            out.optional("all_down", (tracker.weight == Some(0)).then_some("withdraw"));
+            out.field("all_down", "withdraw");
             out.section("[service.health]");
             out.field("kind", "script");
-            out.field("command", tracker.command.clone());
-            out.field("interval", duration(tracker.interval));
-            out.field("timeout", duration(tracker.timeout));
-            out.field("rise", tracker.rise);
-            out.field("fall", tracker.fall);
+            // The script then runs once for all services.
+            out.field("target", "backend");
+            out.tracker(tracker);
         }
         Some(Health::RealServer(check)) => {
             out.field("all_down", "refuse");
@@ -52,5 +59,27 @@ pub(crate) fn hook(hook: &At<Hook>, address: IpAddr) -> String {
     out.field("addresses", vec![address.to_string()]);
     out.optional("on_take", hook.value.on_take.clone());
     out.optional("on_release", hook.value.on_release.clone());
+    out.user(hook.value.run_as.as_ref());
+    // This is the longest timeout. keepalived has none.
+    out.field("timeout", "24h");
     out.0
+}
+
+pub(crate) fn tracker(tracker: &At<Tracker>, address: IpAddr) -> String {
+    let mut out = Toml::default();
+    out.section(&format!("# From {}\n[[tracker]]", printable(&tracker.location.to_string())));
+    out.field("addresses", vec![address.to_string()]);
+    out.field("weight", tracker.value.weight);
+    out.tracker(&tracker.value);
+    out.0
+}
+
+impl Toml {
+    fn tracker(&mut self, tracker: &Tracker) {
+        self.program(&tracker.program);
+        self.field("interval", duration(tracker.interval));
+        self.field("timeout", duration(tracker.timeout));
+        self.field("rise", tracker.rise);
+        self.field("fall", tracker.fall);
+    }
 }

@@ -1,6 +1,7 @@
 //! Files with only VRRP, and database pairs.
 
 use std::process::Command;
+use std::time::Duration;
 
 use phalanx_config::{Active, OnMembers, Priority};
 
@@ -39,13 +40,19 @@ fn run(command: &[String], reason: &str) -> Option<String> {
 fn address_becomes_tcp_and_udp_on_one_member_at_a_time() {
     let imported = accepted(instance("priority 150\nnopreempt"));
     assert_eq!(imported.names(), ["tcp-10.0.1.100-all", "udp-10.0.1.100-all"]);
-    let expected =
-        OnMembers { active: Active::One, priority: Priority::Own(150), preempt: false, group: None };
+    let takeover_delay = Duration::from_millis(3414);
+    let expected = OnMembers {
+        active: Active::One,
+        priority: Priority::Own(150),
+        preempt: false,
+        takeover_delay,
+        ..OnMembers::default()
+    };
     assert_eq!(settings(&imported), [expected.clone(), expected]);
     imported.has("answer_arp = true").has("advertise = false").notes(0, "or each takes the VIP");
 
     let imported = accepted(instance("state MASTER\nnopreempt\npreempt_delay 30"));
-    assert_eq!(settings(&imported)[0], OnMembers { active: Active::One, ..OnMembers::default() });
+    assert!(settings(&imported)[0].preempt);
     imported.notes(6, "ignores it with state MASTER").notes(7, "left out: preempt_delay");
 }
 
@@ -72,18 +79,125 @@ fn addresses_of_an_instance_and_of_a_sync_group_move_together() {
 #[test]
 fn tracked_script_becomes_the_check() {
     accepted(tracked("script \"/bin/pidof haproxy\"\ninterval 2\nfall 3")).is_silent_on("weight").has(
-        "all_down = \"withdraw\"\n\n[service.health]\nkind = \"script\"\ncommand = [\"/bin/pidof\", \"haproxy\"]\n\
+        "all_down = \"withdraw\"\n\n[service.health]\nkind = \"script\"\ntarget = \"backend\"\ncommand = [\"/bin/pidof\", \"haproxy\"]\n\
          interval = \"2s\"\ntimeout = \"2s\"\nrise = 1\nfall = 3",
     );
-    accepted(tracked("script 'pidof haproxy'\nweight -20"))
-        .has("command = [\"/usr/bin/env\", \"pidof\", \"haproxy\"]")
-        .lacks("all_down")
-        .notes(7, "weight is not added");
-    accepted(tracked("script /bin/true").replace("{ alive }", "{ alive weight 2 }")).lacks("all_down");
-    accepted(tracked("script /bin/true\nweight 2 reverse")).lacks("health").notes(5, "reversed");
     accepted(tracked("script \"/bin/check --password=hunter2\"")).lacks("hunter2").notes(7, "password");
     accepted(instance("track_script { absent }")).lacks("health").notes(5, "no vrrp_script has this name");
-    accepted(instance("track_process { haproxy }")).notes(5, "left out: track_process");
+    accepted(instance("track_file { a }")).notes(5, "left out: track_file");
+}
+
+#[test]
+fn script_of_many_addresses_is_one_check() {
+    let imported = accepted(tracked("script /bin/true").replace("/24", "\n10.0.1.101"));
+    let own = phalanx_config::BackendSpec::of_member(
+        imported.config.member.id,
+        imported.config.member.address,
+        "",
+        "",
+    );
+    let keys: Vec<_> =
+        imported.config.services.iter().map(|service| service.check_key(&own).unwrap()).collect();
+    assert!(keys.len() == 4 && keys.iter().all(|key| *key == keys[0]));
+}
+
+#[test]
+fn weight_changes_the_priority_as_in_keepalived() {
+    // The changes of the priority when the script passes, and when it fails.
+    for (lines, entry, expected) in [
+        ("weight -20", "", [0, -20]),
+        ("weight 20", "", [20, 0]),
+        ("weight 20", "weight -5", [0, -5]),
+        ("weight 20 reverse", "", [-20, 0]),
+        ("weight -20 reverse", "", [0, 20]),
+        ("weight -20 reverse", "weight -20 noreverse", [0, -20]),
+    ] {
+        let change = |program: &str| {
+            let text = tracked(&format!("script {program}\n{lines}"))
+                .replace("{ alive }", &format!("{{ alive {entry} }}"));
+            let imported = accepted(text);
+            let [tracker] = &imported.lacks("health").lacks("all_down").config.trackers[..] else {
+                panic!("{lines}")
+            };
+            tracker.change(run(&tracker.command, "").is_some())
+        };
+        assert_eq!(["true", "false"].map(change), expected, "{lines} {entry}");
+    }
+    let weighted = tracked("script /bin/true\nweight -200");
+    accepted(&weighted).notes(1, "within 1 to 254");
+    accepted(weighted.replace("track_s", "priority 255\ntrack_s")).lacks("tracker").notes(6, "priority 255");
+    let group =
+        |lines: &str| accepted(format!("{weighted}vrrp_sync_group g {{\ngroup {{\nweb\n}}\n{lines}\n}}"));
+    group("").lacks("tracker").notes(5, "sync group");
+    group("sync_group_tracking_weight").has("weight = -200");
+}
+
+#[test]
+fn tracked_process_and_interface_become_scripts() {
+    let passes = |list: &str, lines: &str| {
+        let imported = accepted(format!("vrrp_track_process p {{\n{lines}\n}}\n{}", instance(list)));
+        run(&imported.config.trackers[0].command, "").is_some()
+    };
+    let time = format!("60.{}", std::process::id());
+    let mut child = Command::new("sleep").arg(&time).spawn().unwrap();
+    let results = [
+        ("process sleep".to_owned(), true),
+        ("process slee".to_owned(), false),
+        ("process s.eep".to_owned(), false),
+        ("process sleep\nquorum_max 0".to_owned(), false),
+        (format!("process sleep {time}"), true),
+        (format!("process sleep {time}\nquorum 2"), false),
+        ("process sleep 60.".to_owned(), false),
+        ("process sleep 60.\nparam_match initial".to_owned(), true),
+    ]
+    .map(|(lines, expected)| (passes("track_process { p weight 5 }", &lines) == expected, lines));
+    child.kill().and_then(|()| child.wait()).unwrap();
+    assert!(results.iter().all(|(is_right, _)| *is_right), "{results:?}");
+    assert!(!passes("track_interface { absent0 weight 5 }", ""));
+    accepted(format!(
+        "vrrp_track_process p {{\nprocess a\ndelay 1.5\n}}\n{}",
+        instance("track_process { p }")
+    ))
+    .has("all_down = \"withdraw\"")
+    .has("rise = 3\nfall = 3");
+}
+
+#[test]
+fn standby_waits_as_long_as_keepaliveds() {
+    for (lines, milliseconds) in [
+        ("", 3609),
+        ("advert_int 5", 15_609),
+        ("advert_int 0.5\nversion 3", 1804),
+        ("down_timer_adverts 10", 10_609),
+    ] {
+        let imported = accepted(instance(lines));
+        assert_eq!(
+            settings(imported.is_silent_on("advert_int"))[0].takeover_delay,
+            Duration::from_millis(milliseconds)
+        );
+    }
+}
+
+#[test]
+fn keywords_that_decide_the_active_machine_are_never_harmless() {
+    for keyword in
+        ["dont_track_primary", "vrrp_strict", "vrrp_startup_delay", "vrrp_notify_fifo", "smtp_alert"]
+    {
+        accepted(instance(keyword)).notes(5, &format!("left out: {keyword}"));
+    }
+}
+
+#[test]
+fn each_notify_script_keeps_its_user() {
+    let text =
+        instance("notify_master /bin/promote postgres\nnotify_backup /bin/demote\nnotify /bin/log root");
+    let hooks = accepted(text + "global_defs {\nscript_user nobody adm\n}").config.hooks;
+    let users: Vec<_> = hooks
+        .iter()
+        .map(|hook| (hook.user.as_deref(), hook.on_take.is_some(), hook.on_release.is_some()))
+        .collect();
+    assert_eq!(users, [(Some("postgres"), true, false), (Some("nobody"), false, true), (None, true, true)]);
+    assert!(hooks.iter().all(|hook| hook.timeout > Duration::from_secs(3600)));
 }
 
 #[test]
@@ -100,12 +214,11 @@ fn several_scripts_must_all_pass() {
 }
 
 #[test]
-fn script_that_no_longer_withdraws_the_vip_is_noted() {
+fn script_never_runs_with_the_user_of_another() {
     let text = tracked("script /bin/true").replace("{ alive }", "{\nalive\nsecond\n}");
-    let with =
-        |weight| accepted(format!("{text}vrrp_script second {{\nscript /bin/true\nweight {weight}\n}}"));
-    with(-5).lacks("all_down").notes(10, "the VIP stays if this script fails");
-    with(0).has("all_down = \"withdraw\"").is_silent_on("the VIP stays");
+    accepted(format!("{text}vrrp_script second {{\nscript /bin/second\nuser nobody\n}}"))
+        .lacks("/bin/second")
+        .notes(13, "left out: the script");
 }
 
 #[test]

@@ -19,6 +19,10 @@ impl Environment for Host {
         FakeHost.read_keys(path)
     }
 
+    fn has_user(&self, name: &str) -> bool {
+        name == "keepalived_script"
+    }
+
     fn network(&self) -> Option<&dyn Network> {
         Some(self)
     }
@@ -60,6 +64,22 @@ fn missing_interfaces_are_replaced() {
     on(&Host(&[("lo", "127.0.0.1")]), NAT, &options())
         .has("seeds = [\"127.0.0.1\"]")
         .has("interfaces = [\"lo\"]");
+}
+
+#[test]
+fn floating_address_outside_the_hosts_subnets_names_its_interface() {
+    let text = "vrrp_instance a {\ninterface eth0\nvirtual_ipaddress {\n203.0.113.100/24\n}\n}";
+    let master = Host(&[("eth0", "192.0.2.11"), ("eth0", "203.0.113.100")]);
+    on(&master, text, &options()).has("interface = \"eth0\"").notes(4, "brings no route");
+    on(&Host(&[("eth0", "203.0.113.11")]), text, &options()).lacks("interface =").is_silent_on("subnet");
+    on(&Host(&[("ens3", "192.0.2.11")]), text, &options()).lacks("interface =").notes(4, "need interface");
+}
+
+#[test]
+fn scripts_run_as_keepalived_script_if_the_host_has_that_user() {
+    let text = real_server("MISC_CHECK {\nmisc_path /bin/a\n}");
+    on(&Host(&[("eth0", "10.0.1.11")]), &text, &options()).has("user = \"keepalived_script\"");
+    accepted(text).lacks("user");
 }
 
 #[test]

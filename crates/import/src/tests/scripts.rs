@@ -8,7 +8,7 @@ fn script(lines: &str) -> Accepted {
 
 fn command(lines: &str) -> Vec<String> {
     let health = script(lines).config.services[0].health.clone().unwrap();
-    let phalanx_config::HealthKind::Script { command } = health.kind else { panic!("{health:?}") };
+    let phalanx_config::HealthKind::Script { command, .. } = health.kind else { panic!("{health:?}") };
     command
 }
 
@@ -44,6 +44,36 @@ fn shell_syntax_cannot_make_a_failing_program_pass() {
     script("misc_path \"/bin/a | /bin/b\"").notes(6, "plain arguments");
     script("misc_path \"/bin/sh -c '/bin/a | /bin/b'\"").is_silent_on("plain arguments");
     script("misc_path check").notes(6, "no absolute path");
+}
+
+#[test]
+fn script_keeps_its_user() {
+    script("misc_path /bin/a\nuser nobody adm").has("user = \"nobody\"\ngroup = \"adm\"").notes(5, "drop-in");
+    let with = |lines: &str| {
+        accepted(
+            real_server(&format!("MISC_CHECK {{\nmisc_path /bin/a\n{lines}\n}}"))
+                + "global_defs {\nscript_user check\n}",
+        )
+    };
+    with("").has("user = \"check\"");
+    with("user root").lacks("user").is_silent_on("drop-in");
+}
+
+#[test]
+fn notes_say_where_the_sandbox_stops_a_script() {
+    script("misc_path \"killall -0 haproxy\"").notes(6, "the command sends a signal");
+    script("misc_path /root/check").notes(6, "hides the host's files").notes(6, "could not be read here");
+    let directory = tempfile::tempdir().unwrap();
+    let [program, file] = ["check", "k.conf"].map(|name| directory.path().join(name));
+    let text = "#!/bin/sh\n# sudo\ndate >> /var/log/a\nmysql -phunter2 >/dev/null 2>&1 || systemctl stop keepalived\n";
+    std::fs::write(&program, text).unwrap();
+    std::fs::write(&file, real_server(&format!("MISC_CHECK {{\nmisc_path {}\n}}", program.display())))
+        .unwrap();
+    Accepted::on(from_disk(&file), &FakeHost)
+        .notes(6, "in its line 3, the script writes files")
+        .notes(6, "in its line 4, the script stops or starts keepalived")
+        .is_silent_on("changes its user")
+        .is_silent_on("hunter2");
 }
 
 #[test]

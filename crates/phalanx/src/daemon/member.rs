@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_admin_server::AdminServer;
-use phalanx_advertise::{Advertiser, BgpSpeaker, ClusterProbe, Hooks, L2Announcer, Routes};
+use phalanx_advertise::{Advertiser, BgpSpeaker, ClusterProbe, Hooks, L2Announcer, Routes, Trackers};
 use phalanx_config::{Config, ForwarderKind};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::overrides::OverrideExchange;
@@ -143,6 +143,7 @@ impl Member {
         let l2_announcer =
             L2Announcer::start(file, &advertiser, &problems).context("cannot answer ARP and NDP")?;
         let advertising = Advertising {
+            trackers: Trackers::start(&file.trackers, Arc::clone(&advertiser)),
             hooks: Hooks::start(file, Arc::clone(&advertiser), problems.clone()),
             advertiser,
             routes,

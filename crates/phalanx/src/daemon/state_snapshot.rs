@@ -191,7 +191,9 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     if is_only_owner(status, local) {
         reasons.push("no other member is available as a backup".to_owned());
     }
-    let served = super::control::member_servers::served_only_by(local, &status.services, &status.health);
+    // A second server would never pass, and a restart of the daemon leaves the primary running.
+    let services = status.services.iter().filter(|service| !service.is_primary_only());
+    let served = super::control::member_servers::served_only_by(local, services, &status.health);
     reasons
         .extend(served.map(|service| format!("no other member has a usable server for service {service}")));
     reasons.extend(replication_risks(status));

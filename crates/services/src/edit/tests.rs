@@ -315,7 +315,7 @@ fn script_check_in_a_record_is_not_in_force() {
     let Member(applied) = Member::new(1);
     let (mut mail, mut catalog) = (applied.services[0].clone(), applied.catalog.clone());
     let mut script = phalanx_testkit::config::checked().services.remove(0).health.unwrap();
-    script.kind = phalanx_config::HealthKind::Script { command: vec!["/bin/true".to_owned()] };
+    script.kind = phalanx_config::HealthKind::Script { command: vec!["/bin/true".to_owned()], run_as: None };
     // These writes bypass the validation of edits, as a peer's records do.
     let mut write = |service: &ServiceSpec| {
         let services = [(identity(service), Some(definition(service)))].into();

@@ -163,9 +163,13 @@ fn keepalived(pair: &Pair, id: u32) -> KillOnDrop {
             200 - 50 * id
         )
     };
-    let path = |ending: &str| pair.directory.path().join(format!("keepalived{id}.{ending}"));
     let group = "vrrp_sync_group pair {\n group {\n  V4\n  V6\n }\n}\n";
-    std::fs::write(path("conf"), FAMILIES.map(instance).concat() + group).unwrap();
+    start_keepalived(pair, id, &(FAMILIES.map(instance).concat() + group))
+}
+
+pub(super) fn start_keepalived(pair: &Pair, id: u32, configuration: &str) -> KillOnDrop {
+    let path = |ending: &str| pair.directory.path().join(format!("keepalived{id}.{ending}"));
+    std::fs::write(path("conf"), configuration).unwrap();
     let mut command = Command::new("keepalived");
     command.args(["--dont-fork", "--vrrp", "--no-syslog", "--log-console", "--use-file"]).arg(path("conf"));
     command.arg("--pid").arg(path("pid")).arg("--vrrp_pid").arg(path("vrrp.pid"));

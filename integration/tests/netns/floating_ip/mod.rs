@@ -4,6 +4,8 @@
 mod firewall;
 mod haproxy;
 mod hooks;
+mod imported;
+mod scripts;
 mod servers;
 
 use std::collections::BTreeSet;

@@ -80,6 +80,10 @@ health = { kind = "grpc" }
 [[hook]]
 on_take = ["/bin/true"]
 on_release = ["/bin/true"]
+
+[[tracker]]
+command = ["/bin/true"]
+weight = 1
 "#;
 
 /// A file that differs in the settings from which defaults follow.

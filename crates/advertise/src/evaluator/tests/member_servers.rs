@@ -1,7 +1,6 @@
 //! Tests which member has the VIP of a service on the members.
 
 use super::*;
-use crate::ServerState;
 
 fn server(vip: u16, priority: u32, preempt: bool) -> OwnServer {
     OwnServer {
@@ -9,9 +8,11 @@ fn server(vip: u16, priority: u32, preempt: bool) -> OwnServer {
         state: ServerState::Healthy,
         is_drained: false,
         is_exclusive: true,
+        must_pass: false,
         priority,
         preempt,
         group: None,
+        takeover_delay: Duration::ZERO,
     }
 }
 
@@ -106,6 +107,119 @@ fn restarted_member_takes_no_vip_before_it_has_the_offers_of_its_peers() {
     assert!(!evaluator.offer.servers.holds(address(0)));
     inputs.has_given_up_waiting = true;
     assert_eq!(evaluator.evaluate(inputs).has(address(0)), Some(true));
+}
+
+#[test]
+fn tracker_changes_the_priority_of_its_group_once() {
+    let mut cluster = Cluster::new(2);
+    for (id, priority) in [(1, 150), (2, 100)] {
+        cluster.reload(id, &[(0, 80), (1, 80)]);
+        let grouped = |vip| OwnServer { group: Some("front".to_owned()), ..server(vip, priority, true) };
+        cluster.inputs(id).servers = vec![grouped(0), grouped(1)];
+    }
+    cluster.settle();
+    for (vips, amount, expected) in [(&[0, 1][..], -40, 1), (&[1], -60, 2), (&[7], -60, 1), (&[], -999, 2)] {
+        let addresses = vips.iter().copied().map(address).collect();
+        cluster.inputs(1).priority_changes = vec![PriorityChange { addresses, amount }];
+        assert_eq!(holder(&mut cluster, 0), expected, "{vips:?} {amount}");
+    }
+}
+
+#[test]
+fn replica_answers_for_a_leaving_primary_without_taking_the_vip() {
+    for must_pass in [false, true] {
+        let mut cluster = with_priorities(&[150, 100], true);
+        cluster.inputs(2).servers[0] = OwnServer { state: failed(), must_pass, ..server(0, 100, true) };
+        cluster.inputs(1).leaving = true;
+        let replica = cluster.settle().remove(1);
+        assert_eq!(
+            (replica.elected(address(0)), replica.has(address(0))),
+            (Some(MemberId(2)), Some(!must_pass))
+        );
+    }
+}
+
+const DELAY: Duration = Duration::from_secs(3);
+
+/// Returns a cluster with [`DELAY`], in which member 1 has the VIP.
+fn delayed(priorities: &[u32], preempt: bool) -> Cluster {
+    let mut cluster = with_priorities(priorities, preempt);
+    cluster.0.iter_mut().for_each(|(_, inputs)| inputs.servers[0].takeover_delay = DELAY);
+    cluster.settle();
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[]), [0; 0], "a starting member waits");
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[]), [1]);
+    cluster
+}
+
+/// Lets time pass, and returns the members that have the VIP at any moment of some exchanges of offers. The `silent`
+/// members are suspected and do not run.
+fn takers(cluster: &mut Cluster, time: Duration, silent: &[u32]) -> Vec<u32> {
+    cluster.0.iter_mut().for_each(|(_, inputs)| inputs.now += time);
+    let mut takers = BTreeSet::new();
+    for _ in 0..4 {
+        let published = |(evaluator, _): &(Evaluator, Inputs)| Member {
+            eligible: !silent.contains(&evaluator.local.0),
+            ..member(evaluator.local.0, Offer::clone(&evaluator.offer))
+        };
+        let members: Vec<Member> = cluster.0.iter().map(published).collect();
+        for (evaluator, inputs) in cluster.0.iter_mut().filter(|(one, _)| !silent.contains(&one.local.0)) {
+            inputs.members.clone_from(&members);
+            if evaluator.evaluate(inputs).has(address(0)) == Some(true) {
+                takers.insert(evaluator.local.0);
+            }
+        }
+    }
+    takers.into_iter().collect()
+}
+
+#[test]
+fn only_the_best_standby_takes_the_vip_of_a_silent_holder_and_only_after_the_delay() {
+    let mut cluster = delayed(&[150, 120, 100], true);
+    assert_eq!(takers(&mut cluster, DELAY, &[1]), [0; 0]);
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[1]), [0; 0]);
+    assert_eq!(takers(&mut cluster, Duration::ZERO, &[]), [1], "the pause ends");
+    assert_eq!(takers(&mut cluster, DELAY, &[1]), [0; 0], "the next wait starts from zero");
+    cluster.inputs(3).now += DELAY;
+    assert_eq!(takers(&mut cluster, Duration::ZERO, &[1]), [0; 0]);
+    assert_eq!(takers(&mut cluster, DELAY, &[1]), [2]);
+}
+
+#[test]
+fn holder_that_was_briefly_not_ready_keeps_the_vip() {
+    let mut cluster = delayed(&[150, 100], false);
+    cluster.inputs(2).servers[0].priority = 200;
+    cluster.inputs(1).ready = false;
+    assert_eq!(takers(&mut cluster, DELAY, &[]), [0; 0]);
+    cluster.inputs(1).ready = true;
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[]), [1]);
+}
+
+#[test]
+fn standby_waits_again_when_its_link_returns() {
+    let mut cluster = delayed(&[150, 100], true);
+    cluster.inputs(2).links.insert(address(0), Link::Down { interface: "eth0".to_owned() });
+    takers(&mut cluster, Duration::ZERO, &[1]);
+    takers(&mut cluster, 2 * DELAY, &[1]);
+    cluster.inputs(2).links.insert(address(0), heard_except(&[]));
+    assert_eq!(takers(&mut cluster, Duration::ZERO, &[1]), [0; 0]);
+    assert_eq!(takers(&mut cluster, DELAY, &[1]), [2]);
+}
+
+#[test]
+fn planned_move_and_failed_check_do_not_wait() {
+    let changes: [fn(&mut Inputs); _] = [
+        |inputs| inputs.drained = true,
+        |inputs| inputs.leaving = true,
+        |inputs| inputs.servers[0].state = failed(),
+        |inputs| inputs.servers[0].priority = 1,
+        |inputs| (inputs.answer_arp, inputs.refused_routes) = (false, None),
+    ];
+    for change in changes {
+        let mut cluster = delayed(&[150, 100], true);
+        change(cluster.inputs(1));
+        takers(&mut cluster, Duration::ZERO, &[]);
+        assert_eq!(takers(&mut cluster, Duration::ZERO, &[]), [2]);
+    }
 }
 
 #[test]

@@ -415,7 +415,9 @@ impl Actions<'_> {
 
     /// Refuses to take out the member that has the last usable server of a service.
     pub(super) fn refuse_last_server(&self, id: MemberId) -> Result<(), Refusal> {
-        let Some(service) = served_only_by(id, &self.effective.services, self.health) else { return Ok(()) };
+        let Some(service) = served_only_by(id, self.effective.services.iter(), self.health) else {
+            return Ok(());
+        };
         let name = self.log.name_of(id);
         let reason =
             format!("{name} has the last usable server of service {service}, so nothing was changed");

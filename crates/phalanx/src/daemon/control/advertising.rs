@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
-    Advertisements, Advertiser, BgpSpeaker, GRACEFUL_FOR, Hooks, L2Announcer, Placements, Routes,
+    Advertisements, Advertiser, BgpSpeaker, GRACEFUL_FOR, Hooks, L2Announcer, Placements, Routes, Trackers,
     WITHDRAWN_FOR,
 };
-use phalanx_config::Config;
+use phalanx_config::{Config, Placement};
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::MemberId;
 use phalanx_health::HealthTable;
@@ -27,6 +27,7 @@ pub(crate) struct Advertising {
     /// The ARP and NDP responder, if `member.answer_arp` is set or a service has a gateway.
     pub(crate) l2_announcer: Option<L2Announcer>,
     pub(crate) hooks: Hooks,
+    pub(crate) trackers: Trackers,
     pub(crate) peers: Peers,
     pub(crate) problems: Problems,
     pub(crate) reporter: Reporter,
@@ -72,6 +73,7 @@ impl Advertising {
             health,
         );
         self.hooks.set(&file.hooks);
+        self.trackers.set(&file.trackers);
         self.advertiser.set_enabled(file.member.advertise);
         self.fetch_offers();
         if self.l2_announcer.is_none() {
@@ -160,6 +162,11 @@ fn placements(file: &Config, configured: &Configured) -> Placements {
         vips.map(|vip| (vip, file.placement(vip, &configured.kubernetes.labels))).collect();
     for service in configured.outside_kubernetes() {
         placements.remove(&service.address);
+    }
+    for service in configured.outside_kubernetes() {
+        if let Some(interface) = &service.interface {
+            placements.insert(service.address, Placement::Interfaces(vec![interface.clone()]));
+        }
     }
     placements
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{Advertisements, OwnServer, ServerOffer, ServerState};
-use phalanx_config::{Active, BackendSpec, Config, OnMembers, ServiceSpec};
+use phalanx_config::{Active, AllDown, BackendSpec, Config, OnMembers, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Method};
 use phalanx_health::{Health, HealthTable, Report};
@@ -163,9 +163,12 @@ impl MemberServers {
                 state: self.host.obstacle(service.address).map_or(state, ServerState::Unreachable),
                 is_drained: server.effective_weight() == 0,
                 is_exclusive: settings.active == Active::One,
+                must_pass: settings.primary_only
+                    || settings.active == Active::One && service.all_down == AllDown::Withdraw,
                 priority: settings.priority.of(&file.member.name, file.member.address),
                 preempt: settings.preempt,
                 group: settings.group.clone(),
+                takeover_delay: settings.takeover_delay,
             })
         };
         on_members(services).filter_map(describe).collect()
@@ -183,6 +186,11 @@ impl MemberServers {
         self.update_peers(now, file.member.id, view, offers);
         let (mut servers, mut reports) = (PeerServers::new(), Vec::new());
         let mut roles = Roles::default();
+        // Until `takeover_delay` has passed, the server of a silent member stays the active one.
+        let exclusive = on_members(services).filter(|(_, settings)| settings.active == Active::One);
+        let silent_holders: BTreeMap<_, _> = exclusive
+            .filter_map(|(service, _)| Some((service.key(), offers.silent_holder(service.address)?)))
+            .collect();
         for (id, peer) in &self.peers {
             for (service, state) in &peer.offer.states {
                 servers.entry(*service).or_default().push(peer.server.clone());
@@ -192,7 +200,15 @@ impl MemberServers {
                     health,
                     reason,
                 };
-                reports.extend(peer.health(*id, state).map(report));
+                let presence = match peer.presence {
+                    Presence::Suspected | Presence::Down { .. }
+                        if silent_holders.get(service) == Some(id) =>
+                    {
+                        Presence::Active
+                    }
+                    presence => presence,
+                };
+                reports.extend(presence.health(*id, state).map(report));
             }
             roles.leaving.extend((peer.presence == Presence::Leaving).then_some(*id));
         }
@@ -212,6 +228,7 @@ impl MemberServers {
             let mut members = offers.preference(service.address);
             let state = |id: &MemberId| offers.servers(*id)?.states.get(&service.key());
             members.sort_by_key(|id| !state(id).is_some_and(ServerState::is_usable));
+            members.splice(..0, silent_holders.get(&service.key()).copied());
             roles.preference.insert(service.key(), members);
         }
         let before = std::mem::replace(
@@ -278,10 +295,10 @@ impl MemberServers {
     }
 }
 
-impl Peer {
+impl Presence {
     /// Returns the health of a server of member `id` and the reason for it, or `None` if it is usable without a check.
-    fn health(&self, id: MemberId, state: &ServerState) -> Option<(Health, String)> {
-        Some(match (self.presence, state) {
+    fn health(self, id: MemberId, state: &ServerState) -> Option<(Health, String)> {
+        Some(match (self, state) {
             (Presence::Suspected, _) => (Health::Unhealthy, format!("member {id} is not responding")),
             (Presence::Down { .. }, _) => (Health::Unhealthy, format!("member {id} is down")),
             (Presence::Joining, _) => (Health::Unknown { in_use: false }, String::new()),
@@ -298,10 +315,10 @@ impl Peer {
 /// Returns the name of a service for which only the server of member `id` takes new connections.
 pub(in crate::daemon) fn served_only_by<'a>(
     id: MemberId,
-    services: &'a [ServiceSpec],
+    services: impl IntoIterator<Item = &'a ServiceSpec>,
     health: &HealthTable,
 ) -> Option<&'a str> {
-    let (service, _) = on_members(services).find(|(service, _)| {
+    let service = services.into_iter().filter(|service| service.on_members.is_some()).find(|service| {
         let usable = service.backends.iter().filter(|server| {
             server.effective_weight() > 0 && health.is_usable(service.key(), service.backend_id(server))
         });

@@ -94,8 +94,16 @@ impl Source {
                 detail
             ));
         }
-        // An operator has taken a drained backend out, and may have stopped it.
-        let in_use = self.failed_backends().into_iter().filter(|failed| !failed.is_drained);
+        // An operator has taken a drained backend out, and may have stopped it. A replica is expected to fail.
+        let status = self.shared.status.load();
+        let has_primary = |service: &&ServiceSpec| {
+            service.is_primary_only() && status.health.healthy_backends(service.key()) > 0
+        };
+        let with_primary: Vec<_> = status.services.iter().filter(has_primary).map(ServiceSpec::key).collect();
+        let in_use = self
+            .failed_backends()
+            .into_iter()
+            .filter(|failed| !failed.is_drained && !with_primary.contains(&failed.service.0));
         for FailedBackend { service: (_, service), backend, label, reason, .. } in in_use {
             let detail = format!("backend {label} of service {service} fails its health checks: {reason}");
             let about = (Code::BackendUnhealthy, Subject::backend(&service, backend));

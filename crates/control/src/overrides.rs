@@ -9,6 +9,7 @@
 //! differ.
 
 mod blocks;
+mod cause;
 mod exchange;
 mod names;
 mod sites;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use blocks::MAX_BLOCK_RECORDS;
 pub use blocks::MAX_BLOCKS;
+pub use cause::{Cause, operator};
 pub use exchange::{OverrideEvent, OverrideExchange};
 use names::ServiceNames;
 use wire::WireSubject;

@@ -7,7 +7,7 @@
 //!   Request ─────────┤    (one task)         └─ EventLog, Monitors ─► log, problems, status
 //!   Finished ────────┘
 //! ```
-//! This file decides nothing. Each part is a type in a module below it, and none of them knows the driver. The modules in
+//! Decisions are in `policy` and in the core crates. Each part is a type in a module below this one, and none knows the driver. The modules in
 //! `driver` have the driver's methods for one kind of input each.
 //!
 //! All channels are unbounded. Their senders are either infrequent (views, health changes) or limited by the
@@ -30,23 +30,21 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::peer_rpc;
+use super::policy::gossiped_weight::{WeightInputs, gossiped_weight};
+use super::policy::{self, ejection};
 use super::restart_checkpoint;
 use super::state_snapshot::{DaemonState, Status};
 use super::status::Source;
 
-mod actions;
 pub(super) mod advertising;
 pub(super) mod backends;
-mod blocks;
 mod driver;
-pub(super) mod ejection;
 pub(super) mod events;
 mod explain;
 pub(super) mod inboxes;
 pub(super) mod leave;
 pub(super) mod links;
 pub(super) mod member_servers;
-mod name_lookup;
 pub(super) mod overrides;
 mod peer_results;
 pub(super) mod reachability;
@@ -54,7 +52,6 @@ pub(super) mod rebuild;
 mod reload;
 pub(super) mod report;
 mod resets;
-mod site_drain;
 
 use advertising::Advertising;
 use backends::Backends;
@@ -176,10 +173,8 @@ impl ControlDriver {
                 let steps = self.leave.sequence.handle_timeout(now);
                 self.take_leave_steps(steps);
             }
-            // A node's only member has nothing to hand over, and kube-proxy serves the packets once it has gone.
             if self.leave.sequence.is_requested()
-                && self.file.node_name().is_some()
-                && self.core.view().members.len() == 1
+                && policy::leave::exits_at_once(self.core.view(), self.file.node_name().is_some())
             {
                 return self.end(Ended::Left { dropping_for: None }).await;
             }
@@ -241,7 +236,7 @@ impl ControlDriver {
             let peers = self.next_hops.l2_peers();
             if self.file.node_name().is_none() {
                 drop_after_leave::install_drop_filter(&self.file, &plan, peers);
-            } else if leave::has_successor(self.core.view(), local) {
+            } else if policy::leave::has_successor(self.core.view(), local) {
                 *dropping_for = Some(drop_after_leave::install_brief_drop_filter(&self.file, &plan, peers));
             }
         }
@@ -252,7 +247,7 @@ impl ControlDriver {
             let local = self.file.member.id;
             self.leave.notify_waiters(
                 &self.log.name_of(local),
-                leave::has_successor(self.core.view(), local),
+                policy::leave::has_successor(self.core.view(), local),
                 broken,
             );
         }
@@ -343,18 +338,20 @@ impl ControlDriver {
     fn publish_metadata(&mut self) {
         let counters = self.forwarder.counters();
         self.monitors.check_counters(Instant::now(), &counters);
-        // As in a leave, the flows move only once their packets enter elsewhere.
-        let is_too_early = self.advertising.is_site_withdrawing(Instant::now());
-        let weight = if is_too_early { self.metadata.weight } else { self.effective.weight };
-        self.metadata.weight = self.reachability.demotion.state().weight(weight);
+        let deferred_to = self.advertising.deferred_to(self.core.view());
+        self.metadata.weight = gossiped_weight(WeightInputs {
+            wanted: self.effective.weight,
+            gossiped: self.metadata.weight,
+            is_site_withdrawing: self.advertising.is_site_withdrawing(Instant::now()),
+            is_demoted: self.reachability.is_demoted(),
+            defers: deferred_to.is_some(),
+        });
         self.metadata.name.clone_from(&self.file.member.name);
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
-        self.metadata.backends = Digest(self.effective.configured.backends_digest);
-        // A member that defers owns no flows, and its own backends must not count as a disagreement.
-        if let Some(fitter) = self.advertising.deferred_to(self.core.view()) {
-            (self.metadata.weight, self.metadata.backends) = (0, fitter.metadata.backends);
-        }
+        // A member that defers owns no flows, so its own backends must not count as a disagreement.
+        self.metadata.backends = deferred_to
+            .map_or(Digest(self.effective.configured.backends_digest), |peer| peer.metadata.backends);
         self.metadata.catalog = Some(self.catalog.summary_with(&self.effective.configured));
         self.membership.command(Command::Metadata(self.metadata.clone()));
     }

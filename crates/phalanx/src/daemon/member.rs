@@ -43,8 +43,9 @@ use super::reloader::Reloader;
 use super::restart_checkpoint::{self, Resumed};
 use super::signals::{self, Termination};
 use super::state_snapshot::{DaemonState, Status, loss_risks};
-use super::status::Source;
+use super::status::{Source, handshake_problems};
 use super::stored_state::StoredState;
+use super::watcher::Watcher;
 use super::{core_settings, supervisor};
 
 /// The sources of requests that exist before the member does.
@@ -130,7 +131,17 @@ impl Member {
             status.view.members.iter().find(|member| member.address.ip() == address).map(|member| member.id)
         };
         let _black_holes = BlackHoleDriver::start(&next_hops, member_at, &problems);
-        Source::spawn_watcher(&source);
+        let watcher = Watcher {
+            shared: Arc::clone(&shared),
+            catalog: catalog.clone(),
+            reloader: Arc::clone(&reloader),
+        };
+        tokio::spawn(watcher.run(Arc::clone(&source)));
+        tokio::spawn(handshake_problems::run(
+            Arc::clone(&source.handshakes),
+            peers.clone(),
+            requests.clone(),
+        ));
         tokio::spawn(catalog_driver.run(Arc::clone(&source)));
         let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;
         if let Some(kubernetes) = requesters.kubernetes {

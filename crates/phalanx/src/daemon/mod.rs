@@ -17,6 +17,7 @@ mod operator_request;
 mod panics;
 mod peer_rpc;
 pub mod peers;
+mod policy;
 mod reloader;
 mod restart_checkpoint;
 mod signals;
@@ -24,6 +25,7 @@ mod state_snapshot;
 pub mod status;
 mod stored_state;
 mod supervisor;
+mod watcher;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use phalanx_control::overrides::{
     WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireSite,
 };
-use phalanx_control::peer_replies::{NoReply, Replies};
+use phalanx_control::peer_replies::{NoReply, Replies, live_peers};
 use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_flow::{MemberId, Record};
 use phalanx_forwarder::{NatReply, ServiceKey};
@@ -217,6 +217,21 @@ impl Peers {
             replies.sort_unstable_by_key(|(member, _)| *member);
             replies
         }
+    }
+
+    /// Sends a request to all peers of member `local`. Returns the replies, and the IDs of the peers that sent none.
+    pub(super) async fn ask_view<R: Request>(
+        &self,
+        view: &phalanx_membership::View,
+        local: MemberId,
+        request: R,
+    ) -> (Vec<(MemberId, R::Reply)>, Vec<u32>) {
+        let replies = self.ask_all(live_peers(view, local), request).await;
+        let replies: Vec<_> = replies.into_iter().filter_map(|(id, reply)| Some((id, reply.ok()?))).collect();
+        let members = view.members.iter().map(|member| member.id);
+        let missing = members.filter(|id| *id != local && replies.iter().all(|(other, _)| other != id));
+        let missing = missing.map(|id| id.0).collect();
+        (replies, missing)
     }
 
     async fn ask_encoded<T: Reply>(

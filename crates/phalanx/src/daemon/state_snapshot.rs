@@ -121,7 +121,7 @@ impl Status {
 
     /// Whether a backend is ejected because its handshakes fail.
     pub(super) fn is_ejected(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
-        super::control::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
+        super::policy::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
     }
 
     /// The owner and the backups of a record's flow.

@@ -1,7 +1,7 @@
 //! The data behind the admin API: queries that read the control task's snapshots.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
@@ -30,7 +30,7 @@ mod doctor;
 mod explain;
 mod explain_decision;
 mod forecast;
-mod handshake_problems;
+pub(super) mod handshake_problems;
 mod handshakes;
 mod incidents;
 mod member_reports;
@@ -46,9 +46,6 @@ mod takeover;
 mod traffic;
 
 pub(super) use forecast::Rehearsal;
-
-/// The interval at which the status is checked for problems and for backends that have failed.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 /// The daemon's implementation of [`AdminSource`].
 pub struct Source {
@@ -69,7 +66,7 @@ pub struct Source {
     /// The peers' problems, and the peers that sent none.
     peer_problems: shared_query::SharedQuery<ClusterProblems>,
     incidents: incidents::Incidents,
-    handshakes: handshakes::HandshakeCounter,
+    pub(super) handshakes: Arc<handshakes::HandshakeCounter>,
     doctor: doctor::Doctor,
     scanner: Scanner,
     lister: Lister,
@@ -96,6 +93,11 @@ impl Source {
             cluster: config.cluster.name.clone(),
             forwarder_kind: config.forwarder.kind.as_str(),
             scanner: connections::scanner(config.member.id, Arc::clone(&forwarder), Arc::clone(&shared)),
+            handshakes: handshakes::HandshakeCounter::spawn(
+                config.member.id,
+                Arc::clone(&shared),
+                Arc::clone(&forwarder),
+            ),
             lister: Lister::default(),
             doctor: doctor::Doctor::new(config),
             shared,
@@ -109,31 +111,11 @@ impl Source {
             counter: cluster_totals::Counter::default(),
             peer_problems: shared_query::SharedQuery::default(),
             incidents: incidents::Incidents::default(),
-            handshakes: handshakes::HandshakeCounter::default(),
             traffic: traffic::Meter::default(),
             takeovers: Mutex::default(),
             started: SystemTime::now(),
             running_since: Instant::now(),
         }
-    }
-}
-
-impl Source {
-    /// Spawns the tasks that watch the status and the handshakes. They end with the runtime.
-    pub(super) fn spawn_watcher(source: &Arc<Self>) {
-        Self::spawn_handshake_counter(source);
-        Self::spawn_handshake_judge(source);
-        let source = Arc::clone(source);
-        tokio::spawn(async move {
-            let reporter = source.shared.problems.reporter();
-            loop {
-                tokio::time::sleep(WATCH_EVERY).await;
-                source.shared.problems.handle_timeout(Instant::now());
-                let conditions = Arc::clone(&source).run_blocking(Self::find_problems).await;
-                reporter.report(Instant::now(), conditions);
-                source.watch_backends().await;
-            }
-        });
     }
 
     /// Answers a peer's request for problems in the background.

@@ -15,7 +15,7 @@ use phalanx_replication::Event as ReplicationEvent;
 use phalanx_status::{About, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
 use tracing::field::DisplayValue;
 
-use super::name_lookup;
+use crate::daemon::policy::name_lookup;
 use crate::daemon::state_snapshot::DriverCounters;
 
 /// How long a dead member stays listed if it does not return.
@@ -146,10 +146,7 @@ impl EventLog {
 
     /// Formats a member's ID and address for messages.
     pub(super) fn name_of(&self, id: MemberId) -> String {
-        match self.addresses.get(&id) {
-            Some(address) => format!("member {id} ({address})"),
-            None => format!("member {id}"),
-        }
+        name_lookup::describe_member(id, self.addresses.get(&id).copied())
     }
 
     /// Returns a member's address as a log field, which is omitted while the address is unknown.

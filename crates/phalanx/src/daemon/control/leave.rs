@@ -1,23 +1,18 @@
-//! A graceful leave as the operator sees it: whether it is safe, and how many connections it broke.
+//! A graceful leave as the operator sees it: what it waits for, and how many connections it broke.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_admin::{Done, LeaveOrder, Refusal};
+use phalanx_admin::Done;
 use phalanx_advertise::{Advertisements, GRACEFUL_FOR, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec, counted};
 use phalanx_control::Control;
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
-use phalanx_flow::MemberId;
-use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{Forwarder, RowSet};
-use phalanx_membership::View;
 
 use crate::daemon::operator_request::Reply;
-
-/// Ends a refusal that gives other advice first, and that `force` overrides.
-const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";
+use crate::daemon::policy::leave::has_successor;
 
 /// This member's leave.
 #[derive(Default)]
@@ -33,40 +28,6 @@ pub(crate) struct Leave {
 }
 
 impl Leave {
-    /// Refuses a leave that would break connections, unless it is forced. `name` is this member's.
-    pub(super) fn check(
-        &self,
-        order: &LeaveOrder,
-        name: &str,
-        has_successor: bool,
-        vips: &Advertisements,
-    ) -> Result<Done, Refusal> {
-        if self.sequence.is_requested() {
-            return Ok(Done { done: format!("{name} is already leaving"), ..Done::default() });
-        }
-        if !order.force && !has_successor {
-            return Err(Refusal::forcible(
-                format!(
-                    "no other member can take over from {name}, so its connections would break; nothing was changed; \
-                     start another member first"
-                ),
-                OR_FORCE_HINT,
-            ));
-        }
-        if let Some(risk) = vips.loss_risk().filter(|_| !order.force) {
-            return Err(Refusal::forcible(
-                format!(
-                    "{risk}, so clients would lose it; nothing was changed; check member.answer_arp, member.route_table \
-                     or [bgp], and `phalanx status` on the other members"
-                ),
-                OR_FORCE_HINT,
-            ));
-        }
-        let done =
-            format!("{name} is leaving: it will exit once its connections have moved to other members");
-        Ok(Done { done, ..Done::default() })
-    }
-
     pub(super) fn add_waiter(&mut self, reply: Reply) {
         self.waiters.push(reply);
     }
@@ -135,9 +96,4 @@ impl Leave {
             let _ = waiter.send(Ok(Done { done: done.clone(), broken: Some(broken), ..Done::default() }));
         }
     }
-}
-
-/// Returns true if another live member can take over the flows of member `local`.
-pub(super) fn has_successor(view: &View, local: MemberId) -> bool {
-    view.ranked().any(|(member, _)| member.id != local && member.liveness == Liveness::Alive)
 }

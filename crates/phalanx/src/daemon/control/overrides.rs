@@ -16,8 +16,8 @@ use phalanx_status::{EventKind, History, Subject as EventSubject};
 use tracing::field::{DisplayValue, display};
 
 use super::events::EventLog;
-use super::name_lookup;
 use crate::daemon::peer_rpc::OverridesReply;
+use crate::daemon::policy::name_lookup;
 
 /// For this long after its start, a member learns of overrides that are in the history already.
 const CATCH_UP_MS: u64 = 10_000;

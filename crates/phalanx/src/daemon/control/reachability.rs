@@ -32,6 +32,10 @@ impl Reachability {
         Self { reporter: problems.reporter(), problems, ..Self::default() }
     }
 
+    pub(super) fn is_demoted(&self) -> bool {
+        matches!(self.demotion.state(), DemotionState::Demoted { .. })
+    }
+
     /// Finds the services that this member cannot serve.
     pub(super) fn find_outage(
         &mut self,

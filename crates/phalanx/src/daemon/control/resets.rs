@@ -4,17 +4,16 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
-use phalanx_config::{BackendSpec, OnFailure, OnRecovery, Protocol, ServiceSpec};
+use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
 use phalanx_control::FailedBackends;
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{OverrideRequest, Overrides, Subject};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
 use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
-use phalanx_health::{BackendCheck, Health, HealthTable};
+use phalanx_health::{BackendCheck, HealthTable};
 
-/// The author of the drains that `on_recovery = "manual"` sets.
-pub(super) const FAILURE_AUTHOR: &str = "on_recovery";
+use crate::daemon::policy::manual_recovery::ManualRecovery;
 
 /// The members' agreement on the backends that this member finds unhealthy.
 #[derive(Default)]
@@ -22,11 +21,7 @@ pub(super) struct Resets {
     agreement: ResetAgreement,
     /// The backends whose connections this member would reset.
     to_reset: BTreeSet<ServiceBackend>,
-    /// The backends that this member would drain: they have failed while in use, and have `on_recovery = "manual"`. A
-    /// standby that never passed its check is not among them, so that it can still be promoted.
-    to_drain: BTreeSet<ServiceBackend>,
-    /// For those of them that a sibling has outlived, the number of their failed checks at that time.
-    outlived_at: HashMap<ServiceBackend, u64>,
+    manual_recovery: ManualRecovery,
 }
 
 impl Resets {
@@ -55,35 +50,14 @@ impl Resets {
     }
 
     /// Returns the drains of the failed backends on which the members agree.
-    ///
-    /// While a member is missing, this one may be the one that is cut off, and its drains would spread when it returns. It
-    /// then drains only a backend that still fails after another one of its service has passed a check.
     pub(super) fn poll_drains(
         &mut self,
         is_member_missing: bool,
         checks: impl FnOnce() -> Vec<BackendCheck>,
     ) -> Vec<OverrideRequest> {
-        self.outlived_at.retain(|backend, _| self.to_drain.contains(backend));
-        let checks = if is_member_missing && !self.to_drain.is_empty() { checks() } else { Vec::new() };
-        let mut is_outlived = |backend @ (service, key): &ServiceBackend| {
-            let mut siblings = checks.iter().filter(|check| check.service == *service);
-            let own = siblings.clone().find(|check| BackendKey::of(&check.backend) == *key)?;
-            let since = own.failing_since?;
-            siblings.find(|sibling| sibling.last_success_at > Some(since))?;
-            // The first of two further checks may have begun too early.
-            Some(own.bad >= *self.outlived_at.entry(*backend).or_insert(own.bad) + 2)
-        };
-        let agreed = self.to_drain.extract_if(.., |backend| {
-            self.agreement.is_agreed(backend) && (!is_member_missing || is_outlived(backend) == Some(true))
-        });
-        let drain = |(service, backend)| OverrideRequest {
-            subject: Subject::Backend(service, backend),
-            value: OverrideValue::Drain,
-            author: FAILURE_AUTHOR.to_owned(),
-            lasts: None,
-            deadline: None,
-        };
-        agreed.map(drain).collect()
+        let is_agreed = |backend: &ServiceBackend| self.agreement.is_agreed(backend);
+        self.manual_recovery
+            .poll_drains(is_agreed, is_member_missing, || checks().iter().map(Into::into).collect())
     }
 
     /// Takes this member's own results, which follow `before`, and returns each service's failed backends. Flows are evicted
@@ -102,24 +76,8 @@ impl Resets {
             evictable(service, health).into_iter().map(|id| (service.key(), BackendKey::of(&id)))
         });
         self.to_reset = to_reset.collect();
-        let earlier = std::mem::take(&mut self.to_drain);
-        for service in services.iter().filter(|service| service.has_manual_recovery()) {
-            for backend in &service.backends {
-                let (key, id) = (service.key(), service.backend_id(backend));
-                let is_manual =
-                    service.health_of(backend).is_some_and(|check| check.on_recovery == OnRecovery::Manual);
-                let was_in_use = earlier.contains(&(key, backend.key()))
-                    || before.get(key, id).is_some_and(Health::is_usable);
-                // Once any member has set the drain, a later `undrain` must be the last word.
-                let set = overrides.get(now, &Subject::Backend(key, backend.key()));
-                let stays_drained =
-                    set.is_some_and(|set| set.value == OverrideValue::Drain && set.ends.is_none());
-                if is_manual && was_in_use && health.is_unhealthy(key, id) && !stays_drained {
-                    self.to_drain.insert((key, backend.key()));
-                }
-            }
-        }
-        self.agreement.handle_unhealthy(now, &self.to_reset | &self.to_drain);
+        self.manual_recovery.update(now, services, before, health, overrides);
+        self.agreement.handle_unhealthy(now, &self.to_reset | self.manual_recovery.failed());
         let failed = |service: &ServiceSpec| {
             let mut evicted = overdue(now, service, overrides);
             for id in evictable(service, health) {

@@ -1,17 +1,18 @@
 //! Counts the outcomes of the handshakes that this member sees.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Record};
-use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::{BackendKey, Forwarder, ServiceKey};
 use phalanx_status::ServiceBackend;
-use phalanx_status::handshakes::{Ledger, Tally, Watcher, is_opening};
+use phalanx_status::handshakes::{Evidence, Ledger, Tally, Watcher, is_opening};
 
 use super::services::service_directory;
-use super::{Source, Status, lock};
+use super::{DaemonState, Status, lock, run_blocking};
+use crate::daemon::peer_rpc::Responder;
 
 /// The pause between two scans is 20 times the duration of one, within these bounds. After a pause of more than a
 /// second, some retried handshakes look abandoned.
@@ -22,8 +23,11 @@ const SCAN_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration::
 const BLIND_FOR: Duration = Duration::from_secs(6);
 
 /// The counts, and the state of the scans that feed them.
-#[derive(Default)]
-pub(super) struct HandshakeCounter {
+pub(in crate::daemon) struct HandshakeCounter {
+    pub(super) local: MemberId,
+    pub(super) shared: Arc<DaemonState>,
+    forwarder: Arc<dyn Forwarder>,
+    started: Instant,
     pub(super) ledger: Mutex<Ledger>,
     scans: Mutex<Scans>,
 }
@@ -35,22 +39,47 @@ struct Scans {
     missed: Option<(u64, Option<Instant>)>,
 }
 
-impl Source {
-    /// Spawns the task that counts handshakes. It ends with the runtime.
-    pub(super) fn spawn_handshake_counter(source: &Arc<Self>) {
-        let source = Arc::clone(source);
-        tokio::spawn(async move {
-            loop {
-                let began = Instant::now();
-                Arc::clone(&source).run_blocking(Self::count_handshakes).await;
-                tokio::time::sleep((began.elapsed() * 20).clamp(SCAN_PAUSE.0, SCAN_PAUSE.1)).await;
-            }
+impl HandshakeCounter {
+    /// Spawns the task that counts. It ends with the runtime.
+    pub(in crate::daemon) fn spawn(
+        local: MemberId,
+        shared: Arc<DaemonState>,
+        forwarder: Arc<dyn Forwarder>,
+    ) -> Arc<Self> {
+        let counter = Arc::new(Self {
+            local,
+            shared,
+            forwarder,
+            started: Instant::now(),
+            ledger: Mutex::default(),
+            scans: Mutex::default(),
         });
+        tokio::spawn(Arc::clone(&counter).run());
+        counter
     }
 
-    fn count_handshakes(&self) {
+    /// Answers a peer's request for evidence in the background.
+    pub(in crate::daemon) fn answer(
+        self: &Arc<Self>,
+        services: BTreeSet<ServiceKey>,
+        reply: Responder<Vec<(ServiceBackend, Evidence)>>,
+    ) {
+        let counter = Arc::clone(self);
+        tokio::task::spawn_blocking(move || reply.send(&lock(&counter.ledger).evidence(services)));
+    }
+
+    async fn run(self: Arc<Self>) {
+        loop {
+            let began = Instant::now();
+            let counter = Arc::clone(&self);
+            run_blocking(move || counter.count()).await;
+            tokio::time::sleep((began.elapsed() * 20).clamp(SCAN_PAUSE.0, SCAN_PAUSE.1)).await;
+        }
+    }
+
+    fn count(&self) {
         let (status, counters) = (self.shared.status.load_full(), self.forwarder.counters());
-        let mut scans = lock(&self.handshakes.scans);
+        let mut scans = lock(&self.scans);
         let records = self.forwarder.half_open().into_iter();
         let now = Instant::now();
         let own = records.filter(|record| is_opening(record) && is_acting_owner(&status, self.local, record));
@@ -70,8 +99,8 @@ impl Source {
         let completed =
             completed.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::completed(count)));
         let in_use = backends_in_use(&status);
-        let second = now.duration_since(self.running_since).as_secs();
-        lock(&self.handshakes.ledger).update(second, completed.chain(failed), |one| in_use.get(one).copied());
+        let second = now.duration_since(self.started).as_secs();
+        lock(&self.ledger).update(second, completed.chain(failed), |one| in_use.get(one).copied());
     }
 }
 

@@ -20,9 +20,9 @@ use phalanx_status::failover::{
 };
 use phalanx_status::history;
 
-use super::problems::FailedBackend;
 use super::{Source, lock};
 use crate::daemon::peer_rpc::{self, Json};
+use crate::daemon::policy::status_problems::FailedBackend;
 
 /// The time that the other members get for their scans. They may have noticed the departure a little later.
 const SCAN_TIME: Duration = Duration::from_secs(2);
@@ -130,8 +130,7 @@ impl Source {
     }
 
     /// Notes the connections of backends that have failed, and reports those whose failure has ended.
-    pub(super) async fn watch_backends(self: &Arc<Self>) {
-        let mut failed = Arc::clone(self).run_blocking(Self::failed_backends).await;
+    pub(in crate::daemon) async fn watch_backends(self: &Arc<Self>, mut failed: Vec<FailedBackend>) {
         let key = |one: &FailedBackend| (one.service.0, one.backend);
         let is_new = |one: &FailedBackend| !lock(&self.incidents.backends).contains_key(&key(one));
         // A drain does not end a failure, but a backend that stops while it is drained has not failed.

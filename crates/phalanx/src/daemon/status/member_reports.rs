@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_control::peer_replies::{NoReply, live_peers};
+use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_replication::Ranking as _;
 use phalanx_status::{Absence, Reports};
@@ -28,15 +28,9 @@ impl Source {
         Reports::collect(self.local, &status.view, ask, hides_rows).await
     }
 
-    /// Sends a request to all peers. Returns the replies, and the IDs of the peers that sent none.
+    /// See [`Peers::ask_view`](crate::daemon::peers::Peers::ask_view).
     pub(super) async fn ask_peers<R: Request>(&self, request: R) -> (Vec<(MemberId, R::Reply)>, Vec<u32>) {
-        let status = self.shared.status.load_full();
-        let replies = self.peers.ask_all(live_peers(&status.view, self.local), request).await;
-        let replies: Vec<_> = replies.into_iter().filter_map(|(id, reply)| Some((id, reply.ok()?))).collect();
-        let members = status.view.members.iter().map(|member| member.id);
-        let missing = members.filter(|id| *id != self.local && replies.iter().all(|(other, _)| other != id));
-        let missing = missing.map(|id| id.0).collect();
-        (replies, missing)
+        self.peers.ask_view(&self.shared.status.load_full().view, self.local, request).await
     }
 
     /// Sends a request for a report to a peer.

@@ -4,12 +4,10 @@ use std::time::Instant;
 
 use phalanx_admin::ChangeLevel;
 use phalanx_config::ServiceSpec;
-use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_control::overrides::{Cause, Overrides, Subject};
 use phalanx_forwarder::BackendKey;
 use phalanx_health::{Health, HealthChange, HealthTable};
 use phalanx_status::{Code, EventKind, History, Problems, Reporter, Severity, condition};
-
-use super::super::resets::FAILURE_AUTHOR;
 
 /// Reports the health of backends and services.
 pub(super) struct Report {
@@ -92,7 +90,7 @@ impl Report {
             }
             log_recovery(spec, before, health);
         }
-        for (subject, _) in overrides.active(now).filter(|(_, set)| set.author == FAILURE_AUTHOR) {
+        for (subject, _) in overrides.active(now).filter(|(_, set)| set.cause() == Some(Cause::Failure)) {
             let Subject::Backend(key, backend) = subject else { continue };
             if !services.iter().any(|service| {
                 service.key() == *key && service.backends.iter().any(|one| one.key() == *backend)

@@ -7,14 +7,15 @@ use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
 use phalanx_control::overrides::{OverrideRequest, Subject};
 use phalanx_forwarder::engine::wall_ms;
 
-use crate::daemon::control::actions::Actions;
+use crate::daemon::control::ControlDriver;
 use crate::daemon::control::inboxes::Finished;
 use crate::daemon::control::overrides::Confirmation;
 use crate::daemon::control::reload::NewSource;
-use crate::daemon::control::{ControlDriver, ejection, leave};
 use crate::daemon::membership::Command;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
+use crate::daemon::policy::actions::Actions;
+use crate::daemon::policy::ejection;
 use crate::daemon::status::Rehearsal;
 
 impl ControlDriver {
@@ -94,7 +95,7 @@ impl ControlDriver {
             effective: &self.effective,
             exchange: &self.overrides.exchange,
             health: self.backends.health(),
-            log: &self.log,
+            now: Instant::now(),
         }
     }
 
@@ -132,18 +133,10 @@ impl ControlDriver {
     }
 
     fn order_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
-        let local = self.file.member.id;
-        let has_successor = leave::has_successor(self.core.view(), local);
-        let done = self.leave.check(
-            order,
-            &self.log.name_of(local),
-            has_successor,
-            &self.shared.advertiser.current(),
-        )?;
-        if !self.leave.sequence.is_requested() && !order.force {
-            self.actions().refuse_last_server(local)?;
-        }
-        if !self.leave.sequence.is_requested() && !order.dry_run {
+        let is_leaving = self.leave.sequence.is_requested();
+        let done =
+            self.actions().check_leave(order, is_leaving, self.shared.advertiser.current().loss_risk())?;
+        if !is_leaving && !order.dry_run {
             self.request_leave();
         }
         Ok(done)

@@ -1,8 +1,9 @@
 use std::sync::Mutex;
+use std::time::Instant;
 
 use phalanx_admin::{ChangeLevel, EventKind};
 use phalanx_flow::MemberId;
-use phalanx_status::Problems;
+use phalanx_status::{Problems, Severity, condition};
 
 use super::super::metrics::problem_samples;
 use super::*;

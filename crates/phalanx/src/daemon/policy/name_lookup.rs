@@ -7,6 +7,7 @@ use std::time::Instant;
 use phalanx_admin::{Order, Refusal};
 use phalanx_config::{BackendSpec, ServiceSpec, shown};
 use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::{MemberView, View};
 
@@ -14,7 +15,7 @@ use phalanx_membership::{MemberView, View};
 const LISTED: usize = 12;
 
 /// Formats names as `a, b and c`, and truncates a long list.
-pub(super) fn list(names: &[String]) -> String {
+pub(in crate::daemon) fn list(names: &[String]) -> String {
     match names {
         [] => "none".to_owned(),
         [one] => one.clone(),
@@ -26,7 +27,10 @@ pub(super) fn list(names: &[String]) -> String {
 }
 
 /// Finds a service by its name.
-pub(super) fn service<'a>(services: &'a [ServiceSpec], name: &str) -> Result<&'a ServiceSpec, Refusal> {
+pub(in crate::daemon) fn service<'a>(
+    services: &'a [ServiceSpec],
+    name: &str,
+) -> Result<&'a ServiceSpec, Refusal> {
     services.iter().find(|one| one.name == name).ok_or_else(|| {
         let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
         Refusal::Unknown(
@@ -38,7 +42,7 @@ pub(super) fn service<'a>(services: &'a [ServiceSpec], name: &str) -> Result<&'a
 
 /// Finds the backends of one service that a name selects: by their name, a NAT backend by its address and port, or all
 /// backends on an address. `service` is required only if several services have such a backend.
-pub(super) fn backends<'a>(
+pub(in crate::daemon) fn backends<'a>(
     services: &'a [ServiceSpec],
     service: Option<&str>,
     backend: &str,
@@ -74,7 +78,7 @@ pub(super) fn backends<'a>(
 }
 
 /// Finds the backends of all services on the host that has this address, or a backend with this name.
-pub(super) fn host<'a>(
+pub(in crate::daemon) fn host<'a>(
     services: &'a [ServiceSpec],
     host: &str,
 ) -> Result<Vec<(&'a ServiceSpec, Vec<BackendKey>)>, Refusal> {
@@ -107,8 +111,16 @@ fn matching<'a>(
         .collect()
 }
 
+/// Formats a member and its address for messages.
+pub(in crate::daemon) fn describe_member(id: MemberId, address: Option<IpAddr>) -> String {
+    match address {
+        Some(address) => format!("member {id} ({address})"),
+        None => format!("member {id}"),
+    }
+}
+
 /// Finds a member by its ID, or by its IPv4 address, which arrives as a 32-bit number.
-pub(super) fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
+pub(in crate::daemon) fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
     let address = IpAddr::V4(Ipv4Addr::from_bits(id));
     let by_id = view.members.iter().find(|member| member.id.0 == id);
     by_id.or_else(|| view.members.iter().find(|member| member.address.ip() == address)).ok_or_else(|| {
@@ -119,7 +131,11 @@ pub(super) fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
 
 /// Finds the active overrides that match the request, unless they belong to several services and it names no host. Their subjects may have
 /// left the configuration or the view.
-pub(super) fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -> Vec<Subject> {
+pub(in crate::daemon) fn overridden_subjects(
+    overrides: &Overrides,
+    now: Instant,
+    order: &Order,
+) -> Vec<Subject> {
     let name =
         order.backend.as_ref().or(order.host.as_ref()).and_then(|name| name.parse::<BackendKey>().ok());
     let is_match = |subject: &&Subject| match subject {
@@ -139,7 +155,7 @@ pub(super) fn overridden_subjects(overrides: &Overrides, now: Instant, order: &O
 }
 
 /// Formats a subject as command-line arguments.
-pub(super) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
+pub(in crate::daemon) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, backend) => format!("{} {backend}", overrides.service_name(*service)),
         Subject::Member(id) => format!("--member {id}"),

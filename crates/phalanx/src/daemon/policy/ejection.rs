@@ -4,15 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, ServiceSpec};
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Overrides, Subject};
 use phalanx_forwarder::BackendKey;
 use phalanx_health::HealthTable;
 
-/// The author of the drains that `eject_for` sets.
-const AUTHOR: &str = "eject_for";
-
 /// Returns the ejections of those `failing` backends that have no override, provided that another backend stays in use.
-pub(super) fn eject(
+pub(in crate::daemon) fn eject(
     now: Instant,
     service: &ServiceSpec,
     failing: &BTreeSet<BackendKey>,
@@ -35,13 +32,13 @@ pub(super) fn eject(
 }
 
 /// Returns the overrides that end ejections early: the service has no other backend left, or no longer ejects.
-pub(super) fn readmit(
+pub(in crate::daemon) fn readmit(
     now: Instant,
     services: &[ServiceSpec],
     health: &HealthTable,
     overrides: &Overrides,
 ) -> Vec<OverrideRequest> {
-    if !overrides.active(now).any(|(_, set)| set.author == AUTHOR) {
+    if !overrides.active(now).any(|(_, set)| set.cause() == Some(Cause::Ejection)) {
         return Vec::new();
     }
     let needy = services.iter().filter(|service| {
@@ -60,7 +57,7 @@ pub(in crate::daemon) fn is_ejected(
     backend: &BackendSpec,
     overrides: &Overrides,
 ) -> bool {
-    overrides.get(now, &subject(service, backend)).is_some_and(|set| set.author == AUTHOR)
+    overrides.get(now, &subject(service, backend)).is_some_and(|set| set.cause() == Some(Cause::Ejection))
 }
 
 /// Whether a backend takes new connections. `service` may not have the latest drain in force yet.
@@ -84,7 +81,7 @@ fn request(service: &ServiceSpec, backend: &BackendSpec, value: OverrideValue) -
     OverrideRequest {
         subject: subject(service, backend),
         value,
-        author: AUTHOR.to_owned(),
+        author: Cause::Ejection.author().to_owned(),
         lasts: None,
         deadline: None,
     }

@@ -1,16 +1,15 @@
 //! Validates the drain of a whole site, and turns it into an override.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 use phalanx_admin::{Done, Order, Refusal};
 use phalanx_advertise::Advertisements;
 use phalanx_config::{ignores_site_drains, shown};
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
+use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject, operator};
 use phalanx_flow::member::Liveness;
 use phalanx_membership::MemberView;
 
-use super::actions::{Actions, FORCE_HINT, author, refuse_if, time};
+use super::actions::{Actions, FORCE_HINT, refuse_if, time};
 use super::name_lookup;
 
 type Prepared = Result<(Vec<OverrideRequest>, Done), Refusal>;
@@ -48,7 +47,7 @@ impl Actions<'_> {
         refuse_if(order.for_ms.is_some(), "for_ms", "undrain only clears an override; omit it")?;
         refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
         // The members of a drained site may all be switched off.
-        let done = if self.exchange.overrides().is_site_drained(Instant::now(), site) {
+        let done = if self.exchange.overrides().is_site_drained(self.now, site) {
             format!("site {site}: override cleared; its members advertise their routes again")
         } else {
             self.members_at(site)?;
@@ -74,7 +73,7 @@ impl Actions<'_> {
 
     /// Describes what clients would lose by the drain.
     fn risk_of_draining(&self, site: &str, vips: &Advertisements) -> Option<String> {
-        let (now, overrides) = (Instant::now(), self.exchange.overrides());
+        let (now, overrides) = (self.now, self.exchange.overrides());
         // The members of a site that was just drained may not have gossiped that yet.
         let stays = |member: &MemberView| {
             member.liveness == Liveness::Alive
@@ -109,5 +108,5 @@ fn refuse_other_fields(order: &Order) -> Result<(), Refusal> {
 
 fn request(order: &Order, site: &str, value: OverrideValue) -> OverrideRequest {
     let subject = Subject::Site(site.to_owned());
-    OverrideRequest { subject, value, author: author(&order.author), lasts: None, deadline: None }
+    OverrideRequest { subject, value, author: operator(&order.author), lasts: None, deadline: None }
 }

@@ -1,12 +1,12 @@
 //! Validates the drains and weights that an operator requests, and turns them into overrides.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use phalanx_admin::{Done, Order, Refusal};
 use phalanx_advertise::Advertisements;
 use phalanx_config::{MAX_WEIGHT, Protocol, ServiceSpec};
 use phalanx_control::overrides::{
-    MAX_DURATION, MAX_NAME, OverrideExchange, OverrideRequest, OverrideValue, Subject,
+    Cause, MAX_DURATION, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
 };
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -15,9 +15,8 @@ use phalanx_health::HealthTable;
 use phalanx_membership::View;
 use phalanx_services::Effective;
 
-use super::events::EventLog;
-use super::member_servers::served_only_by;
 use super::name_lookup;
+use crate::daemon::control::member_servers::served_only_by;
 
 /// Ends a refusal that `force` overrides.
 pub(super) const FORCE_HINT: &str = "; use --force to proceed anyway";
@@ -41,17 +40,17 @@ impl Target<'_> {
 }
 
 /// The state against which an action is validated.
-pub(super) struct Actions<'a> {
-    pub(super) local: MemberId,
-    pub(super) view: &'a View,
-    pub(super) effective: &'a Effective,
-    pub(super) exchange: &'a OverrideExchange,
-    pub(super) health: &'a HealthTable,
-    pub(super) log: &'a EventLog,
+pub(in crate::daemon) struct Actions<'a> {
+    pub(in crate::daemon) local: MemberId,
+    pub(in crate::daemon) view: &'a View,
+    pub(in crate::daemon) effective: &'a Effective,
+    pub(in crate::daemon) exchange: &'a OverrideExchange,
+    pub(in crate::daemon) health: &'a HealthTable,
+    pub(in crate::daemon) now: Instant,
 }
 
 impl Actions<'_> {
-    pub(super) fn prepare_drain(
+    pub(in crate::daemon) fn prepare_drain(
         &self,
         order: &Order,
         vips: &Advertisements,
@@ -63,7 +62,10 @@ impl Actions<'_> {
         self.prepare_override(order, OverrideValue::Drain)
     }
 
-    pub(super) fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub(in crate::daemon) fn prepare_weight(
+        &self,
+        order: &Order,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
         refuse_if(
             order.site.is_some(),
@@ -97,8 +99,13 @@ impl Actions<'_> {
             let (sentence, warning) = self.validate(order, target, value, (lasts, deadline))?;
             done.done = sentence;
             done.warnings.extend(warning);
-            let request =
-                |subject| OverrideRequest { subject, value, author: author(&order.author), lasts, deadline };
+            let request = |subject| OverrideRequest {
+                subject,
+                value,
+                author: operator(&order.author),
+                lasts,
+                deadline,
+            };
             requests.extend(target.subjects().into_iter().map(request));
         }
         if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
@@ -145,7 +152,7 @@ impl Actions<'_> {
                 if takes_none && !order.force {
                     self.refuse_last_member(*id)?;
                 }
-                let name = self.log.name_of(*id);
+                let name = self.name_of(*id);
                 match value {
                     OverrideValue::Weight(weight) if weight > 0 => {
                         format!(
@@ -168,11 +175,9 @@ impl Actions<'_> {
                     self.refuse_last_backend(service, backends)?;
                 }
                 let has_failed = |backend: &&BackendKey| {
-                    let set = self
-                        .exchange
-                        .overrides()
-                        .get(std::time::Instant::now(), &Subject::Backend(service.key(), **backend));
-                    set.is_some_and(|set| set.author == super::resets::FAILURE_AUTHOR)
+                    let set =
+                        self.exchange.overrides().get(self.now, &Subject::Backend(service.key(), **backend));
+                    set.is_some_and(|set| set.cause() == Some(Cause::Failure))
                 };
                 // An override that expires would return the backend too.
                 if let Some(backend) = backends
@@ -218,7 +223,10 @@ impl Actions<'_> {
         Ok((done, warning))
     }
 
-    pub(super) fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub(in crate::daemon) fn prepare_undrain(
+        &self,
+        order: &Order,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         if let Some(site) = &order.site {
             return self.prepare_site_undrain(order, site);
         }
@@ -234,7 +242,7 @@ impl Actions<'_> {
                 "undrain only clears an override and does not take this field; omit it",
             )?;
         }
-        let now = std::time::Instant::now();
+        let now = self.now;
         let overrides = self.exchange.overrides();
         let overridden = name_lookup::overridden_subjects(overrides, now, order);
         let named =
@@ -278,7 +286,7 @@ impl Actions<'_> {
         let Subject::Backend(key, backend) = subject else { return None };
         let service = self.effective.services.iter().find(|service| service.key() == *key)?;
         let id = service.backends.iter().find(|one| one.key() == *backend)?.member?;
-        (self.exchange.overrides().weight_of(std::time::Instant::now(), id, 1) == 0).then_some(id)
+        (self.exchange.overrides().weight_of(self.now, id, 1) == 0).then_some(id)
     }
 
     /// Clears the overrides of a host's backends, except those that `on_recovery = "manual"` has set.
@@ -288,13 +296,12 @@ impl Actions<'_> {
         host: &str,
         mut subjects: Vec<Subject>,
     ) -> (Vec<OverrideRequest>, Done) {
-        let (now, overrides, mut warnings) =
-            (std::time::Instant::now(), self.exchange.overrides(), Vec::new());
+        let (now, overrides, mut warnings) = (self.now, self.exchange.overrides(), Vec::new());
         subjects.retain(|subject| {
             let Some(set) = overrides.get(now, subject).filter(|set| set.value != OverrideValue::File) else {
                 return false;
             };
-            let has_failed = set.author == super::resets::FAILURE_AUTHOR;
+            let has_failed = set.cause() == Some(Cause::Failure);
             warnings.extend(has_failed.then(|| {
                 let (name, arguments) =
                     (overrides.describe(subject), name_lookup::arguments(overrides, subject));
@@ -310,6 +317,11 @@ impl Actions<'_> {
             clearing(order, subjects),
             Done { done, warnings: phalanx_config::first(warnings.into_iter()), ..Done::default() },
         )
+    }
+
+    /// Names a member of the view, with its address.
+    pub(super) fn name_of(&self, id: MemberId) -> String {
+        name_lookup::describe_member(id, self.view.get(id).map(|member| member.address.ip()))
     }
 
     /// Resolves what a request names. Only a host has several targets, one for each of its services.
@@ -333,7 +345,7 @@ impl Actions<'_> {
                 if self.exchange.is_unsupported_by(member.id) {
                     return Err(Refusal::Conflict(format!(
                         "{} runs version {}, which does not support overrides; set member.weight in its configuration file and reload",
-                        self.log.name_of(member.id),
+                        self.name_of(member.id),
                         member.metadata.version
                     )));
                 }
@@ -391,7 +403,7 @@ impl Actions<'_> {
 
     /// Returns the live members that would own connections without member `id`.
     fn owners_without(&self, id: MemberId) -> Vec<MemberId> {
-        let now = std::time::Instant::now();
+        let now = self.now;
         let overrides = self.exchange.overrides();
         let others = self.view.pending_ranked().filter(|(member, weight)| {
             // A member that was just drained may not have gossiped its new weight yet.
@@ -409,7 +421,7 @@ impl Actions<'_> {
         Some(format!(
             "only {} owns connections now, so they have no backup and can break if it fails; \
              `phalanx undrain --member {id}` restores the backups",
-            self.log.name_of(last)
+            self.name_of(last)
         ))
     }
 
@@ -418,7 +430,7 @@ impl Actions<'_> {
         let Some(service) = served_only_by(id, self.effective.services.iter(), self.health) else {
             return Ok(());
         };
-        let name = self.log.name_of(id);
+        let name = self.name_of(id);
         let reason =
             format!("{name} has the last usable server of service {service}, so nothing was changed");
         Err(Refusal::forcible(reason, FORCE_HINT))
@@ -431,10 +443,7 @@ impl Actions<'_> {
             return Ok(());
         }
         Err(Refusal::forcible(
-            format!(
-                "{} is the last member that owns connections, so nothing was changed",
-                self.log.name_of(id)
-            ),
+            format!("{} is the last member that owns connections, so nothing was changed", self.name_of(id)),
             FORCE_HINT,
         ))
     }
@@ -445,7 +454,7 @@ fn clearing(order: &Order, subjects: Vec<Subject>) -> Vec<OverrideRequest> {
     let request = |subject| OverrideRequest {
         subject,
         value: OverrideValue::File,
-        author: author(&order.author),
+        author: operator(&order.author),
         lasts: None,
         deadline: None,
     };
@@ -469,13 +478,6 @@ pub(super) fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Durati
         "the duration must be greater than zero and at most one year",
     )?;
     Ok(time)
-}
-
-/// Returns the request's author, without control characters and truncated to [`MAX_NAME`] bytes.
-pub(super) fn author(name: &str) -> String {
-    let name: String = name.chars().filter(|character| !character.is_control()).collect();
-    let end = name.floor_char_boundary(MAX_NAME);
-    if name.trim().is_empty() { "unknown".to_owned() } else { name[..end].to_owned() }
 }
 
 /// Describes what happens to a backend's connections at its drain deadline.

@@ -1,14 +1,12 @@
 //! Validates the blocks that an operator sets and clears, and turns them into overrides.
 
-use std::time::Instant;
-
 use ipnet::IpNet;
 use phalanx_admin::{BlockOrder, Done, Refusal};
 use phalanx_config::{ServiceSpec, first, ignores_blocks, parse_source};
-use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Subject};
+use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Subject, operator};
 use phalanx_forwarder::Block;
 
-use super::actions::{Actions, FORCE_HINT, author, refuse_if, time};
+use super::actions::{Actions, FORCE_HINT, refuse_if, time};
 use super::name_lookup;
 
 /// The shortest prefixes that need no `force`. No single network is allocated a shorter one.
@@ -16,7 +14,10 @@ const SHORTEST_IPV4: u8 = 8;
 const SHORTEST_IPV6: u8 = 16;
 
 impl Actions<'_> {
-    pub(super) fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub(in crate::daemon) fn prepare_block(
+        &self,
+        order: &BlockOrder,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let (prefix, lasts) = (prefix(order)?, time(order.for_ms, "for_ms")?);
         let service = order
             .service
@@ -31,7 +32,7 @@ impl Actions<'_> {
             );
             return Err(Refusal::Invalid("prefix", message));
         }
-        let (now, overrides) = (Instant::now(), self.exchange.overrides());
+        let (now, overrides) = (self.now, self.exchange.overrides());
         let block = Block { service: service.map(ServiceSpec::key), prefix };
         let subject = Subject::Block(block);
         if overrides.get(now, &subject).is_none() && overrides.blocks(now).count() >= MAX_BLOCKS {
@@ -53,21 +54,21 @@ impl Actions<'_> {
         let warnings = old.map(|member| {
             format!(
                 "{} runs version {}, which ignores blocks; these clients can connect through it until it is upgraded",
-                self.log.name_of(member.id),
+                self.name_of(member.id),
                 member.metadata.version
             )
         });
         let request = OverrideRequest {
             subject,
             value: OverrideValue::Block,
-            author: author(&order.author),
+            author: operator(&order.author),
             lasts,
             deadline: None,
         };
         Ok((vec![request], Done { done, warnings: warnings.collect(), ..Done::default() }))
     }
 
-    pub(super) fn prepare_unblock(
+    pub(in crate::daemon) fn prepare_unblock(
         &self,
         order: &BlockOrder,
     ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
@@ -76,7 +77,7 @@ impl Actions<'_> {
             "for_ms",
             "unblock only clears a block and does not take this field; omit it",
         )?;
-        let (prefix, now, overrides) = (prefix(order)?, Instant::now(), self.exchange.overrides());
+        let (prefix, now, overrides) = (prefix(order)?, self.now, self.exchange.overrides());
         // The service may have been removed, or have passed its name on to another one.
         let is_named = |block: &Block| {
             block.prefix == prefix
@@ -118,7 +119,7 @@ impl Actions<'_> {
         let request = |block| OverrideRequest {
             subject: Subject::Block(block),
             value: OverrideValue::File,
-            author: author(&order.author),
+            author: operator(&order.author),
             lasts: None,
             deadline: None,
         };
@@ -140,7 +141,7 @@ impl Actions<'_> {
             return Some(format!("is shorter than /{shortest} and covers many networks"));
         }
         if let Some(member) = self.view.members.iter().find(|member| prefix.contains(&member.address.ip())) {
-            return Some(format!("covers {}, and so the cluster's own network", self.log.name_of(member.id)));
+            return Some(format!("covers {}, and so the cluster's own network", self.name_of(member.id)));
         }
         self.services_of(block).find_map(|ServiceSpec { name, address, allowed_sources, .. }| {
             if prefix.contains(address) {

@@ -1,0 +1,15 @@
+//! The daemon's decisions, as functions of a snapshot and a time. Nothing here reads a clock, sends or waits.
+
+pub(super) mod actions;
+mod blocks;
+pub(super) mod ejection;
+pub(super) mod gossiped_weight;
+pub(super) mod handshakes;
+pub(super) mod leave;
+pub(super) mod manual_recovery;
+pub(super) mod name_lookup;
+mod site_drain;
+pub(super) mod status_problems;
+
+#[cfg(test)]
+mod tests;

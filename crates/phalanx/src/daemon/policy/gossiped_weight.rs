@@ -1,0 +1,28 @@
+//! Decides the weight that a member gossips, and so its share of the flows.
+
+/// What the weight depends on.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::daemon) struct WeightInputs {
+    /// The weight of the file, or of an override.
+    pub(in crate::daemon) wanted: u32,
+    /// The weight that the member has gossiped last.
+    pub(in crate::daemon) gossiped: u32,
+    /// The member's site is drained, and routers may still send packets to it.
+    pub(in crate::daemon) is_site_withdrawing: bool,
+    /// A peer reaches backends that this member does not.
+    pub(in crate::daemon) is_demoted: bool,
+    /// A peer has the better view of Kubernetes.
+    pub(in crate::daemon) defers: bool,
+}
+
+/// Returns the weight to gossip.
+pub(in crate::daemon) const fn gossiped_weight(inputs: WeightInputs) -> u32 {
+    if inputs.is_demoted || inputs.defers {
+        0
+    } else if inputs.is_site_withdrawing {
+        // As in a leave, the flows move only once their packets enter elsewhere.
+        inputs.gossiped
+    } else {
+        inputs.wanted
+    }
+}

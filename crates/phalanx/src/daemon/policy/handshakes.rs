@@ -1,0 +1,150 @@
+//! Decides from the members' evidence which services and backends fail their clients, and which are to be ejected.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use phalanx_config::ServiceSpec;
+use phalanx_control::overrides::Overrides;
+use phalanx_flow::{MemberId, Method};
+use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_status::ServiceBackend;
+use phalanx_status::handshakes::{Evidence, Verdict, judge};
+
+use super::ejection::is_ejected;
+
+/// A member's own failures count without the cluster's if they are at least this fraction of a member's average
+/// completions. Fewer may be noise at a member whose handshakes complete at their backups.
+const OWN_SHARE: u64 = 4;
+
+type ByService = BTreeMap<ServiceKey, Vec<(BackendKey, Evidence)>>;
+
+/// The members' evidence about the services that member `local` suspects.
+pub(in crate::daemon) struct Reports {
+    pub(in crate::daemon) local: MemberId,
+    pub(in crate::daemon) own: Vec<(ServiceBackend, Evidence)>,
+    pub(in crate::daemon) peers: Vec<Vec<(ServiceBackend, Evidence)>>,
+    /// Every member has replied.
+    pub(in crate::daemon) is_complete: bool,
+}
+
+/// The conclusions from a [`Reports`].
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct Findings {
+    /// What fails, as a service's name or one of its backends, with the problem's detail.
+    pub(in crate::daemon) failures: BTreeMap<(String, Option<BackendKey>), String>,
+    pub(in crate::daemon) ejections: Vec<(ServiceKey, BTreeSet<BackendKey>)>,
+}
+
+pub(in crate::daemon) fn judge_services(
+    now: Instant,
+    services: &[ServiceSpec],
+    overrides: &Overrides,
+    reports: Reports,
+) -> Findings {
+    let members = reports.peers.len() as u64 + 1;
+    let own = by_service(ByService::new(), reports.own);
+    let all = reports.peers.into_iter().fold(own.clone(), by_service);
+    let mut findings = Findings::default();
+    for service in services {
+        if let Some((own, all)) = own.get(&service.key()).zip(all.get(&service.key())) {
+            let has_affinity = service.affinity.is_some();
+            if let Some(verdict) = judge(all, has_affinity) {
+                findings.add(service, &verdict, "");
+                // A member that cannot be asked may be served by the backend.
+                if let Verdict::Backends(backends) = verdict
+                    && service.eject_for.is_some()
+                    && reports.is_complete
+                {
+                    findings.ejections.push((service.key(), backends));
+                }
+            } else if let Some(verdict) =
+                judge(own, has_affinity).filter(|_| is_significant(own, all, members))
+            {
+                findings.add(service, &verdict, &format!(" through member {} only", reports.local));
+            }
+        }
+        // An ejected backend gets no handshakes to judge.
+        for backend in service.backends.iter().filter(|backend| is_ejected(now, service, backend, overrides))
+        {
+            let detail = format!(
+                "clients could not connect to backend {} of service {}, so it is ejected and will be tried again; likely causes: {}",
+                backend.label(),
+                service.name,
+                likely_causes(service.method, false)
+            );
+            findings.failures.insert((service.name.clone(), Some(backend.key())), detail);
+        }
+    }
+    findings
+}
+
+impl Findings {
+    /// Words a verdict. `path` says which connections fail, if not all do.
+    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, path: &str) {
+        let name = &service.name;
+        let causes = likely_causes(service.method, *verdict == Verdict::Service);
+        let Verdict::Backends(failing) = verdict else {
+            let detail = format!(
+                "clients cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
+            );
+            self.failures.insert((name.clone(), None), detail);
+            return;
+        };
+        for backend in service.backends.iter().filter(|backend| failing.contains(&backend.key())) {
+            let detail = format!(
+                "clients cannot connect to backend {} of service {name}{path}, although other backends work; likely causes: {causes}",
+                backend.label()
+            );
+            self.failures.insert((name.clone(), Some(backend.key())), detail);
+        }
+    }
+}
+
+fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> ByService {
+    for ((service, backend), evidence) in evidence {
+        all.entry(service).or_default().push((backend, evidence));
+    }
+    all
+}
+
+/// See [`OWN_SHARE`].
+fn is_significant(own: &[(BackendKey, Evidence)], all: &[(BackendKey, Evidence)], members: u64) -> bool {
+    let mut failing = own.iter().filter(|(_, evidence)| evidence.counts().1 > 0);
+    failing.any(|(backend, evidence)| {
+        let of_backend = all.iter().filter(|(other, _)| other == backend);
+        let completed = of_backend.map(|(_, evidence)| evidence.counts().0).fold(0, u64::saturating_add);
+        evidence.counts().1.saturating_mul(OWN_SHARE * members) >= completed
+    })
+}
+
+/// The faults that fail clients while health checks may pass, since those have a member's source address.
+const fn likely_causes(method: Method, is_whole_service: bool) -> &'static str {
+    match (method, is_whole_service) {
+        (Method::L2, true) => {
+            "the network filters source addresses, so it drops the clients' packets from the members or the VIP's from the \
+             backends; the backends have no route to the clients, lack the VIP, or do not listen; a firewall or rp_filter \
+             drops the packets"
+        }
+        (Method::L2, false) => {
+            "it has no route to the clients, lacks the VIP, or does not listen; its firewall or rp_filter drops the packets; \
+             its switch port filters source addresses"
+        }
+        (Method::IpIp | Method::Gue, true) => {
+            "the network filters source addresses, so it drops the backends' replies from the VIP; the backends have no \
+             route to the clients, lack the tunnel or the VIP, or do not listen; a firewall or rp_filter drops the tunnel's \
+             packets"
+        }
+        (Method::IpIp | Method::Gue, false) => {
+            "it has no route to the clients, lacks the tunnel or the VIP, or does not listen; its firewall or rp_filter \
+             drops the tunnel's packets; its network filters source addresses"
+        }
+        (Method::Nat, true) => {
+            "the backends' route to the clients bypasses the members, or the members have no route to the clients; the \
+             network filters source addresses; the backends do not listen, or a firewall drops the packets"
+        }
+        (Method::Nat, false) => {
+            "its route to the clients is missing or bypasses the members; it does not listen, or its firewall drops the \
+             packets; its network filters source addresses"
+        }
+    }
+}

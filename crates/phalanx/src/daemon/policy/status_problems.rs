@@ -1,0 +1,121 @@
+//! Finds the problems that follow from the member's status, and that no driver reports.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant, SystemTime};
+
+use phalanx_admin::LaggingMember;
+use phalanx_config::ServiceSpec;
+use phalanx_control::overrides::{self, Overrides};
+use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_health::HealthTable;
+use phalanx_membership::View;
+use phalanx_status::{Code, Condition, Severity, Subject, condition};
+
+/// A certificate that expires within this time is a problem.
+const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+
+/// The member's state at one time.
+pub(in crate::daemon) struct Snapshot<'a> {
+    pub(in crate::daemon) wall_clock: SystemTime,
+    pub(in crate::daemon) view: &'a View,
+    pub(in crate::daemon) services: &'a [ServiceSpec],
+    pub(in crate::daemon) overrides: &'a Overrides,
+    pub(in crate::daemon) health: &'a HealthTable,
+    /// The member leaves its flows to a peer, and so picks no backends.
+    pub(in crate::daemon) defers: bool,
+    /// See [`phalanx_status::Readiness::faults`].
+    pub(in crate::daemon) faults: Vec<(Code, String)>,
+    pub(in crate::daemon) unadvertised: Vec<(IpAddr, String)>,
+    pub(in crate::daemon) lagging: Vec<LaggingMember>,
+    pub(in crate::daemon) conflicts: Vec<String>,
+    /// Why the latest reload was refused.
+    pub(in crate::daemon) reload_error: Option<String>,
+    pub(in crate::daemon) certificate_expiry: Option<SystemTime>,
+    pub(in crate::daemon) failed: &'a [FailedBackend],
+}
+
+/// A backend that fails its health checks.
+#[derive(Clone)]
+pub(in crate::daemon) struct FailedBackend {
+    pub(in crate::daemon) service: (ServiceKey, String),
+    pub(in crate::daemon) backend: BackendKey,
+    /// The backend's name and address, for people.
+    pub(in crate::daemon) label: String,
+    pub(in crate::daemon) is_drained: bool,
+    pub(in crate::daemon) reason: String,
+    pub(in crate::daemon) since_ms: u64,
+}
+
+pub(in crate::daemon) fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
+    let Snapshot { view, services, overrides, health, .. } = snapshot;
+    let mut found = Vec::new();
+    for (code, detail) in snapshot.faults {
+        found.push(condition!(code, Severity::Warning, "member cannot serve", detail));
+    }
+    for (vip, detail) in snapshot.unadvertised {
+        found.push(condition!((Code::VipNotAdvertised, Subject::vip(vip)), Severity::Warning, "no member advertises VIP", detail, %vip));
+    }
+    for spec in services.iter().filter(|service| !snapshot.defers && lacks_backends(health, service)) {
+        let service = &spec.name;
+        let detail = format!("service {service} has no backend that takes new connections");
+        let lack = condition!((Code::ServiceHasNoBackend, Subject::service(service)), Severity::Warning, "no backend takes new connections", detail, %service);
+        // A service may lack backends for a moment after it is added, but an operator's drain takes effect at once.
+        let is_drained = spec.backends.iter().any(|backend| {
+            overrides.get(now, &overrides::Subject::Backend(spec.key(), backend.key())).is_some()
+        });
+        found.push(if is_drained { lack.at_once() } else { lack });
+    }
+    if overrides.blocks(now).next().is_some() {
+        for member in
+            view.members.iter().filter(|member| phalanx_config::ignores_blocks(&member.metadata.version))
+        {
+            let detail = format!(
+                "member {} runs version {}, which ignores blocks",
+                member.id, member.metadata.version
+            );
+            found.push(condition!((Code::BlocksIgnored, Subject::member(member.id.0)), Severity::Warning, "member ignores blocks", detail, member = %member.id));
+        }
+    }
+    for one in snapshot.lagging {
+        found.push(condition!((Code::CatalogLags, Subject::member(one.member)), Severity::Warning, "catalog of member lags", one.reason, member = %one.member));
+    }
+    for detail in snapshot.conflicts {
+        found.push(condition!(Code::CatalogConflict, Severity::Warning, "catalog has a conflict", detail));
+    }
+    if let Some(error) = snapshot.reload_error {
+        let detail = format!("this member has refused its configuration file: {error}");
+        found.push(condition!(
+            Code::ReloadRefused,
+            Severity::Warning,
+            "configuration file is not in force",
+            detail
+        ));
+    }
+    if let Some(expiry) =
+        snapshot.certificate_expiry.filter(|expiry| *expiry < snapshot.wall_clock + CERTIFICATE_NOTICE)
+    {
+        let time = humantime::format_rfc3339_seconds(expiry);
+        let detail = format!("the certificate of this member's admin API expires at {time}");
+        found.push(condition!(
+            Code::CertificateExpiring,
+            Severity::Warning,
+            "admin certificate expires soon",
+            detail
+        ));
+    }
+    // An operator has taken a drained backend out, and may have stopped it.
+    let in_use = snapshot.failed.iter().filter(|failed| !failed.is_drained);
+    for FailedBackend { service: (_, service), backend, label, reason, .. } in in_use {
+        let detail = format!("backend {label} of service {service} fails its health checks: {reason}");
+        let about = (Code::BackendUnhealthy, Subject::backend(service, *backend));
+        found.push(condition!(about, Severity::Warning, "backend fails its health checks", detail, %service, %backend).with_changing_figures());
+    }
+    found
+}
+
+/// Returns true if a service drops all new connections, and the control task does not report it.
+fn lacks_backends(health: &HealthTable, service: &ServiceSpec) -> bool {
+    service.previous.is_none()
+        && !health.refuses(service.key())
+        && service.backends.iter().all(|backend| backend.effective_weight() == 0)
+}

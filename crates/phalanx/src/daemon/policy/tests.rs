@@ -1,0 +1,472 @@
+//! Table tests of the policies, on one service with three backends.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use phalanx_admin::{BlockOrder, LeaveOrder, Order, Refusal};
+use phalanx_advertise::Advertisements;
+use phalanx_config::{BackendSpec, Config, OnRecovery, ServiceSpec};
+use phalanx_control::overrides::{
+    Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
+};
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::BackendKey;
+use phalanx_health::{Health, HealthTable};
+use phalanx_membership::{Digest, MemberState, MemberView, Metadata, View};
+use phalanx_services::{Configured, Effective};
+use phalanx_status::handshakes::{Evidence, Failure, Ledger, Tally};
+use phalanx_status::{Code, Problems, ServiceBackend};
+
+use super::actions::Actions;
+use super::gossiped_weight::{WeightInputs, gossiped_weight};
+use super::handshakes::{Reports, judge_services};
+use super::manual_recovery::{CheckHistory, ManualRecovery};
+use super::status_problems::{FailedBackend, Snapshot, conditions};
+use super::{ejection, leave};
+
+const LOCAL: MemberId = MemberId(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+fn backend(index: usize) -> BackendKey {
+    IpAddr::from([10, 0, 2, 21 + index as u8]).into()
+}
+
+/// A member's state, with one letter for each backend and each member.
+///
+/// | backend | is | member | is |
+/// |---|---|---|---|
+/// | `.` | healthy | `.` | alive |
+/// | `x` | unhealthy | `?` | suspected |
+/// | `d`, `e`, `f` | drained by an operator, ejected, or drained by its failure | `0` | a director |
+struct Cluster {
+    now: Instant,
+    view: View,
+    effective: Effective,
+    exchange: OverrideExchange,
+    health: HealthTable,
+}
+
+impl Cluster {
+    fn new(backends: &str, members: &str) -> Self {
+        Self::with(backends, members, |_| {})
+    }
+
+    fn with(backends: &str, members: &str, change: impl Fn(&mut ServiceSpec)) -> Self {
+        let now = Instant::now();
+        let mut file: Config = phalanx_testkit::config::checked();
+        let service = &mut file.services[0];
+        let first = service.backends[0].clone();
+        service.backends = (0..backends.len())
+            .map(|at| BackendSpec { address: backend(at).address, ..first.clone() })
+            .collect();
+        service.eject_for = Some(SECOND * 30);
+        service.health.as_mut().unwrap().on_recovery = OnRecovery::Manual;
+        change(service);
+        let mut overrides = Overrides::default();
+        overrides.set_services([(service.key(), service.name.clone())]);
+        let mut results = Vec::new();
+        for (spec, state) in service.backends.iter().zip(backends.chars()) {
+            let result = if state == 'x' { Health::Unhealthy } else { Health::Healthy };
+            results.push((service.key(), service.backend_id(spec), result));
+            let (author, lasts) = match state {
+                'd' => ("alice", None),
+                'e' => (Cause::Ejection.author(), Some(SECOND * 30)),
+                'f' => (Cause::Failure.author(), None),
+                _ => continue,
+            };
+            let subject = Subject::Backend(service.key(), spec.key());
+            let drain = OverrideRequest {
+                subject,
+                value: OverrideValue::Drain,
+                author: author.to_owned(),
+                lasts,
+                deadline: None,
+            };
+            overrides.set(now, 1, LOCAL, drain);
+        }
+        let configured = Arc::new(Configured::new(&file, Arc::default(), Arc::default()));
+        let effective = Effective::new(configured, LOCAL, &overrides, now, &[]);
+        Self {
+            now,
+            view: View { members: (1..).zip(members.chars()).map(member).collect(), ..View::default() },
+            health: HealthTable::default().next(&effective.services, results),
+            effective,
+            exchange: OverrideExchange::new(now, overrides),
+        }
+    }
+
+    fn service(&self) -> &ServiceSpec {
+        &self.effective.services[0]
+    }
+
+    fn actions(&self) -> Actions<'_> {
+        Actions {
+            local: LOCAL,
+            view: &self.view,
+            effective: &self.effective,
+            exchange: &self.exchange,
+            health: &self.health,
+            now: self.now,
+        }
+    }
+
+    fn snapshot(&self) -> Snapshot<'_> {
+        Snapshot {
+            wall_clock: SystemTime::UNIX_EPOCH,
+            view: &self.view,
+            services: &self.effective.services,
+            overrides: self.exchange.overrides(),
+            health: &self.health,
+            defers: false,
+            faults: Vec::new(),
+            unadvertised: Vec::new(),
+            lagging: Vec::new(),
+            conflicts: Vec::new(),
+            reload_error: None,
+            certificate_expiry: None,
+            failed: &[],
+        }
+    }
+}
+
+fn member((id, state): (u32, char)) -> MemberView {
+    MemberView {
+        is_lossy: false,
+        id: MemberId(id),
+        address: ([10, 0, 1, id as u8], 7946).into(),
+        boot: 1,
+        generation: 0,
+        state: MemberState::Active,
+        metadata: Arc::new(Metadata { weight: if state == '0' { 0 } else { 100 }, ..Metadata::default() }),
+        known: true,
+        serial: 1,
+        change_request: None,
+        admitted: true,
+        done: Digest(0),
+        view_digest: Digest(0),
+        liveness: if state == '?' { Liveness::Suspect } else { Liveness::Alive },
+        suspected: state == '?',
+        echo_failing: false,
+    }
+}
+
+/// Returns the indexes of the backends that the requests are about.
+fn indexes(requests: &[OverrideRequest]) -> Vec<usize> {
+    let is_named = |at: &usize| {
+        requests.iter().any(|one| matches!(one.subject, Subject::Backend(_, key) if key == backend(*at)))
+    };
+    (0..3).filter(is_named).collect()
+}
+
+/// Asserts that an action is accepted if `reason` is empty, and otherwise refused for that reason unless it is forced.
+#[track_caller]
+fn assert_refused_unless_forced<T>(case: &str, reason: &str, act: impl Fn(bool) -> Result<T, Refusal>) {
+    match act(false) {
+        Ok(_) => assert_eq!(reason, "", "{case}"),
+        Err(Refusal::Forcible { message, .. }) => {
+            assert!(!reason.is_empty() && message.contains(reason), "{case}: {message}")
+        }
+        Err(other) => panic!("{case}: {other:?}"),
+    }
+    assert!(act(true).is_ok(), "{case}");
+}
+
+#[test]
+fn backend_is_ejected_only_while_another_stays_in_use() {
+    for (backends, failing, expected) in [
+        ("...", &[0][..], &[0][..]),
+        ("...", &[0, 1], &[0, 1]),
+        ("...", &[0, 1, 2], &[]),
+        (".xd", &[0], &[]),
+        (".e.", &[0, 2], &[]),
+        ("d..", &[0, 1], &[1]),
+    ] {
+        let cluster = Cluster::new(backends, ".");
+        let failing = failing.iter().copied().map(backend).collect();
+        let drains = ejection::eject(
+            cluster.now,
+            cluster.service(),
+            &failing,
+            &cluster.health,
+            cluster.exchange.overrides(),
+        );
+        assert_eq!(indexes(&drains), expected, "{backends}");
+        assert!(drains.iter().all(|drain| drain.lasts == Some(SECOND * 30)));
+    }
+}
+
+#[test]
+fn ejection_ends_early_if_the_backend_is_needed_or_the_service_no_longer_ejects() {
+    for (backends, ejects, expected) in
+        [("e..", true, &[][..]), ("exd", true, &[0]), ("efd", true, &[0]), ("ed.", false, &[0])]
+    {
+        let cluster =
+            Cluster::with(backends, ".", |service| service.eject_for = service.eject_for.filter(|_| ejects));
+        let ended = ejection::readmit(
+            cluster.now,
+            &cluster.effective.services,
+            &cluster.health,
+            cluster.exchange.overrides(),
+        );
+        assert_eq!(indexes(&ended), expected, "{backends}");
+    }
+}
+
+/// Returns a member's evidence of 20 s, in each of which every backend had this many completed and retried handshakes.
+fn evidence(service: &ServiceSpec, counts: [(u64, usize); 3]) -> Vec<(ServiceBackend, Evidence)> {
+    let mut ledger = Ledger::default();
+    for second in 0..20 {
+        let outcomes = (0..).zip(counts).flat_map(|(at, (completed, retried))| {
+            let tallies = std::iter::repeat_n(Tally::failed(Failure::Retried), retried)
+                .chain([Tally::completed(completed)]);
+            tallies.map(move |tally| ((service.key(), backend(at)), tally))
+        });
+        ledger.update(second, outcomes, |_| Some(true));
+    }
+    ledger.evidence([service.key()])
+}
+
+#[test]
+fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
+    const WORKS: (u64, usize) = (10, 0);
+    const FAILS: (u64, usize) = (0, 10);
+    let first = [FAILS, WORKS, WORKS];
+    for (backends, own, peer, is_complete, detail, ejects) in [
+        ("...", [WORKS; 3], [WORKS; 3], true, "", false),
+        (
+            "...",
+            first,
+            first,
+            true,
+            "clients cannot connect to backend 10.0.2.21 of service web, although",
+            true,
+        ),
+        (
+            "...",
+            first,
+            first,
+            false,
+            "clients cannot connect to backend 10.0.2.21 of service web, although",
+            false,
+        ),
+        ("...", [FAILS; 3], [FAILS; 3], true, "clients cannot connect to service web; likely", false),
+        (
+            "...",
+            [FAILS; 3],
+            [WORKS; 3],
+            true,
+            "clients cannot connect to service web through member 1 only",
+            false,
+        ),
+        ("...", [(0, 1); 3], [(100, 0); 3], true, "", false),
+        ("e..", [WORKS; 3], [WORKS; 3], true, "clients could not connect to backend 10.0.2.21", false),
+    ] {
+        let cluster = Cluster::new(backends, "..");
+        let [own, peer] = [own, peer].map(|counts| evidence(cluster.service(), counts));
+        let reports = Reports { local: LOCAL, own, peers: vec![peer], is_complete };
+        let found =
+            judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
+        assert_eq!(found.failures.len(), usize::from(!detail.is_empty()), "{detail}: {found:?}");
+        assert!(found.failures.values().all(|found| found.starts_with(detail)), "{detail}: {found:?}");
+        assert_eq!(found.ejections.len(), usize::from(ejects), "{detail}");
+    }
+}
+
+/// Returns the state after a change of health from `before` to `after`.
+fn recovery(before: &str, after: &Cluster) -> ManualRecovery {
+    let mut recovery = ManualRecovery::default();
+    let before = Cluster::new(before, ".").health;
+    recovery.update(after.now, &after.effective.services, &before, &after.health, after.exchange.overrides());
+    recovery
+}
+
+#[test]
+fn backend_stays_drained_only_if_it_failed_in_use_and_the_members_agree() {
+    for (before, after, on_recovery, is_agreed, expected) in [
+        ("...", "x..", OnRecovery::Manual, true, &[0][..]),
+        ("...", "x..", OnRecovery::Manual, false, &[]),
+        ("...", "x..", OnRecovery::Auto, true, &[]),
+        (".x.", "xx.", OnRecovery::Manual, true, &[0]),
+    ] {
+        let cluster =
+            Cluster::with(after, ".", |service| service.health.as_mut().unwrap().on_recovery = on_recovery);
+        let drains = recovery(before, &cluster).poll_drains(|_| is_agreed, false, Vec::new);
+        assert_eq!(indexes(&drains), expected, "{before} to {after}");
+    }
+}
+
+#[test]
+fn member_that_may_be_cut_off_drains_only_a_backend_that_a_sibling_has_outlived() {
+    let cluster = Cluster::new("x..", ".");
+    let failed_at = cluster.now + SECOND;
+    let mut recovery = recovery("...", &cluster);
+    for (failures, sibling_passed_at, is_drained) in [
+        (9, cluster.now, false),
+        (10, failed_at + SECOND, false),
+        (11, failed_at + SECOND, false),
+        (12, failed_at + SECOND, true),
+    ] {
+        let check = |at, failing_since, last_success_at| CheckHistory {
+            backend: (cluster.service().key(), backend(at)),
+            failures,
+            failing_since,
+            last_success_at,
+        };
+        let checks = || vec![check(0, Some(failed_at), None), check(1, None, Some(sibling_passed_at))];
+        assert_eq!(
+            recovery.poll_drains(|_| true, true, checks).len(),
+            usize::from(is_drained),
+            "after {failures} failures"
+        );
+    }
+}
+
+fn first_backend() -> Order {
+    Order { backend: Some(backend(0).to_string()), ..Order::default() }
+}
+
+#[test]
+fn drain_of_the_last_backend_or_owner_needs_force() {
+    let member = || Order { member: Some(1), ..Order::default() };
+    for (backends, members, order, reason) in [
+        ("..x", ".", first_backend(), ""),
+        (".xx", ".", first_backend(), "the others are unhealthy"),
+        (".de", ".", first_backend(), "no other backend accepts"),
+        ("f..", ".", Order { for_ms: Some(1000), ..first_backend() }, "run `phalanx undrain` first"),
+        ("d..", ".", Order { for_ms: Some(1000), ..first_backend() }, ""),
+        ("...", "..", member(), ""),
+        ("...", ".?0", member(), "is the last member that owns connections"),
+    ] {
+        let cluster = Cluster::new(backends, members);
+        assert_refused_unless_forced(&format!("{backends} {members}"), reason, |force| {
+            cluster.actions().prepare_drain(&Order { force, ..order.clone() }, &Advertisements::default())
+        });
+    }
+}
+
+#[test]
+fn operators_drain_never_passes_for_an_automatic_one() {
+    let cluster = Cluster::new("...", ".");
+    for author in ["eject_for", "on_recovery", "on_\nrecovery"] {
+        let order = Order { author: author.to_owned(), ..first_backend() };
+        let (mut requests, _) = cluster.actions().prepare_drain(&order, &Advertisements::default()).unwrap();
+        let mut overrides = Overrides::default();
+        overrides.set(cluster.now, 1, LOCAL, requests.remove(0));
+        assert_eq!(overrides.active(cluster.now).map(|(_, set)| set.cause()).collect::<Vec<_>>(), [None]);
+    }
+}
+
+#[test]
+fn block_that_is_probably_a_mistake_needs_force() {
+    let cluster = Cluster::with("...", "..", |service| {
+        service.allowed_sources = vec!["203.0.113.0/25".parse().unwrap()]
+    });
+    for (prefix, reason) in [
+        ("198.51.100.0/24", ""),
+        ("203.0.113.7", ""),
+        ("64.0.0.0/7", "is shorter than /8"),
+        ("10.0.1.2", "covers member 2"),
+        ("192.0.2.0/24", "covers VIP 192.0.2.1"),
+        ("203.0.113.0/24", "covers all allowed sources"),
+    ] {
+        assert_refused_unless_forced(prefix, reason, |force| {
+            cluster.actions().prepare_block(&BlockOrder {
+                prefix: prefix.to_owned(),
+                force,
+                ..BlockOrder::default()
+            })
+        });
+    }
+}
+
+#[test]
+fn leave_that_would_break_connections_needs_force() {
+    for (members, is_leaving, vip_risk, reason) in [
+        ("..", false, None, ""),
+        (".", false, None, "no other member can take over"),
+        (".?", false, None, "no other member can take over"),
+        (".", true, None, ""),
+        ("..", false, Some("no other member can advertise the VIP"), "so clients would lose it"),
+    ] {
+        let cluster = Cluster::new("...", members);
+        assert_refused_unless_forced(members, reason, |force| {
+            let order = LeaveOrder { force, ..LeaveOrder::default() };
+            cluster.actions().check_leave(&order, is_leaving, vip_risk.map(str::to_owned))
+        });
+    }
+    for (members, is_node, expected) in [(".", true, true), (".", false, false), ("..", true, false)] {
+        assert_eq!(leave::exits_at_once(&Cluster::new("...", members).view, is_node), expected);
+    }
+}
+
+#[test]
+fn member_that_cannot_serve_gossips_no_weight_even_while_its_site_withdraws() {
+    let plain = WeightInputs { wanted: 50, gossiped: 100, ..WeightInputs::default() };
+    let withdrawing = WeightInputs { is_site_withdrawing: true, ..plain };
+    for (inputs, expected) in [
+        (plain, 50),
+        (withdrawing, 100),
+        (WeightInputs { is_demoted: true, ..plain }, 0),
+        (WeightInputs { is_demoted: true, ..withdrawing }, 0),
+        (WeightInputs { defers: true, ..withdrawing }, 0),
+    ] {
+        assert_eq!(gossiped_weight(inputs), expected, "{inputs:?}");
+    }
+}
+
+/// Returns the codes and details of the problems of a snapshot that has lasted for `seconds`.
+fn listed(now: Instant, snapshot: Snapshot<'_>, seconds: u32) -> Vec<(String, String)> {
+    let problems = Problems::default();
+    problems.reporter().report(now, conditions(now, snapshot));
+    problems.handle_timeout(now + SECOND * seconds);
+    problems.list(LOCAL).into_iter().map(|problem| (problem.code, problem.detail)).collect()
+}
+
+#[test]
+fn service_without_backends_is_a_problem_at_once_only_after_its_own_drain() {
+    for (backends, weight, defers, seconds, expected) in [
+        ("d.", 100, false, 5, 0),
+        ("dd", 100, false, 0, 1),
+        ("dd", 100, true, 5, 0),
+        ("..", 0, false, 4, 0),
+        ("..", 0, false, 5, 1),
+    ] {
+        let cluster = Cluster::with(backends, ".", |service| {
+            service.backends.iter_mut().for_each(|one| one.weight = weight)
+        });
+        let found = listed(cluster.now, Snapshot { defers, ..cluster.snapshot() }, seconds);
+        assert_eq!(found.len(), expected, "{backends} after {seconds} s: {found:?}");
+        assert!(found.iter().all(|(code, _)| code == Code::ServiceHasNoBackend.name()));
+    }
+}
+
+#[test]
+fn certificate_is_a_problem_for_its_last_14_days_and_a_failed_backend_unless_it_is_drained() {
+    let cluster = Cluster::new("...", ".");
+    for (days, is_drained, expected) in [
+        (15, true, &[][..]),
+        (13, true, &[Code::CertificateExpiring]),
+        (15, false, &[Code::BackendUnhealthy]),
+    ] {
+        let failed = [FailedBackend { is_drained, ..failed(&cluster, "web") }];
+        let certificate_expiry = Some(SystemTime::UNIX_EPOCH + SECOND * days * 24 * 3600);
+        let found =
+            listed(cluster.now, Snapshot { certificate_expiry, failed: &failed, ..cluster.snapshot() }, 0);
+        let codes: BTreeSet<&str> = found.iter().map(|(code, _)| code.as_str()).collect();
+        assert_eq!(codes, expected.iter().map(|code| code.name()).collect());
+    }
+}
+
+fn failed(cluster: &Cluster, service: &str) -> FailedBackend {
+    FailedBackend {
+        service: (cluster.service().key(), service.to_owned()),
+        backend: backend(0),
+        label: backend(0).to_string(),
+        is_drained: false,
+        reason: "connection refused".to_owned(),
+        since_ms: 0,
+    }
+}

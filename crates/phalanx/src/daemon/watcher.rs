@@ -1,0 +1,102 @@
+//! Looks for problems in the status once per second. It runs outside the control task, so that it notices a stall.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::engine::wall_ms;
+use phalanx_health::HealthStatusHandle;
+use phalanx_services::CatalogHandle;
+use phalanx_status::Reporter;
+
+use super::policy::status_problems::{FailedBackend, Snapshot, conditions};
+use super::reloader::Reloader;
+use super::state_snapshot::{DaemonState, Status};
+use super::status::Source;
+
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+
+/// The sources of the snapshot.
+pub(super) struct Watcher {
+    pub(super) shared: Arc<DaemonState>,
+    pub(super) catalog: CatalogHandle,
+    pub(super) reloader: Arc<Reloader>,
+}
+
+impl Watcher {
+    /// Runs until the runtime ends. `source` summarizes the failures of backends.
+    pub(super) async fn run(self, source: Arc<Source>) {
+        let reporter = self.shared.problems.reporter();
+        loop {
+            tokio::time::sleep(WATCH_EVERY).await;
+            let failed = tokio::task::block_in_place(|| self.report(&reporter));
+            source.watch_backends(failed).await;
+        }
+    }
+
+    /// Returns the failed backends. Blocks.
+    fn report(&self, reporter: &Reporter) -> Vec<FailedBackend> {
+        let status = self.shared.status.load();
+        let advertisements = self.shared.advertiser.current();
+        let catalog = self.catalog.status(&status.configured);
+        let refused = self.reloader.latest().filter(|reload| !reload.applied);
+        let expiry = self.reloader.credentials().and_then(|in_force| in_force.certificate_expiry());
+        let failed = failed_backends(&status, &self.shared.checks);
+        let snapshot = Snapshot {
+            wall_clock: SystemTime::now(),
+            view: &status.view,
+            services: &status.services,
+            overrides: &status.overrides,
+            health: &status.health,
+            defers: advertisements.own_standing().is_some_and(|own| own.deference.is_some()),
+            faults: self.shared.readiness.faults(),
+            unadvertised: advertisements.unadvertised(),
+            lagging: catalog.lagging,
+            conflicts: catalog.conflicts,
+            reload_error: refused.map(|reload| reload.errors.first().cloned().unwrap_or_default()),
+            certificate_expiry: expiry
+                .and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))),
+            failed: &failed,
+        };
+        let now = Instant::now();
+        reporter.report(now, conditions(now, snapshot));
+        self.shared.problems.handle_timeout(now);
+        failed
+    }
+}
+
+/// Lists the backends that fail this member's health checks, in the order of the configuration.
+fn failed_backends(status: &Status, checks: &HealthStatusHandle) -> Vec<FailedBackend> {
+    let mut failed = Vec::new();
+    let checks = std::cell::LazyCell::new(|| {
+        let checks = checks.statuses().into_iter();
+        checks.map(|check| ((check.service, check.backend), check)).collect::<HashMap<_, _>>()
+    });
+    for service in status.services.iter() {
+        for backend in &service.backends {
+            let (key, id) = (service.key(), service.backend_id(backend));
+            if !status.health.is_unhealthy(key, id) {
+                continue;
+            }
+            // A failed member is one problem, also if it is a backend.
+            let is_absent = |id| status.view.get(id).is_none_or(|member| member.liveness != Liveness::Alive);
+            if backend.member.is_some_and(is_absent) {
+                continue;
+            }
+            let check = checks.get(&(key, id));
+            let since = check.and_then(|check| check.down_since?.duration_since(SystemTime::UNIX_EPOCH).ok());
+            failed.push(FailedBackend {
+                service: (key, service.name.clone()),
+                backend: backend.key(),
+                label: backend.label(),
+                is_drained: backend.effective_weight() == 0,
+                reason: check
+                    .and_then(|check| check.reason())
+                    .unwrap_or_else(|| "no check has passed yet".to_owned()),
+                since_ms: since.map_or_else(wall_ms, |time| time.as_millis() as u64),
+            });
+        }
+    }
+    failed
+}

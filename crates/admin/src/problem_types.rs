@@ -1,6 +1,5 @@
 //! The JSON types of `/v1/problems`.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -104,13 +103,12 @@ impl Subject {
     pub fn interface(name: &str) -> Self {
         Self { interface: Some(name.to_owned()), ..Self::default() }
     }
-}
 
-impl fmt::Display for Subject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Describes the subject for people.
+    pub fn describe(&self, names: &crate::MemberNames) -> String {
         let Self { member, service, backend, vip, interface, bgp_peer } = self;
         let parts = [
-            member.map(|id| format!("member {id}")),
+            member.map(|id| format!("member {}", names.label(id))),
             backend.as_ref().map(|backend| format!("backend {backend}")),
             service.as_ref().map(|service| format!("service {service}")),
             vip.map(|vip| format!("VIP {vip}")),
@@ -118,6 +116,6 @@ impl fmt::Display for Subject {
             bgp_peer.as_ref().map(|peer| format!("BGP peer {peer}")),
         ];
         let parts: Vec<String> = parts.into_iter().flatten().collect();
-        if parts.is_empty() { f.write_str("this member") } else { f.write_str(&parts.join(" of ")) }
+        if parts.is_empty() { "this member".to_owned() } else { parts.join(" of ") }
     }
 }

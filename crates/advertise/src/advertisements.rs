@@ -7,6 +7,7 @@ use std::sync::Arc;
 use phalanx_admin::{Announcement, VipStatus};
 use phalanx_config::Placement;
 use phalanx_flow::MemberId;
+use phalanx_status::named;
 
 use crate::handicap::RouterPath;
 use crate::member_servers::{self, ServerOffer};
@@ -260,9 +261,14 @@ impl Advertisements {
                 "this member has none of member.answer_arp, member.route_table and [bgp]".to_owned()
             }
             (None, Some(_), Some(other)) if self.offer.drained => {
-                format!("this member is drained, and member {other} answers for the {noun}")
+                format!(
+                    "this member is drained, and member {other} answers for the {noun}",
+                    other = named(other)
+                )
             }
-            (None, Some(_), Some(other)) => format!("member {other} is elected to answer for the {noun}"),
+            (None, Some(_), Some(other)) => {
+                format!("member {other} is elected to answer for the {noun}", other = named(other))
+            }
             (None, Some(_), None) => Reason::NotReady.to_string(),
         }
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use phalanx_config::{Config, HookConfig, shown};
 use phalanx_flow::MemberId;
 use phalanx_health::run_program;
-use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition, named};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -173,8 +173,10 @@ impl Task {
         vip.takes = vip.takes.wrapping_add(u32::from(run.advertises()));
         if result.is_ok() {
             tracing::info!(vip = %address, %program, event, reason, "hook succeeded");
-            let text =
-                format!("member {} ran hook {program} to {event} VIP {address} ({reason})", self.local);
+            let text = format!(
+                "member {} ran hook {program} to {event} VIP {address} ({reason})",
+                named(self.local)
+            );
             self.problems.history().add(EventKind::Vip, ChangeLevel::Info, Subject::vip(address), &text);
         }
         vip.lane.handle_result(Instant::now(), run, result);

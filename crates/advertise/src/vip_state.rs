@@ -17,6 +17,7 @@ use std::net::IpAddr;
 
 use phalanx_bgp::Families;
 use phalanx_flow::MemberId;
+use phalanx_status::named;
 
 use crate::backend_monitor::Backends;
 use crate::handicap::RouterPath;
@@ -213,8 +214,7 @@ impl fmt::Display for Reason {
             Self::Awaits(member) => write!(
                 f,
                 "the VIP is new, and member {member} does not have the same services yet; update its configuration \
-                 file and reload it"
-            ),
+                 file and reload it", member = named(member)),
             Self::Backends(backends) => backends.fmt(f),
             Self::RouteRefused(error) => f.write_str(error),
             Self::NoPeering(why) => f.write_str(why),

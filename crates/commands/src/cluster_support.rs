@@ -16,10 +16,10 @@ pub fn refusal_for_old_members(config: &Config) -> Option<String> {
     config.services.iter().find_map(|service| service.new_features().next())?;
     let client = Client::new(String::new(), Transport::Unix(config.admin.socket.clone()?), None);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let Members { members, .. } =
-        runtime.block_on(client.call(Request::get("/v1/members").timeout(TIMEOUT))).ok()?;
+    let answer: Members = runtime.block_on(client.call(Request::get("/v1/members").timeout(TIMEOUT))).ok()?;
+    let names = answer.names();
     unsupported_setting(
         &config.services,
-        members.iter().map(|member| (member.id, member.address, &*member.version)),
+        answer.members.iter().map(|member| (names.label(member.id), member.address, &*member.version)),
     )
 }

@@ -257,15 +257,15 @@ impl DrainProgress {
         let Some(member) = find_member(members, id) else {
             return Self::Failed("the member is no longer in the cluster".to_owned());
         };
-        let id = member.id;
+        let name = members.names().label(member.id);
         if member.weight == 0 && member.rows_owned == 0 && members.pending_view.is_none() {
-            Self::Done(format!("member {id} owns no connections"))
+            Self::Done(format!("member {name} owns no connections"))
         } else if member.overridden.is_none() {
-            Self::Failed(format!("the drain of member {id} was cleared or has expired"))
+            Self::Failed(format!("the drain of member {name} was cleared or has expired"))
         } else if members.members.iter().all(|member| member.weight == 0) {
-            Self::Failed(format!("member {id} keeps its connections, because no other member can own them"))
+            Self::Failed(format!("member {name} keeps its connections, because no other member can own them"))
         } else {
-            Self::Waiting(format!("member {id} is transferring its connections"))
+            Self::Waiting(format!("member {name} is transferring its connections"))
         }
     }
 }

@@ -54,17 +54,17 @@ pub(crate) fn endpoint(text: &str) -> Result<SocketAddr, String> {
 }
 
 pub(crate) async fn status(daemon: &Daemon) -> anyhow::Result<ExitCode> {
-    show(daemon, "/v1/status?wait=true", text::status).await
+    show(daemon, "/v1/status?wait=true", |answer, _| text::status(answer)).await
 }
 
 pub(crate) async fn members(daemon: &Daemon) -> anyhow::Result<ExitCode> {
-    show(daemon, "/v1/members", text::members).await
+    show(daemon, "/v1/members", |answer, _| text::members(answer)).await
 }
 
 pub(crate) async fn services(Services { name, rate, stats, daemon }: &Services) -> anyhow::Result<ExitCode> {
-    let table = match () {
-        () if *rate => text::rates,
-        () if *stats => text::stats,
+    let table: fn(&phalanx_admin::Services, &MemberNames) -> String = match () {
+        () if *rate => |answer, _| text::rates(answer),
+        () if *stats => |answer, _| text::stats(answer),
         () => text::services,
     };
     let Some(name) = name else { return show(daemon, SERVICES, table).await };
@@ -80,7 +80,7 @@ pub(crate) async fn services(Services { name, rate, stats, daemon }: &Services) 
     if daemon.json {
         print_json(&answer)
     } else {
-        Ok(print(&names::of_members(&client).await.insert_into(&table(&answer))))
+        Ok(print(&table(&answer, &names::of_members(&client).await)))
     }
 }
 
@@ -94,9 +94,9 @@ pub(crate) async fn explain(args: &Explain) -> anyhow::Result<ExitCode> {
 async fn show<T: DeserializeOwned>(
     daemon: &Daemon,
     target: &str,
-    table: fn(&T) -> String,
+    table: fn(&T, &MemberNames) -> String,
 ) -> anyhow::Result<ExitCode> {
-    Ok(show_response(daemon, Request::get(target), |answer, _| table(answer)).await?.0)
+    Ok(show_response(daemon, Request::get(target), table).await?.0)
 }
 
 /// Sends a request that only reads, and prints the response as JSON or formatted by `table`. Returns the exit status of
@@ -121,8 +121,7 @@ pub(crate) async fn show_from<T: DeserializeOwned>(
     let printed = if json {
         print_json(&client.parse::<serde_json::Value>(&response)?)?
     } else {
-        let names = names::of_members(client).await;
-        print(&names.insert_into(&table(&answer, &names)))
+        print(&table(&answer, &names::of_members(client).await))
     };
     Ok((printed, answer))
 }

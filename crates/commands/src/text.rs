@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use phalanx_admin::{
-    Announcement, BackendHealth, BackendKey, Members, Override, ServiceSource, ServiceStatus, Services,
-    rough_duration,
+    Announcement, BackendHealth, BackendKey, MemberNames, Members, Override, ServiceSource, ServiceStatus,
+    Services, rough_duration,
 };
 
 pub(crate) use self::catalog::{Detail, changes, history};
@@ -30,6 +30,7 @@ const NO_SERVICES: &str = "no services: add some with `phalanx apply` or `phalan
 
 /// Formats the output of `phalanx members`.
 pub(crate) fn members(answer: &Members) -> String {
+    let names = &answer.names();
     let mut rows = vec![
         [
             "id",
@@ -74,7 +75,7 @@ pub(crate) fn members(answer: &Members) -> String {
     let mut out = format!("cluster {}, view {}\n{}", answer.cluster, answer.view_digest, columns(&rows));
     if let Some(pending) = &answer.pending_view {
         let waiting = answer.members.iter().filter(|member| member.state == "active" && !member.ready);
-        let waiting: Vec<String> = waiting.map(|member| member.id.to_string()).collect();
+        let waiting: Vec<String> = waiting.map(|member| names.label(member.id)).collect();
         let _ = writeln!(
             out,
             "membership change pending, to view {pending}; members not ready: {}",
@@ -83,11 +84,12 @@ pub(crate) fn members(answer: &Members) -> String {
     }
     for member in answer.members.iter().filter(|member| !member.answers_for.is_empty()) {
         let addresses: Vec<String> = member.answers_for.iter().map(IpAddr::to_string).collect();
-        let _ = writeln!(out, "member {} answers ARP/NDP for {}", member.id, addresses.join(", "));
+        let _ =
+            writeln!(out, "member {} answers ARP/NDP for {}", names.label(member.id), addresses.join(", "));
     }
     for member in &answer.members {
         if let Some(set) = &member.overridden {
-            let _ = writeln!(out, "member {}: {}", member.id, overridden(set, now_ms()));
+            let _ = writeln!(out, "member {}: {}", names.label(member.id), overridden(set, now_ms(), names));
         }
     }
     for warning in &answer.warnings {
@@ -108,10 +110,11 @@ fn now_ms() -> u64 {
 }
 
 /// Describes an override. `now_ms` is the current Unix time in milliseconds.
-fn overridden(set: &Override, now_ms: u64) -> String {
+fn overridden(set: &Override, now_ms: u64, names: &MemberNames) -> String {
     let time = |ms: u64| humantime::format_duration(Duration::from_secs(ms / 1000)).to_string();
     let ago = time(now_ms.saturating_sub(set.at_ms));
-    let mut out = format!("{}, set by {} on member {} {ago} ago", set.says, set.author, set.member);
+    let mut out =
+        format!("{}, set by {} on member {} {ago} ago", set.says, set.author, names.label(set.member));
     match set.resets_in_ms {
         Some(0) => out += "; its connections are being reset",
         Some(left) => out += &format!("; its connections are reset in {}", time(left)),
@@ -127,7 +130,7 @@ fn overridden(set: &Override, now_ms: u64) -> String {
 }
 
 /// Formats the output of `phalanx services`.
-pub(crate) fn services(answer: &Services) -> String {
+pub(crate) fn services(answer: &Services, names: &MemberNames) -> String {
     // An older daemon reports only the records in its own flow table.
     let counts: &[&str] = if answer.coverage.is_some() { &["active", "closing"] } else { &["flows"] };
     let head = ["service", "address", "method", "source", "backend", "weight", "drain", "health"];
@@ -219,7 +222,8 @@ pub(crate) fn services(answer: &Services) -> String {
                 let _ = writeln!(out, "{} {}: {down}", service.name, backend.key());
             }
             if let Some(set) = &backend.overridden {
-                let _ = writeln!(out, "{} {}: {}", service.name, backend.key(), overridden(set, now_ms()));
+                let _ =
+                    writeln!(out, "{} {}: {}", service.name, backend.key(), overridden(set, now_ms(), names));
             }
         }
     }
@@ -315,7 +319,7 @@ fn columns(rows: &[Vec<String>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_admin::{AdminSource as _, MemberStatus, SiteStatus};
+    use phalanx_admin::{AdminSource as _, MemberNames, MemberStatus, SiteStatus};
 
     use super::*;
 
@@ -370,8 +374,8 @@ mod tests {
         assert!(lines[2].starts_with("1*") && lines[2].ends_with("same   lb1"), "{text}");
         assert!(lines[3].contains("director") && lines[3].ends_with("other  lb2"), "{text}");
         assert!(lines[3].contains("active, waiting to leave"), "{text}");
-        assert_eq!(lines[4], "membership change pending, to view cc; members not ready: 2");
-        assert_eq!(lines[5], "member 1 answers ARP/NDP for 192.0.2.1");
+        assert_eq!(lines[4], "membership change pending, to view cc; members not ready: lb2");
+        assert_eq!(lines[5], "member lb1 answers ARP/NDP for 192.0.2.1");
         assert_eq!(lines[6], "warning: backends differ");
         assert_eq!(
             lines[7..],
@@ -434,12 +438,12 @@ mod tests {
             resets_in_ms: Some(60_000),
         };
         assert_eq!(
-            overridden(&set, 301_000),
+            overridden(&set, 301_000, &MemberNames::default()),
             "drain, set by alice on member 2 5m ago; its connections are reset in 1m; the override expires in 2h; the \
              configured value is weight 100"
         );
         set = Override { file: Some("drain".into()), ends_in_ms: None, resets_in_ms: None, ..set };
-        assert_eq!(overridden(&set, 0), "drain, set by alice on member 2 0s ago");
+        assert_eq!(overridden(&set, 0, &MemberNames::default()), "drain, set by alice on member 2 0s ago");
     }
 
     /// A catalog with one lagging member and one conflict.
@@ -463,7 +467,7 @@ mod tests {
             ServiceStatus { source: ServiceSource::Api, backends: vec![], ..answer.services[0].clone() };
         answer.services.push(applied);
         answer.catalog = Some(troubled_catalog());
-        let text = services(&answer);
+        let text = services(&answer, &MemberNames::default());
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("  file    10.0.2.21") && lines[2].ends_with("  api     none"), "{text}");
         assert!(
@@ -471,14 +475,14 @@ mod tests {
             "{text}"
         );
         answer.services.clear();
-        assert!(services(&answer).starts_with("no services: "));
+        assert!(services(&answer, &MemberNames::default()).starts_with("no services: "));
     }
 
     #[tokio::test]
     async fn services_show_cluster_counts_and_why_a_backend_is_down() {
         let source = std::sync::Arc::new(phalanx_testkit::admin::Fake { ready: true });
         let mut answer = source.services(phalanx_admin::Freshness::Current).await;
-        let text = services(&answer);
+        let text = services(&answer, &MemberNames::default());
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[0].ends_with("active  closing  half-open  completed  retried  abandoned"), "{text}");
         assert!(lines[1].ends_with("5       81       2          90         3        4"), "{text}");
@@ -490,7 +494,7 @@ mod tests {
         // An older daemon reports only its own number of flow records, not the cluster's.
         (answer.coverage, answer.services[0].usage, answer.services[0].backends[0].usage) =
             (None, None, None);
-        let text = services(&answer);
+        let text = services(&answer, &MemberNames::default());
         assert!(text.contains(" flows\n") && text.contains("UNHEALTHY  7\n"), "{text}");
     }
 
@@ -498,7 +502,7 @@ mod tests {
     async fn services_show_port_ranges_backend_ports_and_optional_settings() {
         let source = std::sync::Arc::new(phalanx_testkit::admin::Fake { ready: true });
         let mut answer = source.services(phalanx_admin::Freshness::Current).await;
-        let plain = services(&answer);
+        let plain = services(&answer, &MemberNames::default());
         let web = &mut answer.services[0];
         let all = ServiceStatus { port: 0, last_port: Some(u16::MAX), ..web.clone() };
         (web.last_port, web.affinity_prefix, web.backends[0].port) = (Some(90), Some(24), Some(8080));
@@ -506,7 +510,7 @@ mod tests {
         web.allowed_sources = vec!["10.0.0.0/8".parse().unwrap()];
         web.takeover = Some(phalanx_testkit::admin::takeover("web", phalanx_admin::TakeoverState::Quiet));
         answer.services.push(all);
-        let text = services(&answer);
+        let text = services(&answer, &MemberNames::default());
         for words in [
             "tcp 192.0.2.1:80-90  ",
             "tcp 192.0.2.1:all  ",

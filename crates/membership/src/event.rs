@@ -122,39 +122,31 @@ pub enum Warning {
 
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(|id| id.to_string()))
+    }
+}
+
+impl Warning {
+    /// Returns the cause and the remedy. `name` names a member.
+    pub fn describe(&self, name: impl Fn(MemberId) -> String) -> String {
         match self {
             Self::BackendsDiffer(id) => {
-                write!(
-                    f,
-                    "the backends of member {id} differ from this member's; reload both with the same configuration"
-                )
+                format!(
+                    "the backends of member {id} differ from this member's; reload both with the same configuration", id = name(*id))
             }
-            Self::ServicesDiffer { id, vip } => write!(
-                f,
-                "the services of member {id} on VIP {vip} differ from this member's, and a member drops its share of the connections of a service that it lacks; give both the same [[service]] sections and reload them, or use `phalanx apply`"
-            ),
-            Self::SharedDiffers { id, field } => write!(
-                f,
+            Self::ServicesDiffer { id, vip } => format!(
+                "the services of member {id} on VIP {vip} differ from this member's, and a member drops its share of the connections of a service that it lacks; give both the same [[service]] sections and reload them, or use `phalanx apply`", id = name(*id)),
+            Self::SharedDiffers { id, field } => format!(
                 "{} of member {id} differs from this member's; finish rolling out the change, because that member could not rejoin with its current value",
-                field.name()
-            ),
-            Self::SlowPath { id, round_trip, probe_timeout, profile } => write!(
-                f,
-                "the round-trip time to member {id} ({round_trip:?}) repeatedly exceeds half of the probe timeout ({probe_timeout:?}) of profile {profile:?}; if either host is overloaded, give Phalanx more CPU time; if this latency is normal, set profile = \"wan\" on every member"
-            ),
-            Self::EchoFails(id) => write!(
-                f,
-                "gossip reaches member {id} but hand-off echoes get no reply; check its forwarder, and that no firewall drops cluster.handoff_port (UDP port 6081 by default)"
-            ),
-            Self::NotReady(id) => write!(
-                f,
-                "member {id} did not report ready for a planned membership change in time, so the change went ahead without it; check its log"
-            ),
+                field.name(), id = name(*id)),
+            Self::SlowPath { id, round_trip, probe_timeout, profile } => format!(
+                "the round-trip time to member {id} ({round_trip:?}) repeatedly exceeds half of the probe timeout ({probe_timeout:?}) of profile {profile:?}; if either host is overloaded, give Phalanx more CPU time; if this latency is normal, set profile = \"wan\" on every member", id = name(*id)),
+            Self::EchoFails(id) => format!(
+                "gossip reaches member {id} but hand-off echoes get no reply; check its forwarder, and that no firewall drops cluster.handoff_port (UDP port 6081 by default)", id = name(*id)),
+            Self::NotReady(id) => format!(
+                "member {id} did not report ready for a planned membership change in time, so the change went ahead without it; check its log", id = name(*id)),
             Self::LocalFaultAssumed => {
-                write!(
-                    f,
-                    "at least half of the peers are not responding, so this member assumes a local fault and ignores its suspicions; check its network links"
-                )
+                "at least half of the peers are not responding, so this member assumes a local fault and ignores its suspicions; check its network links".to_owned()
             }
         }
     }

@@ -31,14 +31,6 @@ static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 /// The format with which logging has started.
 static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
-/// The source of the members' names for the text log.
-static NAMES: OnceLock<phalanx_status::History> = OnceLock::new();
-
-/// Makes the text log show the members' names that `history` knows, in place of their IDs.
-pub fn use_names_of(history: &phalanx_status::History) {
-    NAMES.get_or_init(|| history.clone());
-}
-
 /// Starts logging. `PHALANX_LOG` overrides `log.level` if it is set and not empty. A second call changes nothing.
 pub fn start(config: &LogConfig) -> Logging {
     let wanted = std::env::var_os("PHALANX_LOG").map(|text| text.to_string_lossy().into_owned());

@@ -16,7 +16,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{CatalogSummary, View};
-use phalanx_status::{Code, Condition, Problems, Reporter, Severity, condition};
+use phalanx_status::{Code, Condition, Problems, Reporter, Severity, condition, named};
 use siphasher::sip::SipHasher13;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -246,7 +246,9 @@ impl<D: Daemon> Replica<D> {
         let member = if stays_out && origin != Origin::Own { self.state.local.0 } else { peer };
         let detail = format!(
             "this member and member {peer} have the catalogs of different clusters, which are not merged; if member {member} \
-             has the wrong one, stop it, move the files out of its member.state_dir and start it"
+             has the wrong one, stop it, move the files out of its member.state_dir and start it",
+            member = named(member),
+            peer = named(peer)
         );
         condition!(Code::CatalogForeign, severity, "catalog of another cluster", detail, %peer)
     }

@@ -3,6 +3,7 @@
 use phalanx_admin::{History, Refusal, Revision};
 use phalanx_catalog::{Catalog, Conflict, MAX_REVISIONS, Version};
 use phalanx_config::shown;
+use phalanx_status::named;
 
 use crate::applied::name_in;
 use crate::difference;
@@ -46,8 +47,8 @@ pub(crate) fn describe(catalog: &Catalog, Conflict { settings, loser, winner, ..
          member {}: apply the service again, or run `phalanx acknowledge` to keep it as it is",
         name_in(settings),
         loser.1.name,
-        loser.1.member,
+        named(loser.1.member),
         winner.1.name,
-        winner.1.member,
+        named(winner.1.member),
     )
 }

@@ -7,6 +7,7 @@ use phalanx_admin::{EditResult, LaggingMember};
 use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_membership::{CatalogSummary, MemberState, MemberView, View};
+use phalanx_status::named;
 
 use crate::protocol::{LeftOut, Progress};
 
@@ -15,7 +16,7 @@ const GOSSIP_DELAY: Duration = Duration::from_secs(2);
 
 /// Names a member for messages.
 pub(crate) fn describe(member: &MemberView) -> String {
-    format!("member {} ({})", member.id, member.address.ip())
+    format!("member {} ({})", named(member.id), member.address.ip())
 }
 
 /// Lists the active members that lag, by what they gossip. `own` is this member's summary, which may be more recent
@@ -66,8 +67,10 @@ pub(crate) fn report(
     let (mut unstored, members) = (Vec::new(), answers.len());
     // The wait for a silent member often ends only when the cluster removes it.
     for (member, why) in silent.iter().filter(|(member, _)| !answers.iter().any(|one| one.id.0 == *member)) {
-        let reason =
-            format!("member {member} did not confirm the change ({why}); it gets it when it is reachable");
+        let reason = format!(
+            "member {member} did not confirm the change ({why}); it gets it when it is reachable",
+            member = named(member)
+        );
         result.lagging.push(LaggingMember { member: *member, reason });
     }
     for Confirmation { id, name, answer } in answers {

@@ -15,6 +15,7 @@ use phalanx_membership::{MemberState, View};
 use serde::{Deserialize, Serialize};
 
 use crate::history::event;
+use crate::named;
 
 #[cfg(test)]
 mod tests;
@@ -151,12 +152,13 @@ impl Departure {
         let duration_ms = heard_ago_ms.map(|heard| heard.saturating_sub(resumed_ago_ms));
         let member = self.member;
         let mut text = match duration_ms {
-            _ if self.is_graceful => format!("member {member} left"),
+            _ if self.is_graceful => format!("member {member} left", member = named(member)),
             Some(ms) => format!(
                 "member {member} failed, and other members took over after {:.1} s",
-                ms as f64 / 1000.0
+                ms as f64 / 1000.0,
+                member = named(member)
             ),
-            None => format!("member {member} failed, and other members took over"),
+            None => format!("member {member} failed, and other members took over", member = named(member)),
         };
         let _ = write!(
             text,
@@ -164,7 +166,7 @@ impl Departure {
              inferred: {broken} of those may have broken"
         );
         for id in &missing {
-            let _ = write!(text, "; the counts of member {id} are missing");
+            let _ = write!(text, "; the counts of member {id} are missing", id = named(id));
         }
         let (kind, level) = match (self.is_graceful, broken) {
             (true, 0) => (EventKind::Leave, ChangeLevel::Info),
@@ -191,7 +193,8 @@ pub fn partition_summary(member: MemberId, duration: Duration) -> Event {
     let text = format!(
         "member {member} is reachable again; counted: it was unreachable for {}; inferred: it has kept its flow table, so \
          it was partitioned, paused, or restarted with pinned XDP tables",
-        rough_duration(duration_ms)
+        rough_duration(duration_ms),
+        member = named(member)
     );
     let event = event(EventKind::Partition, ChangeLevel::Warning, &text);
     let began_ms = event.at_ms.saturating_sub(duration_ms);

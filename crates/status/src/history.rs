@@ -3,10 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use arc_swap::ArcSwap;
-use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, MemberNames, Subject};
+use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, Subject};
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_membership::View;
 
 /// The most events of one kind. All kinds together take about 2 MB.
 const KEPT_PER_KIND: usize = 1000;
@@ -29,11 +27,10 @@ const CHANGES: usize = 200;
 /// for health checks that members run at different times.
 const SAME_WITHIN_MS: u64 = 10_000;
 
-/// A member's events, and the members' names that their text has. Clones share both.
+/// A member's events. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     log: Arc<Mutex<Log>>,
-    names: Arc<ArcSwap<MemberNames>>,
 }
 
 #[derive(Debug, Default)]
@@ -66,9 +63,8 @@ impl History {
         self.record(Event { subject, ..event(kind, level, text) });
     }
 
-    /// Records an event, with members' names in place of their IDs.
+    /// Records an event.
     pub fn record(&self, mut event: Event) {
-        event.text = self.names().insert_into(&event.text);
         event.text.truncate(event.text.floor_char_boundary(MAX_TEXT_BYTES));
         let log = &mut *self.lock();
         let number = log.changes.back().map_or(1, |last| last.number + 1);
@@ -135,19 +131,6 @@ impl History {
     /// The latest events of this process, oldest first.
     pub fn latest(&self) -> Vec<Change> {
         self.lock().changes.iter().cloned().collect()
-    }
-
-    /// The names of all members that this process has seen. It never blocks.
-    pub fn names(&self) -> Arc<MemberNames> {
-        self.names.load_full()
-    }
-
-    /// Learns the names of a view's members.
-    pub fn set_view(&self, view: &View) {
-        let mut names = MemberNames::clone(&self.names());
-        if view.members.iter().filter(|member| names.set(member.id.0, &member.metadata.name)).count() > 0 {
-            self.names.store(Arc::new(names));
-        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Log> {

@@ -11,6 +11,7 @@ pub mod handshakes;
 pub mod history;
 mod lease;
 mod member_reports;
+pub mod names;
 mod overload;
 pub mod overview;
 pub mod problems;
@@ -29,6 +30,7 @@ pub use connection_list::{
 pub use history::History;
 pub use lease::Lease;
 pub use member_reports::{Absence, Holders, Reports};
+pub use names::named;
 pub use overload::OverloadMonitor;
 pub use phalanx_admin::{ChangeLevel, Code, EventKind, Subject};
 pub use problems::{About, Condition, Problems, Reporter, Severity};

@@ -10,6 +10,8 @@ use phalanx_admin::Coverage;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::View;
+
+use crate::named;
 use tokio::task::JoinSet;
 
 /// The owner and the backups of a row, in rank order.
@@ -128,10 +130,11 @@ impl<T> Reports<T> {
         let warning = |(id, absence): (&MemberId, &Absence)| match absence {
             Absence::Unsupported(version) => {
                 format!(
-                    "member {id} runs version {version}, which cannot be asked for its {subject}; {effect}"
+                    "member {id} runs version {version}, which cannot be asked for its {subject}; {effect}",
+                    id = named(id)
                 )
             }
-            Absence::NoReply => format!("member {id} did not report its {subject}; {effect}"),
+            Absence::NoReply => format!("member {id} did not report its {subject}; {effect}", id = named(id)),
         };
         let mut warnings: Vec<String> = self.absent.iter().map(warning).collect();
         if !is_settled {

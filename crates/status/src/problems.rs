@@ -218,7 +218,7 @@ fn announce(condition: &Condition, history: &History) {
 fn announce_end(condition: &Condition, history: &History) {
     let problem = condition.summary;
     let code = condition.code.name();
-    let subject = condition.subject.to_string();
+    let subject = condition.subject.describe(&crate::names::all());
     // Released log filters name this target.
     tracing::info!(target: "phalanx_status::notices", problem, subject, code, "problem resolved");
     if let Some(log) = &condition.log_end {

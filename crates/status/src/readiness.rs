@@ -12,6 +12,7 @@ use phalanx_forwarder::Forwarder;
 use phalanx_membership::{MemberState, View};
 
 use crate::lease::Lease;
+use crate::named;
 use crate::problems::{Problems, Severity};
 
 /// A forwarder without a heartbeat for this long counts as dead. Its threads wake ten times per second.
@@ -151,7 +152,7 @@ impl Readiness {
 fn awaited(view: &View, local: MemberId) -> String {
     let Some(name) = view.pending else { return String::new() };
     let others = view.members.iter().filter(|member| member.id != local && !member.is_ready_for(name));
-    let others: Vec<String> = others.map(|member| member.id.to_string()).collect();
+    let others: Vec<String> = others.map(|member| named(member.id)).collect();
     if others.is_empty() {
         String::new()
     } else {

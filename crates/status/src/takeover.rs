@@ -13,6 +13,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 
 use crate::cluster_totals::Census;
+use crate::named;
 use crate::takeover_observation::{Observation, Observations};
 
 #[cfg(test)]
@@ -143,7 +144,7 @@ impl TakeoverSpec<'_> {
 /// Derives a takeover's state and summary from its figures.
 fn summarize(takeover: &Takeover, is_complete: bool) -> (TakeoverState, String) {
     let Takeover { connections, quiet_ms, idle_timeout_ms, .. } = *takeover;
-    let ids: Vec<String> = takeover.missing.iter().map(u32::to_string).collect();
+    let ids: Vec<String> = takeover.missing.iter().map(named).collect();
     let gap = match ids.len() {
         0 => (!is_complete).then(|| "connections are moving between members".to_owned()),
         1 => Some(format!("no report from member {}", ids[0])),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
 use phalanx_netlink::Mac;
+use phalanx_status::named;
 
 use super::packets::ClaimKind;
 
@@ -165,7 +166,9 @@ impl Conflict {
     pub(super) fn describe(&self, is_gateway: bool) -> (&'static str, String) {
         let Self { vip, mac, claimant, kind } = *self;
         let host = match claimant {
-            Claimant::Member(member) => format!("member {member} with MAC address {mac}"),
+            Claimant::Member(member) => {
+                format!("member {member} with MAC address {mac}", member = named(member))
+            }
             Claimant::Host(Some(address)) => format!("host {address} with MAC address {mac}"),
             Claimant::Host(None) => format!("another host with MAC address {mac}"),
         };

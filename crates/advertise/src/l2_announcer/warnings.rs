@@ -7,7 +7,7 @@ use std::time::Instant;
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
 use phalanx_netlink::{Mac, Neighbour, Netlink};
-use phalanx_status::{Code, Condition, Severity, Subject, condition};
+use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
 use super::conflict_detection::{Claimant, ConflictDetector};
 
@@ -65,7 +65,7 @@ impl Warnings {
 /// Returns a condition for each interface on which members are unheard.
 pub(super) fn unheard(unheard: BTreeMap<String, BTreeSet<MemberId>>) -> impl Iterator<Item = Condition> {
     unheard.into_iter().filter(|(_, members)| !members.is_empty()).map(|(interface, members)| {
-        let members = members.iter().map(|id| format!("member {id}")).collect::<Vec<_>>().join(", ");
+        let members = members.iter().map(|id| format!("member {id}", id = named(id))).collect::<Vec<_>>().join(", ");
         let detail = format!(
             "ARP broadcasts do not pass between this member and {members} on {interface}, although gossip does, so each \
              side advertises the VIPs of that LAN; check the VLAN and the state of the members' switch ports"

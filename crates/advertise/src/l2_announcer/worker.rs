@@ -14,7 +14,7 @@ use phalanx_flow::MemberId;
 use phalanx_host::Hairpin;
 use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
-use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition, named};
 
 use super::hello_frame;
 use super::host_settings_check::{off_link_warning, on_interface_warning};
@@ -359,7 +359,7 @@ impl Worker {
         let (via, protocol) = if vip.is_ipv4() { ("arp", "ARP") } else { ("ndp", "NDP") };
         let change = if let Some(member) = holder {
             tracing::info!(%vip, %member, via, "{noun} advertised");
-            format!("{noun} {vip} is advertised by member {member} via {protocol}")
+            format!("{noun} {vip} is advertised by member {member} via {protocol}", member = named(member))
         } else {
             let reason = if self.vips.contains_key(&vip) { "no member can advertise it" } else { UNUSED_VIP };
             tracing::info!(%vip, member = %self.local, via, reason, "{noun} withdrawn");

@@ -46,7 +46,8 @@ pub(crate) async fn history(
         return print_json(&client.call::<serde_json::Value>(request).await?);
     }
     let history: History = client.call(request).await?;
-    Ok(print(&text::history(history, if *verbose { Detail::All } else { Detail::Summarised })))
+    let detail = if *verbose { Detail::All } else { Detail::Summarised };
+    Ok(print(&text::history(history, detail, &crate::names::of_members(&client).await)))
 }
 
 pub(crate) async fn rollback(Rollback { revision, options }: &Rollback) -> anyhow::Result<ExitCode> {

@@ -50,7 +50,11 @@ pub(crate) fn changes(result: &EditResult, detail: Detail) -> String {
 }
 
 /// Formats the revisions, each with its difference.
-pub(crate) fn history(History { revisions }: History, detail: Detail) -> String {
+pub(crate) fn history(
+    History { revisions }: History,
+    detail: Detail,
+    names: &phalanx_admin::MemberNames,
+) -> String {
     if revisions.is_empty() {
         return "no revisions\n".to_owned();
     }
@@ -61,6 +65,7 @@ pub(crate) fn history(History { revisions }: History, detail: Detail) -> String 
         }
         let note = if overwritten { ", overwritten after a partition" } else { "" };
         let difference = changes(&EditResult { changes: made, ..EditResult::default() }, detail);
+        let member = names.label(member);
         format!("revision {id}, {time}, by {author} on member {member}{note}\n{difference}")
     };
     revisions.into_iter().map(revision).collect::<Vec<_>>().join("\n")

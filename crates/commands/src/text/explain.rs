@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use phalanx_admin::{BackendKey, Explain};
+use phalanx_admin::{BackendKey, Explain, MemberNames};
 
 use super::{backend_label, columns, dash};
 
 /// Formats the output of `phalanx explain`.
-pub(crate) fn explain(answer: &Explain) -> String {
+pub(crate) fn explain(answer: &Explain, names: &MemberNames) -> String {
     let some = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
     let label = |backend: BackendKey| {
         if answer.previous.is_some_and(|previous| backend == previous.into()) {
@@ -32,13 +32,13 @@ pub(crate) fn explain(answer: &Explain) -> String {
     if let Some(site) = &answer.site {
         line("entered at", site.clone());
     }
-    line("owner", some(answer.owner.map(|id| id.to_string())));
-    line("backup", some(answer.backup.map(|id| id.to_string())));
+    line("owner", some(answer.owner.map(|id| names.label(id))));
+    line("backup", some(answer.backup.map(|id| names.label(id))));
     if let Some(second) = answer.second_backup {
-        line("second backup", second.to_string());
+        line("second backup", names.label(second));
     }
     if answer.acting_owner != answer.owner {
-        line("acting owner", some(answer.acting_owner.map(|id| id.to_string())));
+        line("acting owner", some(answer.acting_owner.map(|id| names.label(id))));
     }
     if let Some(prefix) = answer.affinity {
         line("affinity", format!("{prefix} selects the slot"));
@@ -64,7 +64,7 @@ pub(crate) fn explain(answer: &Explain) -> String {
     for (rank, ranked) in (1..).zip(&answer.ranking) {
         let mut row = vec![
             format!("{rank}"),
-            ranked.member.to_string(),
+            names.label(ranked.member),
             ranked.score.clone(),
             ranked.weight.to_string(),
             ranked.liveness.clone(),
@@ -82,7 +82,7 @@ pub(crate) fn explain(answer: &Explain) -> String {
         let yes = |value: bool| if value { "yes" } else { "no" }.to_owned();
         for holder in &answer.holders {
             rows.push(vec![
-                holder.member.to_string(),
+                names.label(holder.member),
                 holder.role.clone(),
                 holder.backend.to_string(),
                 holder.state.clone(),
@@ -94,7 +94,7 @@ pub(crate) fn explain(answer: &Explain) -> String {
         let _ = write!(out, "\n{}", columns(&rows));
     }
     if !answer.silent.is_empty() {
-        let silent: Vec<String> = answer.silent.iter().map(u32::to_string).collect();
+        let silent: Vec<String> = answer.silent.iter().map(|id| names.label(*id)).collect();
         let _ = writeln!(out, "no response from members: {}", silent.join(", "));
     }
     out
@@ -172,7 +172,7 @@ mod tests {
         multi_site.ranking[0].site = Some("paris".into());
         multi_site.ranking.extend(explained().ranking);
         let cases = [explained(), unknown, old, multi_site, with_features(), taken_over()].map(|answer| {
-            let text = explain(&answer);
+            let text = explain(&answer, &MemberNames::default());
             serde_json::json!({ "answer": answer, "text": text })
         });
         let made = format!("{}\n", serde_json::to_string_pretty(&cases).unwrap());
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn explain_shows_ranking_holders_and_deviation() {
         let mut answer = explained();
-        let text = explain(&answer);
+        let text = explain(&answer, &MemberNames::default());
         for words in [
             "tcp 198.51.100.7:1234 -> 192.0.2.1:80",
             "acting owner 1",
@@ -202,7 +202,7 @@ mod tests {
         answer.holders.clear();
         answer.deviates = false;
         answer.acting_owner = answer.owner;
-        let text = explain(&answer);
+        let text = explain(&answer, &MemberNames::default());
         assert!(text.contains("no member holds the flow"));
         assert!(!text.contains("deviates") && !text.contains("acting"));
     }
@@ -232,7 +232,11 @@ mod tests {
 
     #[test]
     fn optional_settings_have_a_line_only_where_they_apply() {
-        let (plain, text) = (explain(&explained()), explain(&with_features()) + &explain(&taken_over()));
+        let (plain, text) = (
+            explain(&explained(), &MemberNames::default()),
+            explain(&with_features(), &MemberNames::default())
+                + &explain(&taken_over(), &MemberNames::default()),
+        );
         for line in [
             "service      web (ports 80-90)\n",
             "source       allowed\n",

@@ -42,13 +42,13 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         (true, false) => "ready, not safe to lose",
         (true, true) => "ready, safe to lose",
     };
-    let mut out = format!("member {local} of cluster {cluster}: {readiness}\n");
-    for reason in &health.reasons {
-        let _ = writeln!(out, "  {reason}");
-    }
     let members = overview.members.iter().map(|member| (member.id, member.name.as_str()));
     let names: MemberNames =
         overview.lost.iter().map(|lost| (lost.id, lost.name.as_str())).chain(members).collect();
+    let mut out = format!("member {} of cluster {cluster}: {readiness}\n", names.label(*local));
+    for reason in &health.reasons {
+        let _ = writeln!(out, "  {reason}");
+    }
     if let Some(problems) = &overview.problems {
         let advice =
             if problems.problems.is_empty() { "" } else { "; `phalanx problems` shows the remedies" };
@@ -72,7 +72,7 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
             overview.drops.iter().map(|drop| format!("{} {}", drop.packets, drop.reason)).collect();
         let _ = writeln!(out, "packets dropped by this member: {}", drops.join(", "));
     }
-    let _ = write!(out, "\n{}\n{}\n", self::members(overview), vips(overview));
+    let _ = write!(out, "\n{}\n{}\n", self::members(overview), vips(overview, &names));
     out += &peerings(&overview.peerings, now_ms);
     out += &takeovers(&overview.takeovers);
 
@@ -84,13 +84,13 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
     let overrides = overview.overrides.iter().map(|set| {
         let subject = match (&set.service, set.backend) {
             (Some(service), Some(backend)) => format!("{service} {backend}"),
-            _ => format!("member {}", set.member.unwrap_or_default()),
+            _ => format!("member {}", names.label(set.member.unwrap_or_default())),
         };
-        format!("{subject}: {}", overridden(&set.overridden, now_ms))
+        format!("{subject}: {}", overridden(&set.overridden, now_ms, &names))
     });
     let sites = overview.drained_sites.iter();
-    let sites =
-        sites.map(|drained| format!("site {}: {}", drained.site, overridden(&drained.overridden, now_ms)));
+    let sites = sites
+        .map(|drained| format!("site {}: {}", drained.site, overridden(&drained.overridden, now_ms, &names)));
     out += &list("overrides", sites.chain(overrides).collect());
     if !overview.blocks.is_empty() {
         let blocks = overview.blocks.iter().map(|block| {
@@ -98,7 +98,7 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
                 .service
                 .as_ref()
                 .map_or_else(|| "all services".to_owned(), |name| format!("service {name}"));
-            format!("{} in {scope}: {}", block.prefix, overridden(&block.overridden, now_ms))
+            format!("{} in {scope}: {}", block.prefix, overridden(&block.overridden, now_ms, &names))
         });
         out += &list("blocks", blocks.collect());
     }
@@ -173,18 +173,18 @@ fn members(overview: &Overview) -> String {
 }
 
 /// Lists the VIPs. If there are too many, those that no member advertises come first.
-fn vips(overview: &Overview) -> String {
+fn vips(overview: &Overview, names: &MemberNames) -> String {
     let mut vips: Vec<&VipStatus> = overview.vips.iter().collect();
     if vips.len() > MAX_LINES {
         vips.sort_by_key(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty());
     }
     let mut rows = vec![vec!["VIP".to_owned(), "advertised by".to_owned()]];
     let name = |vip: &VipStatus| format!("{}{}", vip.address, if vip.gateway { " (gateway)" } else { "" });
-    rows.extend(vips.iter().take(MAX_LINES).map(|vip| vec![name(vip), advertisers(vip)]));
+    rows.extend(vips.iter().take(MAX_LINES).map(|vip| vec![name(vip), advertisers(vip, names)]));
     columns(&rows) + &omitted(vips.len())
 }
 
-fn advertisers(vip: &VipStatus) -> String {
+fn advertisers(vip: &VipStatus, names: &MemberNames) -> String {
     let protocol = match vip {
         VipStatus { awaits_hook: true, .. } => "hook, NOT COMPLETED",
         VipStatus { by_hook: true, .. } => "hook",
@@ -192,10 +192,9 @@ fn advertisers(vip: &VipStatus) -> String {
         _ => "NDP",
     };
     let mut ways: Vec<String> =
-        vip.answered_by.iter().map(|id| format!("member {id} ({protocol})")).collect();
+        vip.answered_by.iter().map(|id| format!("member {} ({protocol})", names.label(*id))).collect();
     if !vip.routed_by.is_empty() {
-        let ids: Vec<String> = vip.routed_by.iter().map(u32::to_string).collect();
-        ways.push(format!("member{} {} (routes)", if ids.len() == 1 { "" } else { "s" }, ids.join(", ")));
+        ways.push(format!("{} (routes)", super::on_call::members(&vip.routed_by, names)));
     }
     match (ways.is_empty(), &vip.reason) {
         (false, _) => ways.join(", "),
@@ -275,7 +274,7 @@ mod tests {
     async fn status_is_one_screen() {
         let mut overview = Arc::new(Fake { ready: false }).overview(Freshness::Current).await;
         let expected = "\
-member 1 of cluster lab: NOT READY
+member lb1 of cluster lab: NOT READY
   the forwarder is not responding
 cluster: no problems
 version 0.3.0, xdp forwarder, up 1d 2h
@@ -287,7 +286,7 @@ member  address    state        weight  version  uptime  active  name
 2       ?          LOST 5s ago
 
 VIP        advertised by
-192.0.2.1  member 1 (ARP), members 1, 3 (routes)
+192.0.2.1  member lb1 (ARP), members lb1, 3 (routes)
 
 unhealthy backends: 1
   web 10.0.2.21: down for 4m 59s: status 503 instead of 200
@@ -337,6 +336,6 @@ last reload: REFUSED 1m ago (SIGHUP or ConfigMap)
         (overview.nat_replies, overview.vips[0].gateway) = (Some(7), true);
         let text = status(&overview);
         let counters = "NAT replies translated by this member: 7\npackets dropped by this member: 12 source_not_allowed\n";
-        assert!(text.contains(counters) && text.contains("192.0.2.1 (gateway)  member 1"), "{text}");
+        assert!(text.contains(counters) && text.contains("192.0.2.1 (gateway)  member lb1"), "{text}");
     }
 }

@@ -56,10 +56,10 @@ impl ServiceSpec {
 }
 
 /// Returns one sentence, without a full stop, if `services` has a setting that one of `members` does not support. A
-/// member is given by its ID, address and version.
+/// member is given by its name, address and version.
 pub fn unsupported_setting<'a, 's>(
     services: impl IntoIterator<Item = &'s ServiceSpec>,
-    members: impl Iterator<Item = (u32, IpAddr, &'a str)>,
+    members: impl Iterator<Item = (impl std::fmt::Display, IpAddr, &'a str)>,
 ) -> Option<String> {
     let members: Vec<_> = members.filter_map(|member| Some((release(member.2)?, member))).collect();
     let oldest = members.iter().map(|(release, _)| *release).min()?;

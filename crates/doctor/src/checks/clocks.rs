@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use phalanx_admin::{Code, Subject};
+use phalanx_status::named;
 
 use crate::findings::Findings;
 use crate::{Facts, Quic};
@@ -12,22 +13,23 @@ const TOLERANCE_MS: u64 = 1000;
 
 pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()> {
     for peer in &facts.peers {
-        let (id, subject) = (peer.member.id, Subject::member(peer.member.id.0));
+        let name = named(peer.member.id);
+        let subject = Subject::member(peer.member.id.0);
         let Quic::Replied { host, sent_ms, round_trip } = &peer.quic else {
-            let detail = format!("member {id} did not send its time");
+            let detail = format!("member {name} did not send its time");
             findings.untested(subject, detail, "let QUIC pass, and upgrade it to version 0.4 or later");
             continue;
         };
         let (least, most) = offset_ms(*sent_ms, *round_trip, host.wall_ms);
         if most <= TOLERANCE_MS {
-            findings.pass(subject, format!("the clock of member {id} agrees with this member's"));
+            findings.pass(subject, format!("the clock of member {name} agrees with this member's"));
         } else if least > TOLERANCE_MS {
             let side = if host.wall_ms > *sent_ms { "ahead of" } else { "behind" };
             let seconds = least.midpoint(most) as f64 / 1000.0;
-            let detail = format!("the clock of member {id} is {seconds:.1} s {side} this member's");
+            let detail = format!("the clock of member {name} is {seconds:.1} s {side} this member's");
             findings.fail(subject, detail, "synchronize the clocks, for example with NTP");
         } else {
-            let detail = format!("member {id} replied too slowly to compare the clocks");
+            let detail = format!("member {name} replied too slowly to compare the clocks");
             findings.untested(subject, detail, "run the command again");
         }
     }

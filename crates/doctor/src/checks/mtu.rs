@@ -11,6 +11,7 @@ use phalanx_admin::Subject;
 use phalanx_flow::encap::{hand_off_overhead, overhead};
 use phalanx_host::path_mtu::set_option;
 use phalanx_netlink::classic_bpf::RET;
+use phalanx_status::named;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use crate::findings::Findings;
@@ -138,8 +139,10 @@ fn judge(target: &Target<'_>, may_fragment: bool, findings: &mut Findings) {
 
 impl Target<'_> {
     fn name(&self) -> String {
-        self.peer
-            .map_or_else(|| format!("backend {}", self.address), |peer| format!("member {}", peer.member.id))
+        self.peer.map_or_else(
+            || format!("backend {}", self.address),
+            |peer| format!("member {}", named(peer.member.id)),
+        )
     }
 
     fn subject(&self) -> Subject {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_control::Destinations;
 use phalanx_flow::{MemberId, Method, encap};
-use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, condition, named};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
@@ -152,7 +152,7 @@ fn paths(destinations: &Destinations) -> BTreeMap<IpAddr, Path> {
 
 fn black_hole(address: IpAddr, member: Option<MemberId>, size: u16) -> Condition {
     let (host, subject) = match member {
-        Some(id) => (format!("member {id}"), Subject::member(id.0)),
+        Some(id) => (format!("member {id}", id = named(id)), Subject::member(id.0)),
         None => (
             format!("backend {address}"),
             Subject { backend: Some(address.to_string()), ..Subject::default() },

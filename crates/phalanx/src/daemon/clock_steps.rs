@@ -64,7 +64,7 @@ impl WallClock {
         Some(format!(
             "member {member} reports a start time {} in the future, so its clock or this host's is wrong; correct the clock \
              (for example with NTP), then restart the member on that host",
-            days(ahead)
+            days(ahead),
         ))
     }
 }

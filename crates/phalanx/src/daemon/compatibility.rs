@@ -9,7 +9,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{Incompatibility, JoinWait, MemberState, Membership, Warning, start_time};
 
 use super::clock_steps::{Step, WallClock};
-use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition, named};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
@@ -87,11 +87,11 @@ impl CompatibilityMonitor {
         for warning in membership.differing() {
             let Warning::SharedDiffers { id, field } = &warning else { continue };
             let about = (Code::SettingsDiffer, Subject::member(id.0));
-            conditions.push(condition!(about, Severity::Warning, "cluster-wide setting differs between members", warning.to_string(), member = %id, field = field.name()));
+            conditions.push(condition!(about, Severity::Warning, "cluster-wide setting differs between members", warning.describe(named), member = %id, field = field.name()));
         }
         for member in membership.view().members.iter().filter(|member| member.id != self.local) {
             if let Some(detail) =
-                start_time(member.boot).and_then(|at| self.clock.warning_about(member.id, at))
+                start_time(member.boot).and_then(|at| self.clock.warning_about(named(member.id), at))
             {
                 let about = (Code::ClockWrong, Subject::member(member.id.0));
                 conditions.push(condition!(about, Severity::Warning, "clocks differ between members", detail, member = %member.id));

@@ -103,7 +103,6 @@ async fn load(
     mut config_map: Option<ConfigMap>,
 ) -> anyhow::Result<(Config, StoredState, Option<Kubernetes>)> {
     let problems = Problems::default();
-    crate::logging::use_names_of(problems.history());
     let directory = StateDirectory::open(&file, &problems);
     let file = kubernetes::complete(file, directory.as_deref(), config_map.as_mut()).await?;
     let mut stored = StoredState::load(&file, directory.clone(), problems).context("cannot store events")?;

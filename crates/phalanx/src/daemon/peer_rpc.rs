@@ -14,6 +14,7 @@ use phalanx_control::peer_replies::{NoReply, Replies, live_peers};
 use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_flow::{MemberId, Record};
 use phalanx_forwarder::{NatReply, ServiceKey};
+use phalanx_status::named;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::oneshot;
@@ -246,8 +247,9 @@ impl Peers {
             // A version that does not know a request resets the stream, or finishes it without a reply.
             Ok(bytes) if bytes.is_empty() => Err(NoReply::Unsupported),
             Err(error) if is_unsupported(&error) => Err(NoReply::Unsupported),
-            Ok(bytes) => T::decode(bytes)
-                .map_err(|error| NoReply::Silent(format!("member {to} sent an invalid reply: {error}"))),
+            Ok(bytes) => T::decode(bytes).map_err(|error| {
+                NoReply::Silent(format!("member {to} sent an invalid reply: {error}", to = named(to)))
+            }),
             Err(error) => Err(NoReply::Silent(format!("{error:#}"))),
         }
     }

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use phalanx_flow::MemberId;
+use phalanx_status::named;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -243,7 +244,7 @@ impl Peers {
         let connection = lock(&self.0.open)
             .get(&to)
             .map(|open| open.connection.clone())
-            .ok_or_else(|| anyhow!("member {to} is not connected"))?;
+            .ok_or_else(|| anyhow!("member {to} is not connected", to = named(to)))?;
         tokio::time::timeout(timeout, async {
             let (mut send, mut receive) = connection.open_bi().await?;
             send.write_all(&[REQUEST]).await?;
@@ -252,7 +253,7 @@ impl Peers {
             Ok(receive.read_to_end(max_bytes).await?)
         })
         .await
-        .with_context(|| format!("member {to} did not reply within {timeout:?}"))?
+        .with_context(|| format!("member {to} did not reply within {timeout:?}", to = named(to)))?
     }
 
     /// Returns the path MTU to a peer in bytes, at most [`PROBED_MTU`], once QUIC has had time to discover it (RFC 8899).

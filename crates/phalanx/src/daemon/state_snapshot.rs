@@ -15,7 +15,7 @@ use phalanx_flow::{MemberId, Record};
 use phalanx_health::{HealthStatusHandle, HealthTable};
 use phalanx_membership::View;
 use phalanx_replication::{Ranking as _, TransferProgress};
-use phalanx_status::{Holders, Lease, Problems, Readiness};
+use phalanx_status::{Holders, Lease, Problems, Readiness, named};
 
 use phalanx_services::{Configured, Effective};
 
@@ -234,7 +234,7 @@ fn replication_risks(status: &Status) -> Vec<String> {
     if let Some(suspect) = status.view.members.iter().find(|member| member.liveness != Liveness::Alive) {
         reasons.push(format!(
             "member {} is suspected, and may be the backup of this member's flows",
-            suspect.id
+            named(suspect.id)
         ));
     }
     reasons

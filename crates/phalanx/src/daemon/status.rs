@@ -6,8 +6,8 @@ use std::time::{Instant, SystemTime};
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
     Action, AdminSource, Changes, ClusterProblems, ConnectionQuery, Connections, Done, EventQuery, Events,
-    Explain, FlowQuery, Freshness, Health, MemberNames, Members, Overview, Refusal, Reload, ReloadTrigger,
-    Services, TopClients, TopQuery,
+    Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload, ReloadTrigger, Services,
+    TopClients, TopQuery,
 };
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
@@ -133,10 +133,6 @@ impl Source {
         self.runtime.spawn_blocking(move || reply.send(&Json(history.select(&query))));
     }
 
-    fn names(&self) -> Arc<MemberNames> {
-        self.shared.problems.history().names()
-    }
-
     /// Runs a slow query on the blocking pool.
     async fn run_blocking<T: Send + 'static>(
         self: Arc<Self>,
@@ -209,18 +205,13 @@ impl AdminSource for Source {
     }
 
     fn health(&self) -> Health {
-        let (condition, names) = (self.shared.readiness.current(), self.names());
+        let condition = self.shared.readiness.current();
         Health {
             ready: condition.obstacles.is_empty(),
             safe_to_lose: condition.active && condition.loss_risks.is_empty(),
             replicated: condition.active
                 && super::state_snapshot::is_replicated(&self.shared.status.load(), self.local),
-            reasons: condition
-                .obstacles
-                .iter()
-                .chain(&condition.loss_risks)
-                .map(|reason| names.insert_into(reason))
-                .collect(),
+            reasons: condition.obstacles.iter().chain(&condition.loss_risks).cloned().collect(),
             awaits_acknowledgements: self.shared.status.load().lacks_backups,
             notes: notes(&self.shared.status.load())
                 .into_iter()
@@ -237,10 +228,7 @@ impl AdminSource for Source {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.requests.send(Request::Act(action, reply));
-        let mut done = answer.await.unwrap_or_else(|_| Err(shutting_down()))?;
-        let names = self.names();
-        done.warnings.iter_mut().chain([&mut done.done]).for_each(|text| *text = names.insert_into(text));
-        Ok(done)
+        answer.await.unwrap_or_else(|_| Err(shutting_down()))
     }
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {

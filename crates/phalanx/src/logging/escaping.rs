@@ -3,9 +3,10 @@
 use std::{fmt, io};
 
 use phalanx_config::{printable, printable_json};
-use tracing_subscriber::field::RecordFields;
+use tracing::field::{Field, Visit};
+use tracing_subscriber::field::{RecordFields, VisitOutput as _};
 use tracing_subscriber::fmt::FormatFields;
-use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 
 /// Formats the fields of the text log. Line feeds are escaped too, so that a field cannot forge an event.
 pub(super) struct TextFields;
@@ -13,11 +14,36 @@ pub(super) struct TextFields;
 impl<'writer> FormatFields<'writer> for TextFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
         let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        if let Some(history) = super::NAMES.get() {
-            text = history.names().insert_into(&text);
-        }
+        let mut visitor = NamingMembers(DefaultVisitor::new(Writer::new(&mut text), true));
+        fields.record(&mut visitor);
+        visitor.0.finish()?;
         writer.write_str(&printable(&text))
+    }
+}
+
+/// The fields whose value, if it is a number, is a member's ID.
+const MEMBER_FIELDS: [&str; 3] = ["member", "peer", "origin"];
+
+/// Writes a member's name in place of its ID.
+struct NamingMembers<'a>(DefaultVisitor<'a>);
+
+impl Visit for NamingMembers<'_> {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        if MEMBER_FIELDS.contains(&field.name())
+            && let Ok(id) = format!("{value:?}").parse::<u32>()
+        {
+            self.0.record_debug(field, &format_args!("{}", phalanx_status::named(id)));
+        } else {
+            self.0.record_debug(field, value);
+        }
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.0.record_str(field, value);
+    }
+
+    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
+        self.0.record_error(field, value);
     }
 }
 

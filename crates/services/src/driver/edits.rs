@@ -10,6 +10,7 @@ use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{MemberState, View};
+use phalanx_status::named;
 use tokio::task::{JoinSet, block_in_place};
 
 use super::Daemon;
@@ -178,7 +179,8 @@ impl<D: Daemon> Replica<D> {
     /// Returns why an older member would leave out one of the services that an edit changes, if it would.
     fn unsupported_setting(&self, view: &View, edited: &[ServiceSpec]) -> Option<String> {
         let members = view.members.iter().filter(|member| member.metadata.catalog.is_some());
-        let members = members.map(|member| (member.id.0, member.address.ip(), &*member.metadata.version));
+        let members =
+            members.map(|member| (named(member.id), member.address.ip(), &*member.metadata.version));
         let before: HashMap<_, _> = self.state.applied.services.iter().map(|one| (one.key(), one)).collect();
         unsupported_setting(edited.iter().filter(|one| before.get(&one.key()) != Some(one)), members)
     }
@@ -217,13 +219,15 @@ fn explain(denied: &Denied) -> String {
     match denied {
         Denied::Busy(member) => {
             format!(
-                "member {member} has been making another change for a minute; nothing was changed: try again"
+                "member {member} has been making another change for a minute; nothing was changed: try again",
+                member = named(member)
             )
         }
         Denied::Clock(WrongClock { peer, ahead_ms }) => format!(
             "this member's clock is {} {} that of member {peer}; nothing was changed: correct the clock, or use another member",
             rough_duration(ahead_ms.unsigned_abs()),
             if *ahead_ms > 0 { "ahead of" } else { "behind" },
+            peer = named(peer)
         ),
     }
 }

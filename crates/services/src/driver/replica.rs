@@ -11,7 +11,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{MemberState, MemberView, View};
-use phalanx_status::{ChangeLevel, Code, EventKind, Severity, Subject, condition};
+use phalanx_status::{ChangeLevel, Code, EventKind, Severity, Subject, condition, named};
 use serde::de::DeserializeOwned;
 use tokio::task::block_in_place;
 
@@ -106,7 +106,9 @@ impl<D: Daemon> Replica<D> {
             let name = author.as_ref().map(|author| author.name.as_str());
             let detail = difference::summary(change);
             tracing::info!(service, change = verb, detail, author = name, origin, "service changed");
-            let by = author.as_ref().map(|author| format!(" by {} on member {}", author.name, author.member));
+            let by = author
+                .as_ref()
+                .map(|author| format!(" by {} on member {}", author.name, named(author.member)));
             let entry = match index {
                 ..LISTED_CHANGES => format!("service {service} {verb}{}: {detail}", by.unwrap_or_default()),
                 LISTED_CHANGES => format!("further services changed: {}; see the log", changes.len() - index),

@@ -54,17 +54,3 @@ fn event_of_several_members_is_listed_once_and_a_repetition_again() {
     let list: Vec<_> = list.iter().map(|event| (event.at_ms, &event.seen_by[..])).collect();
     assert_eq!(list, [(1000, &[1, 2][..]), (3000, &[2]), (60_000, &[1])]);
 }
-
-#[test]
-fn only_unique_names_replace_ids() {
-    let names: MemberNames =
-        [(1, "lb1"), (10, "lb10"), (3, "same"), (4, "same"), (5, "")].into_iter().collect();
-    for (text, expected) in [
-        ("member 1 (10.0.0.1) has 10 flows", "member lb1 (10.0.0.1) has 10 flows"),
-        ("members 1, 3 and 10 (routes), 1 more", "members lb1, 3 and lb10 (routes), 1 more"),
-        ("member=10 peer=1: member 5. member 1.", "member=lb10 peer=lb1: member 5. member lb1."),
-        ("member 10.0.0.1, member 1, 10 times", "member 10.0.0.1, member lb1, 10 times"),
-    ] {
-        assert_eq!(names.insert_into(text), expected);
-    }
-}

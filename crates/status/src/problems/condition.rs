@@ -157,6 +157,6 @@ impl Condition {
 
 impl fmt::Debug for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {}: {}", self.code.name(), self.subject, self.detail)
+        write!(f, "{} of {:?}: {}", self.code.name(), self.subject, self.detail)
     }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use phalanx_admin::{Subject, VipStatus};
 use phalanx_advertise::VipQuery;
 use phalanx_netlink::{DiscoverySocket, FrameSender, Mac, Neighbour};
+use phalanx_status::named;
 
 use super::NOT_ADVERTISING;
 use crate::findings::Findings;
@@ -124,12 +125,12 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
         }
         (Some(id), _) if may_be_elected => findings.untested(
             subject,
-            format!("{hosts} answers for {name}, and may be member {id}"),
+            format!("{hosts} answers for {name}, and may be member {id}", id = named(id)),
             "let QUIC pass to that member, and upgrade it to version 0.4 or later",
         ),
         _ if let Some(id) = lost => findings.fail(
             subject,
-            format!("member {id} answers for {name} although it is taken for dead, so the cluster is partitioned (split brain)"),
+            format!("member {id} answers for {name} although it is taken for dead, so the cluster is partitioned (split brain)", id = named(id)),
             "let gossip pass between the members in both directions",
         ),
         _ if !strangers.is_empty() => findings.fail(
@@ -139,18 +140,18 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
         ),
         (_, Some(id)) => findings.fail(
             subject,
-            format!("member {id} answers for {name}, although it is not elected to"),
+            format!("member {id} answers for {name}, although it is not elected to", id = named(id)),
             "if its host has the address, set net.ipv4.conf.all.arp_ignore = 1 there; otherwise let gossip pass",
         ),
         (Some(id), None) if *id == local => {
-            findings.pass(subject, format!("member {id} is elected for {name}, and no other host answers"));
+            findings.pass(subject, format!("member {id} is elected for {name}, and no other host answers", id = named(id)));
         }
         (Some(id), None) if members.contains(id) => {
-            findings.pass(subject, format!("member {id} answers for {name}, and no other host does"));
+            findings.pass(subject, format!("member {id} answers for {name}, and no other host does", id = named(id)));
         }
         (Some(id), None) => findings.fail(
             subject,
-            format!("member {id} is elected to answer for {name}, but no reply arrives"),
+            format!("member {id} is elected to answer for {name}, but no reply arrives", id = named(id)),
             "check both members' switch ports: VLAN, port isolation, ARP inspection and source address filters",
         ),
         (None, None) => findings.untested(

@@ -12,7 +12,9 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, View, Warning};
 use phalanx_replication::Event as ReplicationEvent;
-use phalanx_status::{About, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{
+    About, Code, EventKind, Problems, Reporter, Severity, Subject, condition, named, names,
+};
 use tracing::field::DisplayValue;
 
 use crate::daemon::policy::name_lookup;
@@ -80,7 +82,7 @@ impl EventLog {
     }
 
     pub(super) fn set_view(&mut self, view: &View) {
-        self.problems.history().set_view(view);
+        names::learn(view);
         self.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
     }
 
@@ -109,7 +111,7 @@ impl EventLog {
                 let (summary, member) = summarize(&warning);
                 let member = member.map(tracing::field::display);
                 let condition =
-                    condition!(about(&warning), Severity::Warning, summary, warning.to_string(), member);
+                    condition!(about(&warning), Severity::Warning, summary, warning.describe(named), member);
                 self.warning_reporter.report_once(Instant::now(), condition.with_changing_figures());
             }
             MemberEvent::MemberUp(id) => self.handle_member_up(id),
@@ -140,8 +142,8 @@ impl EventLog {
     }
 
     /// Returns a member's name as a log field, which is omitted while the name is unknown.
-    fn name_field(&self, id: MemberId) -> Option<String> {
-        self.problems.history().names().get(id.0).map(str::to_owned)
+    fn name_field(id: MemberId) -> Option<String> {
+        names::all().get(id.0).map(str::to_owned)
     }
 
     /// Formats a member's ID and address for messages.
@@ -159,18 +161,18 @@ impl EventLog {
         let rejoined = self.lost.remove(&id).is_some();
         self.report_lost(Instant::now());
         self.add_about(id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
-        tracing::info!(member = %id, name = self.name_field(id), address = self.address_of(id), rejoined, "member up");
+        tracing::info!(member = %id, name = Self::name_field(id), address = self.address_of(id), rejoined, "member up");
     }
 
     fn handle_member_down(&mut self, id: MemberId, reason: DownReason) {
         let (name, address) = (self.name_of(id), self.address_of(id));
         match reason {
             DownReason::Left => {
-                tracing::info!(member = %id, name = self.name_field(id), address, ?reason, "member left");
+                tracing::info!(member = %id, name = Self::name_field(id), address, ?reason, "member left");
                 self.add_about(id, Info, &format!("{name} left the cluster gracefully"));
             }
             DownReason::Restarted => {
-                tracing::warn!(member = %id, name = self.name_field(id), address, ?reason, "member restarted");
+                tracing::warn!(member = %id, name = Self::name_field(id), address, ?reason, "member restarted");
                 self.add_about(
                     id,
                     Warn,
@@ -191,7 +193,7 @@ impl EventLog {
                 self.name_of(id)
             );
             let about = (Code::MemberDown, Subject::member(id.0));
-            condition!(about, Severity::Warning, "member down", detail, member = %id, name = self.name_field(id), address = self.address_of(id), reason = %"Confirmed")
+            condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = self.address_of(id), reason = %"Confirmed")
         };
         self.lost_reporter.report(now, self.lost.keys().map(down));
     }
@@ -200,7 +202,7 @@ impl EventLog {
         let (name, address) = (self.name_of(id), self.address_of(id));
         match liveness {
             Liveness::Suspect => {
-                tracing::warn!(member = %id, name = self.name_field(id), address, ?liveness, "member not responding; failing over to its backups");
+                tracing::warn!(member = %id, name = Self::name_field(id), address, ?liveness, "member not responding; failing over to its backups");
                 self.add_about(
                     id,
                     Warn,
@@ -208,12 +210,12 @@ impl EventLog {
                 );
             }
             Liveness::Alive => {
-                tracing::info!(member = %id, name = self.name_field(id), address, ?liveness, "member responding again");
+                tracing::info!(member = %id, name = Self::name_field(id), address, ?liveness, "member responding again");
                 self.add_about(id, Info, &format!("{name} is responding again"));
             }
             // `handle_member_down` adds the history entry.
             Liveness::Down => {
-                tracing::info!(member = %id, name = self.name_field(id), address, ?liveness, "member marked down")
+                tracing::info!(member = %id, name = Self::name_field(id), address, ?liveness, "member marked down")
             }
         }
     }
@@ -306,7 +308,7 @@ impl EventLog {
                 );
             }
             ControlEvent::StuckFor(_, peers) => {
-                let peers = name_lookup::list(&peers.iter().map(MemberId::to_string).collect::<Vec<_>>());
+                let peers = name_lookup::list(&peers.iter().map(named).collect::<Vec<_>>());
                 let detail = format!(
                     "a membership change proceeded although these members did not acknowledge their flow transfers: {peers}; \
                      check that their cluster.transfer_port is reachable"

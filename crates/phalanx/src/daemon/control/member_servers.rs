@@ -21,6 +21,7 @@ use phalanx_health::{Health, HealthTable, Report};
 use phalanx_host::own_server::{self, Needs};
 use phalanx_membership::{MemberState, View};
 use phalanx_services::{Effective, PeerServers};
+use phalanx_status::named;
 
 use super::backends::Backends;
 
@@ -299,8 +300,8 @@ impl Presence {
     /// Returns the health of a server of member `id` and the reason for it, or `None` if it is usable without a check.
     fn health(self, id: MemberId, state: &ServerState) -> Option<(Health, String)> {
         Some(match (self, state) {
-            (Presence::Suspected, _) => (Health::Unhealthy, format!("member {id} is not responding")),
-            (Presence::Down { .. }, _) => (Health::Unhealthy, format!("member {id} is down")),
+            (Presence::Suspected, _) => (Health::Unhealthy, format!("member {} is not responding", named(id))),
+            (Presence::Down { .. }, _) => (Health::Unhealthy, format!("member {} is down", named(id))),
             (Presence::Joining, _) => (Health::Unknown { in_use: false }, String::new()),
             (_, ServerState::Unhealthy(reason) | ServerState::Unreachable(reason)) => {
                 (Health::Unhealthy, reason.clone())

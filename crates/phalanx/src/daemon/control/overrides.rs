@@ -12,7 +12,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::View;
 use phalanx_services::{Configured, OverrideStore, format_value};
-use phalanx_status::{EventKind, History, Subject as EventSubject};
+use phalanx_status::{EventKind, History, Subject as EventSubject, named};
 use tracing::field::{DisplayValue, display};
 
 use super::events::EventLog;
@@ -80,7 +80,7 @@ impl OverrideDriver {
                         backend,
                         "drain deadline reached; evicting remaining connections"
                     );
-                    let name = self.current().describe(&subject);
+                    let name = name_lookup::describe(self.current(), &subject);
                     self.record(
                         Info,
                         &subject,
@@ -117,7 +117,7 @@ impl OverrideDriver {
         let timed = requests.iter().filter(|request| request.lasts.is_some());
         phalanx_config::first(timed.filter_map(|request| {
             let set = self.current().get(now, &request.subject).filter(|set| set.ends.is_none())?;
-            let name = self.current().describe(&request.subject);
+            let name = name_lookup::describe(self.current(), &request.subject);
             Some(format!(
                 "{name}: this replaces a lasting override by {}, which will not return afterwards",
                 set.author
@@ -146,7 +146,7 @@ impl OverrideDriver {
 
     /// Logs the runtime override that now applies to a backend, member or site, and who set it.
     fn report_override(&self, now: Instant, subject: &Subject) {
-        let name = self.current().describe(subject);
+        let name = name_lookup::describe(self.current(), subject);
         let (service, backend, member) = log_fields(self.current(), subject);
         let site = if let Subject::Site(name) = subject { Some(name.as_str()) } else { None };
         let active = self.current().get(now, subject);
@@ -157,22 +157,26 @@ impl OverrideDriver {
         };
         let (value, author, origin) = (format_value(set.value), &set.author, set.version.member);
         tracing::info!(service, backend, member, site, value, author, %origin, "override set");
-        self.record(Info, subject, &format!("{name}: {value}, set by {author} on member {origin}"));
+        self.record(
+            Info,
+            subject,
+            &format!("{name}: {value}, set by {author} on member {origin}", origin = named(origin)),
+        );
     }
 
     /// Logs that a prefix is now blocked, or why it no longer is.
     fn report_block(&self, now: Instant, block: Block) {
         let subject = Subject::Block(block);
         let Some(set) = self.current().latest(&subject) else { return };
-        let (name, prefix) = (self.current().describe(&subject), display(block.prefix));
+        let (name, prefix) = (name_lookup::describe(self.current(), &subject), display(block.prefix));
         let (service, author, origin) =
             (log_fields(self.current(), &subject).0, &set.author, set.version.member);
         let text = if set.is_active(now) {
             tracing::info!(prefix, service, author, %origin, "block set");
-            format!("{name}: blocked by {author} on member {origin}")
+            format!("{name}: blocked by {author} on member {origin}", origin = named(origin))
         } else if set.value == OverrideValue::File {
             tracing::info!(prefix, service, author, %origin, "block cleared");
-            format!("{name}: unblocked by {author} on member {origin}")
+            format!("{name}: unblocked by {author} on member {origin}", origin = named(origin))
         } else {
             tracing::info!(prefix, service, "block expired");
             format!("{name}: the block has expired")
@@ -235,7 +239,7 @@ impl OverrideDriver {
                 let detail = format!(
                     "{}: the override ({active}, set by {}) takes precedence over the configuration file ({file}); \
                      clear it with `phalanx undrain {}`",
-                    self.current().describe(subject),
+                    name_lookup::describe(self.current(), subject),
                     set.author,
                     name_lookup::arguments(self.current(), subject)
                 );

@@ -10,7 +10,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::{BackendCheck, HealthTable};
 use phalanx_host::{NextHopDriver, Obstacle, Role};
-use phalanx_status::{Code, Problems, Reporter, Severity, condition};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition, named};
 
 use super::backends::Backends;
 
@@ -152,7 +152,8 @@ impl Reachability {
         let regular = if unserved.keys().any(|key| health.uses_spares(*key)) { "regular " } else { "" };
         format!(
             "this member cannot reach any {regular}backend of service {}{more}, but member {better} can; check this member's routes and links to the backends",
-            names.join(", ")
+            names.join(", "),
+            better = named(better)
         )
     }
 }

@@ -9,6 +9,7 @@ use phalanx_config::{Config, ServiceSpec, unsupported_setting};
 use phalanx_control::Service;
 use phalanx_membership::{KeyRing, View};
 use phalanx_services::{Configured, KubernetesServices, PeerServers};
+use phalanx_status::named;
 
 use super::backends::planned;
 use super::events::EventLog;
@@ -53,7 +54,7 @@ impl Reload {
                 // The catalog checks this before it accepts an edit.
                 let members = view.members.iter();
                 let members =
-                    members.map(|member| (member.id.0, member.address.ip(), &*member.metadata.version));
+                    members.map(|member| (named(member.id), member.address.ip(), &*member.metadata.version));
                 if let Some(refusal) = unsupported_setting(&new.services, members) {
                     anyhow::bail!(refusal);
                 }

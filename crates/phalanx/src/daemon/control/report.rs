@@ -11,7 +11,7 @@ use phalanx_forwarder::Counters;
 use phalanx_membership::{Metadata, View, Warning};
 use phalanx_status::{
     Code, Condition, OverloadMonitor, Problems, Reporter, Severity, Subject, SynFloodMonitor,
-    TableFullMonitor, condition,
+    TableFullMonitor, condition, named,
 };
 
 use super::events::{about, summarize};
@@ -75,7 +75,8 @@ impl Monitors {
                 "gossip reaches member {peer}, but QUIC to {address} does not, so connections have no backup there; let UDP \
                  port {} (cluster.transfer_port) pass every firewall between the two members, in both directions; an \
                  overloaded host or a path MTU that has just shrunk has the same effect",
-                address.port()
+                address.port(),
+                peer = named(peer)
             );
             let about = (Code::TransferPortBlocked, Subject::member(peer.0));
             conditions.push(
@@ -88,7 +89,8 @@ impl Monitors {
         for (peer, mtu) in links.path_mtus().filter(|(_, mtu)| !may_fragment && *mtu < needed) {
             let detail = format!(
                 "the path MTU to member {peer} is {mtu} bytes, but hand-offs of full-size packets need {needed}; \
-                 set the MTU between members to 1600, or remove cluster.handoff_fragment from the configuration"
+                 set the MTU between members to 1600, or remove cluster.handoff_fragment from the configuration",
+                peer = named(peer)
             );
             let about = (Code::PathMtuTooSmall, Subject::member(peer.0));
             conditions.push(condition!(about, Severity::Warning, "path MTU too small for hand-offs", detail, %peer, mtu, needed));
@@ -129,7 +131,7 @@ fn condition_of(warning: &Warning) -> Condition {
         about(warning),
         Severity::Warning,
         summary,
-        warning.to_string(),
+        warning.describe(named),
         member = member.map(tracing::field::display)
     )
 }

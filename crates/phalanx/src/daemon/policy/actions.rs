@@ -14,6 +14,7 @@ use phalanx_forwarder::BackendKey;
 use phalanx_health::HealthTable;
 use phalanx_membership::View;
 use phalanx_services::Effective;
+use phalanx_status::named;
 
 use super::name_lookup;
 use crate::daemon::control::member_servers::served_only_by;
@@ -245,9 +246,9 @@ impl Actions<'_> {
         let now = self.now;
         let overrides = self.exchange.overrides();
         let overridden = name_lookup::overridden_subjects(overrides, now, order);
-        let named =
+        let resolved =
             self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
-        let subjects = match named {
+        let subjects = match resolved {
             Ok(mut named) if let Some(host) = &order.host => {
                 named.extend(
                     overridden.into_iter().filter(|subject| !named.contains(subject)).collect::<Vec<_>>(),
@@ -261,7 +262,7 @@ impl Actions<'_> {
         };
         let mut results = Vec::new();
         for subject in &subjects {
-            let name = self.exchange.overrides().describe(subject);
+            let name = name_lookup::describe(overrides, subject);
             let file = self.effective.configured.value_of(self.local, subject);
             let is_set = overrides.get(now, subject).is_some();
             if !is_set && file.as_deref() == Some("drain") {
@@ -271,7 +272,8 @@ impl Actions<'_> {
             }
             if let Some(id) = self.drained_member_of(subject).filter(|_| !is_set) {
                 return Err(Refusal::Conflict(format!(
-                    "{name} is drained with its member; run `phalanx undrain --member {id}`"
+                    "{name} is drained with its member; run `phalanx undrain --member {id}`",
+                    id = named(id)
                 )));
             }
             let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
@@ -421,7 +423,8 @@ impl Actions<'_> {
         Some(format!(
             "only {} owns connections now, so they have no backup and can break if it fails; \
              `phalanx undrain --member {id}` restores the backups",
-            self.name_of(last)
+            self.name_of(last),
+            id = named(id)
         ))
     }
 

@@ -7,8 +7,8 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_status::ServiceBackend;
 use phalanx_status::handshakes::{Evidence, Verdict, judge};
+use phalanx_status::{ServiceBackend, named};
 
 use super::ejection::is_ejected;
 
@@ -60,7 +60,7 @@ pub(in crate::daemon) fn judge_services(
             } else if let Some(verdict) =
                 judge(own, has_affinity).filter(|_| is_significant(own, all, members))
             {
-                findings.add(service, &verdict, &format!(" through member {} only", reports.local));
+                findings.add(service, &verdict, &format!(" through member {} only", named(reports.local)));
             }
         }
         // An ejected backend gets no handshakes to judge.

@@ -10,6 +10,7 @@ use phalanx_control::overrides::{Overrides, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::{MemberView, View};
+use phalanx_status::named;
 
 /// The maximum number of backend or member names in one message. The table of services shows all of them.
 const LISTED: usize = 12;
@@ -114,8 +115,8 @@ fn matching<'a>(
 /// Formats a member and its address for messages.
 pub(in crate::daemon) fn describe_member(id: MemberId, address: Option<IpAddr>) -> String {
     match address {
-        Some(address) => format!("member {id} ({address})"),
-        None => format!("member {id}"),
+        Some(address) => format!("member {} ({address})", named(id)),
+        None => format!("member {}", named(id)),
     }
 }
 
@@ -124,7 +125,7 @@ pub(in crate::daemon) fn member(view: &View, id: u32) -> Result<&MemberView, Ref
     let address = IpAddr::V4(Ipv4Addr::from_bits(id));
     let by_id = view.members.iter().find(|member| member.id.0 == id);
     by_id.or_else(|| view.members.iter().find(|member| member.address.ip() == address)).ok_or_else(|| {
-        let all: Vec<String> = view.members.iter().map(|member| member.id.to_string()).collect();
+        let all: Vec<String> = view.members.iter().map(|member| named(member.id)).collect();
         Refusal::Unknown("member", format!("unknown member {id}; current members: {}", list(&all)))
     })
 }
@@ -154,11 +155,19 @@ pub(in crate::daemon) fn overridden_subjects(
     if is_one_service || order.host.is_some() { matching } else { Vec::new() }
 }
 
+/// Formats a subject for messages.
+pub(in crate::daemon) fn describe(overrides: &Overrides, subject: &Subject) -> String {
+    match subject {
+        Subject::Member(id) => describe_member(MemberId(*id), None),
+        _ => overrides.describe(subject),
+    }
+}
+
 /// Formats a subject as command-line arguments.
 pub(in crate::daemon) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, backend) => format!("{} {backend}", overrides.service_name(*service)),
-        Subject::Member(id) => format!("--member {id}"),
+        Subject::Member(id) => format!("--member {}", named(id)),
         Subject::Site(name) => format!("--site {name}"),
         Subject::Block(Block { service: None, prefix }) => prefix.to_string(),
         Subject::Block(Block { service: Some(service), prefix }) => {

@@ -8,6 +8,7 @@ use phalanx_config::{ignores_site_drains, shown};
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject, operator};
 use phalanx_flow::member::Liveness;
 use phalanx_membership::MemberView;
+use phalanx_status::named;
 
 use super::actions::{Actions, FORCE_HINT, refuse_if, time};
 use super::name_lookup;
@@ -21,7 +22,8 @@ impl Actions<'_> {
         if let Some(old) = members.iter().find(|member| ignores_site_drains(&member.metadata.version)) {
             return Err(Refusal::Conflict(format!(
                 "member {} runs version {}, which ignores the drain of a site; nothing was changed; upgrade it first",
-                old.id, old.metadata.version
+                named(old.id),
+                old.metadata.version
             )));
         }
         let mut done = Done {

@@ -9,7 +9,7 @@ use phalanx_control::overrides::{self, Overrides};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::HealthTable;
 use phalanx_membership::View;
-use phalanx_status::{Code, Condition, Severity, Subject, condition};
+use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
 /// A certificate that expires within this time is a problem.
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
@@ -71,7 +71,8 @@ pub(in crate::daemon) fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec
         {
             let detail = format!(
                 "member {} runs version {}, which ignores blocks",
-                member.id, member.metadata.version
+                named(member.id),
+                member.metadata.version
             );
             found.push(condition!((Code::BlocksIgnored, Subject::member(member.id.0)), Severity::Warning, "member ignores blocks", detail, member = %member.id));
         }

@@ -13,6 +13,7 @@ use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_services::{CatalogRequest, Configured, Daemon};
+use phalanx_status::named;
 use tokio::sync::oneshot;
 
 use super::{Source, shutting_down};
@@ -35,10 +36,9 @@ impl CatalogSource for Source {
             self.catalog.edit(request).await.ok_or_else(|| EditRefusal::Other(shutting_down()))??;
         if !result.value.dry_run && !result.value.changes.is_empty() {
             let status = self.shared.status.load();
-            let lost = status
-                .lost
-                .iter()
-                .map(|(id, ..)| format!("member {id} is down, and gets the change when it returns"));
+            let lost = status.lost.iter().map(|(id, ..)| {
+                format!("member {id} is down, and gets the change when it returns", id = named(id))
+            });
             phalanx_config::first::<String>(lost).into_iter().for_each(|warning| result.value.warn(warning));
         }
         let ClusterProblems { mut problems, .. } = self.cluster_problems(Freshness::Recent).await;

@@ -89,13 +89,7 @@ impl Source {
         while let Some(Ok((id, result))) = runs.join_next().await {
             results.insert(id, result);
         }
-        let (mut report, names) = (phalanx_doctor::merge(results), self.names());
-        for finding in report.checks.iter_mut().flat_map(|check| &mut check.findings) {
-            for text in finding.remedy.iter_mut().chain([&mut finding.detail]) {
-                *text = names.insert_into(text);
-            }
-        }
-        report
+        phalanx_doctor::merge(results)
     }
 
     async fn own_results(self: Arc<Self>, max_age: Duration) -> Results {

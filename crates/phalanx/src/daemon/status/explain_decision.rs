@@ -13,6 +13,7 @@ use phalanx_flow::{
 };
 use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::FlowSnapshot;
+use phalanx_status::named;
 
 /// Decides on the flow's next packet, or on its first one, as if it came from a router. The context records the reasons.
 fn decision(reading: &FlowSnapshot, key: &FlowKey, first: bool) -> (Decision, PacketContext) {
@@ -122,7 +123,7 @@ fn describe_action(
     let backend = |index| {
         id(index).map_or_else(|| "an unknown backend".to_owned(), |id| BackendKey::of(&id).to_string())
     };
-    let member = |slot: MemberSlot| reading.plan.member(slot).map_or(MemberId(0), |member| member.id);
+    let member = |slot: MemberSlot| named(reading.plan.member(slot).map_or(MemberId(0), |member| member.id));
     match (decision.verdict, decision.outcome) {
         (Verdict::Forward(to), Outcome::Hit) => {
             format!("this member has the flow's record and forwards its packets to {}", backend(to))

@@ -7,6 +7,7 @@ use phalanx_config::counted;
 use phalanx_control::overrides::Subject;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
+use phalanx_status::named;
 
 use super::Source;
 
@@ -59,7 +60,11 @@ impl Source {
                 .reduce(|sum, count| sum + count);
             let then = if has_deadline { " until the deadline" } else { " while its host runs" };
             let text = [
-                Some(format!("{} of member {id} would move to other members", connections(*moved))),
+                Some(format!(
+                    "{} of member {id} would move to other members",
+                    connections(*moved),
+                    id = named(id)
+                )),
                 (*stay > 0).then(|| format!("{stay} would stay")),
                 Some(format!("{broken} would break")),
                 vips.map(|vips| format!("it would stop advertising {vips}")),

@@ -91,7 +91,7 @@ impl Source {
                 .iter()
                 .map(|(id, address, at)| LostMember {
                     id: id.0,
-                    name: self.names().get(id.0).unwrap_or_default().to_owned(),
+                    name: phalanx_status::names::all().get(id.0).unwrap_or_default().to_owned(),
                     address: *address,
                     lost_ms: at.elapsed().as_millis() as u64,
                 })

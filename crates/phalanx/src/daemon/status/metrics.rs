@@ -26,7 +26,7 @@ impl Source {
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         push(
             &metrics::MEMBER_INFO,
-            &[&self.local.to_string(), self.names().get(self.local.0).unwrap_or_default()],
+            &[&self.local.to_string(), phalanx_status::names::all().get(self.local.0).unwrap_or_default()],
             1,
         );
         push(&metrics::UNPROTECTED_FLOWS, &[], status.unprotected);

@@ -43,13 +43,7 @@ impl Source {
             let others = status.view.members.iter().filter(|member| member.id != self.local);
             ClusterProblems { problems: Vec::new(), missing: others.map(|member| member.id.0).collect() }
         });
-        let list = move |source: &Self| {
-            let (mut problems, names) =
-                (merged(source.own_problems().into_iter().chain(problems)), source.names());
-            problems.iter_mut().for_each(|problem| problem.detail = names.insert_into(&problem.detail));
-            ClusterProblems { problems, missing }
-        };
-        Arc::clone(self).run_blocking(list).await
+        ClusterProblems { problems: merged(self.own_problems().into_iter().chain(problems)), missing }
     }
 }
 

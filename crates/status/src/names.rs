@@ -1,0 +1,54 @@
+//! The names by which the daemon's sentences and its text log call the members.
+//!
+//! A process has one member, whose every part words messages, so the names are global to it, as its log is.
+
+use std::sync::{Arc, LazyLock};
+
+use arc_swap::ArcSwap;
+use phalanx_admin::MemberNames;
+use phalanx_flow::MemberId;
+use phalanx_membership::View;
+
+static NAMES: LazyLock<ArcSwap<MemberNames>> = LazyLock::new(ArcSwap::default);
+
+/// A member's ID, as the cores or the admin API have it.
+pub trait Id: Copy {
+    /// The ID as a number.
+    fn number(self) -> u32;
+}
+
+/// Returns a member's [label](MemberNames::label). It never blocks.
+pub fn named(id: impl Id) -> String {
+    NAMES.load().label(id.number())
+}
+
+/// The names of all members that this process has seen.
+pub fn all() -> Arc<MemberNames> {
+    NAMES.load_full()
+}
+
+/// Learns the names of a view's members.
+pub fn learn(view: &View) {
+    let mut names = MemberNames::clone(&all());
+    if view.members.iter().filter(|member| names.set(member.id.0, &member.metadata.name)).count() > 0 {
+        NAMES.store(Arc::new(names));
+    }
+}
+
+impl Id for MemberId {
+    fn number(self) -> u32 {
+        self.0
+    }
+}
+
+impl Id for u32 {
+    fn number(self) -> u32 {
+        self
+    }
+}
+
+impl<T: Id> Id for &T {
+    fn number(self) -> u32 {
+        T::number(*self)
+    }
+}

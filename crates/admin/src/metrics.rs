@@ -147,6 +147,9 @@ metrics! {
     /// That member's packet path is failing, even if its gossip works.
     ECHOES_LOST = Counter "phalanx_echoes_lost" ["member"] "Hand-off echoes that the member's forwarder did not answer";
     RELOADS = Counter "phalanx_reloads" ["result"] "Reloads of the configuration, by result (done, refused)";
+    /// The control task reads `peers`, `requests`, `membership`, `health` and `results`. `outboxes` has the frames for all
+    /// peers, and `catalog` the edits and the peers' requests to pull.
+    QUEUE_LENGTH = Gauge "phalanx_queue_length" ["queue"] "Messages that wait for one of the daemon's tasks";
     /// The queue holds 128,000 lines.
     LOG_LINES_DROPPED = Counter "phalanx_log_lines_dropped" [] "Log lines dropped because stderr was not read fast enough";
     /// Only members with `admin.tls_cert` have it. It is that of the file's first certificate, as of the last reload.

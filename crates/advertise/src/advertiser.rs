@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -20,7 +20,7 @@ use phalanx_forwarder::ServiceKey;
 use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, View};
 use phalanx_netlink::Waker;
-use phalanx_status::{Readiness, Reporter};
+use phalanx_status::{Readiness, Reporter, lock};
 use tokio::sync::watch;
 
 use crate::advertisements::Advertisements;
@@ -224,7 +224,7 @@ impl Advertiser {
 
     /// Returns true if the member is configured to answer ARP or NDP for VIPs, or has a gateway.
     pub(crate) fn needs_l2_announcer(&self) -> bool {
-        let State { inputs, .. } = &*self.lock();
+        let State { inputs, .. } = &*lock(&self.state);
         inputs.answer_arp || !inputs.gateways.is_empty()
     }
 
@@ -253,7 +253,7 @@ impl Advertiser {
 
     /// Returns the offers that are outdated and not being fetched.
     pub fn poll_fetches(&self) -> Vec<Fetch> {
-        let State { inputs, fetching, .. } = &mut *self.lock();
+        let State { inputs, fetching, .. } = &mut *lock(&self.state);
         let outdated = inputs.members.iter().filter(|member| member.id != self.local && member.is_outdated());
         let due = outdated.filter(|member| fetching.insert(member.id));
         due.map(|member| Fetch { member: member.id, fingerprint: member.fingerprint }).collect()
@@ -272,7 +272,7 @@ impl Advertiser {
 
     /// Withdraws all VIPs permanently, and returns the advertisements from just before the withdrawal.
     pub fn leave(&self) -> Arc<Advertisements> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let before = self.current();
         state.inputs.leaving = true;
         self.publish(&mut state);
@@ -302,7 +302,7 @@ impl Advertiser {
 
     /// Returns the services whose connections must be counted, and all services.
     pub(crate) fn watched(&self) -> (Watched, Arc<Vec<ServiceSpec>>) {
-        let state = self.lock();
+        let state = lock(&self.state);
         (state.backends.watched.clone(), Arc::clone(&state.services))
     }
 
@@ -317,7 +317,7 @@ impl Advertiser {
 
     /// Runs `change`, and evaluates the inputs if it returns true.
     fn change(&self, change: impl FnOnce(&mut State) -> bool) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if change(&mut state) {
             self.publish(&mut state);
         }
@@ -334,10 +334,6 @@ impl Advertiser {
                 waker.wake();
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

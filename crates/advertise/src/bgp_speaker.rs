@@ -9,14 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{BgpPeering, ChangeLevel};
 use phalanx_bgp::Families;
 use phalanx_config::{Config, Labels, RouteAttributes, ServiceSpec};
 use phalanx_flow::MemberId;
-use phalanx_status::{Code, EventKind, Problems, Readiness, Reporter, Severity, Subject, condition};
+use phalanx_status::{Code, EventKind, Problems, Readiness, Reporter, Severity, Subject, condition, lock};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -101,7 +101,7 @@ impl BgpSpeaker {
     /// Applies the file, the labels of the member's Node and the services' attributes. Only peers whose session settings
     /// have changed are reset.
     pub fn configure(&self, config: &Config, labels: &Labels, services: &[ServiceSpec]) {
-        let mut speaker = self.lock();
+        let mut speaker = lock(&self.0);
         if config.bgp.is_some() && speaker.runtime.is_none() {
             speaker.runtime = start_thread(&speaker.thread_reporter);
             if speaker.runtime.is_some() {
@@ -115,18 +115,18 @@ impl BgpSpeaker {
 
     /// Passes the latest evaluation to the peers now, without waiting for the task that does so.
     pub fn update(&self) {
-        self.lock().update(false);
+        lock(&self.0).update(false);
     }
 
     /// Describes the peerings for the admin API. It is `None` without `[bgp]`.
     pub fn peerings(&self) -> Option<Vec<BgpPeering>> {
-        Some(self.lock().peers.as_ref()?.iter().map(|peer| peer.status.borrow().clone()).collect())
+        Some(lock(&self.0).peers.as_ref()?.iter().map(|peer| peer.status.borrow().clone()).collect())
     }
 
     /// Ends all sessions with a NOTIFICATION, so that routers log a shutdown instead of a failure.
     pub async fn shut_down(&self) {
         let tasks: Vec<_> =
-            self.lock().peers.iter_mut().flat_map(std::mem::take).map(|peer| peer.task).collect();
+            lock(&self.0).peers.iter_mut().flat_map(std::mem::take).map(|peer| peer.task).collect();
         let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
         for task in tasks {
             let _ = tokio::time::timeout_at(deadline, task).await;
@@ -138,10 +138,6 @@ impl BgpSpeaker {
             self.update();
             tokio::time::sleep(UPDATE_EVERY).await;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Speaker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

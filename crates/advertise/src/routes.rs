@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Announcement, ChangeLevel};
@@ -20,7 +20,7 @@ use crate::advertisements::Advertisements;
 use crate::advertiser::{Advertiser, POLL_INTERVAL, UNUSED_VIP};
 use crate::vip_state::Reason;
 use phalanx_config::Config;
-use phalanx_status::{Code, EventKind, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{Code, EventKind, Problems, Reporter, Severity, Subject, condition, lock};
 
 /// The route protocol number by which routing daemons recognize the routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
@@ -94,24 +94,20 @@ impl Routes {
     /// Adds and deletes routes now, without waiting for the task.
     pub fn update(&self, advertiser: &Advertiser) {
         // Poll under the table's lock, so that an earlier result is never applied after a later one.
-        let (mut table, now) = (self.lock(), Instant::now());
+        let (mut table, now) = (lock(&self.0), Instant::now());
         table.reconcile(advertiser.poll(now), now);
         advertiser.set_refused_routes(table.refused.clone());
     }
 
     /// Reports whether a VIP has a route, and the reason if it has none.
     pub fn announcement(&self, address: IpAddr) -> Announcement {
-        let table = self.lock();
+        let table = lock(&self.0);
         if table.installed.contains(&address) {
             return Announcement { announced: true, reason: None };
         }
         let withdrawn = table.vip_states.get(&address).cloned().flatten();
         let reason = withdrawn.or_else(|| table.refused.get(&address).cloned());
         Announcement { announced: false, reason }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

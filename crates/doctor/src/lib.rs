@@ -12,7 +12,6 @@ mod findings;
 mod packets;
 mod rounds;
 mod routes;
-mod shared_run;
 mod tap;
 
 use phalanx_admin::DoctorCheck;
@@ -22,7 +21,6 @@ pub use checks::source_filter::{Watch, Witness};
 pub use facts::{Channels, Facts, HandOffPath, HostInfo, Peer, Quic};
 pub use findings::merge;
 pub use phalanx_host::path_mtu::black_holes::CLIENT_MTU;
-pub use shared_run::SharedRun;
 
 use findings::Findings;
 

@@ -5,6 +5,7 @@
 pub mod drop_after_leave;
 mod hairpin;
 mod interfaces;
+pub mod ip_packet;
 mod local_delivery;
 mod next_hops;
 pub mod node;

@@ -13,7 +13,7 @@ mod resolver;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
 use crate::path_mtu::cache::PathMtus;
 use crate::shared_vips::SharedVips;
-use phalanx_status::{Problems, Reporter};
+use phalanx_status::{Problems, Reporter, lock};
 
 /// The interval at which neighbours are checked for due probes.
 const TICK: Duration = Duration::from_secs(1);
@@ -62,10 +62,6 @@ struct Published {
     unresolved: BTreeSet<IpAddr>,
     unreachable: BTreeSet<Unreachable>,
     l2_peers: Option<BTreeSet<[u8; 6]>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the value of [`phalanx_forwarder::NextHops::local_addresses`].

@@ -14,14 +14,14 @@ mod open_sockets;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use phalanx_config::Config;
 use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
 use phalanx_netlink::{Address, Family, Netlink, Route, RouteKind};
-use phalanx_status::{Code, Problems, Reporter, Severity, condition};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::Hairpin;
@@ -397,8 +397,4 @@ fn remove_addresses(netlink: &mut Netlink, tag: u32, keep: &BTreeSet<IpAddr>) ->
 
 fn remove_rules(netlink: &mut Netlink, tag: u32) -> bool {
     netlink.delete_output_table(Family::V4, tag) | netlink.delete_output_table(Family::V6, tag)
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,7 +9,7 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_control::Destinations;
@@ -23,7 +23,7 @@ use crate::path_mtu::cache::{KEPT, PathMtus};
 use crate::path_mtu::icmp_error::TooBig;
 use crate::path_mtu::set_option;
 use phalanx_config::Config;
-use phalanx_status::{Code, Problems, Severity, condition};
+use phalanx_status::{Code, Problems, Severity, condition, lock};
 
 /// `ICMP_FILTER` of `SOL_RAW` (raw(7)), and `ICMPV6_FILTER` of `IPPROTO_ICMPV6` (RFC 3542 §3.2). The value has one bit
 /// per ICMP type, and a set bit blocks that type.
@@ -129,7 +129,7 @@ impl Listener {
         let read = if self.family == Family::V4 { TooBig::read_v4 } else { TooBig::read_v6 };
         let Some(report) = read(message) else { return };
         let is_ours = {
-            let destinations = self.destinations.lock().unwrap_or_else(PoisonError::into_inner);
+            let destinations = lock(&self.destinations);
             report.matches_sent_packet(self.local, self.handoff_port, &destinations)
         };
         let TooBig { destination, mtu, .. } = report;

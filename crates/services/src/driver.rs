@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use phalanx_catalog::{Catalog, Coordinator, Origin, ReplicaId, Stamp};
 use phalanx_config::{Config, ForwarderKind, ServiceSpec};
-use phalanx_control::peer_replies::NoReply;
+use phalanx_control::peer_replies::Replies;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::engine::wall_ms;
@@ -39,14 +39,17 @@ const RETRY_EVERY: Duration = Duration::from_secs(5);
 /// until every member has pulled from the one that accepted it.
 const COMPARE_AFTER: Duration = Duration::from_millis(200);
 
+/// The most commands that wait. An edit may have megabytes of definitions, and further clients wait with theirs.
+const MAX_COMMANDS: usize = 16;
+
 /// The rest of the daemon, as the catalog's driver sees it.
 pub trait Daemon: Send + Sync + 'static {
-    /// Sends a request to a peer, and returns its reply, which may be large and take seconds.
-    fn request(
+    /// Sends a request to several peers at once, and returns their replies, which may be large and take seconds.
+    fn ask_all(
         &self,
-        to: MemberId,
+        members: Vec<MemberId>,
         request: CatalogRequest,
-    ) -> impl Future<Output = Result<Vec<u8>, NoReply>> + Send;
+    ) -> impl Future<Output = Replies<Vec<u8>>> + Send;
     /// Puts these applied services in force. After an error nothing has changed.
     fn install(&self, applied: Arc<Vec<ServiceSpec>>) -> impl Future<Output = Result<(), String>> + Send;
     /// Counts the cluster's open connections of each service. Returns `None` if some may be uncounted.
@@ -76,7 +79,7 @@ pub struct CatalogDriver {
     has_caught_up: bool,
     /// The other members that this process has met.
     met: BTreeSet<MemberId>,
-    commands: mpsc::UnboundedReceiver<Command>,
+    commands: mpsc::Receiver<Command>,
     published: watch::Sender<Published>,
     view: watch::Receiver<Arc<View>>,
 }
@@ -103,7 +106,7 @@ impl CatalogDriver {
             has_met_none: false,
         });
         let ((sender, commands), (view_sender, view)) =
-            (mpsc::unbounded_channel(), watch::channel(Arc::default()));
+            (mpsc::channel(MAX_COMMANDS), watch::channel(Arc::default()));
         let (local, forwarder) = (config.member.id, config.forwarder.kind);
         let driver = Self {
             local,

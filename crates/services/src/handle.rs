@@ -45,7 +45,7 @@ pub struct CatalogHandle {
     pub(crate) local: MemberId,
     pub(crate) forwarder: ForwarderKind,
     pub(crate) directory: Option<Arc<StateDirectory>>,
-    pub(crate) commands: mpsc::UnboundedSender<Command>,
+    pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) published: watch::Receiver<Published>,
     pub(crate) view: watch::Sender<Arc<View>>,
 }
@@ -85,7 +85,10 @@ impl CatalogHandle {
         reply: oneshot::Sender<Vec<u8>>,
     ) {
         if request == CatalogRequest::Sync {
-            return drop(self.commands.send(Command::Sync(from, reply)));
+            // QUIC limits the number of a peer's requests, and so that of these tasks.
+            let commands = self.commands.clone();
+            tokio::spawn(async move { drop(commands.send(Command::Sync(from, reply)).await) });
+            return;
         }
         // The other requests bypass the driver, which may itself be waiting for the requester.
         let (Published { applied, origin, ticket, .. }, wall_ms) =
@@ -112,8 +115,13 @@ impl CatalogHandle {
     /// Changes the catalog. Returns `None` if the daemon is shutting down.
     pub async fn edit(&self, request: EditRequest) -> Option<Result<Tagged<EditResult>, EditRefusal>> {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::Edit(request, reply)).ok()?;
+        self.commands.send(Command::Edit(request, reply)).await.ok()?;
         answer.await.ok()
+    }
+
+    /// The number of commands that wait for the driver.
+    pub fn queue_length(&self) -> usize {
+        phalanx_status::queue_length(&self.commands)
     }
 
     /// The catalog's state for the admin API.

@@ -10,11 +10,11 @@ use std::hash::Hasher as _;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use phalanx_config::Config;
-use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition, lock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use siphasher::sip::SipHasher13;
@@ -53,7 +53,7 @@ impl StateDirectory {
     /// Opens the configured directory, and creates it if necessary. Returns `None` if none is configured.
     pub fn open(config: &Config, problems: &Problems) -> Option<Arc<Self>> {
         let path = config.member.state_dir.clone()?;
-        let directory = lock(&path).map_err(|error| {
+        let directory = open_locked(&path).map_err(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot use the state directory; nothing is stored");
             format!("cannot use {} ({error}): correct member.state_dir and restart", path.display())
         });
@@ -69,7 +69,7 @@ impl StateDirectory {
 
     /// Returns true if the directory is unusable, or the last write of a file has failed.
     pub fn is_failing(&self) -> bool {
-        self.directory.is_err() || !self.failing.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.directory.is_err() || !lock(&self.failing).is_empty()
     }
 
     /// Returns true if the directory is in memory, so that a reboot empties it.
@@ -149,7 +149,7 @@ impl StateDirectory {
             write(directory)
                 .map_err(|error| format!("cannot write {} ({error})", self.path.join(name).display()))
         });
-        let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failing = lock(&self.failing);
         match &result {
             Ok(_) => failing.remove(name),
             Err(error) => failing.insert(name.to_owned(), error.clone()),
@@ -224,7 +224,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, String), Unusable> {
     }
 }
 
-fn lock(path: &Path) -> io::Result<File> {
+fn open_locked(path: &Path) -> io::Result<File> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     let directory = File::open(path)?;
     directory.try_lock().map_err(|error| match error {

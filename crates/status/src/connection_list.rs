@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use ipnet::IpNet;
 use phalanx_admin::{
@@ -19,6 +19,8 @@ use phalanx_admin::{
 use phalanx_flow::key::UDP;
 use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, ServiceKey};
+
+use crate::lock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -199,7 +201,7 @@ impl Lister {
 
     /// Returns the unfinished listing of `selection`, or a new one.
     fn listing_of(&self, selection: &Selection) -> Arc<Listing> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = lock(&self.running);
         running.retain(|(_, listing)| listing.upgrade().is_some_and(|listing| !listing.initialized()));
         let same = running.iter().find(|(other, _)| other == selection);
         same.and_then(|(_, listing)| listing.upgrade()).unwrap_or_else(|| {

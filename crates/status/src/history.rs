@@ -1,10 +1,12 @@
 //! The events that a member has recorded, which `/v1/events` and `/v1/changes` serve.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, Subject};
 use phalanx_forwarder::engine::wall_ms;
+
+use crate::lock;
 
 /// The most events of one kind. All kinds together take about 2 MB.
 const KEPT_PER_KIND: usize = 1000;
@@ -66,7 +68,7 @@ impl History {
     /// Records an event.
     pub fn record(&self, mut event: Event) {
         event.text.truncate(event.text.floor_char_boundary(MAX_TEXT_BYTES));
-        let log = &mut *self.lock();
+        let log = &mut *lock(&self.log);
         let number = log.changes.back().map_or(1, |last| last.number + 1);
         if log.changes.len() == CHANGES {
             log.changes.pop_front();
@@ -97,7 +99,7 @@ impl History {
 
     /// Adds the events that an earlier process has stored, oldest first.
     pub fn restore(&self, stored: Vec<Event>) {
-        let mut log = self.lock();
+        let mut log = lock(&self.log);
         for event in stored.into_iter().rev() {
             let events = log.kinds.entry(event.kind).or_default();
             if events.kept.len() < KEPT_PER_KIND {
@@ -109,7 +111,7 @@ impl History {
     /// Returns the number of the latest event, and the events after the one with `number`, oldest first. Without a
     /// number it returns all.
     pub fn after(&self, number: Option<u64>) -> (u64, Vec<Event>) {
-        let log = self.lock();
+        let log = lock(&self.log);
         let is_new = |own: u64| number.is_none_or(|number| own > number);
         let kinds = log.kinds.values().flat_map(|events| {
             let old = events.kept.partition_point(|(own, _)| !is_new(*own));
@@ -130,11 +132,7 @@ impl History {
 
     /// The latest events of this process, oldest first.
     pub fn latest(&self) -> Vec<Change> {
-        self.lock().changes.iter().cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.log).changes.iter().cloned().collect()
     }
 }
 

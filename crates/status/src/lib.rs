@@ -46,3 +46,8 @@ pub use traffic_history::{ClusterTrend, Trend};
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
+
+/// Returns the number of messages that wait in a channel.
+pub fn queue_length<T>(sender: &tokio::sync::mpsc::Sender<T>) -> usize {
+    sender.max_capacity() - sender.capacity()
+}

@@ -7,18 +7,10 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 
-use phalanx_flow::checksum;
-use phalanx_flow::key::{ICMP, ICMPV6};
+use phalanx_host::ip_packet::{self, echo_reply_body, echo_request, header_bytes, icmp_of};
 use phalanx_netlink::Mac;
 
 const ETHERNET_BYTES: usize = 14;
-const TTL: u8 = 64;
-
-/// The ICMP types (RFC 792) and the ICMPv6 types (RFC 4443 §4).
-const REQUEST_V4: u8 = 8;
-const REPLY_V4: u8 = 0;
-const REQUEST_V6: u8 = 128;
-const REPLY_V6: u8 = 129;
 
 /// An echo request to a VIP.
 #[derive(Clone, Copy, Debug)]
@@ -40,28 +32,10 @@ impl Ping {
     pub fn frame(&self, from: Mac, to: Mac) -> Option<Vec<u8>> {
         let [high, low] = self.mark;
         // The identifier repeats the mark, and the sequence number is 0.
-        let message = |kind, pseudo_header: u64| {
-            let sum = checksum::of(&[kind, 0, 0, 0, high, low, 0, 0]).wrapping_add(pseudo_header);
-            let [c0, c1] = checksum::finish(sum).to_be_bytes();
-            [kind, 0, c0, c1, high, low, 0, 0]
-        };
-        let packet = match (self.source, self.vip) {
-            (IpAddr::V4(source), IpAddr::V4(vip)) => {
-                let start = [0x45, 0, 0, 28, high, low, 0, 0, TTL, ICMP, 0, 0];
-                let mut header = [&start[..], &source.octets(), &vip.octets()].concat();
-                let sum = checksum::finish(checksum::of_slice(&header));
-                header[10..12].copy_from_slice(&sum.to_be_bytes());
-                [&[0x08, 0x00][..], &header, &message(REQUEST_V4, 0)].concat()
-            }
-            (IpAddr::V6(source), IpAddr::V6(vip)) => {
-                let (source, vip) = (source.octets(), vip.octets());
-                let message = message(REQUEST_V6, checksum::pseudo_header(6, &source, &vip, ICMPV6, 8));
-                [&[0x86, 0xdd][..], &[0x60, 0, high, low, 0, 8, ICMPV6, TTL], &source, &vip, &message]
-                    .concat()
-            }
-            _ => return None,
-        };
-        Some([&to.0[..], &from.0, &packet].concat())
+        let message = echo_request(self.vip.is_ipv6(), &[high, low, 0, 0], 0);
+        let packet = ip_packet::packet(self.source, self.vip, icmp_of(self.vip), self.mark, message)?;
+        let ether_type = if self.vip.is_ipv6() { [0x86, 0xdd] } else { [0x08, 0x00] };
+        Some([&to.0[..], &from.0, &ether_type, &packet].concat())
     }
 
     /// Returns the IP source address of a frame.
@@ -75,10 +49,11 @@ impl Ping {
 
     /// Returns true if `frame`, which carries ICMP or ICMPv6, is any host's reply to this ping.
     pub fn is_answered_in(&self, frame: &[u8]) -> bool {
-        let (start, reply) = if self.vip.is_ipv4() { (20, REPLY_V4) } else { (40, REPLY_V6) };
-        Self::sender(frame) == Some(self.vip)
-            && has(frame, start, &[reply])
-            && has(frame, start + 4, &self.mark)
+        let is_ipv6 = self.vip.is_ipv6();
+        let body = frame
+            .get(ETHERNET_BYTES + header_bytes(is_ipv6)..)
+            .and_then(|message| echo_reply_body(is_ipv6, message));
+        Self::sender(frame) == Some(self.vip) && body.is_some_and(|body| body.starts_with(&self.mark))
     }
 
     /// Returns true if `frame`, which carries ICMP or ICMPv6, is a forwarder's reply to this ping.

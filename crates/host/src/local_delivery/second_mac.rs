@@ -13,11 +13,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use phalanx_netlink::{EthernetSocket, LoadedProgram, Mac, Netlink, Waker};
+use phalanx_status::lock;
 
 use crate::poller::{Event, Poller};
 
@@ -178,10 +179,6 @@ fn announcement(mac: Mac) -> Vec<u8> {
 fn announcer(frame: &[u8]) -> Option<Mac> {
     let mac = Mac(*frame.get(14..)?.strip_prefix(&MAGIC)?.first_chunk()?);
     (frame.get(6..12)? == second(mac).0).then_some(mac)
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -153,14 +153,7 @@ impl Resolver {
         self.links.clear();
         self.read_local_addresses(destinations);
         let before = std::mem::take(&mut self.found);
-        for destination in
-            destinations.members.iter().chain(&destinations.backends).chain(&self.seeds.clone())
-        {
-            if !self.found.contains_key(destination) {
-                let found = self.find(destination, &destinations.vips, before.get(destination), now);
-                self.found.insert(*destination, found);
-            }
-        }
+        self.find_missing(destinations, &before, now);
         self.sources.retain(|destination, _| self.found.contains_key(destination));
         let paths = self.found.values().filter_map(|found| match found {
             RouteResult::Paths(paths) => Some(paths),
@@ -175,11 +168,21 @@ impl Resolver {
         if self.local_addresses.is_some() != destinations.has_nat_replies {
             self.read_local_addresses(destinations);
         }
+        self.find_missing(destinations, &HashMap::new(), now);
+    }
+
+    /// Looks up the destinations that have no result. Where a lookup fails, the result in `before` stays.
+    fn find_missing(
+        &mut self,
+        destinations: &Destinations,
+        before: &HashMap<Destination, RouteResult>,
+        now: Instant,
+    ) {
         for destination in
             destinations.members.iter().chain(&destinations.backends).chain(&self.seeds.clone())
         {
             if !self.found.contains_key(destination) {
-                let found = self.find(destination, &destinations.vips, None, now);
+                let found = self.find(destination, &destinations.vips, before.get(destination), now);
                 self.found.insert(*destination, found);
             }
         }

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_control::Destinations;
 use phalanx_flow::{MemberId, Method, encap};
-use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, condition, named};
+use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, condition, lock, named};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
@@ -110,7 +110,7 @@ async fn run(
     let mut holes = BTreeMap::new();
     loop {
         let now = rounds.tick().await.into_std();
-        let paths = paths(&destinations.lock().unwrap_or_else(PoisonError::into_inner));
+        let paths = paths(&lock(&destinations));
         let mut tests = JoinSet::new();
         for address in detector.poll_due(now, &paths) {
             let path = paths.get(&address).copied();

@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use phalanx_status::lock;
 
 /// A reported MTU expires after this time, and the interface's MTU is tried again (RFC 1191 §6.3, RFC 8201 §5.3).
 pub const KEPT: Duration = Duration::from_secs(600);
@@ -26,7 +28,7 @@ impl PathMtus {
     /// Records that the path to `destination` carries at most `mtu` bytes. Returns true if that changes its MTU. A
     /// report never raises an MTU; only expiry does.
     pub fn learn(&self, destination: IpAddr, mtu: u16, now: Instant) -> bool {
-        let mut learned = self.lock();
+        let mut learned = lock(&self.learned);
         learned.retain(|_, path| path.until > now);
         let known = learned.get(&destination).map(|path| path.mtu);
         if known.is_some_and(|known| known < mtu) {
@@ -42,17 +44,12 @@ impl PathMtus {
 
     /// Returns the reported MTU of the path to `destination` in bytes, unless it has expired.
     pub fn to(&self, destination: IpAddr, now: Instant) -> Option<u16> {
-        self.lock().get(&destination).filter(|path| path.until > now).map(|path| path.mtu)
+        lock(&self.learned).get(&destination).filter(|path| path.until > now).map(|path| path.mtu)
     }
 
     /// A counter that increases whenever an ICMP error changes a path's MTU.
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, Learned>> {
-        // Each statement leaves the map valid, so a panic elsewhere does not matter.
-        self.learned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,11 +5,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use phalanx_flow::checksum;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
 use super::{option, set_option};
+use crate::ip_packet::{echo_reply_body, echo_request, header_bytes};
 
 /// The time to wait for each reply. It exceeds the round-trip time of any path between sites.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ pub(crate) async fn test(source: IpAddr, destination: IpAddr, size: u16) -> Outc
     let outcome = async {
         let (socket, mtu) = open(source, destination)?;
         let (size, is_v4) = (size.min(mtu), destination.is_ipv4());
-        let length = usize::from(size).saturating_sub(if is_v4 { 20 } else { 40 });
+        let length = usize::from(size).saturating_sub(header_bytes(!is_v4));
         // The large request goes first, so that a host's rate limit cannot drop it in favour of the small one.
         Ok::<_, io::Error>(if is_answered(&socket, is_v4, length).await? {
             Outcome::Passed
@@ -69,25 +69,17 @@ fn open(source: IpAddr, destination: IpAddr) -> io::Result<(UdpSocket, u16)> {
 
 /// Sends an echo request of `length` bytes, and waits for its reply.
 async fn is_answered(socket: &UdpSocket, is_v4: bool, length: usize) -> io::Result<bool> {
-    let (request, reply) = if is_v4 { (8, 0) } else { (128, 129) };
     // The identifier and the sequence number are random.
     let [a, b, c, d, ..] = RandomState::new().hash_one(length).to_be_bytes();
-    let mut message = vec![0; length.max(HEADER_BYTES)];
-    let header = [request, 0, 0, 0, a, b, c, d];
-    message[..HEADER_BYTES].copy_from_slice(&header);
-    // The kernel computes the checksum of ICMPv6 (RFC 3542 §3.1).
-    if is_v4 {
-        message[2..4].copy_from_slice(&checksum::finish(checksum::of(&header)).to_be_bytes());
-    }
-    socket.send(&message).await?;
+    socket.send(&echo_request(!is_v4, &[a, b, c, d], length)).await?;
     let answered = async {
         let mut buffer = [0; 128];
         loop {
             let received = socket.recv(&mut buffer).await?;
             // Only IPv4 delivers the IP header to a raw socket.
             let start = if is_v4 { usize::from(buffer[0] & 0xf) * 4 } else { 0 };
-            let header = buffer[..received].get(start..start + HEADER_BYTES);
-            if header.is_some_and(|header| header[0] == reply && header[4..] == [a, b, c, d]) {
+            let body = buffer[..received].get(start..).and_then(|message| echo_reply_body(!is_v4, message));
+            if body.is_some_and(|body| body.starts_with(&[a, b, c, d])) {
                 return Ok(true);
             }
         }

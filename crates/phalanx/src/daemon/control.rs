@@ -10,8 +10,7 @@
 //! Decisions are in `policy` and in the core crates. Each part is a type in a module below this one, and none knows the driver. The modules in
 //! `driver` have the driver's methods for one kind of input each.
 //!
-//! All channels are unbounded. Their senders are either infrequent (views, health changes) or limited by the
-//! replicator's windows (frames). Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
+//! Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -137,7 +136,7 @@ impl ControlDriver {
                 }
                 Some(event) = inboxes.peers.recv() => {
                     // Frames arrive in bursts. Batching lets one round of the replicator serve many of them.
-                    with_waiting(event, &mut inboxes.peers).take(PEER_EVENT_BATCH).for_each(|event| self.handle_peer(event));
+                    with_waiting(event, || inboxes.peers.try_recv()).take(PEER_EVENT_BATCH).for_each(|event| self.handle_peer(event));
                     // The forwarder's events are cheaper in one batch per poll interval.
                     let now = Instant::now();
                     if now < ran_at + self.core.poll_interval() {
@@ -147,7 +146,7 @@ impl ControlDriver {
                 }
                 Some(change) = inboxes.health.recv() => {
                     // The tables are rebuilt once when many backends fail together.
-                    let affects_tables = self.backends.handle_changes(with_waiting(change, &mut inboxes.health));
+                    let affects_tables = self.backends.handle_changes(with_waiting(change, || inboxes.health.try_recv()));
                     if self.follow_servers() | affects_tables {
                         self.update_backends();
                     }
@@ -187,6 +186,7 @@ impl ControlDriver {
                 self.query_peers(now);
                 self.update_reachability(now);
                 self.exchange_nat_replies(now);
+                self.log.counters.inboxes = inboxes.lengths();
                 self.publish_status(now);
             }
             self.publish_offer();

@@ -97,7 +97,7 @@ impl Kubernetes {
         &self,
         reloader: &Arc<Reloader>,
         shared: Arc<DaemonState>,
-        requests: mpsc::UnboundedSender<Request>,
+        requests: mpsc::Sender<Request>,
     ) -> anyhow::Result<()> {
         let config = &reloader.in_force();
         let followed = self.config_map.clone().map(|config_map| {
@@ -152,7 +152,7 @@ struct Driver {
     comparison: Comparison,
     vips: VipWatch,
     shared: Arc<DaemonState>,
-    requests: mpsc::UnboundedSender<Request>,
+    requests: mpsc::Sender<Request>,
 }
 
 impl Driver {
@@ -229,7 +229,7 @@ impl Driver {
             return;
         }
         let (reply, result) = oneshot::channel();
-        let _ = self.requests.send(Request::Kubernetes(Arc::new(services.clone()), reply));
+        let _ = self.requests.send(Request::Kubernetes(Arc::new(services.clone()), reply)).await;
         match result.await {
             Ok(Ok(())) => {
                 tracing::info!(services = services.services.len(), "Kubernetes services updated");

@@ -202,12 +202,12 @@ impl Peers {
         &self,
         members: Vec<MemberId>,
         request: R,
+        limits: Limits,
     ) -> impl Future<Output = Replies<R::Reply>> + Send + use<R> {
         let (body, mut requests) = (Arc::new(request.encode()), JoinSet::new());
         for to in members {
             let (peers, body) = (self.clone(), Arc::clone(&body));
-            requests
-                .spawn(async move { (to, peers.ask_encoded::<R::Reply>(to, &body, Limits::DEFAULT).await) });
+            requests.spawn(async move { (to, peers.ask_encoded::<R::Reply>(to, &body, limits).await) });
         }
         async move {
             let mut replies = Replies::new();
@@ -227,7 +227,7 @@ impl Peers {
         local: MemberId,
         request: R,
     ) -> (Vec<(MemberId, R::Reply)>, Vec<u32>) {
-        let replies = self.ask_all(live_peers(view, local), request).await;
+        let replies = self.ask_all(live_peers(view, local), request, Limits::DEFAULT).await;
         let replies: Vec<_> = replies.into_iter().filter_map(|(id, reply)| Some((id, reply.ok()?))).collect();
         let members = view.members.iter().map(|member| member.id);
         let missing = members.filter(|id| *id != local && replies.iter().all(|(other, _)| other != id));

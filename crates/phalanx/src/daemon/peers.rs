@@ -3,8 +3,8 @@
 //! ```text
 //!                 ┌─────────────── Peers ───────────────┐
 //!  control ──────►│ outbox per link ─► writer ─► stream  │◄──► the peer's link
-//!     ▲           │ (unbounded: the replicator bounds    │
-//!     │           │  what is in flight)                  │
+//!     ▲           │ (the replicator limits what is in    │
+//!     │           │  flight)                             │
 //!     └───────────│ PeerEvent ◄── reader ◄── stream      │
 //!                 └─────────────────────────────────────┘
 //! ```
@@ -17,12 +17,12 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use phalanx_flow::MemberId;
-use phalanx_status::named;
+use phalanx_status::{lock, named, queue_length};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -70,6 +70,9 @@ const MAX_UNAUTHENTICATED: usize = 256;
 /// The flow control limits of an authenticated peer. A transfer table can take 32 MB, and requests are answered at once.
 const PEERS_WINDOW: u32 = 64 << 20;
 const PEERS_STREAMS: u32 = 64;
+
+/// The most frames that wait for a link. The replicator's windows allow far fewer, so a link that reaches this is stuck.
+const MAX_OUTBOX: usize = 1 << 16;
 
 /// A member to keep a connection to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,7 +131,7 @@ struct OpenLink {
     /// The number of black holes that QUIC had detected at the last check. Each resets its path MTU.
     black_holes: u64,
     connection: quinn::Connection,
-    outbox: mpsc::UnboundedSender<Vec<u8>>,
+    outbox: mpsc::Sender<Vec<u8>>,
 }
 
 struct Inner {
@@ -141,16 +144,12 @@ struct Inner {
     next_link: AtomicU64,
     /// Permits for connections whose certificate is not recognized yet.
     unauthenticated: Arc<Semaphore>,
-    events: mpsc::UnboundedSender<PeerEvent>,
+    events: mpsc::Sender<PeerEvent>,
 }
 
 /// The member's QUIC endpoint and connections. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers(Arc<Inner>);
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl Peers {
     /// Listens on `address`, on a thread of its own that ends after [`Self::shutdown`]. In a runtime with several workers,
@@ -159,7 +158,7 @@ impl Peers {
         local: MemberId,
         identity: &Identity,
         address: SocketAddr,
-        events: mpsc::UnboundedSender<PeerEvent>,
+        events: mpsc::Sender<PeerEvent>,
     ) -> anyhow::Result<Self> {
         let listen =
             || format!("cannot listen for QUIC on {address} (member.address, cluster.transfer_port)");
@@ -228,9 +227,16 @@ impl Peers {
     pub fn send(&self, to: MemberId, link: Link, frame: Vec<u8>) {
         if let Some(open) = lock(&self.0.open).get(&to)
             && open.link == link
+            && open.outbox.try_send(frame).is_err()
         {
-            let _ = open.outbox.send(frame);
+            open.connection.close(1_u32.into(), b"outbox full");
         }
+    }
+
+    /// Returns the number of events that wait for the control task, and that of the frames in all outboxes.
+    pub fn queue_lengths(&self) -> (usize, usize) {
+        let frames = lock(&self.0.open).values().map(|open| queue_length(&open.outbox)).sum();
+        (queue_length(&self.0.events), frames)
     }
 
     /// Sends an encoded request to a connected peer. The reply may take up to `timeout` and have up to `max_bytes`.
@@ -334,7 +340,7 @@ async fn run_link(
     mut receive: quinn::RecvStream,
 ) {
     let link = shared.next_link.fetch_add(1, Ordering::Relaxed);
-    let (outbox, mut queue) = mpsc::unbounded_channel::<Vec<u8>>();
+    let (outbox, mut queue) = mpsc::channel::<Vec<u8>>(MAX_OUTBOX);
     let before = lock(&shared.open).insert(
         peer,
         OpenLink {
@@ -347,9 +353,9 @@ async fn run_link(
     );
     if let Some(before) = before {
         before.connection.close(1_u32.into(), b"replaced");
-        let _ = shared.events.send(PeerEvent::Disconnected(peer, before.link));
+        let _ = shared.events.send(PeerEvent::Disconnected(peer, before.link)).await;
     }
-    let _ = shared.events.send(PeerEvent::Connected(peer, link));
+    let _ = shared.events.send(PeerEvent::Connected(peer, link)).await;
     let write = async {
         while let Some(frame) = queue.recv().await {
             send.write_chunk(frame.into()).await?;
@@ -360,7 +366,7 @@ async fn run_link(
         // Each chunk is one datagram's data. All available chunks go into one event.
         let mut chunks: [_; READ_CHUNKS] = std::array::from_fn(|_| Default::default());
         while let Some(count) = receive.read_chunks(&mut chunks).await? {
-            let _ = shared.events.send(PeerEvent::Frame(peer, link, chunks[..count].concat()));
+            let _ = shared.events.send(PeerEvent::Frame(peer, link, chunks[..count].concat())).await;
         }
         Ok::<_, quinn::ReadError>(())
     };
@@ -370,10 +376,12 @@ async fn run_link(
         _ = connection.closed() => {}
     }
     connection.close(1_u32.into(), b"stream lost");
-    let mut open = lock(&shared.open);
-    if open.get(&peer).is_some_and(|open| open.link == link) {
-        open.remove(&peer);
-        let _ = shared.events.send(PeerEvent::Disconnected(peer, link));
+    let was_current = {
+        let mut open = lock(&shared.open);
+        open.get(&peer).is_some_and(|open| open.link == link) && open.remove(&peer).is_some()
+    };
+    if was_current {
+        let _ = shared.events.send(PeerEvent::Disconnected(peer, link)).await;
     }
 }
 
@@ -454,7 +462,7 @@ async fn serve_requests(
                 REQUEST => {
                     let Ok(body) = receive.read_to_end(MAX_FRAME_BYTES).await else { return };
                     let (reply, answer) = oneshot::channel();
-                    let _ = shared.events.send(PeerEvent::Request { from, body, reply });
+                    let _ = shared.events.send(PeerEvent::Request { from, body, reply }).await;
                     if let Ok(answer) = answer.await {
                         let _ = send.write_all(&answer).await;
                         let _ = send.finish();

@@ -17,7 +17,7 @@ pub struct Reloader {
     running: Arc<Config>,
     /// The admin API's certificate and tokens, if it has TLS.
     credentials: Option<Credentials>,
-    requests: mpsc::UnboundedSender<Request>,
+    requests: mpsc::Sender<Request>,
     /// Held during a reload, so that an earlier read of the file is never applied after a later one.
     turn: Mutex<()>,
     latest: ArcSwapOption<Reload>,
@@ -28,10 +28,7 @@ pub struct Reloader {
 }
 
 impl Reloader {
-    pub(super) fn new(
-        running: Arc<Config>,
-        requests: mpsc::UnboundedSender<Request>,
-    ) -> anyhow::Result<Arc<Self>> {
+    pub(super) fn new(running: Arc<Config>, requests: mpsc::Sender<Request>) -> anyhow::Result<Arc<Self>> {
         let credentials = Credentials::of(&running.admin).map_err(|errors| {
             anyhow::anyhow!(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
         })?;
@@ -86,7 +83,7 @@ impl Reloader {
                 let needs_restart = self.running.settings_that_need_restart(&config);
                 let reloaded = self.in_force.load().reloaded(config.clone());
                 let (reply, outcome) = oneshot::channel();
-                self.requests.send(Request::Reload(Box::new(config), reply)).ok()?;
+                self.requests.send(Request::Reload(Box::new(config), reply)).await.ok()?;
                 match outcome.await.ok()? {
                     Ok(()) => {
                         if let Some((current, new)) = self.credentials.as_ref().zip(credentials) {
@@ -104,7 +101,7 @@ impl Reloader {
                     result.errors.push(error.to_string());
                 }
                 let first_error = result.errors.first().cloned().unwrap_or_default();
-                self.requests.send(Request::ReloadRefused(first_error)).ok()?;
+                self.requests.send(Request::ReloadRefused(first_error)).await.ok()?;
             }
         }
         self.latest.store(Some(Arc::new(result.clone())));

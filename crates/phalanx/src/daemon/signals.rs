@@ -50,7 +50,7 @@ impl Termination {
 pub(super) fn spawn(
     reloader: Arc<Reloader>,
     mut termination: Termination,
-    requests: mpsc::UnboundedSender<Request>,
+    requests: mpsc::Sender<Request>,
 ) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     mask_hangup(libc::SIG_UNBLOCK);
@@ -60,7 +60,7 @@ pub(super) fn spawn(
     tokio::spawn(async move {
         loop {
             termination.recv().await;
-            if requests.send(Request::Leave).is_err() {
+            if requests.send(Request::Leave).await.is_err() {
                 return;
             }
         }
@@ -80,7 +80,7 @@ mod tests {
             // Signal only this thread. Without `hold_reloads`, the signal would kill the test process.
             // SAFETY: `pthread_self` is the ID of a live thread.
             assert_eq!(unsafe { libc::pthread_kill(libc::pthread_self(), libc::SIGHUP) }, 0);
-            let (requests, mut received) = mpsc::unbounded_channel();
+            let (requests, mut received) = mpsc::channel(1);
             let config =
                 phalanx_config::Config { file: "no such file".into(), ..phalanx_testkit::config::small("") };
             spawn(

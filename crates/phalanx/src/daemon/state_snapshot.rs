@@ -42,6 +42,8 @@ pub struct DriverCounters {
     pub evicted_dormant_flows: u64,
     /// The probes that precede a reset.
     pub probes: phalanx_control::ProbeCounters,
+    /// The lengths of the control task's unbounded inboxes, by name.
+    pub inboxes: Vec<(&'static str, usize)>,
     /// Replication lags behind the traffic.
     pub is_behind: bool,
 }

@@ -13,7 +13,7 @@ use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_services::CatalogHandle;
-use phalanx_status::{Lister, Scanner, TakeoverMonitor};
+use phalanx_status::{Lister, Scanner, TakeoverMonitor, lock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
@@ -55,7 +55,7 @@ pub struct Source {
     shared: Arc<DaemonState>,
     forwarder: Arc<dyn Forwarder>,
     peers: Peers,
-    requests: mpsc::UnboundedSender<Request>,
+    requests: mpsc::Sender<Request>,
     reloader: Arc<Reloader>,
     catalog: CatalogHandle,
     /// The daemon's main runtime, which runs the work that outlives a request.
@@ -84,7 +84,7 @@ impl Source {
         shared: Arc<DaemonState>,
         forwarder: Arc<dyn Forwarder>,
         peers: Peers,
-        requests: mpsc::UnboundedSender<Request>,
+        requests: mpsc::Sender<Request>,
         reloader: Arc<Reloader>,
         catalog: CatalogHandle,
     ) -> Self {
@@ -227,7 +227,7 @@ impl AdminSource for Source {
     async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
-        let _ = self.requests.send(Request::Act(action, reply));
+        let _ = self.requests.send(Request::Act(action, reply)).await;
         answer.await.unwrap_or_else(|_| Err(shutting_down()))
     }
 
@@ -243,8 +243,4 @@ impl AdminSource for Source {
 
 fn shutting_down() -> Refusal {
     Refusal::Conflict("this member is shutting down".to_owned())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

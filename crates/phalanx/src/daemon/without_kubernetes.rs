@@ -30,7 +30,7 @@ impl Kubernetes {
         &self,
         _: &Arc<Reloader>,
         _: Arc<DaemonState>,
-        _: mpsc::UnboundedSender<Request>,
+        _: mpsc::Sender<Request>,
     ) -> anyhow::Result<()> {
         match *self {}
     }

@@ -11,7 +11,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{MemberState, View};
 use phalanx_status::named;
-use tokio::task::{JoinSet, block_in_place};
+use tokio::task::block_in_place;
 
 use super::Daemon;
 use super::replica::{Change, Replica};
@@ -28,6 +28,9 @@ impl<D: Daemon> Replica<D> {
         request: EditRequest,
         reply: EditReply,
     ) {
+        if reply.is_closed() {
+            return;
+        }
         let turn = match request.dry_run {
             true => coordinator.refresh(self).await,
             false => coordinator.take_turn(self, self.state.local.0).await,
@@ -36,7 +39,7 @@ impl<D: Daemon> Replica<D> {
             Ok(turn) => turn,
             Err(denied) => return drop(reply.send(Err(conflict(explain(&denied))))),
         };
-        let result = self.edit_in_turn(coordinator, &turn, &request).await;
+        let result = self.edit_in_turn(coordinator, &turn, &request, &reply).await;
         self.set_ticket(None);
         match result {
             Ok((mut result, stated)) if !request.dry_run => {
@@ -57,6 +60,7 @@ impl<D: Daemon> Replica<D> {
         coordinator: &Coordinator,
         turn: &Turn,
         request: &EditRequest,
+        reply: &EditReply,
     ) -> Result<(Tagged<EditResult>, BTreeSet<String>), EditRefusal> {
         let view = self.view();
         let Edited { mut applied, version, target, stated, at_risk, mut warnings } =
@@ -81,6 +85,9 @@ impl<D: Daemon> Replica<D> {
             } else {
                 Refusal::Conflict(message)
             }));
+        } else if reply.is_closed() {
+            // The client takes the edit for failed, and may have made another since.
+            return Err(conflict("the client has given up".to_owned()));
         } else if version.is_some() {
             let installed = self.install(&applied).await;
             installed
@@ -187,28 +194,30 @@ impl<D: Daemon> Replica<D> {
 
     /// Asks every member to pull from this one, and collects the answers of the active ones, including this one's.
     fn confirmations(&self) -> impl Future<Output = Vec<Confirmation>> + use<D> {
-        let mut answers = JoinSet::new();
-        for member in &self.view().members {
-            let (daemon, id, name) = (Arc::clone(&self.daemon), member.id, lag::describe(member));
-            let own = (id == self.state.local)
-                .then(|| (self.state.progress.clone(), daemon.configured().left_out.clone()));
-            let is_awaited = own.is_some() || member.state == MemberState::Active;
-            let answer = async move {
-                let ask = async {
-                    let reply = daemon.request(id, CatalogRequest::Sync).await?;
-                    Progress::decode(&reply)
-                        .map_err(|error| NoReply::Silent(format!("its reply is invalid: {error}")))
-                };
-                Confirmation { id, name, answer: if let Some(own) = own { Ok(own) } else { ask.await } }
-            };
-            if is_awaited {
-                answers.spawn(answer);
-            } else {
-                tokio::spawn(answer);
-            }
-        }
+        let view = self.view();
+        let local = self.state.local;
+        let own = (self.state.progress.clone(), self.daemon.configured().left_out.clone());
+        let peers = |is_active: bool| {
+            let others = view.members.iter().filter(|member| member.id != local);
+            others
+                .filter(|member| (member.state == MemberState::Active) == is_active)
+                .map(|member| member.id)
+                .collect::<Vec<_>>()
+        };
+        let [awaited, others] = [true, false].map(peers);
+        let daemon = Arc::clone(&self.daemon);
+        tokio::spawn(async move { daemon.ask_all(others, CatalogRequest::Sync).await });
+        let daemon = Arc::clone(&self.daemon);
         async move {
-            let mut answers = answers.join_all().await;
+            let decode = |reply: Vec<u8>| {
+                Progress::decode(&reply)
+                    .map_err(|error| NoReply::Silent(format!("its reply is invalid: {error}")))
+            };
+            let replies = daemon.ask_all(awaited, CatalogRequest::Sync).await.into_iter();
+            let answers = replies.map(|(id, reply)| (id, reply.and_then(decode))).chain([(local, Ok(own))]);
+            let confirm =
+                |(id, answer)| Some(Confirmation { id, name: lag::describe(view.get(id)?), answer });
+            let mut answers: Vec<_> = answers.filter_map(confirm).collect();
             answers.sort_by_key(|one| one.id);
             answers
         }

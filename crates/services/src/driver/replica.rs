@@ -1,5 +1,6 @@
 //! The member's replica of the catalog, as the [`Coordinator`](phalanx_catalog::Coordinator) uses it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -83,19 +84,20 @@ impl<D: Daemon> Replica<D> {
         members: &[u32],
         request: &CatalogRequest,
     ) -> Vec<Result<T, NoReply>> {
-        let ask = |member: &u32| {
-            let (daemon, member, request) = (Arc::clone(&self.daemon), MemberId(*member), request.clone());
-            tokio::spawn(async move { daemon.request(member, request).await })
-        };
-        let mut received = Vec::new();
-        for task in members.iter().map(ask).collect::<Vec<_>>() {
-            received.push(task.await.unwrap_or_else(|error| Err(NoReply::Silent(error.to_string()))));
-        }
+        let mut received: HashMap<_, _> = self
+            .daemon
+            .ask_all(members.iter().copied().map(MemberId).collect(), request.clone())
+            .await
+            .into_iter()
+            .collect();
+        let received = members
+            .iter()
+            .map(|id| received.remove(&MemberId(*id)).unwrap_or(Err(NoReply::Silent(String::new()))));
         let decode = |bytes: Vec<u8>| {
             postcard::from_bytes(&bytes)
                 .map_err(|error| NoReply::Silent(format!("its reply is invalid: {error}")))
         };
-        block_in_place(|| received.into_iter().map(|reply| decode(reply?)).collect())
+        block_in_place(|| received.map(|reply| decode(reply?)).collect())
     }
 
     /// Logs each changed service with its author.

@@ -1,4 +1,7 @@
 //! The channels through which the control task receives its inputs.
+//!
+//! Peers and clients wait while their channel is full. The other senders must never wait, and their own periods or the
+//! control task's requests limit what they send.
 
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::{ServiceBackend, Vote};
@@ -6,6 +9,7 @@ use phalanx_control::self_demotion::Serves;
 use phalanx_forwarder::NatReply;
 use phalanx_health::HealthChange;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TryRecvError;
 
 use super::rebuild::Rebuild;
 use crate::daemon::membership::MembershipEvent;
@@ -13,21 +17,38 @@ use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{Opaque, OverridesReply};
 use crate::daemon::peers::PeerEvent;
 
+/// The most events from peers that wait. Each has up to 64 kB of frames, and QUIC's flow control holds back the rest.
+const MAX_PEER_EVENTS: usize = 1024;
+
+/// The most requests that wait. A client that gives up while the channel is full leaves nothing behind.
+const MAX_REQUESTS: usize = 256;
+
 /// The channels the control task listens on.
 pub(in crate::daemon) struct Inboxes {
     pub(crate) membership: mpsc::UnboundedReceiver<MembershipEvent>,
-    pub(crate) peers: mpsc::UnboundedReceiver<PeerEvent>,
+    pub(crate) peers: mpsc::Receiver<PeerEvent>,
     pub(crate) health: mpsc::UnboundedReceiver<HealthChange>,
-    pub(crate) requests: mpsc::UnboundedReceiver<Request>,
+    pub(crate) requests: mpsc::Receiver<Request>,
     pub(crate) finished: mpsc::UnboundedReceiver<Finished>,
+}
+
+impl Inboxes {
+    /// The lengths of the channels whose senders cannot tell them.
+    pub(super) fn lengths(&self) -> Vec<(&'static str, usize)> {
+        vec![
+            ("membership", self.membership.len()),
+            ("health", self.health.len()),
+            ("results", self.finished.len()),
+        ]
+    }
 }
 
 /// The other ends of the [`Inboxes`].
 pub(in crate::daemon) struct Senders {
     pub(crate) membership: mpsc::UnboundedSender<MembershipEvent>,
-    pub(crate) peers: mpsc::UnboundedSender<PeerEvent>,
+    pub(crate) peers: mpsc::Sender<PeerEvent>,
     pub(crate) health: mpsc::UnboundedSender<HealthChange>,
-    pub(crate) requests: mpsc::UnboundedSender<Request>,
+    pub(crate) requests: mpsc::Sender<Request>,
     pub(crate) finished: mpsc::UnboundedSender<Finished>,
 }
 
@@ -46,7 +67,7 @@ pub(in crate::daemon) enum Finished {
 pub(in crate::daemon) fn channels() -> (Senders, Inboxes) {
     use mpsc::unbounded_channel as channel;
     let (membership, peers, health, requests, finished) =
-        (channel(), channel(), channel(), channel(), channel());
+        (channel(), mpsc::channel(MAX_PEER_EVENTS), channel(), mpsc::channel(MAX_REQUESTS), channel());
     (
         Senders {
             membership: membership.0,
@@ -66,6 +87,9 @@ pub(in crate::daemon) fn channels() -> (Senders, Inboxes) {
 }
 
 /// Iterates over `first` and the messages that already wait behind it.
-pub(super) fn with_waiting<T>(first: T, inbox: &mut mpsc::UnboundedReceiver<T>) -> impl Iterator<Item = T> {
-    std::iter::once(first).chain(std::iter::from_fn(|| inbox.try_recv().ok()))
+pub(super) fn with_waiting<T>(
+    first: T,
+    mut try_recv: impl FnMut() -> Result<T, TryRecvError>,
+) -> impl Iterator<Item = T> {
+    std::iter::once(first).chain(std::iter::from_fn(move || try_recv().ok()))
 }

@@ -2,13 +2,13 @@ use super::*;
 
 struct Side {
     peers: Peers,
-    events: mpsc::UnboundedReceiver<PeerEvent>,
+    events: mpsc::Receiver<PeerEvent>,
     peer: Peer,
 }
 
 fn side(id: u32) -> Side {
     let identity = Identity::generate().unwrap();
-    let (sender, events) = mpsc::unbounded_channel();
+    let (sender, events) = mpsc::channel(1024);
     let peers = Peers::start(MemberId(id), &identity, "127.0.0.1:0".parse().unwrap(), sender).unwrap();
     let address = peers.0.endpoint.local_addr().unwrap();
     Side { peers, events, peer: Peer { id: MemberId(id), address, fingerprint: identity.fingerprint() } }

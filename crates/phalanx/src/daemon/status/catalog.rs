@@ -9,7 +9,7 @@ use phalanx_admin::{
     ProblemSeverity, Refusal, ServiceSource, Tagged,
 };
 use phalanx_config::{ServiceDefinition, ServiceDefinitions, ServiceSpec};
-use phalanx_control::peer_replies::NoReply;
+use phalanx_control::peer_replies::Replies;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_services::{CatalogRequest, Configured, Daemon};
@@ -69,15 +69,16 @@ impl CatalogSource for Source {
 }
 
 impl Daemon for Source {
-    async fn request(&self, to: MemberId, request: CatalogRequest) -> Result<Vec<u8>, NoReply> {
+    async fn ask_all(&self, members: Vec<MemberId>, request: CatalogRequest) -> Replies<Vec<u8>> {
         let limits = Limits { timeout: SYNC_TIMEOUT, max_bytes: MAX_CATALOG_BYTES };
-        Ok(self.peers.ask(to, peer_rpc::Catalog(request), limits).await?.0)
+        let replies = self.peers.ask_all(members, peer_rpc::Catalog(request), limits).await;
+        replies.into_iter().map(|(id, reply)| (id, reply.map(|reply| reply.0))).collect()
     }
 
     async fn install(&self, applied: Arc<Vec<ServiceSpec>>) -> Result<(), String> {
         let (reply, result) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
-        let _ = self.requests.send(Request::Install(applied, reply));
+        let _ = self.requests.send(Request::Install(applied, reply)).await;
         result.await.unwrap_or_else(|_| Err("it is shutting down".to_owned()))
     }
 

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{DoctorCheck, DoctorReport, Freshness};
 use phalanx_config::Config;
 use phalanx_control::peer_replies::NoReply;
-use phalanx_doctor::{Facts, HostInfo, Peer, Quic, SharedRun, Watch, Witness};
+use phalanx_doctor::{Facts, HostInfo, Peer, Quic, Watch, Witness};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::Source;
+use super::shared_query::SharedQuery;
 use crate::daemon::membership::PathTestRequest;
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{self, Json, Limits, Responder};
@@ -34,14 +35,14 @@ pub(in crate::daemon) type Results = Option<(u64, Vec<DoctorCheck>)>;
 pub(super) struct Doctor {
     /// The configuration at the start. The tests read only settings that need a restart.
     file: Config,
-    own: SharedRun<Option<Vec<DoctorCheck>>>,
-    cluster: SharedRun<DoctorReport>,
+    own: SharedQuery<Option<Vec<DoctorCheck>>>,
+    cluster: SharedQuery<DoctorReport>,
 }
 
 impl Doctor {
     pub(super) fn new(file: &Config) -> Self {
         let file = Config { services: Vec::new(), ..file.clone() };
-        Self { file, own: SharedRun::default(), cluster: SharedRun::default() }
+        Self { file, own: SharedQuery::default(), cluster: SharedQuery::default() }
     }
 }
 
@@ -50,9 +51,8 @@ impl Source {
     pub(super) async fn doctor_report(self: Arc<Self>, freshness: Freshness) -> DoctorReport {
         let max_age = if freshness == Freshness::Recent { READ_ONLY_REUSE } else { Duration::ZERO };
         let run = Arc::clone(&self).collect_results(max_age);
-        let (age, mut report) = self.doctor.cluster.get(&self.runtime, max_age, run).await;
-        report.age_ms += age.as_millis() as u64;
-        report
+        let (age, report) = self.doctor.cluster.wait(&self.runtime, max_age, run).await;
+        DoctorReport { age_ms: report.age_ms + age.as_millis() as u64, ..DoctorReport::clone(&report) }
     }
 
     /// Answers a peer's [`peer_rpc::Examine`] in the background.
@@ -93,9 +93,9 @@ impl Source {
     }
 
     async fn own_results(self: Arc<Self>, max_age: Duration) -> Results {
-        let run = self.doctor.own.get(&self.runtime, max_age, Arc::clone(&self).examine());
+        let run = self.doctor.own.wait(&self.runtime, max_age, Arc::clone(&self).examine());
         let (age, checks) = tokio::time::timeout(RUN_TIMEOUT, run).await.ok()?;
-        Some((age.as_millis() as u64, checks?))
+        Some((age.as_millis() as u64, Option::clone(&checks)?))
     }
 
     /// Runs this member's tests.
@@ -114,7 +114,7 @@ impl Source {
     async fn test_channels(self: &Arc<Self>) -> Vec<Peer> {
         let (reply, channels) = oneshot::channel();
         let handoff_port = self.doctor.file.cluster.handoff_port;
-        let _ = self.requests.send(Request::TestPaths(PathTestRequest { handoff_port, reply }));
+        let _ = self.requests.send(Request::TestPaths(PathTestRequest { handoff_port, reply })).await;
         let (view, mut requests) = (Arc::clone(&self.shared.status.load().view), JoinSet::new());
         for member in view.members.iter().filter(|member| member.id != self.local) {
             let (source, member) = (Arc::clone(self), member.clone());

@@ -61,7 +61,7 @@ impl Source {
             return explain;
         };
         let (reply, facts) = oneshot::channel();
-        let _ = self.requests.send(Request::Explain(key, reply));
+        let _ = self.requests.send(Request::Explain(key, reply)).await;
         let Ok(facts) = facts.await else {
             explain.verdict = "the daemon is shutting down".to_owned();
             return explain;
@@ -148,7 +148,7 @@ impl Source {
     ) -> (BTreeMap<MemberId, HeldFlow>, Vec<MemberId>) {
         let request = peer_rpc::Flow(flow.source, flow.destination, flow.protocol);
         let (mut held, mut silent) = (BTreeMap::new(), Vec::new());
-        for (id, reply) in self.peers.ask_all(members, request).await {
+        for (id, reply) in self.peers.ask_all(members, request, peer_rpc::Limits::DEFAULT).await {
             match reply {
                 Ok(flow) => held.extend(flow.map(|flow| (id, flow))),
                 Err(_) => silent.push(id),

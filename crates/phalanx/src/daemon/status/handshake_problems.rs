@@ -23,7 +23,7 @@ const JUDGE_EVERY: Duration = Duration::from_secs(2);
 pub(in crate::daemon) async fn run(
     counter: Arc<HandshakeCounter>,
     peers: Peers,
-    requests: mpsc::UnboundedSender<Request>,
+    requests: mpsc::Sender<Request>,
 ) {
     let reporter = counter.shared.problems.reporter();
     loop {
@@ -34,7 +34,7 @@ pub(in crate::daemon) async fn run(
         let findings = judge_services(now, &status.services, &status.overrides, reports);
         reporter.report(now, findings.failures.into_iter().map(failure));
         for (service, backends) in findings.ejections {
-            let _ = requests.send(Request::Eject(service, backends));
+            let _ = requests.send(Request::Eject(service, backends)).await;
         }
     }
 }

@@ -24,6 +24,16 @@ impl Source {
         let mut samples = forwarder_samples(&forwarder);
         samples.extend(problem_samples(problems));
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
+        let (events, frames) = self.peers.queue_lengths();
+        let bounded = [
+            ("peers", events),
+            ("outboxes", frames),
+            ("requests", phalanx_status::queue_length(&self.requests)),
+            ("catalog", self.catalog.queue_length()),
+        ];
+        for (queue, length) in bounded.iter().chain(&status.counters.inboxes) {
+            push(&metrics::QUEUE_LENGTH, &[queue], *length as u64);
+        }
         push(
             &metrics::MEMBER_INFO,
             &[&self.local.to_string(), phalanx_status::names::all().get(self.local.0).unwrap_or_default()],

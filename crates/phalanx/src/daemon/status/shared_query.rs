@@ -1,4 +1,4 @@
-//! A question to all peers whose answer concurrent clients share.
+//! A question to all peers, or a run of tests, whose answer concurrent clients share.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 pub(super) struct SharedQuery<T>(watch::Sender<Latest<T>>);
 
 struct Latest<T> {
-    /// The answer, and when the peers were asked for it.
+    /// The answer, and when it was complete.
     answer: Option<(Instant, Arc<T>)>,
     is_asking: bool,
 }
@@ -39,27 +39,65 @@ impl<T: Send + Sync + 'static> SharedQuery<T> {
         freshness: Freshness,
         ask: impl Future<Output = T> + Send + 'static,
     ) -> Option<Arc<T>> {
-        let younger = |latest: &Latest<T>, age| {
-            latest.answer.as_ref().filter(|(at, _)| at.elapsed() < age).map(|(_, answer)| Arc::clone(answer))
+        let wait = match freshness {
+            Freshness::Recent => SHORT_WAIT,
+            Freshness::Current => MAX_AGE,
         };
+        let _ = tokio::time::timeout(wait, self.wait(runtime, REUSE, ask)).await;
+        self.0.borrow().younger_than(MAX_AGE).map(|(_, answer)| answer)
+    }
+
+    /// Returns an answer and its age: the one that is under way, one younger than `max_age`, or else that of `ask`.
+    pub(super) async fn wait(
+        &self,
+        runtime: &Handle,
+        max_age: Duration,
+        ask: impl Future<Output = T> + Send + 'static,
+    ) -> (Duration, Arc<T>) {
         let is_due = self.0.send_if_modified(|latest| {
-            let is_due = !latest.is_asking && younger(latest, REUSE).is_none();
+            let is_due = !latest.is_asking && latest.younger_than(max_age).is_none();
             latest.is_asking |= is_due;
             is_due
         });
         if is_due {
             let latest = self.0.clone();
             runtime.spawn(async move {
-                let answer = Some((Instant::now(), Arc::new(ask.await)));
-                latest.send_replace(Latest { answer, is_asking: false });
+                let answer = Arc::new(ask.await);
+                latest.send_replace(Latest { answer: Some((Instant::now(), answer)), is_asking: false });
             });
         }
-        let wait = match freshness {
-            Freshness::Recent => SHORT_WAIT,
-            Freshness::Current => MAX_AGE,
-        };
         let mut latest = self.0.subscribe();
-        let _ = tokio::time::timeout(wait, latest.wait_for(|latest| !latest.is_asking)).await;
-        younger(&self.0.borrow(), MAX_AGE)
+        let ended = latest
+            .wait_for(|latest| !latest.is_asking)
+            .await
+            .ok()
+            .and_then(|latest| latest.younger_than(Duration::MAX));
+        match ended {
+            Some(answer) => answer,
+            // `self` has the sender, and only an answer ends the asking.
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl<T> Latest<T> {
+    fn younger_than(&self, max_age: Duration) -> Option<(Duration, Arc<T>)> {
+        let (at, answer) = self.answer.as_ref()?;
+        Some((at.elapsed(), Arc::clone(answer))).filter(|(age, _)| *age < max_age)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn requests_share_an_answer_until_it_is_too_old() {
+        let shared = SharedQuery::default();
+        let runtime = Handle::current();
+        let get = async |max_age, value: u8| *shared.wait(&runtime, max_age, async move { value }).await.1;
+        assert_eq!(tokio::join!(biased; get(Duration::ZERO, 1), get(Duration::ZERO, 2)), (1, 1));
+        assert_eq!(get(Duration::MAX, 3).await, 1);
+        assert_eq!(get(Duration::ZERO, 4).await, 4);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::Traffic as TrafficStatus;
@@ -10,7 +10,7 @@ use phalanx_control::are_different_sites;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{BackendKey, Route, Totals, Traffic};
 
-use phalanx_status::{ServiceBackend, Trend, WireRates};
+use phalanx_status::{ServiceBackend, Trend, WireRates, lock};
 
 use super::Source;
 use phalanx_config::ServiceSpec;
@@ -99,7 +99,7 @@ impl Source {
 
 impl Meter {
     fn add(&self, at: Instant, totals: Totals, backends: &RemoteBackends) {
-        let mut read = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut read = lock(&self.0);
         read.cross_site = read.cross_site_until(&totals, backends);
         read.trend.add(at, totals.iter().fold(Traffic::default(), |sum, (_, traffic)| sum + *traffic));
         let readings = &mut read.readings;
@@ -111,12 +111,12 @@ impl Meter {
 
     /// Returns the number of packets sent to remote `backends`, given the current totals.
     fn cross_site(&self, now: &Totals, backends: &RemoteBackends) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).cross_site_until(now, backends)
+        lock(&self.0).cross_site_until(now, backends)
     }
 
     /// Returns the rates over the last few seconds, by service and backend.
     pub(super) fn rates(&self) -> Vec<(ServiceBackend, WireRates)> {
-        let readings = self.0.lock().unwrap_or_else(PoisonError::into_inner).readings.clone();
+        let readings = lock(&self.0).readings.clone();
         let (Some((first, old)), Some((last, new))) = (readings.front(), readings.back()) else {
             return Vec::new();
         };
@@ -132,12 +132,12 @@ impl Meter {
 
     /// Returns the total rates over the last minutes.
     pub(super) fn history(&self) -> Vec<WireRates> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).trend.history()
+        lock(&self.0).trend.history()
     }
 
     /// Combines the current totals with the samples of the last few seconds.
     pub(super) fn read(&self, now: Totals) -> Readings {
-        let read = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let read = lock(&self.0);
         let recent = match (read.readings.front(), read.readings.back()) {
             (Some((first, old)), Some((last, new))) if last > first => {
                 Some((Sums::of(Arc::clone(old)), Sums::of(Arc::clone(new)), last.duration_since(*first)))

@@ -30,6 +30,8 @@ impl ControlDriver {
             }
             Request::ReloadRefused(error) => self.log.count_refused_reload(&error),
             Request::Leave => self.request_leave(),
+            // The client has given up, and takes the action for failed.
+            Request::Act(_, reply) if reply.is_closed() => {}
             Request::Act(action, reply) => self.act(action, reply),
             Request::Eject(key, failing) => {
                 if let Some(service) = self.effective.services.iter().find(|service| service.key() == key) {
@@ -113,7 +115,7 @@ impl ControlDriver {
         self.drain_overrides(now);
         let confirmation = Confirmation::new(self.core.view(), local, &self.log);
         let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
-        let replies = self.links.peers().ask_all(confirmation.members(), request);
+        let replies = self.links.peers().ask_all(confirmation.members(), request, peer_rpc::Limits::DEFAULT);
         let (stored, finished) = (self.overrides_in_force(), self.finished.clone());
         tokio::spawn(async move {
             let replies = replies.await;

@@ -139,7 +139,8 @@ impl ControlDriver {
         request: R,
         then: fn(Replies<R::Reply>) -> Finished,
     ) {
-        let (replies, finished) = (self.links.peers().ask_all(members, request), self.finished.clone());
+        let (replies, finished) =
+            (self.links.peers().ask_all(members, request, peer_rpc::Limits::DEFAULT), self.finished.clone());
         tokio::spawn(async move { drop(finished.send(then(replies.await))) });
     }
 

@@ -78,12 +78,12 @@ codes! {
         "Repair the server, or its setup for the VIP";
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy).
     ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
-        "Clients' SYNs reach a service, but their handshakes do not complete"
+        "Clients' SYNs reach a service, but a twentieth or more of their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
     BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
-        "Handshakes with one backend do not complete, while those with others do"
+        "Some or all handshakes with one backend do not complete, while those with others do"
         "Drain the backend, and compare its routes, firewall and VIP with those of a backend that works";
     /// It has [`on_recovery = "manual"`](../operate/failed-backends.md#databases).
     BackendStaysDrained = "backend_stays_drained" Warning

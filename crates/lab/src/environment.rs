@@ -25,6 +25,10 @@ pub enum Fault {
     FilterSources(Option<u32>),
     /// A backend has no route to the clients. It still reaches the members.
     DropReplyRoute(u32),
+    /// A backend's switch port drops the SYNs of half of the clients, as a bad link of a bond does. It passes health checks.
+    DropSomeClients(u32),
+    /// A member has no route to the other members or to the backends. Its link and its address stay.
+    DropMemberRoutes(u32),
     /// A firewall drops a member's packets to one UDP port.
     Block(Channel, Direction, u32),
     /// A member's switch port silently drops hand-offs of full-size packets.
@@ -61,11 +65,13 @@ pub enum Direction {
 
 impl Fault {
     /// Returns one fault of each kind, for the given member and backend.
-    pub const fn all(member: u32, backend: u32) -> [Self; 14] {
+    pub const fn all(member: u32, backend: u32) -> [Self; 16] {
         [
             Self::FilterSources(Some(member)),
             Self::FilterSources(None),
             Self::DropReplyRoute(backend),
+            Self::DropSomeClients(backend),
+            Self::DropMemberRoutes(member),
             Self::Block(Channel::Gossip, Direction::In, member),
             Self::Block(Channel::Gossip, Direction::Out, member),
             Self::Block(Channel::Quic, Direction::In, member),
@@ -85,6 +91,8 @@ impl Fault {
         match self {
             Self::FilterSources(_) => "filter-sources",
             Self::DropReplyRoute(_) => "drop-reply-route",
+            Self::DropSomeClients(_) => "drop-some-clients",
+            Self::DropMemberRoutes(_) => "drop-member-routes",
             Self::Block(Channel::Gossip, Direction::In, _) => "block-gossip-in",
             Self::Block(Channel::Gossip, Direction::Out, _) => "block-gossip-out",
             Self::Block(Channel::Quic, Direction::In, _) => "block-quic-in",
@@ -104,6 +112,8 @@ impl Fault {
         match self {
             Self::FilterSources(member) => member,
             Self::DropReplyRoute(number)
+            | Self::DropSomeClients(number)
+            | Self::DropMemberRoutes(number)
             | Self::Block(_, _, number)
             | Self::SmallMemberMtu(number)
             | Self::SmallBackendMtu(number)
@@ -115,7 +125,13 @@ impl Fault {
 
     /// Returns true if the [target](Self::target) is a backend.
     pub const fn is_at_backend(self) -> bool {
-        matches!(self, Self::DropReplyRoute(_) | Self::SmallBackendMtu(_) | Self::BackendArp(_))
+        matches!(
+            self,
+            Self::DropReplyRoute(_)
+                | Self::DropSomeClients(_)
+                | Self::SmallBackendMtu(_)
+                | Self::BackendArp(_)
+        )
     }
 }
 
@@ -150,13 +166,14 @@ mod tests {
 
     #[test]
     fn each_round_has_every_kind_in_an_order_that_depends_on_the_seed() {
-        let faults = |seed| schedule(seed, 3, 2).take(28).collect::<Vec<_>>();
+        let round = Fault::all(1, 1).len();
+        let faults = |seed| schedule(seed, 3, 2).take(2 * round).collect::<Vec<_>>();
         assert_eq!(faults(1), faults(1));
         assert_ne!(faults(1), faults(2));
-        for round in faults(1).chunks(14) {
+        for faults in faults(1).chunks(round) {
             let kinds: BTreeSet<_> =
-                round.iter().map(|fault| (fault.name(), fault.target().is_some())).collect();
-            assert_eq!(kinds.len(), 14);
+                faults.iter().map(|fault| (fault.name(), fault.target().is_some())).collect();
+            assert_eq!(kinds.len(), round);
         }
     }
 }

@@ -32,6 +32,8 @@ pub enum LinkFault {
     OwnSources([IpAddr; 2]),
     /// Drops the frames from this MAC address to the link's host.
     NotFrom(Mac),
+    /// Drops the SYNs to the host from half of all ports, unless their source is one of these addresses.
+    HalfOfSyns(Vec<IpAddr>),
     /// Takes the router's end of the link down, so that the host loses its carrier.
     NoCarrier,
     /// Emulates the loss of the client-side link for a host that has only one link. Packets from the host still pass.
@@ -63,6 +65,11 @@ const IPV4_FRAGMENT: u32 = 20;
 const IPV4_DESTINATION_PORT: u32 = 36;
 const IPV6_SOURCE: u32 = 22;
 const IPV6_DESTINATION: u32 = 38;
+const IPV4_PAYLOAD: u32 = 34;
+const IPV6_PAYLOAD: u32 = 54;
+/// The offset of the flags in a TCP header, and the flag SYN.
+const TCP_FLAGS: u32 = 13;
+const TCP_SYN: u32 = 2;
 
 const fn op(code: u16, jt: u8, jf: u8, k: u32) -> BpfInstruction {
     BpfInstruction { code, jt, jf, k }
@@ -78,6 +85,7 @@ impl LinkFault {
             Self::NoUdp => 5,
             Self::OwnSources(_) => 6,
             Self::NotFrom(_) => 7,
+            Self::HalfOfSyns(_) => 20,
             Self::Port(port, direction) => 2 * *port + *direction as u16,
         }
     }
@@ -172,6 +180,28 @@ impl LinkFault {
                 op(RET, 0, 0, DROP),
                 op(RET, 0, 0, PASS),
             ],
+            Self::HalfOfSyns(_) if other == IPV4_DESTINATION => vec![op(RET, 0, 0, PASS)],
+            Self::HalfOfSyns(spared) => {
+                let spared =
+                    spared.iter().flat_map(|address| match_address(*address, IPV4_SOURCE, IPV6_SOURCE, PASS));
+                let families =
+                    [(0x0800, IPV4_PROTOCOL, IPV4_PAYLOAD), (0x86dd, IPV6_NEXT_HEADER, IPV6_PAYLOAD)];
+                let syns = families.into_iter().flat_map(|(ether_type, protocol, tcp)| {
+                    [
+                        op(LD_H_ABS, 0, 0, ETHER_TYPE),
+                        op(JEQ, 0, 7, ether_type),
+                        op(LD_B_ABS, 0, 0, protocol),
+                        op(JEQ, 0, 5, phalanx_flow::key::TCP.into()),
+                        op(LD_B_ABS, 0, 0, tcp + TCP_FLAGS),
+                        op(JSET, 0, 3, TCP_SYN),
+                        // Linux prefers even ports, so the lowest bit would not do.
+                        op(LD_H_ABS, 0, 0, tcp),
+                        op(JSET, 0, 1, 2),
+                        op(RET, 0, 0, DROP),
+                    ]
+                });
+                spared.chain(syns).chain([op(RET, 0, 0, PASS)]).collect()
+            }
             // With method `l2`, the member's packets to backends are addressed to the VIP too.
             Self::NoClients { .. } if other == IPV4_DESTINATION => vec![op(RET, 0, 0, PASS)],
             Self::NoClients { vip, bgp_peer } => {

@@ -229,6 +229,12 @@ pub struct ScenarioArgs {
     /// Remove a backend's route to the clients.
     #[arg(long, value_name = "ID@TIME[+LENGTH]")]
     pub drop_reply_route: Vec<When>,
+    /// Drop the SYNs of half of a backend's clients.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub drop_some_clients: Vec<When>,
+    /// Remove a member's routes to the other members and the backends.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub drop_member_routes: Vec<When>,
     /// Drop the gossip that a member should receive.
     #[arg(long, value_name = "ID@TIME[+LENGTH]")]
     pub block_gossip_in: Vec<When>,
@@ -308,6 +314,8 @@ impl ScenarioArgs {
             ("change-catalog", &self.change_catalog),
             ("filter-sources", &self.filter_sources),
             ("drop-reply-route", &self.drop_reply_route),
+            ("drop-some-clients", &self.drop_some_clients),
+            ("drop-member-routes", &self.drop_member_routes),
             ("block-gossip-in", &self.block_gossip_in),
             ("block-gossip-out", &self.block_gossip_out),
             ("block-quic-in", &self.block_quic_in),

@@ -9,7 +9,7 @@ mod verdict;
 mod watcher;
 
 pub use ledger::{Ledger, Tally};
-pub use verdict::{Evidence, Verdict, judge};
+pub use verdict::{Evidence, Verdict, judge, judge_share};
 pub use watcher::{Failure, Watcher, is_opening};
 
 #[cfg(test)]

@@ -48,6 +48,25 @@ fn faults_on_the_clients_path_are_named_with_xdp() {
     faults_on_the_clients_path_are_named(ForwarderKind::Xdp);
 }
 
+fn faults_of_some_clients_and_of_a_members_routes_are_named(forwarder: ForwarderKind) {
+    let faults = [Fault::DropSomeClients(1), Fault::DropMemberRoutes(2)];
+    assert_named(LabOptions {
+        forwarder,
+        topology: Topology::Arp,
+        ..options(&faults, Duration::from_secs(33))
+    });
+}
+
+#[test]
+fn faults_of_some_clients_and_of_a_members_routes_are_named_with_raw_sockets() {
+    faults_of_some_clients_and_of_a_members_routes_are_named(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn faults_of_some_clients_and_of_a_members_routes_are_named_with_xdp() {
+    faults_of_some_clients_and_of_a_members_routes_are_named(ForwarderKind::Xdp);
+}
+
 #[test]
 fn blocked_ports_and_a_backend_that_answers_arp_are_named() {
     let faults = [

@@ -24,7 +24,12 @@ impl Cause {
         let is_about_service = problem.subject.service.as_ref() == Some(&self.service);
         match self.fault {
             Fault::FilterSources(_) => is(Code::ServiceHandshakesFail) && is_about_service,
-            Fault::DropReplyRoute(_) => is(Code::BackendHandshakesFail) && self.is_about_host(problem),
+            Fault::DropReplyRoute(_) | Fault::DropSomeClients(_) => {
+                is(Code::BackendHandshakesFail) && self.is_about_host(problem)
+            }
+            Fault::DropMemberRoutes(_) => {
+                (is(Code::BackendsUnreachable) || is(Code::MemberDown)) && self.is_about_host(problem)
+            }
             Fault::Block(Channel::Gossip, ..) => {
                 [Code::MemberIsolated, Code::MemberDown, Code::PeerIncompatible, Code::SeedSilent]
                     .into_iter()
@@ -58,6 +63,11 @@ impl Cause {
             }
             // The member's own health checks fail now and then.
             Fault::LossyLink(_) => &[Code::BackendUnhealthy],
+            // The member hears no other host, and clients fail until the router avoids it.
+            Fault::DropMemberRoutes(id) if problem.seen_by == [id] => return true,
+            Fault::DropMemberRoutes(_) => {
+                &[Code::SeedSilent, Code::PeerIncompatible, Code::ServiceHandshakesFail]
+            }
             _ => &[],
         };
         self.is_named_by(problem) || consequences.iter().any(|code| problem.code == code.name())

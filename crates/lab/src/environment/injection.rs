@@ -57,6 +57,16 @@ impl World {
                 self.set_filter(host, &LinkFault::Port(channel.port(), direction), is_active)
             }
             Fault::DropReplyRoute(_) => self.set_client_blackholes(host, is_active),
+            Fault::DropSomeClients(_) => {
+                let members = self.members.iter().flat_map(|member| [member.v4, member.v6]).collect();
+                self.set_filter(host, &LinkFault::HalfOfSyns(members), is_active)
+            }
+            Fault::DropMemberRoutes(_) => {
+                let others =
+                    self.members.iter().filter(|other| other.number != host.number).chain(&self.backends);
+                let prefixes: Vec<_> = others.flat_map(|other| [(other.v4, 32), (other.v6, 128)]).collect();
+                set_routes(host, RouteKind::Unreachable, &prefixes, is_active)
+            }
             Fault::SmallMemberMtu(_) => {
                 let small = if self.options.mtu > CLIENT_MTU { CLIENT_MTU } else { SMALL_MTU };
                 self.set_port_mtu(host, is_active.then_some(small))
@@ -91,16 +101,7 @@ impl World {
         } else {
             &[(Ipv4Addr::new(198, 18, 0, 0).into(), 15)]
         };
-        let mut netlink = backend.netns.netlink()?;
-        for &(network, length) in prefixes {
-            let route = Route { kind: RouteKind::Blackhole, ..Route::new(network, length, Vec::new()) };
-            if is_active {
-                netlink.add_route(&route)?;
-            } else {
-                netlink.delete_route(&route)?;
-            }
-        }
-        Ok(())
+        set_routes(backend, RouteKind::Blackhole, prefixes, is_active)
     }
 
     /// Sets the MTU of the host's switch port, or restores the host's own. A bridge and a veth drop larger frames silently.
@@ -138,4 +139,18 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Adds or deletes routes that lead nowhere.
+fn set_routes(host: &Host, kind: RouteKind, prefixes: &[(IpAddr, u8)], is_active: bool) -> Result<()> {
+    let mut netlink = host.netns.netlink()?;
+    for &(network, length) in prefixes {
+        let route = Route { kind, ..Route::new(network, length, Vec::new()) };
+        if is_active {
+            netlink.add_route(&route)?;
+        } else {
+            netlink.delete_route(&route)?;
+        }
+    }
+    Ok(())
 }

@@ -129,7 +129,7 @@ impl Ledger {
         })
     }
 
-    /// The services with a backend whose handshakes mostly fail here. Only these are worth judging.
+    /// The services with a backend that fails a share of its clients here. Only these are worth judging.
     pub fn suspects(&self) -> BTreeSet<ServiceKey> {
         let accounts = self.accounts.iter();
         let suspects = accounts.filter(|(_, account)| account.evidence(self.now).is_suspect());

@@ -231,3 +231,52 @@ fn members_together_know_what_none_knows_alone() {
     }
     assert_eq!(judge(&members.iter().flat_map(Member::evidence).collect::<Vec<_>>(), false), backends(&[1]));
 }
+
+/// Returns the first verdict of [`judge_share`] in a minute of these clients.
+fn share(member: &mut Member, clients: &[(u8, Client, u32)]) -> Option<Verdict> {
+    (0..60).find_map(|_| {
+        assert_eq!(member.step(clients), None, "it is no outage");
+        judge_share(&member.evidence(), member.has_affinity)
+            .filter(|_| member.ledger.suspects().contains(&WEB))
+    })
+}
+
+#[test]
+fn twentieth_of_the_real_clients_is_a_problem_and_noise_is_none() {
+    let service = Some(Verdict::Service);
+    for (case, clients, expected) in [
+        ("half of one backend's", &[(1, Patient, 2), (1, Served, 2), (2, Served, 4)][..], backends(&[1])),
+        ("with short timeouts", &[(1, Hasty, 2), (1, Served, 2), (2, Served, 4)], backends(&[1])),
+        (
+            "a twentieth",
+            &[(1, Patient, 1), (2, Patient, 1), (1, Served, 19), (2, Served, 19)],
+            service.clone(),
+        ),
+        ("of the only backend", &[(1, Patient, 1), (1, Served, 5)], service),
+        ("a fortieth", &[(1, Patient, 1), (1, Served, 19), (2, Served, 20)], None),
+        ("a flood from one address", &[(1, Hasty, 9), (2, Hasty, 9), (1, Served, 5), (2, Served, 5)], None),
+        ("a flood with equal tuples", &[(1, Forged, 20), (1, Patient, 1), (1, Served, 5)], None),
+        ("a scan", &[(1, Scanner, 5), (1, Served, 5), (2, Served, 5)], None),
+    ] {
+        assert_eq!(share(&mut Member::new(), clients), expected, "{case}");
+    }
+    let mut sticky = Member { has_affinity: true, ..Member::new() };
+    assert_eq!(
+        share(&mut sticky, &[(1, Hasty, 2), (1, Served, 2), (2, Served, 4)]),
+        None,
+        "one address has one backend"
+    );
+}
+
+#[test]
+fn share_is_not_judged_by_two_short_interruptions_or_old_failures() {
+    let mut member = Member::new();
+    for second in 0..60 {
+        let is_interrupted = [10, 11, 30, 31].contains(&second);
+        member.step(&[(1, Served, 5), (1, Patient, if is_interrupted { 20 } else { 0 })]);
+        assert_eq!(judge_share(&member.evidence(), false), None);
+    }
+    assert!(share(&mut member, &[(1, Patient, 5), (1, Served, 5)]).is_some());
+    member.run(17, 1, &[(1, Served, 5)]);
+    assert_eq!(judge_share(&member.evidence(), false), None);
+}

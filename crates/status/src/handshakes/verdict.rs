@@ -24,6 +24,12 @@ const FEW: u64 = 3;
 /// would fail in a row with a probability below 10^-7.
 const MANY: u64 = 10;
 
+/// It is a problem if one of this many clients fails.
+const SHARE: u64 = 20;
+
+/// A share of the clients must fail in this many different seconds, which two failovers do not reach.
+const SHARE_SECONDS: u32 = 7;
+
 /// The outcomes of one backend in each of the [`SPANS`]. The order of the fields is the wire format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence(pub(super) [Span; SPANS.len()]);
@@ -52,11 +58,7 @@ pub enum Verdict {
 pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Verdict> {
     let (mut failing, mut service_fails) = (BTreeSet::new(), false);
     for span in 0..SPANS.len() {
-        let mut backends: BTreeMap<BackendKey, Span> = BTreeMap::new();
-        for (backend, Evidence(spans)) in evidence {
-            let sum = backends.entry(*backend).or_default();
-            *sum = sum.plus(spans[span]);
-        }
+        let backends = by_backend(evidence, span);
         let sum = |is_included: fn(&Span) -> bool| {
             backends.values().copied().filter(is_included).fold(Span::default(), Span::plus)
         };
@@ -81,6 +83,52 @@ pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<
     }
 }
 
+/// Finds what fails a twentieth of a service's clients, where [`judge`] finds no outage. That is no reason to eject.
+pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Verdict> {
+    // The longest span tells best which backends differ.
+    (0..SPANS.len()).rev().find_map(|span| {
+        let backends = by_backend(evidence, span);
+        let all = backends.values().copied().fold(Span::default(), Span::plus);
+        let Tally { completed, retried, abandoned, .. } = all.tally;
+        let retries_fail =
+            retried >= MANY && retried >= abandoned && is_share(retried, completed) && all.keeps_failing();
+        let stands_out = |own: &Span| {
+            let failures = if retries_fail { |tally: Tally| tally.retried } else { Tally::credible };
+            let own_failures = failures(own.tally);
+            // What the siblings would have if they were as bad. A flood is hashed over all backends.
+            let expected =
+                own_failures.saturating_mul(completed - own.tally.completed) / own.tally.completed.max(1);
+            let of_siblings = failures(all.tally) - own_failures;
+            if retries_fail {
+                own_failures >= FEW && expected >= FEW && prevails(expected, of_siblings)
+            } else {
+                !has_affinity
+                    && own_failures.min(expected) >= 2 * MANY
+                    && expected >= of_siblings.saturating_mul(MANY)
+                    && is_share(own_failures, completed)
+                    && own.keeps_failing()
+            }
+        };
+        let failing: BTreeSet<_> =
+            backends.iter().filter(|(_, own)| stands_out(own)).map(|(backend, _)| *backend).collect();
+        if failing.is_empty() {
+            retries_fail.then_some(Verdict::Service)
+        } else {
+            Some(Verdict::Backends(failing))
+        }
+    })
+}
+
+/// Adds up the members' evidence in one of the [`SPANS`].
+fn by_backend(evidence: &[(BackendKey, Evidence)], span: usize) -> BTreeMap<BackendKey, Span> {
+    let mut backends: BTreeMap<BackendKey, Span> = BTreeMap::new();
+    for (backend, Evidence(spans)) in evidence {
+        let sum = backends.entry(*backend).or_default();
+        *sum = sum.plus(spans[span]);
+    }
+    backends
+}
+
 impl Evidence {
     /// The outcomes in the longest span, as the numbers of completed and of failed handshakes.
     pub const fn counts(&self) -> (u64, u64) {
@@ -89,9 +137,10 @@ impl Evidence {
     }
 
     pub(super) fn is_suspect(&self) -> bool {
-        self.0
-            .iter()
-            .any(|Span { tally, .. }| tally.failures() > 0 && prevails(tally.failures(), tally.completed))
+        self.0.iter().any(|Span { tally, .. }| {
+            tally.failures() > 0 && prevails(tally.failures(), tally.completed)
+                || tally.credible() > 0 && is_share(tally.credible(), tally.completed)
+        })
     }
 }
 
@@ -134,10 +183,20 @@ impl Span {
         completed == 0 && self.tally.credible() >= FEW && again >= abandoned / 2 && lasts(self.credible_at)
     }
 
+    /// Whether real clients have failed in many seconds, and also in the shortest span.
+    const fn keeps_failing(&self) -> bool {
+        self.credible_at.count_ones() >= SHARE_SECONDS
+            && (self.credible_at.trailing_zeros() as u64) < SPANS[0]
+    }
+
     /// Whether many handshakes fail and none completes, whoever their clients are.
     const fn all_fail(&self) -> bool {
         self.tally.completed == 0 && self.tally.failures() >= MANY && lasts(self.failed_at)
     }
+}
+
+const fn is_share(failed: u64, completed: u64) -> bool {
+    failed.saturating_mul(SHARE - 1) >= completed
 }
 
 const fn prevails(one: u64, other: u64) -> bool {

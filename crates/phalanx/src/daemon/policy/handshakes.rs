@@ -7,7 +7,7 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_status::handshakes::{Evidence, Verdict, judge};
+use phalanx_status::handshakes::{Evidence, Verdict, judge, judge_share};
 use phalanx_status::{ServiceBackend, named};
 
 use super::ejection::is_ejected;
@@ -15,6 +15,10 @@ use super::ejection::is_ejected;
 /// A member's own failures count without the cluster's if they are at least this fraction of a member's average
 /// completions. Fewer may be noise at a member whose handshakes complete at their backups.
 const OWN_SHARE: u64 = 4;
+
+/// The faults that fail only a share of the clients.
+const PARTIAL_CAUSES: &str = "one link of a bond or of an ECMP group drops packets; a route or a firewall rule covers only some \
+                              clients; a server's accept queue or connection tracking table is full";
 
 type ByService = BTreeMap<ServiceKey, Vec<(BackendKey, Evidence)>>;
 
@@ -49,7 +53,7 @@ pub(in crate::daemon) fn judge_services(
         if let Some((own, all)) = own.get(&service.key()).zip(all.get(&service.key())) {
             let has_affinity = service.affinity.is_some();
             if let Some(verdict) = judge(all, has_affinity) {
-                findings.add(service, &verdict, "");
+                findings.add(service, &verdict, Extent::All);
                 // A member that cannot be asked may be served by the backend.
                 if let Verdict::Backends(backends) = verdict
                     && service.eject_for.is_some()
@@ -60,7 +64,9 @@ pub(in crate::daemon) fn judge_services(
             } else if let Some(verdict) =
                 judge(own, has_affinity).filter(|_| is_significant(own, all, members))
             {
-                findings.add(service, &verdict, &format!(" through member {} only", named(reports.local)));
+                findings.add(service, &verdict, Extent::Through(reports.local));
+            } else if let Some(verdict) = judge_share(all, has_affinity) {
+                findings.add(service, &verdict, Extent::Share);
             }
         }
         // An ejected backend gets no handshakes to judge.
@@ -78,21 +84,33 @@ pub(in crate::daemon) fn judge_services(
     findings
 }
 
+/// Which connections fail.
+#[derive(Clone, Copy)]
+enum Extent {
+    All,
+    Through(MemberId),
+    Share,
+}
+
 impl Findings {
-    /// Words a verdict. `path` says which connections fail, if not all do.
-    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, path: &str) {
+    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent) {
         let name = &service.name;
         let causes = likely_causes(service.method, *verdict == Verdict::Service);
+        let (who, path, causes) = match extent {
+            Extent::All => ("clients", String::new(), causes),
+            Extent::Through(member) => ("clients", format!(" through member {} only", named(member)), causes),
+            Extent::Share => ("some clients", String::new(), PARTIAL_CAUSES),
+        };
         let Verdict::Backends(failing) = verdict else {
             let detail = format!(
-                "clients cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
+                "{who} cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
             );
             self.failures.insert((name.clone(), None), detail);
             return;
         };
         for backend in service.backends.iter().filter(|backend| failing.contains(&backend.key())) {
             let detail = format!(
-                "clients cannot connect to backend {} of service {name}{path}, although other backends work; likely causes: {causes}",
+                "{who} cannot connect to backend {} of service {name}{path}, although other backends work; likely causes: {causes}",
                 backend.label()
             );
             self.failures.insert((name.clone(), Some(backend.key())), detail);

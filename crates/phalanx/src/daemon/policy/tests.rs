@@ -261,6 +261,14 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
             "clients cannot connect to service web through member 1 only",
             false,
         ),
+        (
+            "...",
+            [(5, 5), WORKS, WORKS],
+            [(5, 5), WORKS, WORKS],
+            true,
+            "some clients cannot connect to backend 10.0.2.21",
+            false,
+        ),
         ("...", [(0, 1); 3], [(100, 0); 3], true, "", false),
         ("e..", [WORKS; 3], [WORKS; 3], true, "clients could not connect to backend 10.0.2.21", false),
     ] {

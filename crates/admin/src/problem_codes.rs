@@ -299,8 +299,8 @@ codes! {
         "Stop the member that has the wrong one, empty its state directory, and start it";
     /// See [lagging members](../operate/services.md#lagging-members).
     StateNotStored = "state_not_stored" Warning
-        "A member cannot write to its state directory"
-        "Free disk space, or correct `member.state_dir`";
+        "A member cannot write to its state directory, or a write has not completed for 5 s"
+        "Free disk space, repair the disk, or correct `member.state_dir`";
     CertificateExpiring = "certificate_expiring" Warning
         "The certificate of a member's admin API expires within 14 days; forwarding is not affected"
         "Replace the certificate and its key, and run `phalanx reload`";

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use phalanx_catalog::{Catalog, Delta, Pull};
 
+use crate::applied::Applied;
 use crate::store::StateDirectory;
+use crate::writer::Store;
 
 /// The catalog's file in the state directory.
 const FILE: &str = "catalog";
@@ -25,6 +27,30 @@ pub(crate) struct CatalogStore {
     unstored: Option<Pull>,
     /// The size of the log and the time of its last entry, unless it is empty.
     log: Option<(usize, Instant)>,
+    /// [`Unstored::snapshots`] at the last write.
+    snapshots: u64,
+}
+
+/// A catalog to write.
+#[derive(Clone)]
+pub(crate) struct Unstored {
+    pub(crate) applied: Arc<Applied>,
+    /// The number of snapshots that the member has pulled. The log cannot express one.
+    pub(crate) snapshots: u64,
+}
+
+impl Store<Unstored> for CatalogStore {
+    fn write(&mut self, latest: &Unstored) -> Result<(), String> {
+        if std::mem::replace(&mut self.snapshots, latest.snapshots) != latest.snapshots || self.is_due() {
+            self.forget();
+        }
+        self.save(&latest.applied.catalog)
+    }
+
+    /// The log is folded when edits have paused.
+    fn is_due(&self) -> bool {
+        self.log.is_some_and(|(_, at)| at.elapsed() >= FOLD_AFTER)
+    }
 }
 
 impl CatalogStore {
@@ -41,17 +67,12 @@ impl CatalogStore {
                 catalog.merge(delta);
             }
         }
-        (Self { directory, unstored: None, log: None }, is_renamed)
+        (Self { directory, unstored: None, log: None, snapshots: 0 }, is_renamed)
     }
 
     /// Makes the next write a snapshot.
     pub(crate) fn forget(&mut self) {
         self.unstored = None;
-    }
-
-    /// Returns true if [`Self::forget`] and [`Self::save`] are due, because edits have paused.
-    pub(crate) fn is_fold_due(&self) -> bool {
-        self.log.is_some_and(|(_, at)| at.elapsed() >= FOLD_AFTER)
     }
 
     /// Returns when `catalog` is on disk.

@@ -1,7 +1,7 @@
 //! The task that owns the member's replica of the catalog.
 //!
-//! Every change takes the same path, whether an operator made it here or a peer did: put the services in force, store
-//! the catalog, and publish it. The task does one thing at a time. The [`Coordinator`] decides when it pulls and edits.
+//! Every change takes the same path, whether an operator made it here or a peer did: put the services in force, have
+//! the catalog stored, and publish it. Only replies wait for the disk. The task does one thing at a time. The [`Coordinator`] decides when it pulls and edits.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
@@ -23,16 +23,17 @@ use tokio::time::Instant;
 
 use self::replica::Replica;
 use crate::applied::Applied;
-use crate::catalog_store::CatalogStore;
+use crate::catalog_store::{CatalogStore, Unstored};
 use crate::configured::Configured;
 use crate::handle::{CatalogHandle, Command, Published};
 use crate::protocol::{CatalogRequest, Progress};
 use crate::store::StateDirectory;
+use crate::writer::Writer;
 
 mod edits;
 mod replica;
 
-/// The interval at which a failed installation or write is repeated.
+/// The interval at which a failed installation is repeated.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 
 /// The delay between a change of the view and the comparison of digests. After an edit the digests differ for a moment,
@@ -68,7 +69,9 @@ pub struct CatalogDriver {
     seeds: Vec<IpAddr>,
     forwarder: ForwarderKind,
     stamp: Stamp,
-    store: Option<CatalogStore>,
+    store: Writer<Unstored>,
+    /// See [`Unstored::snapshots`].
+    snapshots: u64,
     /// The catalog was stored under another cluster name.
     is_renamed: bool,
     problems: Problems,
@@ -114,7 +117,8 @@ impl CatalogDriver {
             seeds: config.member.seeds.iter().map(|seed| seed.address.ip()).collect(),
             forwarder,
             stamp: stamp(config),
-            store,
+            store: Writer::start(store),
+            snapshots: 0,
             is_renamed: is_renamed == Some(true),
             install_reporter: problems.reporter(),
             origin_reporter: problems.reporter(),
@@ -166,6 +170,7 @@ impl CatalogDriver {
                     Some(Command::Sync(from, reply)) => replica.answer_sync(&mut coordinator, from, reply).await,
                     None => return,
                 },
+                () = replica.state.store.changed() => replica.state.follow_store(),
                 Ok(()) = replica.state.view.changed() => {
                     let view = replica.view();
                     let local = replica.state.local;
@@ -195,6 +200,21 @@ impl CatalogDriver {
         self.met.is_empty() && self.seeds.iter().any(|seed| *seed != self.address)
     }
 
+    fn follow_store(&mut self) {
+        let failure = self.store.failure();
+        if self.progress.not_stored != failure {
+            self.progress.not_stored = failure;
+            self.publish();
+        }
+    }
+
+    /// Completes with this member's progress once the catalog is stored, or that has failed.
+    fn progress_when_stored(&self) -> impl Future<Output = Progress> + use<> {
+        let progress = self.progress.clone();
+        let saved = self.store.saved();
+        async move { Progress { not_stored: saved.await.err(), ..progress } }
+    }
+
     fn publish(&self) {
         self.published.send_modify(|published| {
             published.applied = Arc::clone(&self.applied);
@@ -214,17 +234,20 @@ impl<D: Daemon> Replica<D> {
         reply: oneshot::Sender<Vec<u8>>,
     ) {
         let failure = coordinator.pull(self, from.0).await.err();
-        let mut progress = self.state.progress.clone();
-        progress.not_in_force = failure.or(progress.not_in_force);
-        // Without a reply, the peer reports this member as lagging.
-        let _ = postcard::to_stdvec(&(progress, &self.daemon.configured().left_out))
-            .map(|bytes| reply.send(bytes));
+        let progress = self.state.progress_when_stored();
+        let left_out = self.daemon.configured().left_out.clone();
+        tokio::spawn(async move {
+            let mut progress = progress.await;
+            progress.not_in_force = failure.or(progress.not_in_force);
+            // Without a reply, the peer reports this member as lagging.
+            let _ = postcard::to_stdvec(&(progress, left_out)).map(|bytes| reply.send(bytes));
+        });
     }
 
-    /// Repeats what has failed, and folds the store's log.
+    /// Repeats a failed installation, and notices a write that hangs.
     async fn maintain(&mut self) {
-        let due = self.state.store.as_mut().filter(|store| store.is_fold_due());
-        if due.map(CatalogStore::forget).is_some() || self.state.progress.has_failure() {
+        self.state.follow_store();
+        if self.state.progress.not_in_force.is_some() {
             self.install_and_store().await;
         }
     }

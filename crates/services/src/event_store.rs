@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use phalanx_admin::{ChangeLevel, Event, EventKind, Subject};
@@ -16,13 +15,17 @@ const FILE: &str = "events";
 /// The interval at which new events are written. A crash loses at most those of one interval.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
+/// The longest that an exiting member waits for the last write, because the disk may hang.
+const EXIT_WAIT: Duration = Duration::from_secs(2);
+
 /// The size at which the file's log is merged into the file.
 const MAX_LOG_BYTES: usize = 256 << 10;
 
 /// Writes new events in the background, and once more when it is dropped.
 pub struct EventStore {
     stop: mpsc::Sender<()>,
-    thread: Option<JoinHandle<()>>,
+    /// Closes when the thread has ended.
+    ended: mpsc::Receiver<()>,
 }
 
 /// An entry of the log, with the revision of the file that it extends. A crash can leave the log of an earlier one.
@@ -44,22 +47,22 @@ impl EventStore {
     pub fn start(directory: Arc<StateDirectory>, history: History) -> std::io::Result<Self> {
         let mut writer = Writer::load(directory, history);
         let (stop, stopped) = mpsc::channel();
-        let thread = std::thread::Builder::new().name("events".to_owned()).spawn(move || {
+        let (running, ended) = mpsc::channel();
+        std::thread::Builder::new().name("events".to_owned()).spawn(move || {
             while stopped.recv_timeout(WRITE_EVERY) == Err(RecvTimeoutError::Timeout) {
                 writer.write();
             }
             writer.finish();
+            drop(running);
         })?;
-        Ok(Self { stop, thread: Some(thread) })
+        Ok(Self { stop, ended })
     }
 }
 
 impl Drop for EventStore {
     fn drop(&mut self) {
         let _ = self.stop.send(());
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        let _ = self.ended.recv_timeout(EXIT_WAIT);
     }
 }
 

@@ -26,6 +26,7 @@ mod override_store;
 mod protocol;
 mod resolution;
 mod store;
+mod writer;
 
 pub use configured::{Configured, PeerServers, format_value};
 pub use driver::{CatalogDriver, Daemon};

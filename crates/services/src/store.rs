@@ -11,7 +11,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use phalanx_config::Config;
 use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition, lock};
@@ -26,6 +26,9 @@ const LOG: &str = ".log";
 const MAGIC: &str = "phalanx-state";
 const FORMAT_VERSION: u32 = 1;
 
+/// A write that takes this long counts as failed until it completes. A healthy disk under load needs a second or two.
+pub(crate) const HUNG_AFTER: Duration = Duration::from_secs(5);
+
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` (include/uapi/linux/magic.h).
 const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
@@ -35,10 +38,17 @@ pub struct StateDirectory {
     cluster: String,
     /// The directory, open and locked against other members on this host, or why it is unusable.
     directory: Result<File, String>,
-    /// The files whose last write has failed, each with the error.
-    failing: Mutex<BTreeMap<String, String>>,
+    is_volatile: bool,
+    writes: Mutex<Writes>,
     reporter: Reporter,
     problems: Problems,
+}
+
+/// The writes that are under way or have failed, by the file's name.
+#[derive(Default)]
+struct Writes {
+    began: BTreeMap<String, Instant>,
+    errors: BTreeMap<String, String>,
 }
 
 /// Why a file cannot be loaded.
@@ -57,26 +67,31 @@ impl StateDirectory {
             tracing::warn!(path = %path.display(), %error, "cannot use the state directory; nothing is stored");
             format!("cannot use {} ({error}): correct member.state_dir and restart", path.display())
         });
+        let file_system = directory.as_ref().ok().and_then(|directory| rustix::fs::fstatfs(directory).ok());
+        let is_volatile =
+            file_system.is_some_and(|file_system| IN_MEMORY.contains(&(file_system.f_type as u32)));
         Some(Arc::new(Self {
             path,
             cluster: config.cluster.name.clone(),
             directory,
-            failing: Mutex::default(),
+            is_volatile,
+            writes: Mutex::default(),
             reporter: problems.reporter(),
             problems: problems.clone(),
         }))
     }
 
-    /// Returns true if the directory is unusable, or the last write of a file has failed.
+    /// Returns true if the directory is unusable, or the last write of a file has failed or hangs.
     pub fn is_failing(&self) -> bool {
-        self.directory.is_err() || !lock(&self.failing).is_empty()
+        let writes = lock(&self.writes);
+        self.directory.is_err()
+            || !writes.errors.is_empty()
+            || writes.began.values().any(|at| at.elapsed() >= HUNG_AFTER)
     }
 
     /// Returns true if the directory is in memory, so that a reboot empties it.
-    pub fn is_volatile(&self) -> bool {
-        let file_system =
-            self.directory.as_ref().ok().and_then(|directory| rustix::fs::fstatfs(directory).ok());
-        file_system.is_some_and(|file_system| IN_MEMORY.contains(&(file_system.f_type as u32)))
+    pub const fn is_volatile(&self) -> bool {
+        self.is_volatile
     }
 
     /// Returns the contents of each usable copy of a file. Unusable ones are set aside, as are another cluster's.
@@ -126,7 +141,7 @@ impl StateDirectory {
     /// Replaces a file and removes its log, and returns when that is on disk. After a failure or a crash, each copy has
     /// either its old or its new contents.
     pub(crate) fn save(&self, name: &str, value: &impl Serialize) -> Result<(), String> {
-        self.reported(name, |directory| self.write(directory, name, &self.encode(value)?))
+        self.reported(name, |directory| self.replace(directory, name, &self.encode(value)?))
     }
 
     /// Adds an entry to a file's log, and returns its size when it is on disk. After a failure, only [`Self::save`] may
@@ -145,21 +160,42 @@ impl StateDirectory {
 
     /// Writes a file. A failure is a problem until a later write succeeds.
     fn reported<T>(&self, name: &str, write: impl FnOnce(&File) -> io::Result<T>) -> Result<T, String> {
+        self.report(|writes| _ = writes.began.insert(name.to_owned(), Instant::now()));
         let result = self.directory.as_ref().map_err(String::clone).and_then(|directory| {
             write(directory)
                 .map_err(|error| format!("cannot write {} ({error})", self.path.join(name).display()))
         });
-        let mut failing = lock(&self.failing);
-        match &result {
-            Ok(_) => failing.remove(name),
-            Err(error) => failing.insert(name.to_owned(), error.clone()),
-        };
-        let conditions = failing.iter().map(|(name, error)| {
-            let detail = format!("changes of the {name} are in force, but not stored: {error}");
-            condition!(Code::StateNotStored, Severity::Warning, "cannot write to the state directory", detail)
+        self.report(|writes| {
+            writes.began.remove(name);
+            match &result {
+                Ok(_) => writes.errors.remove(name),
+                Err(error) => writes.errors.insert(name.to_owned(), error.clone()),
+            };
         });
-        self.reporter.report(Instant::now(), conditions);
         result
+    }
+
+    /// Changes the record of the writes, and reports those that have failed. One that is under way becomes a problem in time.
+    fn report(&self, change: impl FnOnce(&mut Writes)) {
+        let mut writes = lock(&self.writes);
+        change(&mut writes);
+        let now = Instant::now();
+        let not_stored = |detail: String| {
+            condition!(Code::StateNotStored, Severity::Warning, "cannot write to the state directory", detail)
+        };
+        let failed = writes.errors.iter().map(|(name, error)| {
+            not_stored(format!("changes of the {name} are in force, but not stored: {error}"))
+        });
+        // A write that follows a failure is that problem, and must not begin another.
+        let is_writing = writes.began.keys().any(|name| !writes.errors.contains_key(name));
+        let hung = is_writing.then(|| {
+            let detail = format!(
+                "changes are in force, but not stored: a write to {} does not complete; check its disk",
+                self.path.display()
+            );
+            not_stored(detail).raise_after(HUNG_AFTER)
+        });
+        self.reporter.report(now, failed.chain(hung));
     }
 
     fn encode(&self, value: &impl Serialize) -> io::Result<Vec<u8>> {
@@ -170,7 +206,7 @@ impl StateDirectory {
         Ok([header.into_bytes(), body].concat())
     }
 
-    fn write(&self, directory: &File, name: &str, bytes: &[u8]) -> io::Result<()> {
+    fn replace(&self, directory: &File, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temporary = self.path.join(format!("{name}.new"));
         let replace = |copy: PathBuf| {
             let mut file =

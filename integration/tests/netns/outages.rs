@@ -1,10 +1,12 @@
 //! Faults during which every daemon keeps running: clients are served, or a problem says why not. Needs root.
 
+use std::fs::File;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::network::{INTERFACE, SERVICE_PORT};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{Site, ip, until};
+use phalanx_integration::{Site, ip, text, until};
 use serde_json::Value;
 
 /// Starts members that answer ARP, on one segment with a client and two serving backends.
@@ -78,4 +80,46 @@ fn service_without_a_backend_is_in_the_list_the_log_the_events_and_the_metric() 
     until("the problem begins", || traces() == [1, 1, 1, 1]);
     site.run_ok(1, &["undrain", "web", &site.backend_address(1)]);
     until("the problem ends", || traces() == [0, 0, 2, 2]);
+}
+
+fn member_with_a_hung_disk_puts_changes_in_force(forwarder: ForwarderKind) {
+    let mut site = Site::builder(2).forwarder(forwarder).state_dirs().build();
+    site.start("");
+    apply(&site, &site.web());
+    // Opening a FIFO blocks until it has a reader, as any call does on a hung disk.
+    let log = site.member(2).state_dir().join("catalog.log");
+    let _ = std::fs::remove_file(&log);
+    assert!(Command::new("mkfifo").arg(&log).status().expect("mkfifo").success());
+    let first = site.phalanx(1, &["backend", "add", "web", &site.backend_address(2), "--weight", "90"]);
+    assert!(first.status.code() == Some(3) && text(&first.stderr).contains("not on disk"), "{first:?}");
+
+    let began = Instant::now();
+    site.phalanx(1, &["backend", "remove", "web", &site.backend_address(1)]);
+    assert!(began.elapsed() < Duration::from_secs(4), "the command waited for a disk that is known to hang");
+    assert_eq!(site.backends_in_use(), [2].into());
+    until("the disk is a problem", || with_code(&site, 1, "problems", "state_not_stored").len() == 1);
+
+    let reader = File::options().read(true).write(true).open(&log).expect("the FIFO");
+    std::fs::remove_file(&log).expect("remove");
+    until("the member has stored the catalog", || site.phalanx(1, &["problems"]).status.success());
+    drop(reader);
+    site.kill_all();
+    site.spawn(2);
+    until("it has the last change", || site.backend_status(2, 0, 0)["weight"] == 90);
+}
+
+#[test]
+fn member_with_a_hung_disk_puts_changes_in_force_with_raw_sockets() {
+    member_with_a_hung_disk_puts_changes_in_force(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn member_with_a_hung_disk_puts_changes_in_force_with_xdp() {
+    member_with_a_hung_disk_puts_changes_in_force(ForwarderKind::Xdp);
+}
+
+fn apply(site: &Site, services: &str) {
+    let file = site.directory.path().join("services.toml");
+    std::fs::write(&file, services).expect("write");
+    site.run_ok(1, &["apply", file.to_str().expect("a path")]);
 }

@@ -196,7 +196,8 @@ impl<D: Daemon> Replica<D> {
     fn confirmations(&self) -> impl Future<Output = Vec<Confirmation>> + use<D> {
         let view = self.view();
         let local = self.state.local;
-        let own = (self.state.progress.clone(), self.daemon.configured().left_out.clone());
+        let progress = self.state.progress_when_stored();
+        let left_out = self.daemon.configured().left_out.clone();
         let peers = |is_active: bool| {
             let others = view.members.iter().filter(|member| member.id != local);
             others
@@ -213,8 +214,11 @@ impl<D: Daemon> Replica<D> {
                 Progress::decode(&reply)
                     .map_err(|error| NoReply::Silent(format!("its reply is invalid: {error}")))
             };
-            let replies = daemon.ask_all(awaited, CatalogRequest::Sync).await.into_iter();
-            let answers = replies.map(|(id, reply)| (id, reply.and_then(decode))).chain([(local, Ok(own))]);
+            let (replies, progress) = tokio::join!(daemon.ask_all(awaited, CatalogRequest::Sync), progress);
+            let answers = replies
+                .into_iter()
+                .map(|(id, reply)| (id, reply.and_then(decode)))
+                .chain([(local, Ok((progress, left_out)))]);
             let confirm =
                 |(id, answer)| Some(Confirmation { id, name: lag::describe(view.get(id)?), answer });
             let mut answers: Vec<_> = answers.filter_map(confirm).collect();

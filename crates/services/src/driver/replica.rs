@@ -18,6 +18,7 @@ use tokio::task::block_in_place;
 
 use super::{CatalogDriver, Daemon};
 use crate::applied::{Applied, name_in};
+use crate::catalog_store::Unstored;
 use crate::protocol::CatalogRequest;
 use crate::{difference, history};
 
@@ -38,7 +39,7 @@ impl<D: Daemon> Replica<D> {
         Arc::clone(&self.state.view.borrow())
     }
 
-    /// Makes `new` the member's catalog, and returns when it is in force and stored, or that has failed.
+    /// Makes `new` the member's catalog, and returns when it is in force, or that has failed.
     pub(super) async fn replace(&mut self, new: Applied, changes: &[Change]) {
         self.state.applied = Arc::new(new);
         self.install_and_store().await;
@@ -69,12 +70,12 @@ impl<D: Daemon> Replica<D> {
         self.state.publish();
     }
 
-    pub(super) fn store(&mut self) {
-        let CatalogDriver { store, applied, progress, is_renamed, has_caught_up, .. } = &mut self.state;
+    pub(super) fn store(&self) {
+        let CatalogDriver { store, applied, snapshots, is_renamed, has_caught_up, .. } = &self.state;
         // The name in the files is the only sign that a catalog without a stamp may be another cluster's.
         let keeps_name = *is_renamed && !*has_caught_up;
-        if let Some(store) = store.as_mut().filter(|_| applied.catalog.latest_ms() > 0 && !keeps_name) {
-            progress.not_stored = block_in_place(|| store.save(&applied.catalog)).err();
+        if applied.catalog.latest_ms() > 0 && !keeps_name {
+            store.save(Unstored { applied: Arc::clone(applied), snapshots: *snapshots });
         }
     }
 
@@ -222,9 +223,7 @@ impl<D: Daemon> Host for Replica<D> {
     }
 
     async fn commit(&mut self, catalog: Catalog, pulled: Pulled) {
-        if let Some(store) = self.state.store.as_mut().filter(|_| pulled.has_snapshot) {
-            store.forget();
-        }
+        self.state.snapshots += u64::from(pulled.has_snapshot);
         let (applied, changes) = block_in_place(|| {
             let changes = difference::between(&self.state.applied.catalog, &catalog);
             self.log_conflicts(&catalog, &pulled.conflicts);

@@ -23,15 +23,18 @@ pub(super) struct Outcome {
 
 /// Spawns the task, which ends with the runtime.
 pub(super) fn spawn(
-    mut config_map: ConfigMap,
+    config_map: ConfigMap,
     reloader: Arc<Reloader>,
     mut desired: watch::Receiver<Arc<Desired>>,
     reporter: Reporter,
 ) -> watch::Receiver<Outcome> {
     let (outcomes, receiver) = watch::channel(Outcome::default());
+    let name = config_map.name.clone();
+    let mounted = Arc::clone(&config_map.mounted);
+    let mut tried = Arc::clone(&config_map.in_force);
+    let (kept, to_keep) = watch::channel(Arc::clone(&tried));
+    tokio::spawn(keep(config_map, to_keep));
     tokio::spawn(async move {
-        let (mut tried, mounted) = (Arc::clone(&config_map.in_force), Arc::clone(&config_map.mounted));
-        keep(&mut config_map, Arc::clone(&tried));
         loop {
             // If the member has started with the copy, this reports the errors of the mounted file.
             let latest =
@@ -42,9 +45,8 @@ pub(super) fn spawn(
                 let Some(reload) = reloader.reload(ReloadTrigger::Signal).await else { return };
                 let error = reload.errors.into_iter().next();
                 if reload.applied {
-                    keep(&mut config_map, Arc::clone(&tried));
-                    reporter
-                        .report(Instant::now(), restart_required(&config_map.name, &reload.needs_restart));
+                    kept.send_replace(Arc::clone(&tried));
+                    reporter.report(Instant::now(), restart_required(&name, &reload.needs_restart));
                     outcomes.send_replace(Outcome { error, needs_restart: reload.needs_restart });
                 } else {
                     outcomes.send_modify(|outcome| outcome.error = error);
@@ -58,9 +60,16 @@ pub(super) fn spawn(
     receiver
 }
 
-fn keep(config_map: &mut ConfigMap, text: Arc<str>) {
-    if let Err(error) = block_in_place(|| config_map.keep(text)) {
-        tracing::warn!(%error, "cannot store the last good configuration");
+/// Stores each configuration that is in force. It is a task of its own, so that a hung disk holds up no reload.
+async fn keep(mut config_map: ConfigMap, mut latest: watch::Receiver<Arc<str>>) {
+    loop {
+        let text = Arc::clone(&latest.borrow_and_update());
+        if let Err(error) = block_in_place(|| config_map.keep(text)) {
+            tracing::warn!(%error, "cannot store the last good configuration");
+        }
+        if latest.changed().await.is_err() {
+            return;
+        }
     }
 }
 

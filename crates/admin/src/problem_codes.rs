@@ -72,6 +72,7 @@ impl Code {
 codes! {
     // Services and backends.
 
+    /// More than three on one host are one problem, whose subject has no service.
     /// See [the usual causes](../on-call/symptoms.md#a-backend-is-unhealthy-although-its-server-runs).
     BackendUnhealthy = "backend_unhealthy" Warning
         "A backend fails its health checks, and gets no new connections"

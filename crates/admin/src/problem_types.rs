@@ -53,7 +53,7 @@ pub struct Subject {
     /// A service's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// A backend's address, with its port if it is a NAT backend.
+    /// A backend's address, with its port if it is a NAT backend. Without `service`, it is that host in several services.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
     /// A VIP or a NAT gateway.
@@ -92,6 +92,11 @@ impl Subject {
     /// A backend of a service.
     pub fn backend(service: &str, backend: phalanx_forwarder::BackendKey) -> Self {
         Self { backend: Some(backend.to_string()), ..Self::service(service) }
+    }
+
+    /// A host, with its backends in all services.
+    pub fn host(address: IpAddr) -> Self {
+        Self { backend: Some(address.to_string()), ..Self::default() }
     }
 
     /// A VIP or a NAT gateway.

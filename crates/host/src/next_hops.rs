@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use phalanx_config::Config;
 use phalanx_control::Destinations;
-use phalanx_forwarder::Forwarder;
+use phalanx_forwarder::{BackendKey, Forwarder};
 use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
 
 use self::client_subnets::ClientSubnets;
@@ -30,7 +30,7 @@ pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
 use crate::path_mtu::cache::PathMtus;
 use crate::shared_vips::SharedVips;
-use phalanx_status::{Problems, Reporter, lock};
+use phalanx_status::{Code, Problems, Reporter, lock};
 
 /// The interval at which neighbours are checked for due probes.
 const TICK: Duration = Duration::from_secs(1);
@@ -107,6 +107,7 @@ impl NextHopDriver {
             ),
             path_mtus,
             forwarder,
+            problems: problems.clone(),
             reporter: problems.reporter(),
             wanted: Arc::clone(&wanted),
             resolved: Arc::clone(&resolved),
@@ -171,6 +172,7 @@ struct Task {
     shared_vips: SharedVips,
     path_mtus: Arc<PathMtus>,
     forwarder: Arc<dyn Forwarder>,
+    problems: Problems,
     reporter: Reporter,
     wanted: Arc<Mutex<Destinations>>,
     resolved: Arc<Mutex<Destinations>>,
@@ -230,7 +232,8 @@ impl Task {
                 // No packet may reach this host's server before it takes the path through the firewall.
                 let mut conditions = self.local_backend.update(&*self.forwarder, &destinations, &hops.local);
                 self.forwarder.set_next_hops(hops.next_hops);
-                conditions.extend(obstacle::conditions(&hops.unreachable, hops.reachable));
+                let unexplained = self.unexplained(&hops.unreachable);
+                conditions.extend(obstacle::conditions(&unexplained, hops.reachable));
                 conditions.extend(nat_host_check::conditions(&hops.nat_interfaces, &self.interfaces));
                 self.reporter.report(now, conditions);
                 *lock(&self.published) = Published {
@@ -240,6 +243,17 @@ impl Task {
                 };
             }
         }
+    }
+
+    /// Leaves out the silent hosts that fail their health checks, so that a dead host is one problem.
+    fn unexplained(&self, unreachable: &BTreeSet<Unreachable>) -> BTreeSet<Unreachable> {
+        let subjects = self.problems.subjects(Code::BackendUnhealthy);
+        let unhealthy =
+            subjects.iter().filter_map(|subject| subject.backend.as_ref()?.parse::<BackendKey>().ok());
+        let unhealthy: BTreeSet<IpAddr> = unhealthy.map(|backend| backend.address).collect();
+        let is_dead =
+            |one: &Unreachable| matches!(one.why, Obstacle::NoReply(_)) && unhealthy.contains(&one.address);
+        unreachable.iter().filter(|one| !is_dead(one)).cloned().collect()
     }
 
     fn update_nat(&mut self, destinations: &Destinations) {

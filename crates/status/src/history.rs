@@ -1,6 +1,7 @@
 //! The events that a member has recorded, which `/v1/events` and `/v1/changes` serve.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::mem::{Discriminant, discriminant};
 use std::sync::{Arc, Mutex};
 
 use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, Subject};
@@ -14,8 +15,8 @@ const KEPT_PER_KIND: usize = 1000;
 /// The age at which an event is dropped.
 const MAX_AGE_MS: u64 = 90 * 24 * 3600 * 1000;
 
-/// Of the events of one kind within [`BURST_MS`], the member stores this many, and then one that says that more followed.
-/// A large `apply` changes thousands of backends at once.
+/// Of the events of one kind, level and code within [`BURST_MS`], the member stores this many, and then one that says that more followed.
+/// A large `apply` changes thousands of backends at once, which must not hide a failure that follows.
 const MAX_BURST: u32 = 100;
 const BURST_MS: u64 = 60_000;
 
@@ -49,8 +50,8 @@ struct Log {
 struct Events {
     /// Each has its number, which is 0 if an earlier process recorded it.
     kept: VecDeque<(u64, Event)>,
-    /// The time of the current burst's first event, and the number of its events.
-    burst: (u64, u32),
+    /// The time of each current burst's first event, and the number of its events.
+    bursts: HashMap<(Discriminant<ChangeLevel>, Option<String>), (u64, u32)>,
 }
 
 /// Creates an event that happens now, and is about this member.
@@ -80,18 +81,19 @@ impl History {
             text: event.text.clone(),
         });
         let events = log.kinds.entry(event.kind).or_default();
-        let (began_ms, count) = events.burst;
-        events.burst =
+        let burst = events.bursts.entry((discriminant(&event.level), event.code.clone())).or_default();
+        let (began_ms, count) = *burst;
+        *burst =
             if event.at_ms.abs_diff(began_ms) < BURST_MS { (began_ms, count + 1) } else { (event.at_ms, 1) };
-        if events.burst.1 > MAX_BURST + 1 {
+        if burst.1 > MAX_BURST + 1 {
             return;
         }
-        if events.burst.1 > MAX_BURST {
+        if burst.1 > MAX_BURST {
             let text = format!(
                 "more events of the kind {} followed within a minute; the log has them",
                 event.kind.as_str()
             );
-            event = Event { at_ms: event.at_ms, ..self::event(event.kind, ChangeLevel::Warning, &text) };
+            event = Event { at_ms: event.at_ms, ..self::event(event.kind, event.level, &text) };
         }
         log.latest += 1;
         events.push(log.latest, event);

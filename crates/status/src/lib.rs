@@ -9,6 +9,7 @@ mod connection_list;
 pub mod failover;
 pub mod handshakes;
 pub mod history;
+pub mod host_events;
 mod lease;
 mod member_reports;
 pub mod names;

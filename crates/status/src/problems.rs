@@ -109,6 +109,11 @@ impl Problems {
         self.any(|condition| condition.code == code && condition.subject == *subject)
     }
 
+    /// Returns the subjects of the problems with this code.
+    pub fn subjects(&self, code: Code) -> Vec<Subject> {
+        self.select(|one| (one.condition.code == code).then(|| one.condition.subject.clone()))
+    }
+
     /// Returns true if a problem with another code than `code` makes the member not ready.
     pub fn is_unready_except(&self, code: Code) -> bool {
         self.any(|condition| condition.severity == Severity::NotReady && condition.code != code)

@@ -123,3 +123,47 @@ fn apply(site: &Site, services: &str) {
     std::fs::write(&file, services).expect("write");
     site.run_ok(1, &["apply", file.to_str().expect("a path")]);
 }
+
+#[test]
+fn host_that_dies_after_a_deployment_is_one_problem_and_one_event_of_each_kind() {
+    let mut site = Site::builder(2).build();
+    (0..2).for_each(|backend| site.serve(backend, SERVICE_PORT));
+    site.start("");
+    let check = "health = { kind = \"tcp\", port = 80 }";
+    apply(
+        &site,
+        &(8001..=8120).map(|port| site.service(&format!("app{port}"), port, check)).collect::<String>(),
+    );
+    site.until_health(1, 119, ["healthy"; 2]);
+    let host = site.backend_address(1);
+    let events = |level: &str| {
+        let all = site.ask(1, "/v1/events?limit=2000");
+        let all = all["events"].as_array().into_iter().flatten();
+        all.filter(|one| one["subject"]["backend"] == host && one["level"] == level)
+            .cloned()
+            .collect::<Vec<_>>()
+    };
+    let set_link = |state| ip(&site.world.backends[0].netns, &format!("link set {INTERFACE} {state}"));
+    set_link("down");
+    // The members have given up ARP by then.
+    std::thread::sleep(Duration::from_secs(25));
+    let problems = site.ask(1, "/v1/problems?wait=true")["problems"].take();
+    assert_eq!(
+        (problems.as_array().map(Vec::len), &problems[0]["seen_by"]),
+        (Some(1), &[1, 2].into()),
+        "{problems}"
+    );
+    let failure = events("warning");
+    assert!(
+        failure.iter().all(|one| one["text"].as_str().is_some_and(|text| text.starts_with("120 backends"))),
+        "{failure:?}"
+    );
+    for kind in ["backend", "problem"] {
+        let of_first = |one: &&Value| one["kind"] == kind && one["seen_by"][0] == 1;
+        assert_eq!(failure.iter().filter(of_first).count(), 1, "{failure:?}");
+    }
+    set_link("up");
+    until("one summary ends the failure", || {
+        events("info").iter().filter(|one| one["summary"].is_object()).count() == 1
+    });
+}

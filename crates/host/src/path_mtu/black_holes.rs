@@ -153,10 +153,7 @@ fn paths(destinations: &Destinations) -> BTreeMap<IpAddr, Path> {
 fn black_hole(address: IpAddr, member: Option<MemberId>, size: u16) -> Condition {
     let (host, subject) = match member {
         Some(id) => (format!("member {id}", id = named(id)), Subject::member(id.0)),
-        None => (
-            format!("backend {address}"),
-            Subject { backend: Some(address.to_string()), ..Subject::default() },
-        ),
+        None => (format!("backend {address}"), Subject::host(address)),
     };
     let detail = format!(
         "{host} answers small pings but none of {size} bytes, and no router reports a smaller MTU, so uploads may hang; \

@@ -182,6 +182,7 @@ impl ControlDriver {
                 if self.backends.has_deferred_changes() {
                     self.update_backends();
                 }
+                self.backends.handle_timeout(now);
                 self.update_servers();
                 self.query_peers(now);
                 self.update_reachability(now);

@@ -54,3 +54,15 @@ fn event_of_several_members_is_listed_once_and_a_repetition_again() {
     let list: Vec<_> = list.iter().map(|event| (event.at_ms, &event.seen_by[..])).collect();
     assert_eq!(list, [(1000, &[1, 2][..]), (3000, &[2]), (60_000, &[1])]);
 }
+
+#[test]
+fn burst_hides_no_event_of_another_level_or_code() {
+    let history = History::default();
+    let problem =
+        |level, code: &str| Event { code: Some(code.to_owned()), ..event(EventKind::Problem, level, code) };
+    (0..500).for_each(|_| history.record(problem(ChangeLevel::Info, "many")));
+    for (level, code) in [(ChangeLevel::Warning, "many"), (ChangeLevel::Info, "other")] {
+        history.record(problem(level, code));
+        assert_eq!(texts(&history, EventKind::Problem).last().map(String::as_str), Some(code));
+    }
+}

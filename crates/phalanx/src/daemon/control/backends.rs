@@ -19,6 +19,7 @@ use phalanx_status::Problems;
 
 use super::peer_results::PeerResults;
 use super::resets::Resets;
+use crate::daemon::policy::status_problems::shared_hosts;
 
 mod report;
 
@@ -158,13 +159,25 @@ impl Backends {
         std::mem::take(&mut self.unreported)
     }
 
-    pub(super) fn report_changes(&self, changes: Vec<HealthChange>, names: &Overrides) {
+    pub(super) fn report_changes(
+        &mut self,
+        now: Instant,
+        changes: Vec<HealthChange>,
+        services: &[ServiceSpec],
+        names: &Overrides,
+    ) {
+        let shared = std::cell::LazyCell::new(|| shared_hosts(services));
         // A change may have been queued before a reload removed the backend or its check.
         for change in
             changes.into_iter().filter(|change| self.health.get(change.service, change.backend).is_some())
         {
-            self.report.change(names.service_name(change.service), change);
+            let is_shared = shared.contains(&change.backend.ip());
+            self.report.change(now, names.service_name(change.service), change, is_shared);
         }
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.report.handle_timeout(now);
     }
 
     /// Selects the backends by the latest results.

@@ -1,5 +1,6 @@
 //! Finds the problems that follow from the member's status, and that no driver reports.
 
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -9,6 +10,7 @@ use phalanx_control::overrides::{self, Overrides};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::HealthTable;
 use phalanx_membership::View;
+use phalanx_status::host_events::{FEW_BACKENDS, SETTLE_TIME};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
 /// A certificate that expires within this time is a problem.
@@ -104,14 +106,47 @@ pub(in crate::daemon) fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec
             detail
         ));
     }
-    // An operator has taken a drained backend out, and may have stopped it.
-    let in_use = snapshot.failed.iter().filter(|failed| !failed.is_drained);
-    for FailedBackend { service: (_, service), backend, label, reason, .. } in in_use {
-        let detail = format!("backend {label} of service {service} fails its health checks: {reason}");
-        let about = (Code::BackendUnhealthy, Subject::backend(service, *backend));
-        found.push(condition!(about, Severity::Warning, "backend fails its health checks", detail, %service, %backend).with_changing_figures());
-    }
+    found.extend(unhealthy_backends(services, snapshot.failed));
     found
+}
+
+/// Returns a condition for each failed backend, or one for a host that has many.
+fn unhealthy_backends(services: &[ServiceSpec], failed: &[FailedBackend]) -> Vec<Condition> {
+    let mut by_host: BTreeMap<IpAddr, Vec<&FailedBackend>> = BTreeMap::new();
+    // An operator has taken a drained backend out, and may have stopped it.
+    for one in failed.iter().filter(|one| !one.is_drained) {
+        by_host.entry(one.backend.address).or_default().push(one);
+    }
+    let shared = if by_host.is_empty() { HashSet::new() } else { shared_hosts(services) };
+    let mut found = Vec::new();
+    for (host, failed) in by_host {
+        // More of a shared host's checks may be about to fail.
+        let delay = if shared.contains(&host) { SETTLE_TIME } else { Duration::ZERO };
+        if failed.len() > FEW_BACKENDS {
+            let FailedBackend { service: (_, service), reason, .. } = failed[0];
+            let count = failed.len();
+            let detail = format!(
+                "{count} backends on host {host} fail their health checks, such as that of service {service}: {reason}"
+            );
+            found.push(condition!((Code::BackendUnhealthy, Subject::host(host)), Severity::Warning, "host fails its health checks", detail, backend = %host, count).raise_after(delay));
+            continue;
+        }
+        for FailedBackend { service: (_, service), backend, label, reason, .. } in failed {
+            let detail = format!("backend {label} of service {service} fails its health checks: {reason}");
+            let about = (Code::BackendUnhealthy, Subject::backend(service, *backend));
+            found.push(condition!(about, Severity::Warning, "backend fails its health checks", detail, %service, %backend).raise_after(delay));
+        }
+    }
+    found.into_iter().map(Condition::with_changing_figures).collect()
+}
+
+/// Returns the hosts that have more than [`FEW_BACKENDS`].
+pub(in crate::daemon) fn shared_hosts(services: &[ServiceSpec]) -> HashSet<IpAddr> {
+    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+    for backend in services.iter().flat_map(|service| &service.backends) {
+        *counts.entry(backend.address).or_default() += 1;
+    }
+    counts.into_iter().filter(|(_, count)| *count > FEW_BACKENDS).map(|(host, _)| host).collect()
 }
 
 /// Returns true if a service drops all new connections, and the control task does not report it.

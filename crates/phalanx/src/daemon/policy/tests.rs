@@ -468,6 +468,28 @@ fn certificate_is_a_problem_for_its_last_14_days_and_a_failed_backend_unless_it_
     }
 }
 
+#[test]
+fn dead_host_of_many_services_is_one_problem_with_a_count() {
+    let cluster = Cluster::new("...", ".");
+    let services = vec![cluster.service().clone(); 300];
+    for (count, seconds, expected, first) in [
+        (2, 1, 0, ""),
+        (3, 2, 3, "backend 10.0.2.21 of service app0"),
+        (300, 2, 1, "300 backends on host 10.0.2.21"),
+    ] {
+        let failed: Vec<_> = (0..count).map(|number| failed(&cluster, &format!("app{number}"))).collect();
+        let found = listed(
+            cluster.now,
+            Snapshot { services: &services, failed: &failed, ..cluster.snapshot() },
+            seconds,
+        );
+        assert!(
+            found.len() == expected && found.first().is_none_or(|(_, detail)| detail.starts_with(first)),
+            "{found:?}"
+        );
+    }
+}
+
 fn failed(cluster: &Cluster, service: &str) -> FailedBackend {
     FailedBackend {
         service: (cluster.service().key(), service.to_owned()),

@@ -1,6 +1,7 @@
 //! Ends each failover, leave, partition and backend failure with a summary event, and lists the cluster's events.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,7 @@ use phalanx_status::failover::{
     Departure, Departures, FailoverShare, SETTLE_TIME, Transition, partition_summary,
 };
 use phalanx_status::history;
+use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 
 use super::{Source, lock};
 use crate::daemon::peer_rpc::{self, Json};
@@ -38,6 +40,8 @@ pub(super) struct Incidents {
     shares: Mutex<HashMap<MemberId, OwnShare>>,
     /// The failed backends, each with the number of connections that it had at first, if that is known.
     backends: Mutex<BTreeMap<phalanx_status::ServiceBackend, (FailedBackend, Option<u64>)>>,
+    /// The summaries of the failures that have ended, which wait to be combined by host.
+    ended: Mutex<Groups<IpAddr, Event>>,
 }
 
 #[derive(Clone)]
@@ -146,8 +150,14 @@ impl Source {
                 ended.remove(&key(&one)).map_or_else(|| census.as_ref().map(count), |(_, known)| known);
             backends.insert(key(&one), (one, connections));
         }
+        let now = Instant::now();
+        let mut summaries = lock(&self.incidents.ended);
         for (failed, connections) in ended.into_values() {
-            self.shared.problems.history().record(backend_summary(&failed, connections));
+            summaries.add(now, failed.backend.address, backend_summary(&failed, connections));
+        }
+        for (host, events) in summaries.poll(now) {
+            let events = if events.len() > FEW_BACKENDS { vec![host_summary(host, events)] } else { events };
+            events.into_iter().for_each(|event| self.shared.problems.history().record(event));
         }
     }
 
@@ -183,24 +193,45 @@ impl Source {
 
 fn backend_summary(failed: &FailedBackend, connections: Option<u64>) -> Event {
     let FailedBackend { service: (_, service), backend, label, since_ms, .. } = failed;
-    let duration_ms = wall_ms().saturating_sub(*since_ms);
+    let name = format!("backend {label} of service {service}");
+    failure_summary(Subject::backend(service, *backend), &name, *since_ms..wall_ms(), connections)
+}
+
+/// Combines the summaries of one host's backends.
+fn host_summary(host: IpAddr, events: Vec<Event>) -> Event {
+    let name = format!("{} backends on host {host}", events.len());
+    let ended_ms = events.iter().map(|event| event.at_ms).max().unwrap_or_default();
+    let summaries: Vec<EventSummary> = events.into_iter().filter_map(|event| event.summary).collect();
+    let began_ms = summaries.iter().map(|summary| summary.began_ms).min().unwrap_or(ended_ms);
+    let connections = summaries.iter().map(|summary| summary.connections).sum();
+    failure_summary(Subject::host(host), &name, began_ms..ended_ms, connections)
+}
+
+fn failure_summary(
+    subject: Subject,
+    name: &str,
+    time_ms: std::ops::Range<u64>,
+    connections: Option<u64>,
+) -> Event {
+    let duration_ms = time_ms.end.saturating_sub(time_ms.start);
     let had = connections.map(|count| {
         let count = counted(count as usize, "connection", "connections");
         format!(", and had {count} at first; inferred: those have broken if the server stopped")
     });
     let text = format!(
-        "the failure of backend {label} of service {service} has ended; counted: it was unhealthy for {}{}",
+        "the failure of {name} has ended; counted: it was unhealthy for {}{}",
         rough_duration(duration_ms),
         had.unwrap_or_default()
     );
     let summary = EventSummary {
-        began_ms: *since_ms,
+        began_ms: time_ms.start,
         duration_ms: Some(duration_ms),
         connections,
         ..EventSummary::default()
     };
     Event {
-        subject: Subject::backend(service, *backend),
+        subject,
+        at_ms: time_ms.end,
         summary: Some(summary),
         ..history::event(EventKind::Backend, ChangeLevel::Info, &text)
     }

@@ -1,27 +1,43 @@
 //! Reports failed backends, and the services that lack a healthy regular one.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_admin::ChangeLevel;
+use phalanx_admin::{ChangeLevel, Event};
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{Cause, Overrides, Subject};
 use phalanx_forwarder::BackendKey;
 use phalanx_health::{Health, HealthChange, HealthTable};
+use phalanx_status::history::event;
+use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 use phalanx_status::{Code, EventKind, History, Problems, Reporter, Severity, condition};
 
 /// Reports the health of backends and services.
 pub(super) struct Report {
     history: History,
     reporter: Reporter,
+    /// The events of hosts with many backends, which wait to be combined.
+    waiting: Groups<(IpAddr, Outcome), Event>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Outcome {
+    Healthy,
+    NotHealthyYet,
+    Unhealthy,
 }
 
 impl Report {
     pub(super) fn new(problems: &Problems) -> Self {
-        Self { history: problems.history().clone(), reporter: problems.reporter() }
+        Self {
+            history: problems.history().clone(),
+            reporter: problems.reporter(),
+            waiting: Groups::default(),
+        }
     }
 
-    /// Logs a change of a backend of the service with this name.
-    pub(super) fn change(&self, service: &str, change: HealthChange) {
+    /// Logs a change of a backend of the service with this name. `is_shared` says that its host has many backends.
+    pub(super) fn change(&mut self, now: Instant, service: &str, change: HealthChange, is_shared: bool) {
         let HealthChange { backend, before, after, reason, .. } = change;
         let healthy = match (before, after) {
             // After a start, most backends are found healthy. That is no news.
@@ -30,15 +46,15 @@ impl Report {
         };
         let (address, backend) = (BackendKey::of(&backend), crate::logging::backend_field(&backend));
         let name = format!("backend {address} of service {service}");
-        let (level, state) = match (healthy, before) {
+        let (outcome, state) = match (healthy, before) {
             (true, _) => {
                 tracing::info!(%service, %address, %backend, healthy, reason, "backend healthy");
-                (ChangeLevel::Info, "is healthy".to_owned())
+                (Outcome::Healthy, "is healthy".to_owned())
             }
             (false, Health::Unknown { in_use: false }) => {
                 tracing::warn!(%service, %address, %backend, healthy, reason, "new backend not healthy yet");
                 (
-                    ChangeLevel::Warning,
+                    Outcome::NotHealthyYet,
                     format!(
                         "has not passed a health check yet, and gets no connections until it does: {reason}"
                     ),
@@ -46,15 +62,43 @@ impl Report {
             }
             (false, _) => {
                 tracing::warn!(%service, %address, %backend, healthy, reason, "backend unhealthy");
-                (ChangeLevel::Warning, format!("is unhealthy and gets no new connections: {reason}"))
+                (Outcome::Unhealthy, format!("is unhealthy and gets no new connections: {reason}"))
             }
         };
-        self.history.add(
-            EventKind::Backend,
-            level,
-            phalanx_status::Subject::backend(service, address),
-            &format!("{name} {state}"),
-        );
+        let level = if healthy { ChangeLevel::Info } else { ChangeLevel::Warning };
+        let event = Event {
+            subject: phalanx_status::Subject::backend(service, address),
+            ..event(EventKind::Backend, level, &format!("{name} {state}"))
+        };
+        if is_shared {
+            self.waiting.add(now, (address.address, outcome), event);
+        } else {
+            self.history.record(event);
+        }
+    }
+
+    /// Records the waiting events, each host's as one if they are many.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        for ((host, outcome), mut events) in self.waiting.poll(now) {
+            if events.len() > FEW_BACKENDS {
+                let state = match outcome {
+                    Outcome::Healthy => "are healthy",
+                    Outcome::NotHealthyYet => "have not passed a health check yet",
+                    Outcome::Unhealthy => "are unhealthy",
+                };
+                let text = format!(
+                    "{} backends on host {host} {state}; the first: {}",
+                    events.len(),
+                    events[0].text
+                );
+                events = vec![Event {
+                    subject: phalanx_status::Subject::host(host),
+                    text,
+                    ..events.swap_remove(0)
+                }];
+            }
+            events.into_iter().for_each(|event| self.history.record(event));
+        }
     }
 
     /// Reports the problems of all services, and logs those that have recovered since the health was `before`.

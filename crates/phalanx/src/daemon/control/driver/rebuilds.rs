@@ -69,7 +69,12 @@ impl ControlDriver {
     pub(super) fn finish_rebuild(&mut self, rebuild: Rebuild) {
         let Rebuild { selection, draft, includes, unreported, reload } = rebuild;
         crate::malloc_arenas::trim_after_rebuild(draft.plan.services.len());
-        self.backends.report_changes(unreported, self.overrides.current());
+        self.backends.report_changes(
+            Instant::now(),
+            unreported,
+            &self.effective.services,
+            self.overrides.current(),
+        );
         let (reload, reply) = reload.unzip();
         let result = if let Some(reload) = reload {
             let is_of_file = reload.is_of_file;

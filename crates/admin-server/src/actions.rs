@@ -1,4 +1,4 @@
-//! The routes for operator actions: drain, undrain, weight, block, unblock, leave and reload.
+//! The routes for operator actions: drain, undrain, weight, block, unblock, leave, forget and reload.
 
 use std::sync::Arc;
 
@@ -7,7 +7,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json, Router, middleware};
-use phalanx_admin::{Action, Actions, AdminSource, BlockOrder, Done, LeaveOrder, Order, Problem, Reload};
+use phalanx_admin::{
+    Action, Actions, AdminSource, BlockOrder, Done, ForgetOrder, LeaveOrder, Order, Problem, Reload,
+};
 use serde::de::DeserializeOwned;
 
 use crate::access_level::writers_only;
@@ -24,6 +26,7 @@ pub(crate) fn routes<S: AdminSource>() -> Router<Arc<S>> {
         ("/v1/block", post(block::<S>)),
         ("/v1/unblock", post(unblock::<S>)),
         ("/v1/leave", post(leave::<S>)),
+        ("/v1/forget", post(forget::<S>)),
         ("/v1/reload", post(reload::<S>)),
     ];
     actions.into_iter().fold(Router::new().route("/v1/actions", get(taken)), |router, (path, action)| {
@@ -224,6 +227,31 @@ pub(crate) async fn leave<S: AdminSource>(
 ) -> Result<Json<Done>, ApiError> {
     let outcome = source.act(Action::Leave(read(body).await?));
     caller.logged("leave", &caller.author(""), outcome).await.map(Json)
+}
+
+/// Makes all members stop listing one that has failed and will not return. Since version 0.5.
+///
+/// `phalanx forget` sends this request.
+#[utoipa::path(
+    post,
+    tag = "actions",
+    path = "/v1/forget",
+    request_body = ForgetOrder,
+    responses(
+        (status = 200, description = "Forgotten on all members, except those listed in `warnings`", body = Done),
+        (status = 400, description = "The request is malformed", body = Problem),
+        (status = 403, description = "The listener or the token is read-only, or the request is cross-origin", body = Problem),
+        (status = 404, description = "No member lists it as down", body = Problem),
+        (status = 409, description = "The member is in the cluster; nothing was changed", body = Problem),
+    )
+)]
+pub(crate) async fn forget<S: AdminSource>(
+    State(source): State<Arc<S>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<Done>, ApiError> {
+    let outcome = source.act(Action::Forget(read(body).await?));
+    caller.logged("forget", &caller.author(""), outcome).await.map(Json)
 }
 
 /// Makes the member read its configuration file again, as SIGHUP does, and reports the result.

@@ -41,6 +41,7 @@ use crate::{actions, catalog_routes, connection_route, history_routes, on_call_r
         actions::block,
         actions::unblock,
         actions::leave,
+        actions::forget,
         actions::reload,
         catalog_routes::apply,
         catalog_routes::export,
@@ -176,6 +177,7 @@ mod tests {
         ("/v1/leave", ""),
         ("/v1/block", "{\"prefix\": \"198.51.100.0/24\"}"),
         ("/v1/unblock", "{\"prefix\": 1}"),
+        ("/v1/forget", "{\"member\": 3}"),
         ("/v1/reload", ""),
     ];
 

@@ -9,7 +9,7 @@ use crate::connection_types::{ConnectionQuery, Connections};
 use crate::doctor_types::DoctorReport;
 use crate::event_types::{EventQuery, Events};
 use crate::metrics::Sample;
-use crate::orders::{Done, LeaveOrder, Order};
+use crate::orders::{Done, ForgetOrder, LeaveOrder, Order};
 use crate::overview::{Overview, Reload};
 use crate::problem_types::ClusterProblems;
 use crate::top_types::{TopClients, TopQuery};
@@ -30,6 +30,8 @@ pub enum Action {
     Unblock(BlockOrder),
     /// Leave the cluster, and then exit.
     Leave(LeaveOrder),
+    /// Stop listing a member that has failed.
+    Forget(ForgetOrder),
 }
 
 /// The reason why an action was refused. Nothing has changed.

@@ -66,7 +66,7 @@ pub use duration::rough_duration;
 pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};
 pub use member_names::MemberNames;
 pub use metrics::{Metric, MetricKind, Sample};
-pub use orders::{Actions, Done, Forecast, LeaveOrder, Order};
+pub use orders::{Actions, Done, Forecast, ForgetOrder, LeaveOrder, Order};
 pub use overview::{
     DropCount, MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger, UnhealthyBackend,
 };

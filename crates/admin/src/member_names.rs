@@ -16,6 +16,11 @@ impl MemberNames {
         is_new
     }
 
+    /// Forgets a member, so that its successor can have its name.
+    pub fn remove(&mut self, id: u32) {
+        self.0.remove(&id);
+    }
+
     /// Returns a member's name.
     pub fn get(&self, id: u32) -> Option<&str> {
         self.0.get(&id).map(String::as_str)

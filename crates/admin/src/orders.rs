@@ -69,6 +69,14 @@ pub struct LeaveOrder {
     pub dry_run: bool,
 }
 
+/// The request for `/v1/forget`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ForgetOrder {
+    /// The id of the member that has failed.
+    pub member: u32,
+}
+
 /// The result of a successful action.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Done {

@@ -173,7 +173,7 @@ codes! {
 
     // Members.
 
-    /// It ends when the member returns, or after 24 hours.
+    /// It ends when the member returns, is [replaced or forgotten](../operate/members.md#replace-or-forget-a-failed-member), or after 24 hours.
     MemberDown = "member_down" Warning
         "A member has failed, and its connections have failed over"
         "Restart it, or let its gossip pass if it is running, and change no other member until the rest are safe to lose";

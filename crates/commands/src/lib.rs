@@ -17,6 +17,7 @@ mod connection;
 mod doctor;
 mod drain_progress;
 mod drain_wait;
+mod forget;
 mod list_connections;
 pub mod messages;
 mod names;
@@ -97,6 +98,8 @@ pub enum Command {
     Unblock(block::Clients),
     /// Make the member hand over its connections, leave the cluster and exit.
     Leave(actions::Leave),
+    /// Stop listing a member that has failed and will not return, which ends its problem and its alert.
+    Forget(forget::Forget),
     /// Wait until the member is ready for traffic, for example between the steps of a rolling restart.
     Wait(wait::Wait),
 }
@@ -135,6 +138,7 @@ impl Command {
             Self::Weight(args) => actions::weight(args).await,
             Self::Block(args) => block::block(args).await,
             Self::Unblock(args) => block::unblock(args).await,
+            Self::Forget(args) => forget::forget(&args).await,
             Self::Leave(args) => actions::leave(&args).await,
             Self::Wait(args) => wait::wait(&args).await,
         }

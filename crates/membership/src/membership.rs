@@ -437,6 +437,16 @@ impl Membership {
         Ok(())
     }
 
+    /// Replaces the seeds, of which the first 256 count.
+    pub fn set_seeds(&mut self, mut seeds: Vec<SocketAddr>) {
+        seeds.truncate(crate::config::MAX_SEEDS);
+        for removed in self.config.seeds.iter().filter(|seed| !seeds.contains(seed)) {
+            // No reply is expected any more.
+            self.incompatible_peers.record_reply(*removed);
+        }
+        self.config.seeds = seeds;
+    }
+
     /// Replaces the cluster keys.
     pub fn set_keys(&mut self, keys: &KeyRing) {
         self.crypto.set_keys(keys);

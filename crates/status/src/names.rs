@@ -35,6 +35,13 @@ pub fn learn(view: &View) {
     }
 }
 
+/// Forgets the name of a member that will not return.
+pub fn forget(id: MemberId) {
+    let mut names = MemberNames::clone(&all());
+    names.remove(id.0);
+    NAMES.store(Arc::new(names));
+}
+
 impl Id for MemberId {
     fn number(self) -> u32 {
         self.0

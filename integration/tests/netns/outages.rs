@@ -167,3 +167,43 @@ fn host_that_dies_after_a_deployment_is_one_problem_and_one_event_of_each_kind()
         events("info").iter().filter(|one| one["summary"].is_object()).count() == 1
     });
 }
+
+#[test]
+fn failed_member_is_forgotten_by_its_successor_or_by_a_command() {
+    let mut site = Site::builder(4).build();
+    let configure = |site: &Site, id, name: u32| {
+        site.configure_with(id, &site.web(), |text| {
+            text.replacen("[member]\n", &format!("[member]\nname = \"lb{name}\"\n"), 1)
+        });
+    };
+    site.file.seeds.truncate(3);
+    for id in 1..=3 {
+        configure(&site, id, id);
+        site.spawn(id);
+    }
+    site.until_settled();
+    assert!(site.run_refused(1, &["forget", "lb2"]).contains("is in the cluster"));
+    let count = |site: &Site, code| with_code(site, 1, "problems", code).len();
+    site.kill(3);
+    until("the member is down", || count(&site, "member_down") == 1);
+
+    configure(&site, 4, 3);
+    site.spawn(4);
+    until("its successor has replaced it", || {
+        count(&site, "member_down") == 0 && count(&site, "seed_silent") > 0
+    });
+    site.file.seeds.truncate(2);
+    for (id, name) in [(1, 1), (2, 2), (4, 3)] {
+        configure(&site, id, name);
+        site.run_ok(id, &["reload"]);
+    }
+    until("the corrected seeds are in force", || site.phalanx(1, &["problems"]).status.success());
+
+    site.kill(4);
+    until("both others list the successor as down", || {
+        with_code(&site, 1, "problems", "member_down").iter().any(|one| one["seen_by"][1] == 2)
+    });
+    assert!(site.run_clean(2, &["forget", "lb3"]).starts_with("member lb3 ("));
+    until("nothing is wrong", || site.phalanx(1, &["problems"]).status.success());
+    assert!(site.run_refused(1, &["forget", "4"]).contains("is not listed as down"));
+}

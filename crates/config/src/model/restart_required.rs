@@ -8,9 +8,10 @@ use crate::Config;
 type CopySetting = fn(&mut Config, &Config);
 
 /// The settings outside the services that a reload applies.
-const RELOADABLE: [(&str, CopySetting); 8] = [
+const RELOADABLE: [(&str, CopySetting); 9] = [
     ("member.name", |to, from| to.member.name.clone_from(&from.member.name)),
     ("member.weight", |to, from| to.member.weight = from.member.weight),
+    ("member.seeds", |to, from| to.member.seeds.clone_from(&from.member.seeds)),
     ("member.advertise", |to, from| to.member.advertise = from.member.advertise),
     ("cluster.key_file", |to, from| {
         to.cluster.key_file.clone_from(&from.cluster.key_file);
@@ -69,7 +70,7 @@ impl Config {
     }
 
     /// Returns the settings, such as `admin.listen`, behind [`needs_restart`](Self::needs_restart). A section is named
-    /// as a whole if its text is unchanged, as when a seed's host name resolves to another address.
+    /// as a whole if its text is unchanged, as when a host name resolves to another address.
     pub fn settings_that_need_restart(&self, new: &Self) -> Vec<String> {
         let mut settings = Vec::new();
         for section in self.needs_restart(new) {

@@ -19,6 +19,7 @@ use phalanx_config::Config;
 use phalanx_control::leave_sequence::LeaveStep;
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::{Control, Event as ControlEvent};
+use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_host::pool_blackhole::PoolBlackhole;
 use phalanx_host::{NextHopDriver, drop_after_leave};
@@ -202,8 +203,8 @@ impl ControlDriver {
                     &self.metadata,
                     &self.shared.advertiser.current(),
                 );
-                if self.log.forget_lost(now) {
-                    self.update_lost_nodes();
+                for id in self.log.forget_lost(now, self.core.view()) {
+                    self.handle_forgotten(id);
                 }
                 self.overrides.exchange.handle_timeout(now);
                 let (services, health) = (&self.effective.services, self.backends.health());
@@ -283,7 +284,7 @@ impl ControlDriver {
                 if matches!(event, MemberEvent::ProbesUnanswered) {
                     self.core.handle_isolation(Instant::now());
                 }
-                if self.log.handle_member_event(event) {
+                if self.log.handle_member_event(event, self.core.view()) {
                     self.update_lost_nodes();
                 }
             }
@@ -434,6 +435,21 @@ impl ControlDriver {
             || self.shared.advertiser.current().awaits_offers()
             || *self.servers.peer_servers() != self.effective.configured.peer_servers;
         self.membership.command(Command::AwaitsHealthChecks(awaits));
+    }
+
+    /// Forgets a member on an operator's request. Returns true if it was lost.
+    fn forget(&mut self, id: MemberId) -> bool {
+        let was_lost = self.log.forget(Instant::now(), id);
+        if was_lost {
+            self.handle_forgotten(id);
+        }
+        was_lost
+    }
+
+    fn handle_forgotten(&mut self, id: MemberId) {
+        self.servers.forget(id);
+        self.update_lost_nodes();
+        self.publish_status(Instant::now());
     }
 
     /// Drains the Kubernetes nodes of the lost members, and restores the others.

@@ -78,6 +78,8 @@ pub enum Command {
     Leave,
     /// Replaces the cluster keys. See [`Membership::set_keys`].
     Keys(KeyRing),
+    /// Replaces the seeds.
+    Seeds(Vec<SocketAddr>),
     /// Replaces the settings that all members must share. See [`Membership::set_shared`].
     SharedSettings(SharedSettings),
     /// A peer's push-pull request, and the channel for the reply.
@@ -284,6 +286,7 @@ impl Worker {
             Command::KeepsLeaseInPair(keeps) => self.membership.set_keeps_lease_in_pair(keeps),
             Command::Done(name) => self.membership.report_done(now, name),
             Command::Leave => self.membership.leave(now),
+            Command::Seeds(seeds) => self.membership.set_seeds(seeds),
             Command::Keys(keys) => {
                 self.cookie = keys.cookies().next().unwrap_or_default();
                 self.membership.set_keys(&keys);

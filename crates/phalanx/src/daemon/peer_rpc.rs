@@ -101,6 +101,8 @@ requests! {
     DescribeHost() -> Json<phalanx_doctor::HostInfo>;
     /// Asks which of the sender's probes of a source address filter arrive. Since version 0.4.
     WatchProbes(phalanx_doctor::Watch) -> Option<[bool; 2]>;
+    /// Has the receiver forget the failed member with this ID, and asks whether it was listed. Since version 0.5.
+    Forget(u32) -> bool;
 }
 
 /// A request to another member.

@@ -6,6 +6,7 @@ pub(super) mod ejection;
 pub(super) mod gossiped_weight;
 pub(super) mod handshakes;
 pub(super) mod leave;
+pub(super) mod lost_members;
 pub(super) mod manual_recovery;
 pub(super) mod name_lookup;
 mod site_drain;

@@ -1,7 +1,7 @@
 //! Reports the events of the membership and the control core to the operator, and remembers what messages need.
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -17,11 +17,9 @@ use phalanx_status::{
 };
 use tracing::field::DisplayValue;
 
+use crate::daemon::policy::lost_members::{Forgotten, LostMembers};
 use crate::daemon::policy::name_lookup;
 use crate::daemon::state_snapshot::DriverCounters;
-
-/// How long a dead member stays listed if it does not return.
-const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// The minimum interval between log events about one peer's full table, which refuses records in every batch.
 const PEER_FULL_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -62,8 +60,7 @@ pub(crate) struct EventLog {
     warning_reporter: Reporter,
     lost_reporter: Reporter,
     plan_reporter: Reporter,
-    /// The members that failed without leaving gracefully, each with the time at which gossip confirmed it dead.
-    lost: BTreeMap<MemberId, Instant>,
+    lost: LostMembers,
     /// The addresses of all members seen, including those that are gone.
     addresses: HashMap<MemberId, IpAddr>,
     /// When each peer's refusal of records was last logged.
@@ -88,7 +85,7 @@ impl EventLog {
 
     /// Iterates over the members that are confirmed dead, each with its address and the time of its failure.
     pub(super) fn lost(&self) -> impl Iterator<Item = (MemberId, Option<IpAddr>, Instant)> {
-        self.lost.iter().map(|(id, at)| (*id, self.addresses.get(id).copied(), *at))
+        self.lost.iter()
     }
 
     /// Counts a refused reload of the file, which the caller has logged.
@@ -98,8 +95,8 @@ impl EventLog {
     }
 
     /// Returns true if the [lost](Self::lost) members have changed.
-    pub(super) fn handle_member_event(&mut self, event: MemberEvent) -> bool {
-        let lost = self.lost.len();
+    pub(super) fn handle_member_event(&mut self, event: MemberEvent, view: &View) -> bool {
+        let lost = self.lost().count();
         match event {
             // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.
             MemberEvent::Warning(
@@ -115,7 +112,7 @@ impl EventLog {
                 self.warning_reporter.report_once(Instant::now(), condition.with_changing_figures());
             }
             MemberEvent::MemberUp(id) => self.handle_member_up(id),
-            MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason),
+            MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason, view),
             MemberEvent::Liveness { id, liveness } => self.report_liveness(id, liveness),
             MemberEvent::StateChanged(state) => self.report_own_state(state),
             MemberEvent::ProbesUnanswered => {
@@ -128,7 +125,7 @@ impl EventLog {
             }
             other => tracing::debug!(?other, "membership event"),
         }
-        self.lost.len() != lost
+        self.lost().count() != lost
     }
 
     /// Adds an event about this member to the history. The caller logs it.
@@ -158,13 +155,13 @@ impl EventLog {
 
     fn handle_member_up(&mut self, id: MemberId) {
         let name = self.name_of(id);
-        let rejoined = self.lost.remove(&id).is_some();
+        let rejoined = self.lost.remove(id);
         self.report_lost(Instant::now());
         self.add_about(id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
         tracing::info!(member = %id, name = Self::name_field(id), address = self.address_of(id), rejoined, "member up");
     }
 
-    fn handle_member_down(&mut self, id: MemberId, reason: DownReason) {
+    fn handle_member_down(&mut self, id: MemberId, reason: DownReason, view: &View) {
         let (name, address) = (self.name_of(id), self.address_of(id));
         match reason {
             DownReason::Left => {
@@ -180,14 +177,20 @@ impl EventLog {
                 );
             }
             DownReason::Confirmed => {
-                self.lost.insert(id, Instant::now());
+                self.lost.insert(
+                    Instant::now(),
+                    id,
+                    self.addresses.get(&id).copied(),
+                    Self::name_field(id),
+                    view,
+                );
                 self.report_lost(Instant::now());
             }
         }
     }
 
     fn report_lost(&self, now: Instant) {
-        let down = |&id: &MemberId| {
+        let down = |id: MemberId| {
             let detail = format!(
                 "{} is down, and its connections failed over to its backups; check its host and its daemon",
                 self.name_of(id)
@@ -195,7 +198,7 @@ impl EventLog {
             let about = (Code::MemberDown, Subject::member(id.0));
             condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = self.address_of(id), reason = %"Confirmed")
         };
-        self.lost_reporter.report(now, self.lost.keys().map(down));
+        self.lost_reporter.report(now, self.lost().map(|(id, ..)| down(id)));
     }
 
     fn report_liveness(&self, id: MemberId, liveness: Liveness) {
@@ -238,15 +241,39 @@ impl EventLog {
         self.add_to_history(EventKind::Member, Info, text);
     }
 
-    /// Forgets members that have been dead for [`LOST_KEPT`]. One that was replaced under a new ID never returns.
-    /// Returns true if there were any.
-    pub(super) fn forget_lost(&mut self, now: Instant) -> bool {
-        let before = self.lost.len();
-        for (id, _) in self.lost.extract_if(.., |_, at| now.duration_since(*at) >= LOST_KEPT) {
-            tracing::info!(member = %id, "member down for a day; no longer listed");
+    /// Forgets the lost members that will not return, and returns them.
+    pub(super) fn forget_lost(&mut self, now: Instant, view: &View) -> Vec<MemberId> {
+        let forgotten = self.lost.poll_forgotten(now, view);
+        for &(id, reason) in &forgotten {
+            let why = match reason {
+                Forgotten::Expired => {
+                    tracing::info!(member = %id, "member down for a day; no longer listed");
+                    "it has been down for a day".to_owned()
+                }
+                Forgotten::ReplacedBy(successor) => {
+                    tracing::info!(member = %id, %successor, "member replaced; no longer listed");
+                    format!("{} has replaced it", self.name_of(successor))
+                }
+            };
+            self.record_forgotten(now, id, &why);
         }
+        forgotten.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// Forgets a member on an operator's request. Returns true if it was lost.
+    pub(super) fn forget(&mut self, now: Instant, id: MemberId) -> bool {
+        let was_lost = self.lost.remove(id);
+        if was_lost {
+            tracing::info!(member = %id, "member forgotten; no longer listed");
+            self.record_forgotten(now, id, "an operator has run `phalanx forget`");
+        }
+        was_lost
+    }
+
+    fn record_forgotten(&self, now: Instant, id: MemberId, why: &str) {
+        self.add_about(id, Info, &format!("{} is no longer listed, because {why}", self.name_of(id)));
         self.report_lost(now);
-        self.lost.len() != before
+        names::forget(id);
     }
 
     /// The addresses of the members that are confirmed dead. Suspected ones do not count: their backups first recover

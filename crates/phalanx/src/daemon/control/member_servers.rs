@@ -109,6 +109,11 @@ impl MemberServers {
         self.cookie = cookie;
     }
 
+    /// Drops the server of a member that will not return.
+    pub(super) fn forget(&mut self, id: MemberId) {
+        self.peers.remove(&id);
+    }
+
     /// The peers' servers, which may not be in force yet.
     pub(super) const fn peer_servers(&self) -> &Arc<PeerServers> {
         &self.roster.servers

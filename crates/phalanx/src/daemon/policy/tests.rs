@@ -23,6 +23,7 @@ use phalanx_status::{Code, Problems, ServiceBackend};
 use super::actions::Actions;
 use super::gossiped_weight::{WeightInputs, gossiped_weight};
 use super::handshakes::{Reports, judge_services};
+use super::lost_members::{Forgotten, LostMembers};
 use super::manual_recovery::{CheckHistory, ManualRecovery};
 use super::status_problems::{FailedBackend, Snapshot, conditions};
 use super::{ejection, leave};
@@ -498,5 +499,31 @@ fn failed(cluster: &Cluster, service: &str) -> FailedBackend {
         is_drained: false,
         reason: "connection refused".to_owned(),
         since_ms: 0,
+    }
+}
+
+#[test]
+fn lost_member_is_forgotten_after_a_day_or_for_a_successor_with_its_name_or_address() {
+    let view = |names: &[&str]| {
+        let named = |(id, name): (u32, &&str)| MemberView {
+            metadata: Arc::new(Metadata { name: (*name).to_owned(), ..Metadata::default() }),
+            ..member((id, '.'))
+        };
+        View { members: (1..).zip(names).map(named).collect(), ..View::default() }
+    };
+    let replaced = Some(Forgotten::ReplacedBy(MemberId(2)));
+    for (name, host, later, hours, expected) in [
+        ("lb9", 9, &["lb1", "lb2"][..], 23, None),
+        ("lb9", 9, &["lb1"], 24, Some(Forgotten::Expired)),
+        ("lb9", 9, &["lb1", "lb9"], 0, replaced),
+        ("lb9", 2, &["lb1", "lb2"], 0, replaced),
+        ("lb1", 9, &["lb1", "lb1"], 0, None),
+    ] {
+        let now = Instant::now();
+        let mut lost = LostMembers::default();
+        lost.insert(now, MemberId(9), Some([10, 0, 1, host].into()), Some(name.to_owned()), &view(&["lb1"]));
+        let forgotten = lost.poll_forgotten(now + SECOND * hours * 3600, &view(later));
+        assert_eq!(forgotten.first().map(|(_, why)| *why), expected, "{name} among {later:?}");
+        assert_eq!(lost.iter().count(), usize::from(expected.is_none()));
     }
 }

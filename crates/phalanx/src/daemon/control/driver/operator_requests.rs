@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
 use phalanx_control::overrides::{OverrideRequest, Subject};
+use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
 use crate::daemon::control::ControlDriver;
@@ -15,7 +16,7 @@ use crate::daemon::membership::Command;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
 use crate::daemon::policy::actions::Actions;
-use crate::daemon::policy::ejection;
+use crate::daemon::policy::{ejection, lost_members};
 use crate::daemon::status::Rehearsal;
 
 impl ControlDriver {
@@ -79,6 +80,7 @@ impl ControlDriver {
                 }
                 prepared => prepared,
             },
+            Action::Forget(order) => return self.forget_everywhere(MemberId(order.member), reply),
             Action::Undrain(order) => actions.prepare_undrain(&order),
             Action::Weight(order) => actions.prepare_weight(&order),
             Action::Block(order) => actions.prepare_block(&order),
@@ -88,6 +90,26 @@ impl ControlDriver {
             Ok((requests, done)) => self.set_overrides(requests, done, reply),
             Err(refusal) => drop(reply.send(Err(refusal))),
         }
+    }
+
+    /// Has all members forget a failed one. A member that has started since the failure does not know of it.
+    fn forget_everywhere(&mut self, id: MemberId, reply: Reply) {
+        let name = self.log.name_of(id);
+        let view = Arc::clone(self.core.view());
+        if view.get(id).is_some() {
+            let refusal = format!(
+                "{name} is in the cluster, so nothing was changed; to remove it, run `phalanx leave` there"
+            );
+            return drop(reply.send(Err(Refusal::Conflict(refusal))));
+        }
+        let was_lost = self.forget(id);
+        let local = self.file.member.id;
+        let peers = self.links.peers().clone();
+        tokio::spawn(async move {
+            let (replies, missing) = peers.ask_view(&view, local, peer_rpc::Forget(id.0)).await;
+            let was_lost = was_lost || replies.iter().any(|(_, was_lost)| *was_lost);
+            let _ = reply.send(lost_members::outcome_of_forgetting(&name, was_lost, &missing));
+        });
     }
 
     fn actions(&self) -> Actions<'_> {

@@ -73,6 +73,7 @@ impl ControlDriver {
                 self.source.answer_top_clients(request.0, (request.1, request.2), reply)
             }
             Incoming::Handshakes(request, reply) => self.source.handshakes.answer(request.0, reply),
+            Incoming::Forget(request, reply) => reply.send(&self.forget(MemberId(request.0))),
             Incoming::Problems(_, reply) => self.source.answer_problems(reply),
             Incoming::Events(request, reply) => self.source.answer_events(request.0.0, reply),
             Incoming::Failover(request, reply) => {

@@ -124,6 +124,8 @@ impl ControlDriver {
             if old_file.forwarder.syn_flood_rate != self.file.forwarder.syn_flood_rate {
                 self.forwarder.set_syn_flood_rate(self.file.forwarder.syn_flood_rate);
             }
+            self.membership
+                .command(Command::Seeds(self.file.member.seeds.iter().map(|seed| seed.address).collect()));
             // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
             self.membership.command(Command::Keys(reload.keys.clone()));
             if old_file.cluster.keys != self.file.cluster.keys {

@@ -259,14 +259,11 @@ fn path_warnings(config: &Config) -> Vec<String> {
     })
 }
 
-/// Describes the cost of a small MTU between members. Returns `None` if `mtu`, in bytes, is large enough.
+/// Describes the cost of a small MTU between members. Returns `None` if `mtu`, in bytes, is large enough, or if
+/// hand-offs may be fragmented, which clients do not notice.
 fn mtu_warning(name: &str, mtu: u32, fragments: bool) -> Option<String> {
-    let cost = if fragments {
-        "hand-offs of full-size packets are fragmented"
-    } else {
-        "clients receive an ICMP error with a smaller MTU when a full-size packet is handed off"
-    };
-    (mtu < HANDOFF_MTU).then(|| {
+    let cost = "clients receive an ICMP error with a smaller MTU when a full-size packet is handed off";
+    (mtu < HANDOFF_MTU && !fragments).then(|| {
         format!(
             "forwarder.interfaces: the MTU of {name} is {mtu}, so {cost}: set it to {HANDOFF_MTU} or more on all \
              members and between them"
@@ -410,9 +407,9 @@ mod tests {
     }
 
     #[test]
-    fn mtu_below_1600_is_a_warning() {
+    fn mtu_below_1600_is_a_warning_only_without_fragmentation() {
         assert!(mtu_warning("eth0", 1500, false).is_some_and(|text| text.contains("smaller MTU")));
-        assert!(mtu_warning("eth0", 1599, true).is_some_and(|text| text.contains("fragmented")));
+        assert_eq!(mtu_warning("eth0", 1500, true), None);
         assert_eq!(mtu_warning("eth0", 1600, false), None);
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, Subject};
 use phalanx_forwarder::engine::wall_ms;
@@ -50,6 +51,8 @@ struct Log {
 struct Events {
     /// Each has its number, which is 0 if an earlier process recorded it.
     kept: VecDeque<(u64, Event)>,
+    /// When this process last recorded one.
+    last: Option<Instant>,
     /// The time of each current burst's first event, and the number of its events.
     bursts: HashMap<(Discriminant<ChangeLevel>, Option<String>), (u64, u32)>,
 }
@@ -81,6 +84,7 @@ impl History {
             text: event.text.clone(),
         });
         let events = log.kinds.entry(event.kind).or_default();
+        events.last = Some(Instant::now());
         let burst = events.bursts.entry((discriminant(&event.level), event.code.clone())).or_default();
         let (began_ms, count) = *burst;
         *burst =
@@ -130,6 +134,11 @@ impl History {
         let (_, mut events) = self.after(None);
         events.retain(|event| query.accepts(event));
         last(events, query.limit.min(EventQuery::MAX_LIMIT) as usize)
+    }
+
+    /// Returns when this process last recorded an event of this kind.
+    pub fn last_at(&self, kind: EventKind) -> Option<Instant> {
+        lock(&self.log).kinds.get(&kind)?.last
     }
 
     /// The latest events of this process, oldest first.

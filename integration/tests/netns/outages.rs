@@ -207,3 +207,23 @@ fn failed_member_is_forgotten_by_its_successor_or_by_a_command() {
     until("nothing is wrong", || site.phalanx(1, &["problems"]).status.success());
     assert!(site.run_refused(1, &["forget", "4"]).contains("is not listed as down"));
 }
+
+fn doctor_passes_right_after_a_new_vip(forwarder: ForwarderKind) {
+    let mut site = lan(2, forwarder);
+    for last in 211..=214 {
+        site.file.service = [10, 0, 1, last].into();
+        let _servers = [0, 1].map(|backend| site.listen(backend, site.vip(SERVICE_PORT)));
+        apply(&site, &site.service(&format!("web{last}"), SERVICE_PORT, ""));
+        assert!(!text(&site.phalanx(1, &["doctor"]).stdout).contains("FAILED"));
+    }
+}
+
+#[test]
+fn doctor_passes_right_after_a_new_vip_with_raw_sockets() {
+    doctor_passes_right_after_a_new_vip(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn doctor_passes_right_after_a_new_vip_with_xdp() {
+    doctor_passes_right_after_a_new_vip(ForwarderKind::Xdp);
+}

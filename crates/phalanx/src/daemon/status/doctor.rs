@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_admin::{DoctorCheck, DoctorReport, Freshness};
+use phalanx_admin::{DoctorCheck, DoctorReport, EventKind, Freshness};
 use phalanx_config::Config;
 use phalanx_control::peer_replies::NoReply;
 use phalanx_doctor::{Facts, HostInfo, Peer, Quic, Watch, Witness};
@@ -24,6 +24,9 @@ const READ_ONLY_REUSE: Duration = Duration::from_secs(30);
 
 /// The time that the membership thread has for its test, which takes up to 2 s.
 const PATH_TEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// After a change of the services or of a VIP's holder, the members agree on the holders within this time.
+const VIPS_SETTLE: Duration = Duration::from_secs(2);
 
 /// The time that each member has for all its tests, which take up to 7 s.
 const RUN_TIMEOUT: Duration = Duration::from_secs(11);
@@ -100,7 +103,10 @@ impl Source {
 
     /// Runs this member's tests.
     async fn examine(self: Arc<Self>) -> Option<Vec<DoctorCheck>> {
-        let peers = self.test_channels().await;
+        let (peers, _) = tokio::join!(
+            self.test_channels(),
+            tokio::time::timeout(PATH_TEST_TIMEOUT, self.until_vips_settle())
+        );
         let (reply, checks) = oneshot::channel();
         // Unlike the blocking pool, a thread of its own does not delay the daemon's exit.
         let thread = std::thread::Builder::new().name("doctor".to_owned());
@@ -108,6 +114,15 @@ impl Source {
             .spawn(move || reply.send(phalanx_doctor::examine(&self.facts(peers), &*self.forwarder, &*self)))
             .ok()?;
         checks.await.ok()
+    }
+
+    /// Waits while VIPs may be moving, because the tests would take the next holder for a rival.
+    async fn until_vips_settle(&self) {
+        let history = self.shared.problems.history();
+        let changed_at = || history.last_at(EventKind::Vip).max(history.last_at(EventKind::Catalog));
+        while let Some(at) = changed_at().filter(|at| at.elapsed() < VIPS_SETTLE) {
+            tokio::time::sleep_until((at + VIPS_SETTLE).into()).await;
+        }
     }
 
     /// Tests gossip, hand-offs and QUIC with each peer.

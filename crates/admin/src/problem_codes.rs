@@ -251,6 +251,10 @@ codes! {
     FlowTableFull = "flow_table_full" Warning clear_after 60
         "A member's flow table is full, so new connections have no record"
         "Raise `forwarder.max_flows`, and restart the member";
+    /// They are the [drops](../on-call/drops.md) with the reason `ring_full`.
+    PacketsLost = "packets_lost" Critical raise_after 2 clear_after 10
+        "Packets arrive faster than a member, or the slow path of its XDP forwarder, can handle them"
+        "Add threads or members; with XDP, remove what sends packets to the slow path, such as a small MTU or GRO";
     /// [Leave the backends unchanged](../operate/security.md#syn-floods) meanwhile.
     SynFlood = "syn_flood" Warning clear_after 5
         "SYNs arrive faster than `forwarder.syn_flood_rate`"

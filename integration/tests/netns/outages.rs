@@ -105,7 +105,9 @@ fn member_with_a_hung_disk_puts_changes_in_force(forwarder: ForwarderKind) {
     drop(reader);
     site.kill_all();
     site.spawn(2);
-    until("it has the last change", || site.backend_status(2, 0, 0)["weight"] == 90);
+    until("it has the last change", || {
+        site.ask(2, "/v1/services")["services"][0]["backends"][0]["weight"] == 90
+    });
 }
 
 #[test]
@@ -226,4 +228,25 @@ fn doctor_passes_right_after_a_new_vip_with_raw_sockets() {
 #[test]
 fn doctor_passes_right_after_a_new_vip_with_xdp() {
     doctor_passes_right_after_a_new_vip(ForwarderKind::Xdp);
+}
+
+#[test]
+fn packets_that_the_slow_path_of_xdp_loses_are_a_problem() {
+    let mut site = Site::builder(1).backends(1).forwarder(ForwarderKind::Xdp).on_link().build();
+    site.file.member_lines = "answer_arp = true".to_owned();
+    site.start(&site.service("dns", 53, "protocol = \"udp\"").replace("\"l2\"", "\"ipip\""));
+    let socket = site.udp_flows(53).remove(0);
+    // A packet whose TTL expires takes the slow path, which a paused daemon does not serve.
+    socket.set_ttl(1).expect("a TTL");
+    until("the problem begins", || {
+        site.member_mut(1).pause().expect("SIGSTOP");
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_millis(300) {
+            let _ = socket.send(&[0; 1400]);
+        }
+        site.member_mut(1).resume().expect("SIGCONT");
+        std::thread::sleep(Duration::from_secs(1));
+        !with_code(&site, 1, "problems", "packets_lost").is_empty()
+    });
+    until("it ends", || with_code(&site, 1, "problems", "packets_lost").is_empty());
 }

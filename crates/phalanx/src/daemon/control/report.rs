@@ -7,11 +7,11 @@ use phalanx_config::Config;
 use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_forwarder::Counters;
+use phalanx_forwarder::{Counters, Drop, ForwarderKind};
 use phalanx_membership::{Metadata, View, Warning};
 use phalanx_status::{
-    Code, Condition, OverloadMonitor, Problems, Reporter, Severity, Subject, SynFloodMonitor,
-    TableFullMonitor, condition, named,
+    Code, Condition, OverloadMonitor, PacketLossMonitor, Problems, Reporter, Severity, Subject,
+    SynFloodMonitor, TableFullMonitor, condition, named,
 };
 
 use super::events::{about, summarize};
@@ -27,6 +27,7 @@ pub(crate) struct Monitors {
     table_full: TableFullMonitor,
     syn_flood: SynFloodMonitor,
     overload: OverloadMonitor,
+    packet_loss: PacketLossMonitor,
 }
 
 impl Monitors {
@@ -39,6 +40,7 @@ impl Monitors {
             table_full: TableFullMonitor::new(problems),
             syn_flood: SynFloodMonitor::new(problems),
             overload: OverloadMonitor::new(problems),
+            packet_loss: PacketLossMonitor::new(problems),
         }
     }
 
@@ -46,7 +48,8 @@ impl Monitors {
         self.kubernetes_changed_at = Some(now);
     }
 
-    pub(super) fn check_counters(&mut self, now: Instant, counters: &Counters) {
+    pub(super) fn check_counters(&mut self, now: Instant, counters: &Counters, kind: ForwarderKind) {
+        self.packet_loss.update(now, counters.drops[Drop::RingFull as usize], kind);
         self.table_full.update(now, counters.table_full);
         self.syn_flood.update(now, counters.syns_unrecorded);
     }

@@ -79,3 +79,39 @@ tests:
         eval_time: 6m
         exp_samples: [{ labels: "{}", value: 1 }]
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 12m, exp_samples: [] }
+  - name: one crash fires one alert
+    interval: 15s
+    input_series:
+      - { series: 'up{job="phalanx", instance="a"}', values: "1x40" }
+      - { series: 'up{job="phalanx", instance="b"}', values: "1x4 0x36" }
+      - { series: 'phalanx_build_info{job="phalanx", instance="a"}', values: "1x40" }
+      - { series: 'phalanx_build_info{job="phalanx", instance="b"}', values: "1x4 stale" }
+      - { series: 'phalanx_members{job="phalanx", instance="a", state="down"}', values: "0x4 1x36" }
+      - { series: 'phalanx_problems{job="phalanx", instance="a", code="member_down", severity="warning"}', values: "0x4 1x36" }
+      - { series: 'phalanx_echoes_lost_total{job="phalanx", instance="a", member="2"}', values: "0x4 20 40 60x34" }
+    promql_expr_test:
+      - expr: 'group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[10m]))'
+        eval_time: 10m
+        exp_samples: [{ labels: '{alertname="PhalanxMemberLost"}', value: 1 }]
+  - name: a problem with an alert of its own fires PhalanxProblem only without that alert
+    interval: 15s
+    input_series:
+      - { series: 'phalanx_problems{instance="a", code="service_has_no_backend", severity="critical"}', values: "1x40" }
+      - { series: 'phalanx_service_refusing{instance="a", service="db"}', values: "1x20 0x20" }
+    promql_expr_test:
+      - expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 4m
+        exp_samples: [{ labels: '{alertname="PhalanxServiceRefusing"}', value: 1 }]
+      - expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 9m
+        exp_samples: [{ labels: '{alertname="PhalanxProblem"}', value: 1 }]
+  - name: a job without a member that answers is down, whatever its name and even if its targets are gone
+    interval: 15s
+    input_series:
+      - { series: 'phalanx_build_info{job="edge", instance="a"}', values: "1x4 stale" }
+      - { series: 'up{job="phalanx", instance="b"}', values: "0x40" }
+      - { series: 'up{job="node", instance="c"}', values: "0x40" }
+    promql_expr_test:
+      - expr: 'group by (job) (ALERTS{alertname="PhalanxClusterDown", alertstate="firing", severity="critical"})'
+        eval_time: 3m
+        exp_samples: [{ labels: '{job="edge"}', value: 1 }, { labels: '{job="phalanx"}', value: 1 }]

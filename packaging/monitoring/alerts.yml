@@ -2,15 +2,29 @@
 groups:
   - name: phalanx
     rules:
+      - alert: PhalanxClusterDown
+        # Every other rule needs a member that answers. The first part finds a job of any name, also if its targets have
+        # vanished, and the second one that has been down for longer or was never up.
+        expr: |
+          (group by (job) (last_over_time(phalanx_build_info[1d])) unless group by (job) (phalanx_build_info))
+          or max by (job) (up{job=~".*phalanx.*"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus reaches no member of {{ $labels.job }}"
+          description: "Unless only the scrapes fail, no member serves the VIPs. Check the members' hosts and daemons."
       - alert: PhalanxProblem
-        # The alert has the problem's severity. The excluded codes have alerts of their own below.
-        expr: max by (job, code, severity) (phalanx_problems{code!~"backend_unhealthy|service_fails_open|catalog_lags|catalog_conflict|state_not_stored|certificate_expiring|kubernetes_api_unreachable|kubernetes_service_not_served"}) > 0
+        # The alert has the problem's severity. The excluded codes have alerts of their own below. An alert with the label
+        # `code` covers only some problems with that code, and replaces this one while it is active.
+        expr: |
+          max by (job, code, severity) (phalanx_problems{code!~"backend_unhealthy|service_fails_open|member_down|flow_table_full|catalog_lags|catalog_conflict|state_not_stored|certificate_expiring|kubernetes_api_unreachable|kubernetes_service_not_served"}) > 0
+          unless on (code) ALERTS{alertname=~"Phalanx.+", alertname!="PhalanxProblem"}
         for: 1m
         annotations:
           summary: "Phalanx reports {{ $labels.code }}"
           description: "`phalanx problems` names the cause and the remedy."
       - alert: PhalanxHandshakesRetried
-        # It also covers a minority of the clients, which raises no problem.
+        # It also covers one backend of many, whose clients are too few for a problem.
         expr: |
           sum by (service, backend) (increase(phalanx_backend_handshakes_total{outcome="retried"}[5m])) > 10
           and
@@ -46,14 +60,15 @@ groups:
       - alert: PhalanxMemberWithoutLease
         expr: phalanx_lease_valid == 0
         for: 30s
-        labels: { severity: critical }
+        labels: { severity: critical, code: member_isolated }
         annotations:
           summary: "{{ $labels.instance }} has no lease and cannot own new connections"
           description: "See its log and /healthz for the cause."
       - alert: PhalanxPacketPathFails
+        # The probes that a crash loses stay in the range for a minute.
         expr: sum by (member) (increase(phalanx_echoes_lost_total[1m])) > 10
-        for: 1m
-        labels: { severity: critical }
+        for: 2m
+        labels: { severity: critical, code: handoffs_blocked }
         annotations:
           summary: "Member {{ $labels.member }} does not reply to hand-off probes"
           description: "Gossip may still work. Check the firewall rules, MTU and routes between the members' data addresses."
@@ -74,7 +89,7 @@ groups:
       - alert: PhalanxServiceRefusing
         expr: max by (service) (phalanx_service_refusing) == 1
         for: 30s
-        labels: { severity: critical }
+        labels: { severity: critical, code: service_has_no_backend }
         annotations:
           summary: "{{ $labels.service }} refuses new connections"
           description: "No backend is usable. `phalanx services` shows which are unhealthy or drained."
@@ -121,7 +136,7 @@ groups:
           description: "New connections are not recorded, and may break when the backends change. Raise `max_flows`."
       - alert: PhalanxReloadRefused
         expr: increase(phalanx_reloads_total{result="refused"}[10m]) > 0
-        labels: { severity: warning }
+        labels: { severity: warning, code: reload_refused }
         annotations:
           summary: "{{ $labels.instance }} refused a reload and still uses its previous configuration"
           description: "See its log or run `phalanx check` for the error."

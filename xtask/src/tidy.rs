@@ -105,6 +105,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-host",
             "phalanx-membership",
             "phalanx-netlink",
+            "phalanx-status",
         ],
     ),
     (

@@ -10,7 +10,7 @@ export interface Members {
   view_digest: string;
   /** During a planned membership change, the digest that the view will have afterwards. */
   pending_view: string | null;
-  /** Settings that are allowed but unwise, one sentence each. Examples are differing backend lists and an unsuitable profile. */
+  /** The details of this member's problems, except those that other fields show, such as unhealthy backends. */
   warnings: string[];
   /** The members, sorted by id. */
   members: MemberStatus[];
@@ -488,6 +488,12 @@ export interface LeaveOrder {
   dry_run?: boolean;
 }
 
+/** The request for `/v1/forget`. */
+export interface ForgetOrder {
+  /** The id of the member that has failed. */
+  member: number;
+}
+
 /** The result of a successful action. */
 export interface Done {
   /** A one-sentence summary of what was done. */
@@ -821,7 +827,7 @@ export interface Subject {
   member?: number;
   /** A service's name. */
   service?: string;
-  /** A backend's address, with its port if it is a NAT backend. */
+  /** A backend's address, with its port if it is a NAT backend. Without `service`, it is that host in several services. */
   backend?: string;
   /** A VIP or a NAT gateway. */
   vip?: string;

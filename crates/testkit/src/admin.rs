@@ -365,7 +365,7 @@ impl AdminSource for Fake {
             Action::Drain(Order { member: Some(1), .. }) => {
                 Ok(Done { done: "member 1 is drained".into(), ..Done::default() })
             }
-            Action::Drain(_) | Action::Undrain(_) | Action::Weight(_) => {
+            Action::Drain(_) | Action::Undrain(_) | Action::Weight(_) | Action::Forget(_) => {
                 Err(Refusal::Unknown("member", "no such member: the only member is 1".into()))
             }
             Action::Block(order) | Action::Unblock(order) => {

@@ -96,10 +96,12 @@ impl Findings {
     fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent) {
         let name = &service.name;
         let causes = likely_causes(service.method, *verdict == Verdict::Service);
+        // A complete outage looks like a share while the evidence still has earlier successes.
+        let of_share = format!("{PARTIAL_CAUSES}; or, if all clients have just begun to fail: {causes}");
         let (who, path, causes) = match extent {
             Extent::All => ("clients", String::new(), causes),
             Extent::Through(member) => ("clients", format!(" through member {} only", named(member)), causes),
-            Extent::Share => ("some clients", String::new(), PARTIAL_CAUSES),
+            Extent::Share => ("some clients", String::new(), of_share.as_str()),
         };
         let Verdict::Backends(failing) = verdict else {
             let detail = format!(

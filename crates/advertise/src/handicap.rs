@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use phalanx_flow::MemberId;
-use phalanx_status::{Code, Condition, Severity, Subject, condition};
+use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 use serde::{Deserialize, Serialize};
 
 use crate::advertisements::{Advertisements, and_more, noun};
@@ -110,9 +110,10 @@ pub(crate) fn conditions(local: MemberId, all: &Advertisements) -> Vec<Condition
     let mut conditions = router_conditions(all);
     for member in &all.unstable {
         let detail = format!(
-            "the other members keep losing packets to member {member}, or suspecting it, although they reach each other; \
+            "the other members keep losing packets to member {}, or suspecting it, although they reach each other; \
              it leaves its VIPs to them if it can, but connections that it owns are slow; drain it, and check its cable, \
-             its switch port and its host's load"
+             its switch port and its host's load",
+            named(*member)
         );
         let about = (Code::MemberUnstable, Subject::member(member.0));
         conditions.push(condition!(about, Severity::Warning, "member is unstable", detail, %member));
@@ -128,8 +129,9 @@ pub(crate) fn conditions(local: MemberId, all: &Advertisements) -> Vec<Condition
             .filter(|member| !all.unstable.contains(member))
         {
             let detail = format!(
-                "packets between this member and member {member} keep getting lost, and no two others can tell which end \
-                 is at fault; check the cables, switch ports and load of both, and the links between them"
+                "packets between this member and member {} keep getting lost, and no two others can tell which end \
+                 is at fault; check the cables, switch ports and load of both, and the links between them",
+                named(member)
             );
             let about = (Code::LinkUnstable, Subject::member(member.0));
             conditions

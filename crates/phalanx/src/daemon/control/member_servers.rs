@@ -305,7 +305,9 @@ impl Presence {
     /// Returns the health of a server of member `id` and the reason for it, or `None` if it is usable without a check.
     fn health(self, id: MemberId, state: &ServerState) -> Option<(Health, String)> {
         Some(match (self, state) {
-            (Presence::Suspected, _) => (Health::Unhealthy, format!("member {} is not responding", named(id))),
+            (Presence::Suspected, _) => {
+                (Health::Unhealthy, format!("member {} is not responding", named(id)))
+            }
             (Presence::Down { .. }, _) => (Health::Unhealthy, format!("member {} is down", named(id))),
             (Presence::Joining, _) => (Health::Unknown { in_use: false }, String::new()),
             (_, ServerState::Unhealthy(reason) | ServerState::Unreachable(reason)) => {

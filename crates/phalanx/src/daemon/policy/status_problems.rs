@@ -106,15 +106,22 @@ pub(in crate::daemon) fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec
             detail
         ));
     }
-    found.extend(unhealthy_backends(services, snapshot.failed));
+    found.extend(unhealthy_backends(services, health, snapshot.failed));
     found
 }
 
 /// Returns a condition for each failed backend, or one for a host that has many.
-fn unhealthy_backends(services: &[ServiceSpec], failed: &[FailedBackend]) -> Vec<Condition> {
+fn unhealthy_backends(
+    services: &[ServiceSpec],
+    health: &HealthTable,
+    failed: &[FailedBackend],
+) -> Vec<Condition> {
     let mut by_host: BTreeMap<IpAddr, Vec<&FailedBackend>> = BTreeMap::new();
-    // An operator has taken a drained backend out, and may have stopped it.
-    for one in failed.iter().filter(|one| !one.is_drained) {
+    let has_primary =
+        |service: &&ServiceSpec| service.is_primary_only() && health.healthy_backends(service.key()) > 0;
+    let with_primary: Vec<_> = services.iter().filter(has_primary).map(ServiceSpec::key).collect();
+    // An operator has taken a drained backend out, and may have stopped it. A replica is expected to fail.
+    for one in failed.iter().filter(|one| !one.is_drained && !with_primary.contains(&one.service.0)) {
         by_host.entry(one.backend.address).or_default().push(one);
     }
     let shared = if by_host.is_empty() { HashSet::new() } else { shared_hosts(services) };

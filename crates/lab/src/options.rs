@@ -186,7 +186,7 @@ impl LabOptions {
 
     /// Returns true if the members translate addresses, and the backends' replies pass them.
     pub fn uses_nat(&self) -> bool {
-        self.method == Some(Method::Nat)
+        self.method.is_some_and(Method::translates)
     }
 
     /// Rejects combinations of options that cannot work.

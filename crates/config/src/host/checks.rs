@@ -225,7 +225,7 @@ impl<'a> HostChecks<'a> {
             }
             return;
         }
-        if method == Some(Method::Nat) && self.is_member(address) {
+        if method.is_some_and(Method::translates) && self.is_member(address) {
             let message = format!(
                 "{address} is a member's address, and a member cannot translate the replies that its own host sends: \
                  move the backend to another host, or use method \"l2\", \"ipip\" or \"gue\""
@@ -308,7 +308,7 @@ impl<'a> HostChecks<'a> {
         let vips: HashSet<IpAddr> = services.iter().map(|service| service.address).collect();
         let mut seen = HashSet::new();
         for service in services {
-            let is_tunnel = matches!(service.method, Method::IpIp | Method::Gue);
+            let is_tunnel = service.method.is_tunnel();
             let backends = service.backends.iter().map(|backend| backend.address);
             for backend in backends.filter(|backend| is_tunnel && seen.insert(*backend)) {
                 if let Some(message) = self.tunnel_source(backend, |source| vips.contains(source)) {

@@ -65,7 +65,7 @@ pub(crate) fn direct_clients(
 ) -> Vec<IpNet> {
     const FIELD: &str = "direct_clients";
     let clients = section.list(FIELD, |text| source(text, vip)).unwrap_or_default();
-    if let (Some(first), Some(method)) = (clients.first(), method.filter(|method| *method != Method::Nat)) {
+    if let (Some(first), Some(method)) = (clients.first(), method.filter(|method| !method.translates())) {
         let message =
             format!("applies only with method = \"nat\", not \"{}\": remove it", method_name(method));
         section.fail(first.line, FIELD, Kind::Conflict, message);

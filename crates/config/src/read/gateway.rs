@@ -21,7 +21,7 @@ pub(crate) fn read(
 ) -> Option<IpAddr> {
     let at = section.take(FIELD, values::unicast)?;
     let gateway = at.value;
-    let message = if let Some(method) = method.filter(|method| *method != Method::Nat) {
+    let message = if let Some(method) = method.filter(|method| !method.translates()) {
         format!("applies only with method = \"nat\", not \"{}\": remove it", method_name(method))
     } else if values::families_differ(gateway, vip) {
         format!("{gateway} is not in the address family of VIP {vip}: use an address in the backends' subnet")

@@ -58,7 +58,7 @@ pub(crate) fn read(
         let message = "the service has several ports, so this field has no default: add the port to check";
         section.fail(line, "port", Kind::Missing, message);
     }
-    let is_nat = service.method == Some(Method::Nat);
+    let is_nat = service.method.is_some_and(Method::translates);
     let port = port.unwrap_or(defaults::check_port(is_nat, *service.ports.start()));
     let mut fields = KindFields { section: &mut section, kind };
     let target = fields.take("target", &[Tcp, Udp, Http, Https, Grpc, Dns, Script], |value| {

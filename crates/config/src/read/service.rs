@@ -166,7 +166,7 @@ fn method(section: &mut Section<'_, '_>, ports: Option<&At<RangeInclusive<u16>>>
     let [l2, ipip, gue] = DSR_METHODS;
     let read = |value| values::choice(value, &[l2, ipip, gue, ("nat", Method::Nat)]);
     let method = section.require("method", "\"ipip\"", read)?.value;
-    if let Some(ports) = ports.filter(|ports| method == Method::Nat && ports.value.len() > 1) {
+    if let Some(ports) = ports.filter(|ports| method.translates() && ports.value.len() > 1) {
         let message =
             "method \"nat\" needs a single port: write a [[service]] for each port, or use another method";
         section.fail(ports.line, "port", Kind::Conflict, message);
@@ -254,7 +254,7 @@ pub(crate) fn backend(
         service_rules::check_backend(section, address, service);
         host.backend(section, address, service.method);
     }
-    let is_nat = service.method == Some(Method::Nat);
+    let is_nat = service.method.is_some_and(Method::translates);
     if let Some(port) = port.as_ref().filter(|_| service.method.is_some() && !is_nat) {
         let message = format!(
             "{}; the service's port belongs in [[service]], and a port for checks in [service.health]",

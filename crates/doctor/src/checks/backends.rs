@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use phalanx_admin::Subject;
 use phalanx_config::{CheckTarget, source_address};
-use phalanx_flow::{BackendId, Method};
+use phalanx_flow::BackendId;
 use phalanx_forwarder::Forwarder;
 use phalanx_health::{Health, silent_vip_causes};
 use phalanx_netlink::{Lookup, RoutedSender};
@@ -53,7 +53,7 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
         let name = format!("backend {} of service {}", backend.label(), service.name);
         let check = checks.get(&(service.key(), id));
         let takes_clients_path = service.health_of(backend).is_some_and(|health| {
-            health.kind.needs_reply() && (health.target == CheckTarget::Vip || service.method == Method::Nat)
+            health.kind.needs_reply() && (health.target == CheckTarget::Vip || service.method.translates())
         });
         let is_passing = check.is_some_and(|check| {
             check.health() == Health::Healthy
@@ -70,7 +70,7 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
                 targets.push(Target {
                     backend: id,
                     vip: service.address,
-                    hides_vip: service.method == Method::Nat
+                    hides_vip: service.method.translates()
                         || facts.kubernetes_vips.contains(&service.address),
                     vip_answers: false,
                     own_address_answers: false,

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_control::Destinations;
-use phalanx_flow::Method;
 use phalanx_netlink::{Address, Hop, Lookup, Netlink};
 
 /// Keeps the value of [`phalanx_forwarder::NextHops::client_subnets`].
@@ -29,8 +28,7 @@ impl ClientSubnets {
     /// Reads this host's addresses, and its routes to the NAT backends.
     pub(super) fn update(&mut self, destinations: &Destinations) {
         let backends = destinations.backends.iter().filter_map(|destination| destination.backend);
-        let backends: BTreeSet<IpAddr> =
-            backends.filter(|id| id.method == Method::Nat as u8).map(|id| id.ip()).collect();
+        let backends: BTreeSet<IpAddr> = backends.filter(|id| id.is_translated()).map(|id| id.ip()).collect();
         let hops: Vec<Hop> = backends
             .into_iter()
             .filter_map(|backend| self.netlink.lookup(&Lookup::to(backend)).ok())

@@ -123,7 +123,7 @@ impl MemberServers {
     /// them are balanced from then on, also after it has recovered, because some have gone to other backends.
     pub(super) fn bypass_failed_server(&mut self, services: &[ServiceSpec], health: &HealthTable) {
         let before = std::mem::take(&mut self.bypassed);
-        for service in services.iter().filter(|service| service.method != Method::Nat) {
+        for service in services.iter().filter(|service| !service.method.translates()) {
             let mut own =
                 service.listed_backends().iter().filter(|backend| self.addresses.contains(&backend.address));
             let is_bypassed = own.any(|backend| {

@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use phalanx_admin::{AdminSource as _, ClusterProblems, Overview};
-use phalanx_flow::Method;
 use phalanx_flow::decide::Outcome;
 use phalanx_status::{Census, overview};
 
@@ -13,7 +12,7 @@ impl Source {
     pub(super) fn show_overview(&self, census: Option<&Census>, problems: ClusterProblems) -> Overview {
         let (members, services) = (self.show_members(), self.show_services(census));
         let (status, counters) = (self.shared.status.load(), self.forwarder.counters());
-        let has_nat = status.services.iter().any(|service| service.method == Method::Nat);
+        let has_nat = status.services.iter().any(|service| service.method.translates());
         Overview {
             local: members.local,
             catalog: services.catalog.clone(),

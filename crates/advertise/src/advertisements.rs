@@ -9,7 +9,7 @@ use phalanx_config::Placement;
 use phalanx_flow::MemberId;
 use phalanx_status::named;
 
-use crate::handicap::RouterPath;
+use crate::handicap::{RouterPath, RouterState};
 use crate::member_servers::{self, ServerOffer};
 use crate::takeover_delay::Delayed;
 use crate::vip_offer::{Member, Offer};
@@ -134,6 +134,11 @@ impl Advertisements {
     /// Returns the silent member that had `vip`, while this member waits for `takeover_delay`.
     pub fn silent_holder(&self, vip: IpAddr) -> Option<MemberId> {
         *self.delayed.get(&vip)?
+    }
+
+    /// Returns true if the router of `vip` answers this member.
+    pub fn hears_router(&self, vip: IpAddr) -> bool {
+        self.offer.routers.as_ref().and_then(|routers| routers.get(&vip)) == Some(&RouterState::Answering)
     }
 
     /// Returns the priority that `member` has for `vip`.

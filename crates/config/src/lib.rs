@@ -58,7 +58,7 @@ pub use model::forwarder_limits::check_limits;
 pub use model::hook::HookConfig;
 pub use model::kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
 pub use model::old_members::{ignores_blocks, ignores_site_drains, unsupported_setting};
-pub use model::on_members::{Active, BackendSource, OnMembers, Priority};
+pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;
 pub use model::run_as::RunAs;

@@ -208,6 +208,7 @@ impl Task {
             }
             if let Some(wanted) = self.new_destinations(&destinations) {
                 self.resolver.read_new(&wanted, now);
+                self.resolver.probe_former_members(&destinations, &wanted);
                 self.update_nat(&wanted);
                 destinations = wanted;
                 is_new = true;

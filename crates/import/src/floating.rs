@@ -27,6 +27,14 @@ pub(crate) struct Group {
     pub(crate) instances: Vec<Instance>,
 }
 
+impl Group {
+    /// Returns true if a script runs when the addresses move. It may promote a replica, so the former server must lose
+    /// its clients.
+    pub(crate) fn has_hooks(&self) -> bool {
+        !self.hooks.is_empty() || self.instances.iter().any(|instance| !instance.hooks.is_empty())
+    }
+}
+
 pub(crate) struct Instance {
     pub(crate) addresses: Vec<At<IpAddr>>,
     pub(crate) trackers: Vec<At<Tracker>>,
@@ -133,9 +141,11 @@ pub(crate) fn import(
     let what = "stop keepalived on a machine before you start its member, which takes the packets for the addresses \
                 even without advertising them";
     notes.review_traffic(file, what);
-    let what = "open connections stay on their machine's server when an address moves, where keepalived breaks them: for a \
-                database or a broker, set on_failure = \"reset\" in the check, and drain with a deadline";
-    notes.changed(file, what);
+    if !director.groups.iter().all(Group::has_hooks) {
+        let what = "open connections stay on their machine's server when an address without a notify script moves, where \
+                    keepalived breaks them: for a database or a broker, set on_move = \"reset\"";
+        notes.changed(file, what);
+    }
     if member.is_alone && !options.services_only {
         let what = format!(
             "the only seed is this host ({}): name all machines with --seeds, or each takes the VIP",

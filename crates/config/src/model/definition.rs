@@ -95,6 +95,12 @@ pub struct ServiceDefinition {
     /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub primary_only: Option<bool>,
+    /// With `active = "one"`: what happens to open connections when another member becomes the active one. With `reset`,
+    /// TCP connections are reset and UDP flows move along. A drain with a deadline waits for that first.
+    ///
+    /// Default: `"keep"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_move: Option<crate::OnMove>,
     /// The interface on which members answer ARP or NDP for the VIP. It must be one of `forwarder.interfaces`, and the same
     /// in all services of the VIP that have this field.
     ///

@@ -17,6 +17,36 @@ impl ServiceSpec {
 
     /// Returns [`Self::new_features`], each with the release that introduced it.
     fn features_by_release(&self) -> impl Iterator<Item = (Release, &'static str)> + use<> {
+        // A new field fails to compile here. Add a row for it, unless every release reads it correctly.
+        let Self {
+            name: _,
+            address: _,
+            port: _,
+            last_port: _,
+            protocol: _,
+            method: _,
+            interface: _,
+            gue_port: _,
+            gateway: _,
+            direct_clients: _,
+            affinity: _,
+            allowed_sources: _,
+            denied_sources: _,
+            previous: _,
+            is_stateless: _,
+            idle_timeout: _,
+            linger: _,
+            reset_linger: _,
+            half_open_timeout: _,
+            fragment: _,
+            local_percent: _,
+            all_down: _,
+            eject_for: _,
+            bgp: _,
+            health: _,
+            on_members: _,
+            backends: _,
+        } = self;
         let has_check = |is_kind: fn(&HealthKind) -> bool| self.checks().any(|check| is_kind(&check.kind));
         let features = [
             ((0, 3), self.port == 0, "port = \"all\""),
@@ -37,6 +67,7 @@ impl ServiceSpec {
             ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
             ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
             ((0, 5), self.is_primary_only(), "primary_only"),
+            ((0, 5), self.resets_on_move(), "on_move = \"reset\""),
             ((0, 5), self.interface.is_some(), "interface"),
             (
                 (0, 5),

@@ -25,6 +25,8 @@ pub struct OnMembers {
     pub takeover_delay: Duration,
     /// If true, only one server is expected to pass the check. Default false.
     pub primary_only: bool,
+    /// What happens to the connections of a server that is no longer the active one, default keep.
+    pub on_move: OnMove,
 }
 
 impl Default for OnMembers {
@@ -36,6 +38,7 @@ impl Default for OnMembers {
             group: None,
             takeover_delay: Duration::ZERO,
             primary_only: false,
+            on_move: OnMove::Keep,
         }
     }
 }
@@ -68,6 +71,17 @@ impl Active {
             Self::One => "one",
         }
     }
+}
+
+/// The values of `service.on_move`: what happens to the connections of a server that is no longer the active one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum OnMove {
+    /// They continue.
+    #[default]
+    Keep,
+    /// TCP connections are reset, and UDP flows move to the active server.
+    Reset,
 }
 
 /// The value of `service.priority`.

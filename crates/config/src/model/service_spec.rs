@@ -487,6 +487,11 @@ impl ServiceSpec {
         self.on_members.as_ref().is_some_and(|own| own.primary_only)
     }
 
+    /// Returns true if the service is on the members, and only the active server may have connections.
+    pub fn resets_on_move(&self) -> bool {
+        self.on_members.as_ref().is_some_and(|own| own.on_move == crate::OnMove::Reset)
+    }
+
     /// Returns true if a backend that failed may stay drained.
     pub fn has_manual_recovery(&self) -> bool {
         self.checks().any(|health| health.on_recovery == OnRecovery::Manual)

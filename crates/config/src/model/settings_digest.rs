@@ -123,6 +123,36 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
 /// [new feature](ServiceSpec::new_features) on which members must agree, so a member of release 0.2 cannot join a
 /// cluster that uses one.
 fn service(service: &ServiceSpec) -> String {
+    // A new field fails to compile here. Add a part for it if members must agree on it.
+    let ServiceSpec {
+        name: _,
+        address: _,
+        port: _,
+        last_port: _,
+        protocol: _,
+        method: _,
+        interface: _,
+        gue_port: _,
+        gateway: _,
+        direct_clients: _,
+        affinity: _,
+        allowed_sources: _,
+        denied_sources: _,
+        previous: _,
+        is_stateless: _,
+        idle_timeout: _,
+        linger: _,
+        reset_linger: _,
+        half_open_timeout: _,
+        fragment: _,
+        local_percent: _,
+        all_down: _,
+        eject_for: _,
+        bgp: _,
+        health: _,
+        on_members: _,
+        backends: _,
+    } = service;
     let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
     let denied = lines(service.denied_sources.iter().map(ToString::to_string));
     let direct = lines(service.direct_clients.iter().map(ToString::to_string));
@@ -141,6 +171,7 @@ fn service(service: &ServiceSpec) -> String {
         (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
         service.has_manual_recovery().then(|| "manual".to_owned()),
         service.eject_for.map(|_| "eject".to_owned()),
+        service.resets_on_move().then(|| "reset on move".to_owned()),
         // Priorities may differ between the files.
         service.on_members.as_ref().map(|own| {
             let active = own.active.as_str();

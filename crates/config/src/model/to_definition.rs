@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use ipnet::IpNet;
-use phalanx_flow::Method;
 
 use crate::model::expected_response::range_text;
 use crate::model::notation::source_text;
@@ -14,7 +13,7 @@ use crate::model::service_spec::defaults;
 use crate::{
     Active, Affinity, AllDown, BackendDefinition, BackendSource, BackendSpec, BytePattern, CheckProtocol,
     CheckTarget, DEFAULT_WEIGHT, Exchange, ExpectedReply, GUE_PORT, HealthDefinition, HealthKind, HealthSpec,
-    OnFailure, OnRecovery, Payload, Priority, Protocol, RecordType, ReplyLength, ServiceDefinition,
+    OnFailure, OnMove, OnRecovery, Payload, Priority, Protocol, RecordType, ReplyLength, ServiceDefinition,
     ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
 };
 
@@ -87,6 +86,7 @@ impl Defaults {
             group: on_members.and_then(|own| own.group.clone()),
             takeover_delay: on_members.and_then(|own| self.duration(own.takeover_delay, Duration::ZERO)),
             primary_only: on_members.and_then(|own| self.field(own.primary_only, false)),
+            on_move: on_members.and_then(|own| self.field(own.on_move, OnMove::Keep)),
             interface: service.interface.clone(),
             gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
             gateway: service.gateway,
@@ -119,7 +119,7 @@ impl Defaults {
     }
 
     fn health(self, health: &HealthSpec, service: &ServiceSpec) -> HealthDefinition {
-        let is_nat = service.method == Method::Nat;
+        let is_nat = service.method.translates();
         let needs_port = health
             .kind
             .protocol()

@@ -9,7 +9,7 @@ use toml::de::DeValue;
 use crate::error::ConfigErrorKind as Kind;
 use crate::syntax::toml_reader::Section;
 use crate::syntax::values::{self, MINUTE, Read};
-use crate::{Active, GUE_PORT, OnMembers, Priority, ServiceSpec, method_name, shown};
+use crate::{Active, GUE_PORT, OnMembers, OnMove, Priority, ServiceSpec, method_name, shown};
 
 /// The advice for a backend that is added to a service on the members.
 pub(crate) const TAKES_NO_BACKENDS: &str =
@@ -38,9 +38,10 @@ pub(crate) fn read(section: &mut Section<'_, '_>) -> Option<OnMembers> {
             .duration("takeover_delay", Duration::ZERO..=30 * MINUTE, Duration::ZERO)
             .value,
         primary_only: section.boolean("primary_only", defaults.primary_only),
+        on_move: section.choice("on_move", &[("keep", OnMove::Keep), ("reset", OnMove::Reset)]),
     };
     if section.skip("backends").is_none() {
-        for key in ["active", "priority", "preempt", "group", "takeover_delay", "primary_only"] {
+        for key in ["active", "priority", "preempt", "group", "takeover_delay", "primary_only", "on_move"] {
             if let Some(line) = section.skip(key) {
                 section.fail(
                     line,
@@ -98,6 +99,12 @@ pub(crate) fn check(section: &mut Section<'_, '_>, service: &ServiceSpec) {
             "primary_only",
             service.is_primary_only() && service.health.is_none(),
             "only a check can tell which server is the primary: add [service.health]",
+        ),
+        (
+            "on_move",
+            service.resets_on_move()
+                && service.on_members.as_ref().is_some_and(|own| own.active == Active::All),
+            "all servers are active, so connections never move: add active = \"one\", or remove the field",
         ),
         ("backend", !service.backends.is_empty(), TAKES_NO_BACKENDS),
         (

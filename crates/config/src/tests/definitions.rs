@@ -87,6 +87,7 @@ group = "front"
 takeover_delay = "3s 600ms"
 interface = "eth1"
 primary_only = true
+on_move = "reset"
 health = { kind = "tcp" }
 "#;
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_control::{Destination, Destinations};
-use phalanx_flow::Method;
 use phalanx_forwarder::{NextHop, NextHops};
 use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, RouteKind};
 
@@ -217,6 +216,29 @@ impl Resolver {
                 if let Err(error) = self.netlink.resolve_neighbour(interface, address) {
                     tracing::debug!(%address, %error, "cannot probe neighbour");
                 }
+            }
+        }
+    }
+
+    /// Makes the kernel verify at once that the hosts of the members that have gone still answer, if they are backends.
+    /// Its entry of a dead host would otherwise stay valid for up to 53 s.
+    pub(super) fn probe_former_members(&mut self, before: &Destinations, after: &Destinations) {
+        let members = |destinations: &Destinations| -> HashSet<IpAddr> {
+            destinations
+                .members
+                .iter()
+                .filter(|member| member.is_needed)
+                .map(|member| member.address)
+                .collect()
+        };
+        let gone = &members(before) - &members(after);
+        for (&(interface, address), entry) in &self.neighbours {
+            if gone.contains(&address)
+                && !entry.is_fixed
+                && after.backends.iter().any(|backend| backend.address == address)
+                && let Err(error) = self.netlink.probe_neighbour(interface, address)
+            {
+                tracing::debug!(%address, %error, "cannot probe neighbour");
             }
         }
     }
@@ -495,7 +517,7 @@ impl Resolver {
 }
 
 fn is_nat(destination: &Destination) -> bool {
-    destination.backend.is_some_and(|backend| backend.method == Method::Nat as u8)
+    destination.backend.is_some_and(|backend| backend.is_translated())
 }
 
 impl RoutePath {

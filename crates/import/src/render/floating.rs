@@ -31,6 +31,7 @@ pub(crate) fn service(service: &Service<'_>) -> String {
     out.optional("preempt", (!group.preempt).then_some(false));
     out.optional("group", leader.map(|leader| format!("with-{leader}").replace(':', "_")));
     out.field("takeover_delay", duration(group.takeover_delay));
+    out.optional("on_move", group.has_hooks().then_some("reset"));
     out.optional("interface", interface);
     match health {
         Some(Health::Tracker(tracker)) => {

@@ -187,6 +187,7 @@ impl ControlDriver {
                 self.update_servers();
                 self.query_peers(now);
                 self.update_reachability(now);
+                self.find_dead_machines();
                 self.exchange_nat_replies(now);
                 self.log.counters.inboxes = inboxes.lengths();
                 self.publish_status(now);

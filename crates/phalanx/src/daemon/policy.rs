@@ -3,6 +3,7 @@
 pub(super) mod actions;
 mod blocks;
 pub(super) mod ejection;
+pub(super) mod eviction;
 pub(super) mod gossiped_weight;
 pub(super) mod handshakes;
 pub(super) mod leave;

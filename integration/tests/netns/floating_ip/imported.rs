@@ -44,7 +44,9 @@ scenarios!(
     only_a_long_silence_promotes_the_standby,
     weight_moves_the_vip_only_if_it_outweighs_the_priorities,
     no_server_is_reached_while_the_script_fails_everywhere,
-    vip_outside_the_subnet_works
+    vip_outside_the_subnet_works,
+    open_connection_to_a_dead_machine_is_reset,
+    move_with_a_notify_script_ends_the_former_servers_connections
 );
 
 struct Machines {
@@ -113,6 +115,13 @@ impl Machines {
             std::thread::sleep(Duration::from_millis(20));
         }
         reached.into_iter().collect()
+    }
+
+    /// Opens a connection to machine 1, whose replies it awaits for 25 s.
+    fn open(&self) -> TcpStream {
+        let stream = self.pair.network.client.enter(|| connect(self.vip, 25 * SECOND)).unwrap().unwrap();
+        assert_eq!(served_by(&stream).unwrap(), 1);
+        stream
     }
 
     fn set_port(&self, id: u32, setting: &str) {
@@ -195,4 +204,24 @@ fn vip_outside_the_subnet_works(mut machines: Machines) {
     machines.start("", "");
     machines.set_port(1, "down");
     machines.until_reaches(2);
+}
+
+fn open_connection_to_a_dead_machine_is_reset(mut machines: Machines) {
+    machines.start("", "");
+    let stream = machines.open();
+    machines.set_port(1, "nomaster");
+    assert_eq!(served_by(&stream).map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
+}
+
+fn move_with_a_notify_script_ends_the_former_servers_connections(mut machines: Machines) {
+    machines.start(
+        "vrrp_script a {\nscript \"/usr/bin/test ! -e @worse%\"\nweight -60\n}",
+        "track_script {\na\n}\nnotify_master /bin/true",
+    );
+    let stream = machines.open();
+    machines.set_flag("worse1", true);
+    machines.until_reaches(2);
+    until("the connection has ended", || {
+        served_by(&stream).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
+    });
 }

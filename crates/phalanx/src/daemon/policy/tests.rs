@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::{BlockOrder, LeaveOrder, Order, Refusal};
 use phalanx_advertise::Advertisements;
-use phalanx_config::{BackendSpec, Config, OnRecovery, ServiceSpec};
+use phalanx_config::{BackendSpec, Config, OnMembers, OnMove, OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
 };
@@ -21,6 +21,7 @@ use phalanx_status::handshakes::{Evidence, Failure, Ledger, Tally};
 use phalanx_status::{Code, Problems, ServiceBackend};
 
 use super::actions::Actions;
+use super::eviction::{self, Ground};
 use super::gossiped_weight::{WeightInputs, gossiped_weight};
 use super::handshakes::{Reports, judge_services};
 use super::lost_members::{Forgotten, LostMembers};
@@ -525,5 +526,81 @@ fn lost_member_is_forgotten_after_a_day_or_for_a_successor_with_its_name_or_addr
         let forgotten = lost.poll_forgotten(now + SECOND * hours * 3600, &view(later));
         assert_eq!(forgotten.first().map(|(_, why)| *why), expected, "{name} among {later:?}");
         assert_eq!(lost.iter().count(), usize::from(expected.is_none()));
+    }
+}
+
+/// A service on members 1 and 2, of which the first is the active one.
+fn pair(backends: &str, members: &str, on_move: OnMove) -> Cluster {
+    let mut cluster = Cluster::new(backends, members);
+    let service = &mut Arc::make_mut(&mut cluster.effective.services)[0];
+    service.on_members = Some(OnMembers { on_move, ..OnMembers::default() });
+    for (id, server) in (1..).zip(&mut service.backends) {
+        server.member = Some(MemberId(id));
+        server.spare = id == 2;
+    }
+    let results = service.backends.iter().zip(backends.chars()).map(|(server, state)| {
+        let health = if state == 'x' { Health::Unhealthy } else { Health::Healthy };
+        (service.key(), service.backend_id(server), health)
+    });
+    let results: Vec<_> = results.collect();
+    cluster.health = HealthTable::default().next(&cluster.effective.services, results);
+    cluster
+}
+
+fn grounds(cluster: &Cluster, overrides: &Overrides, now: Instant, dead: &[u32]) -> Vec<Ground> {
+    let dead_machines = &dead.iter().copied().map(MemberId).collect();
+    let evidence = eviction::Evidence { now, health: &cluster.health, overrides, dead_machines };
+    evidence.evictable(cluster.service()).into_iter().map(|(_, ground)| ground).collect()
+}
+
+#[test]
+fn server_loses_its_connections_only_with_its_machine_or_by_on_move() {
+    for (backends, on_move, dead, expected) in [
+        ("..", OnMove::Keep, &[][..], &[][..]),
+        ("..", OnMove::Reset, &[], &[Ground::Standby]),
+        // The standby has the new connections, although the roles have not changed yet.
+        ("x.", OnMove::Reset, &[], &[]),
+        (".x", OnMove::Keep, &[], &[]),
+        (".x", OnMove::Keep, &[2], &[Ground::Failure]),
+        // The server counts as healthy until `takeover_delay` has passed.
+        ("..", OnMove::Keep, &[2], &[]),
+        ("xx", OnMove::Keep, &[2], &[]),
+    ] {
+        let cluster = pair(backends, "..", on_move);
+        let found = grounds(&cluster, cluster.exchange.overrides(), cluster.now, dead);
+        assert_eq!(found, expected, "{backends} {on_move:?} {dead:?}");
+    }
+}
+
+#[test]
+fn drained_server_keeps_its_connections_until_the_deadline() {
+    let cluster = pair("..", "..", OnMove::Reset);
+    let mut overrides = cluster.exchange.overrides().clone();
+    let drain = OverrideRequest {
+        subject: Subject::Backend(cluster.service().key(), backend(1)),
+        value: OverrideValue::Drain,
+        author: "alice".to_owned(),
+        lasts: None,
+        deadline: Some(SECOND * 5),
+    };
+    overrides.set(cluster.now, 1, LOCAL, drain);
+    let after = |seconds| grounds(&cluster, &overrides, cluster.now + SECOND * seconds, &[]);
+    assert_eq!([after(4), after(5)], [vec![], vec![Ground::Standby]]);
+}
+
+#[test]
+fn machine_is_dead_only_if_its_member_has_failed_and_another_host_answers() {
+    for (case, members, is_silent, hears_router, is_dead) in [
+        ("the router answers", &[(1, '.')][..], true, true, true),
+        ("a third member answers", &[(1, '.'), (3, '.')], true, false, true),
+        ("this member may be cut off", &[(1, '.'), (3, '?')], true, false, false),
+        ("only the daemon is dead", &[(1, '.')], false, true, false),
+        ("the failure is not confirmed", &[(1, '.'), (2, '?')], true, true, false),
+    ] {
+        let services = pair(".x", ".", OnMove::Keep).effective.services;
+        let view = View { members: members.iter().copied().map(member).collect(), ..View::default() };
+        let silent = is_silent.then_some(backend(1).address).into_iter().collect();
+        let dead = eviction::dead_machines(LOCAL, &view, &services, &silent, |_| hears_router);
+        assert_eq!(dead, is_dead.then_some(MemberId(2)).into_iter().collect(), "{case}");
     }
 }

@@ -5,12 +5,14 @@ use std::time::Instant;
 use phalanx_control::peer_replies::{Replies, live_peers};
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::engine::wall_ms;
+use phalanx_host::Obstacle;
 
 use crate::daemon::control::inboxes::Finished;
-use crate::daemon::control::{ControlDriver, peer_results, resets};
+use crate::daemon::control::{ControlDriver, peer_results};
 use crate::daemon::membership::Command;
 use crate::daemon::peer_rpc::{self, HeldFlow, Incoming, Opaque, OverridesReply};
 use crate::daemon::peers::PeerEvent;
+use crate::daemon::policy::eviction::{self, Evidence};
 
 impl ControlDriver {
     pub(in crate::daemon::control) fn handle_peer(&mut self, event: PeerEvent) {
@@ -58,7 +60,13 @@ impl ControlDriver {
                 tokio::spawn(async move { reply.send(&OverridesReply::new(own, stored.await.err())) });
             }
             Incoming::Votes(request, reply) => {
-                reply.send(&resets::votes(&request.0, services, self.backends.health()))
+                let evidence = Evidence {
+                    now,
+                    health: self.backends.health(),
+                    overrides: self.overrides.current(),
+                    dead_machines: &self.backends.resets.dead_machines,
+                };
+                reply.send(&evidence.votes(&request.0, services));
             }
             Incoming::CheckResults(_, reply) => reply.send(&peer_results::of(self.backends.health())),
             Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
@@ -170,6 +178,24 @@ impl ControlDriver {
         }
         if let Some((members, services)) = self.reachability.demotion.poll_query(now) {
             self.ask(members, peer_rpc::Serves(services), Finished::Serves);
+        }
+    }
+
+    /// Evicts the flows of a failed member's server once its machine is known to be dead.
+    pub(in crate::daemon::control) fn find_dead_machines(&mut self) {
+        let silent =
+            self.next_hops.unreachable().into_iter().filter(|one| matches!(one.why, Obstacle::NoReply(_)));
+        let advertisements = self.shared.advertiser.current();
+        let dead = eviction::dead_machines(
+            self.file.member.id,
+            self.core.view(),
+            &self.effective.services,
+            &silent.map(|one| one.address).collect(),
+            |vip| advertisements.hears_router(vip),
+        );
+        if dead != self.backends.resets.dead_machines {
+            self.backends.resets.dead_machines = dead;
+            self.update_backends();
         }
     }
 

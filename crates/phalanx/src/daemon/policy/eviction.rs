@@ -1,0 +1,128 @@
+//! Decides which backends lose their flows. An evicted UDP flow moves to another backend, and a TCP connection is reset.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
+use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_control::reset_agreement::{ServiceBackend, Vote};
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{BackendId, MemberId, Method};
+use phalanx_forwarder::BackendKey;
+use phalanx_health::HealthTable;
+use phalanx_membership::View;
+
+/// Why a member would evict a backend's flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ground {
+    /// The backend fails its check, or its machine is dead.
+    Failure,
+    /// The server is not the active one, and its service has `on_move = "reset"`.
+    Standby,
+}
+
+/// What a member knows about the backends.
+#[derive(Clone, Copy)]
+pub(crate) struct Evidence<'a> {
+    pub(crate) now: Instant,
+    pub(crate) health: &'a HealthTable,
+    pub(crate) overrides: &'a Overrides,
+    /// See [`dead_machines`].
+    pub(crate) dead_machines: &'a BTreeSet<MemberId>,
+}
+
+impl Evidence<'_> {
+    /// Returns the backends whose flows this member would evict.
+    pub(crate) fn evictable(&self, service: &ServiceSpec) -> Vec<(BackendId, Ground)> {
+        // Selecting the usable backends is costly, and most services have no failed one.
+        let usable = std::cell::LazyCell::new(|| self.health.usable(service));
+        let has_other_server = || service.backends.iter().any(|other| !self.is_unhealthy(service, other));
+        let ground = |backend: &BackendSpec| {
+            let has_failed = self.is_unhealthy(service, backend) && {
+                let resets =
+                    service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
+                let is_dead = backend.member.is_some_and(|member| self.dead_machines.contains(&member));
+                (resets || service.protocol == Protocol::Udp) && usable.may_evict
+                    || is_dead && has_other_server()
+            };
+            let standby = || self.is_displaced(service, backend).then_some(Ground::Standby);
+            Some((service.backend_id(backend), has_failed.then_some(Ground::Failure).or_else(standby)?))
+        };
+        service.backends.iter().filter_map(ground).collect()
+    }
+
+    /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
+    pub(crate) fn votes(&self, asked: &[ServiceBackend], services: &[ServiceSpec]) -> Vec<Vote> {
+        let services: HashMap<_, _> = services.iter().map(|service| (service.key(), service)).collect();
+        let vote = |(key, address): &ServiceBackend| {
+            let service = services.get(key)?;
+            let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
+            let agrees = self.is_unhealthy(service, backend) || self.is_displaced(service, backend);
+            Some(if agrees { Vote::Unhealthy } else { Vote::NotUnhealthy })
+        };
+        asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
+    }
+
+    fn is_unhealthy(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
+        self.health.is_unhealthy(service.key(), service.backend_id(backend))
+    }
+
+    /// Returns true if another server has the new connections, and this one may not keep its old ones.
+    fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
+        let awaits_deadline = |subject: Subject| {
+            self.overrides.get(self.now, &subject).and_then(|set| set.resets).is_some_and(|at| self.now < at)
+        };
+        let of_member = server.member.map(|member| Subject::Member(member.0));
+        service.resets_on_move()
+            && server.spare
+            && service.has_regular_backend()
+            && !self.health.uses_spares(service.key())
+            && !of_member
+                .into_iter()
+                .chain([Subject::Backend(service.key(), server.key())])
+                .any(awaits_deadline)
+    }
+}
+
+/// Returns the failed members whose machines are dead, so that their servers' connections cannot continue.
+///
+/// A dead daemon's kernel still answers ARP or NDP, so its address is not among `silent`. Silence counts only while a
+/// VIP's router or a third member answers, because this member may be the one that is cut off.
+pub(crate) fn dead_machines(
+    local: MemberId,
+    view: &View,
+    services: &[ServiceSpec],
+    silent: &BTreeSet<IpAddr>,
+    hears_router: impl Fn(IpAddr) -> bool,
+) -> BTreeSet<MemberId> {
+    let hears_peer =
+        view.members.iter().any(|member| member.id != local && member.liveness == Liveness::Alive);
+    let has_witness = |service: &&ServiceSpec| {
+        service.on_members.is_some() && (hears_peer || hears_router(service.address))
+    };
+    let servers = services.iter().filter(has_witness).flat_map(|service| &service.backends);
+    let members =
+        servers.filter(|server| silent.contains(&server.address)).filter_map(|server| server.member);
+    members.filter(|member| view.get(*member).is_none()).collect()
+}
+
+/// Returns the service's backends whose drain deadline has passed.
+pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
+    let id = |BackendKey { address, port }| match port {
+        Some(port) => Some(BackendId::new(address, Method::Nat, port)),
+        None => {
+            (!service.method.translates()).then(|| BackendId::new(address, service.method, service.gue_port))
+        }
+    };
+    let is_due = |member: MemberId| {
+        overrides.get(now, &Subject::Member(member.0)).and_then(|set| set.resets).is_some_and(|at| at <= now)
+    };
+    let of_members = service.backends.iter().filter(|server| server.member.is_some_and(is_due));
+    overrides
+        .overdue(now, service.key())
+        .into_iter()
+        .chain(of_members.map(BackendSpec::key))
+        .filter_map(id)
+        .collect()
+}

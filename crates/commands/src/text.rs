@@ -116,7 +116,7 @@ fn overridden(set: &Override, now_ms: u64, names: &MemberNames) -> String {
     let mut out =
         format!("{}, set by {} on member {} {ago} ago", set.says, set.author, names.label(set.member));
     match set.resets_in_ms {
-        Some(0) => out += "; its connections are being reset",
+        Some(0) => out += "; the deadline for its connections has passed",
         Some(left) => out += &format!("; its connections are reset in {}", time(left)),
         None => {}
     }

@@ -57,6 +57,7 @@ const FIELDS: &[(&[&str], &str)] = &[
     (&["connect_timeout", "misc_timeout"], "write timeout, in [service.health]"),
     (&["connect_port", "check_port", "checkport"], "write port, in [service.health]"),
     (&["retry", "retries", "nb_get_retry"], "write fall, in [service.health]"),
+    (&["on_marked_down"], "write on_failure = \"reset\", in [service.health]"),
     (&["status_code"], "write expect_status, in [service.health]"),
     (&["virtualhost"], "write host, in [service.health]"),
     (&["url", "uri"], "write path and host, in [service.health]"),

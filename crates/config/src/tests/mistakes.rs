@@ -130,6 +130,7 @@ fn terms_of_keepalived_and_ipvs_are_translated() {
         (BACKEND, &*health("HTTP_GET", ""), "write \"http\"."),
         (BACKEND, &health("SSL_GET", ""), "write \"https\"."),
         (BACKEND, &health("tcp", "delay_loop = 6"), "write interval"),
+        (BACKEND, &health("tcp", "on_marked_down = 1"), "write on_failure"),
         ("port = 80", "port = 80\nlb_algo = \"wrr\"", "consistent hash"),
         ("id = 1", "id = 1\nvirtual_router_id = 1", "answer_arp"),
         ("id = 1", "id = 1\nadvert_int = 1", "takeover_delay"),

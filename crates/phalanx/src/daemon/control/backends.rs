@@ -141,6 +141,11 @@ impl Backends {
         affects_tables
     }
 
+    /// See [`Resets::own_votes`].
+    pub(super) fn own_votes(&self) -> Vec<phalanx_control::reset_agreement::Vote> {
+        self.resets.own_votes(|| self.checks.statuses())
+    }
+
     /// See [`Resets::poll_drains`].
     pub(super) fn poll_drains(&mut self, is_member_missing: bool) -> Vec<OverrideRequest> {
         self.resets.poll_drains(is_member_missing, || self.checks.statuses())

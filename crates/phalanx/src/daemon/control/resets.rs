@@ -1,10 +1,11 @@
 //! Finds the backends whose flows are evicted, and those that stay drained after a failure. The other members are asked
 //! before TCP connections are reset or a backend is drained: see [`ResetAgreement`].
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use phalanx_config::{Protocol, ServiceSpec};
+use phalanx_config::{AllDown, Protocol, ServiceSpec};
 use phalanx_control::FailedBackends;
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
@@ -13,7 +14,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
 use phalanx_health::{BackendCheck, HealthTable};
 
-use crate::daemon::policy::eviction::{Evidence, Ground, overdue};
+use crate::daemon::policy::eviction::{Evidence, Ground, moves_with_siblings, overdue};
 use crate::daemon::policy::manual_recovery::ManualRecovery;
 
 /// The members' agreement on the backends that this member finds unhealthy.
@@ -24,13 +25,29 @@ pub(super) struct Resets {
     to_reset: BTreeMap<ServiceBackend, Ground>,
     /// The failed members whose machines are dead.
     pub(super) dead_machines: BTreeSet<MemberId>,
+    /// Those of them whose service fails open when its other backends fail too.
+    may_fail_open: BTreeSet<ServiceBackend>,
+    /// The backends of the latest query.
+    asked: Vec<ServiceBackend>,
     manual_recovery: ManualRecovery,
 }
 
 impl Resets {
     /// Returns the backends to ask all live peers about, if a query is due.
     pub(super) fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
-        self.agreement.poll_query(now)
+        self.agreement.poll_query(now).inspect(|asked| self.asked.clone_from(asked))
+    }
+
+    /// Returns this member's own reply to its latest query. It holds back a reset that its latest checks do not bear out.
+    pub(super) fn own_votes(&self, checks: impl FnOnce() -> Vec<BackendCheck>) -> Vec<Vote> {
+        let checks = LazyCell::new(|| checks().iter().map(Into::into).collect::<Vec<_>>());
+        let vote = |backend| {
+            let waits = self.may_fail_open.contains(backend)
+                && !self.agreement.is_agreed(backend)
+                && moves_with_siblings(backend, &checks);
+            if waits { Vote::NotUnhealthy } else { Vote::Unhealthy }
+        };
+        self.asked.iter().map(vote).collect()
     }
 
     /// Handles the replies to a query. Returns true if an agreement began or ended.
@@ -88,6 +105,9 @@ impl Resets {
                 .map(|(id, ground)| ((service.key(), BackendKey::of(&id)), ground))
         });
         self.to_reset = to_reset.collect();
+        let open = services.iter().filter(|one| one.on_members.is_none() && one.all_down != AllDown::Refuse);
+        let open: BTreeSet<_> = open.map(ServiceSpec::key).collect();
+        self.may_fail_open = self.to_reset.keys().filter(|(key, _)| open.contains(key)).copied().collect();
         self.manual_recovery.update(now, services, before, health, overrides);
         self.agreement.handle_unhealthy(
             now,

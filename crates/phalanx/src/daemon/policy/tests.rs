@@ -604,3 +604,20 @@ fn machine_is_dead_only_if_its_member_has_failed_and_another_host_answers() {
         assert_eq!(dead, is_dead.then_some(MemberId(2)).into_iter().collect(), "{case}");
     }
 }
+
+#[test]
+fn backends_that_fail_or_recover_together_keep_their_connections() {
+    // `.` is healthy and `x` unhealthy. `f` is healthy but has begun to fail, and `r` is unhealthy but has begun to pass.
+    for (states, expected) in
+        [("x.", false), ("xf.", false), ("xx", false), ("xf", true), ("xfx", true), ("r.", true)]
+    {
+        let key = Cluster::new(".", ".").service().key();
+        let check = |(index, state)| eviction::LatestCheck {
+            backend: (key, backend(index)),
+            is_healthy: matches!(state, '.' | 'f'),
+            has_passed: matches!(state, '.' | 'r'),
+        };
+        let checks: Vec<_> = states.chars().enumerate().map(check).collect();
+        assert_eq!(eviction::moves_with_siblings(&(key, backend(0)), &checks), expected, "{states}");
+    }
+}

@@ -575,7 +575,7 @@ fn server_loses_its_connections_only_with_its_machine_or_by_on_move() {
 #[test]
 fn drained_server_keeps_its_connections_until_the_deadline() {
     let cluster = pair("..", "..", OnMove::Reset);
-    let mut overrides = cluster.exchange.overrides().clone();
+    let mut overrides = Overrides::clone(cluster.exchange.overrides());
     let drain = OverrideRequest {
         subject: Subject::Backend(cluster.service().key(), backend(1)),
         value: OverrideValue::Drain,

@@ -84,7 +84,16 @@ impl Takeover {
             *self = Self { last: LastHolder::Local { until: None }, vacant_since: None };
             return false;
         }
-        if let Some(peer) = members.iter().find(|peer| peer.id != local && peer.eligible && holds(peer)) {
+        // The election skips a peer that gossip reaches but that is not heard on the LAN, so it counts as silent.
+        let is_heard = |member: MemberId| {
+            !vips().any(|vip| match facts.links.get(&vip) {
+                Some(Link::Up { unheard } | Link::Guessed { unheard }) => unheard.contains(&member),
+                _ => false,
+            })
+        };
+        let is_holder =
+            |peer: &&Member| peer.id != local && peer.eligible && is_heard(peer.id) && holds(peer);
+        if let Some(peer) = members.iter().find(is_holder) {
             *self = Self { last: LastHolder::Peer(peer.id, peer.fingerprint), vacant_since: None };
             return false;
         }
@@ -107,7 +116,10 @@ impl Takeover {
             LastHolder::Unknown => {}
         }
         // The members' waits end at slightly different times, so each also waits for the better ones.
-        let is_best = || preference(servers[0].service.address, members).first() == Some(&local);
+        let is_best = || {
+            preference(servers[0].service.address, members).into_iter().find(|id| is_heard(*id))
+                == Some(local)
+        };
         !(self.vacant_since.is_some_and(|since| now - since >= delay) && is_best())
     }
 }

@@ -185,6 +185,15 @@ fn only_the_best_standby_takes_the_vip_of_a_silent_holder_and_only_after_the_del
 }
 
 #[test]
+fn standby_also_waits_for_a_holder_that_only_gossip_reaches() {
+    let mut cluster = delayed(&[150, 100], true);
+    cluster.inputs(2).links.insert(address(0), heard_except(&[1]));
+    assert_eq!(takers(&mut cluster, DELAY, &[]), [1]);
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[]), [1]);
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[]), [1, 2]);
+}
+
+#[test]
 fn holder_that_was_briefly_not_ready_keeps_the_vip() {
     let mut cluster = delayed(&[150, 100], false);
     cluster.inputs(2).servers[0].priority = 200;

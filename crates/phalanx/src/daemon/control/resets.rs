@@ -25,7 +25,7 @@ pub(super) struct Resets {
     to_reset: BTreeMap<ServiceBackend, Ground>,
     /// The failed members whose machines are dead.
     pub(super) dead_machines: BTreeSet<MemberId>,
-    /// Those of them whose service fails open when its other backends fail too.
+    /// The backends in `to_reset` whose service fails open when its other backends fail too.
     may_fail_open: BTreeSet<ServiceBackend>,
     /// The backends of the latest query.
     asked: Vec<ServiceBackend>,
@@ -38,7 +38,7 @@ impl Resets {
         self.agreement.poll_query(now).inspect(|asked| self.asked.clone_from(asked))
     }
 
-    /// Returns this member's own reply to its latest query. It holds back a reset that its latest checks do not bear out.
+    /// Returns this member's own reply to its latest query. It votes against a reset while [`moves_with_siblings`] holds.
     pub(super) fn own_votes(&self, checks: impl FnOnce() -> Vec<BackendCheck>) -> Vec<Vote> {
         let checks = LazyCell::new(|| checks().iter().map(Into::into).collect::<Vec<_>>());
         let vote = |backend| {

@@ -80,24 +80,36 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Builds a release from the repository's history, unless an earlier run did. Only the program is kept.
+/// Builds a release from the repository's history, unless an earlier run did.
+///
+/// The releases share one target directory, and thus most of their dependencies. The tests need their behaviour and not their
+/// speed, so the build optimises little.
 fn build(root: &Path, release: Release) -> Result<PathBuf> {
-    let directory = std::path::absolute(target(root))?.join("upgrade").join(release.commit());
+    let cache = std::path::absolute(target(root))?.join("upgrade");
+    let directory = cache.join(release.commit());
     let program = directory.join("phalanx");
     if program.exists() {
         return Ok(program);
     }
     let source = directory.join("source");
     fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
+    // cargo compares modification times, so a release must be unpacked after the previous one was built.
+    let lock = fs::File::create(cache.join("lock"))?;
+    lock.lock()?;
     let archive = source.join("source.tar");
     execute(
         Command::new("git").current_dir(root).args(["archive", "-o"]).arg(&archive).arg(release.commit()),
     )
     .context("a shallow clone lacks the release; run `git fetch --unshallow`")?;
-    execute(Command::new("tar").arg("-C").arg(&source).arg("-xf").arg(&archive))?;
-    let arguments = ["build", "--release", "--locked", "--bin", "phalanx"];
-    execute(cargo(&source, &arguments).env("CARGO_TARGET_DIR", source.join("target")))?;
-    fs::rename(source.join("target/release/phalanx"), &program)?;
+    execute(Command::new("tar").arg("-C").arg(&source).args(["--touch", "-xf"]).arg(&archive))?;
+    execute(cargo(&source, &["build", "--release", "--locked", "--bin", "phalanx"]).envs([
+        ("CARGO_TARGET_DIR", cache.join("target").as_os_str()),
+        ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1".as_ref()),
+        ("CARGO_PROFILE_RELEASE_DEBUG", "false".as_ref()),
+        ("CARGO_PROFILE_RELEASE_LTO", "off".as_ref()),
+    ]))?;
+    fs::copy(cache.join("target/release/phalanx"), source.join("phalanx"))?;
+    fs::rename(source.join("phalanx"), &program)?;
     fs::remove_dir_all(&source)?;
     Ok(program)
 }

@@ -374,6 +374,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             source_mac: path.egress_mac,
             destination_mac: path.sink_mac,
             mtu: 1500,
+            group: 0,
         })],
         ..NextHops::default()
     });

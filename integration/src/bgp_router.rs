@@ -140,11 +140,16 @@ impl BgpRouter {
                 );
             }
         }
+        Self::frr_with(netns, &config)
+    }
+
+    /// Starts FRR with this configuration of `bgpd`.
+    pub fn frr_with(netns: &Netns, config: &str) -> Self {
         let mut router = Self::new(Implementation::Frr, netns);
         let common =
             "-f {config} -i {config}.pid -z {directory}/zserv --vty_socket {directory} -P 0 --log stdout";
         for (name, config, more) in
-            [("zebra", "", ""), ("bfdd", "", " --bfdctl {directory}/bfd"), ("bgpd", &config, "")]
+            [("zebra", "", ""), ("bfdd", "", " --bfdctl {directory}/bfd"), ("bgpd", config, "")]
         {
             router.spawn("/usr/lib/frr/", name, config, &format!("{common}{more}"));
             until("the FRR daemon runs", || router.directory.path().join(format!("{name}.vty")).exists());
@@ -214,6 +219,18 @@ impl BgpRouter {
             Implementation::GoBgp => ("gobgp", words.split(' ').map(str::to_owned).collect()),
         };
         text(&output(&self.netns, Command::new(program).args(arguments)).stdout)
+    }
+
+    /// Returns the log of one of the router's processes.
+    pub fn log(&self, process: &str) -> String {
+        fs::read_to_string(self.directory.path().join(format!("{process}.log"))).expect("the log")
+    }
+
+    /// Changes the configuration of FRR's `bgpd`.
+    pub fn configure_frr(&self, lines: &[&str]) {
+        let mut command = Command::new("vtysh");
+        command.arg("--vty_socket").arg(self.directory.path()).args(["-d", "bgpd", "-c", "configure"]);
+        crate::stdout_of(&self.netns, command.args(lines.iter().flat_map(|line| ["-c", line])));
     }
 
     /// Speaks the protocol of vtysh, whose start would take longer than the events that tests wait for.

@@ -10,13 +10,14 @@ use crate::types::Override;
 /// One of the responding member's BGP peerings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BgpPeering {
-    /// The peer's `address` in the configuration file, followed by its port if that is not 179.
+    /// The peer's `address` or `interface` in the configuration file, followed by its port if that is not 179. Each further
+    /// router of a `gateway` is followed by its address.
     pub peer: String,
-    /// The router's address, or null until the default gateway is found.
+    /// The router's address, or null until it is found.
     #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
-    /// The router's AS number.
-    pub asn: u32,
+    /// The router's AS number. With `asn = "external"`, it is null until the router has sent it.
+    pub asn: Option<u32>,
     /// True while the session is established.
     pub established: bool,
     /// When `established` last changed, in milliseconds since the Unix epoch.
@@ -39,16 +40,28 @@ pub struct BgpPeering {
     /// The interface on which the router sends the VIPs' packets, if the forwarder does not receive on it. Otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unserved_interface: Option<String>,
+    /// Why the member sends no packets through this router while it has another, or absent. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub avoided: Option<String>,
 }
 
 impl BgpPeering {
     /// Describes the peer for people, as `10.0.1.1` or `gateway (10.0.1.1)`.
     pub fn label(&self) -> String {
         match self.address.map(|address| address.to_string()) {
-            Some(address) if !self.peer.starts_with(&address) => format!("{} ({address})", self.peer),
+            Some(address) if !self.peer.contains(&address) => format!("{} ({address})", self.peer),
             _ => self.peer.clone(),
         }
     }
+}
+
+/// A member that is about to withdraw its routes, and waits for the routers to stop sending to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlannedWithdrawal {
+    /// The member's id.
+    pub member: u32,
+    /// The rate at which clients' packets still arrive there.
+    pub packets_per_second: u64,
 }
 
 /// A site whose members advertise no routes and own no connections.

@@ -49,7 +49,7 @@ mod takeover_types;
 mod top_types;
 pub mod types;
 
-pub use bgp_types::{BgpPeering, DrainedSite};
+pub use bgp_types::{BgpPeering, DrainedSite, PlannedWithdrawal};
 pub use block_types::{BlockOrder, BlockStatus};
 pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
 pub use catalog_types::{

@@ -6,7 +6,7 @@ use phalanx_forwarder::BackendKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::bgp_types::{BgpPeering, DrainedSite};
+use crate::bgp_types::{BgpPeering, DrainedSite, PlannedWithdrawal};
 use crate::block_types::BlockStatus;
 use crate::catalog_types::CatalogStatus;
 use crate::problem_types::ClusterProblems;
@@ -42,6 +42,9 @@ pub struct Overview {
     /// The responding member's BGP peerings. Absent if it has none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peerings: Vec<BgpPeering>,
+    /// The members that wait for the routers before they withdraw their routes. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub withdrawals: Vec<PlannedWithdrawal>,
     /// The number of services.
     pub services: u32,
     /// The number of backends, summed over the services.

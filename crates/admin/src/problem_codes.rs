@@ -150,11 +150,15 @@ codes! {
         "Compare the `[[bgp.peer]]` with the router's settings for this member, starting from the reason that the problem names";
     /// See [BGP](../set-up/bgp.md#set-it-up).
     BgpInterfaceUnserved = "bgp_interface_unserved" Critical
-        "A member peers with a router over an interface on which its forwarder does not receive, so the packets that the router sends it are lost"
+        "A member peers with a router over an interface on which its forwarder does not receive, so it advertises no VIP to that router"
         "Add the interface to `forwarder.interfaces`, and restart the member";
     BfdDown = "bfd_down" Warning raise_after 5
         "BGP is established but BFD is down, so the router notices a hung member only after the hold time"
-        "Enable single-hop BFD for this member on the router and let UDP port 3784 pass, or set `bfd = false`";
+        "Enable BFD for this member on the router and let UDP ports 3784 and 4784 pass, or set `bfd = false`";
+    /// See [two uplinks](../set-up/two-routers.md).
+    BgpDefaultRouteUnused = "bgp_default_route_unused" Warning raise_after 10
+        "A member with `bgp.install_default_route` gets no default route from its routers, cannot install it, or has a preferred one, so its gossip does not avoid a failed router"
+        "Let the routers advertise a default route, and remove the host's own or give it a metric above 80";
     /// See [the router](../set-up/lan.md#the-router).
     RouterMissesMember = "router_misses_member" Warning raise_after 1
         "The router answers other members but not this one, so its VIPs and gateways have moved to them"

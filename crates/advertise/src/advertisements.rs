@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_admin::{Announcement, VipStatus};
+use phalanx_admin::{Announcement, PlannedWithdrawal, VipStatus};
 use phalanx_config::Placement;
 use phalanx_flow::MemberId;
 use phalanx_status::named;
@@ -22,6 +22,7 @@ pub struct Advertisements {
     /// `member.advertise` is false.
     pub(crate) disabled: bool,
     pub(crate) awaits_offers: bool,
+    pub(crate) shutdown: Option<crate::Shutdown>,
     pub(crate) delayed: Delayed,
     pub(crate) offer: Arc<Offer>,
     pub(crate) placements: Arc<Placements>,
@@ -170,6 +171,25 @@ impl Advertisements {
     /// Returns true if this member advertises `address` by BGP.
     pub fn is_on_bgp(&self, address: IpAddr) -> bool {
         self.vips.get(&address).is_some_and(|vip| vip.bgp == Some(Ok(())))
+    }
+
+    /// Returns true if this member advertises any VIP by BGP.
+    pub fn uses_bgp(&self) -> bool {
+        self.vips.values().any(|vip| vip.bgp == Some(Ok(())))
+    }
+
+    /// Returns true if a member other than `local` advertises a route to a VIP.
+    pub fn has_other_routes(&self, local: MemberId) -> bool {
+        self.vips.values().flat_map(|vip| &vip.routed_by).any(|member| *member != local)
+    }
+
+    /// Lists the members that wait for the routers before they withdraw their routes.
+    pub fn withdrawals(&self) -> Vec<PlannedWithdrawal> {
+        let of = |member: &Member| {
+            let packets_per_second = member.offer.as_ref()?.residual_traffic?;
+            Some(PlannedWithdrawal { member: member.id.0, packets_per_second })
+        };
+        self.members.iter().filter_map(of).collect()
     }
 
     /// Reports whether this member advertises a VIP to routers. It is `None` unless the member is configured to.

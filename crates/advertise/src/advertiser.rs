@@ -31,7 +31,7 @@ use crate::hook_state::HookOffer;
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::{Link, Peerings};
-use crate::{OwnServer, Standing, hooks};
+use crate::{BetterServed, OwnServer, Standing, hooks};
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -149,6 +149,7 @@ impl Advertiser {
             *since = state.inputs.lacks_offers(self.local).then(|| since.unwrap_or(now));
             let gives_up = since.is_some_and(|since| now.saturating_duration_since(since) >= OFFER_PATIENCE);
             replace(&mut state.inputs.ready, ready)
+                | replace(&mut state.inputs.can_hand_off, !ready && self.readiness.can_hand_off())
                 | replace(&mut state.inputs.has_given_up_waiting, gives_up)
                 | !self.current.load().delayed.is_empty()
         });
@@ -205,6 +206,17 @@ impl Advertiser {
     /// Sets whether an override has drained this member's site.
     pub fn set_site_drained(&self, drained: bool) {
         self.change(|state| replace(&mut state.inputs.site_drained, drained));
+    }
+
+    /// Sets the stage of a planned withdrawal, and the packets per second that still arrive from clients. While there is one, a
+    /// drain of the site or a leave keeps the BGP routes, so set it before these.
+    pub fn set_shutdown(&self, shutdown: Option<(crate::Shutdown, u64)>) {
+        self.change(|state| replace(&mut state.inputs.shutdown, shutdown));
+    }
+
+    /// Sets the VIPs whose routes this member leaves to its peers.
+    pub fn set_better_served(&self, vips: BTreeMap<IpAddr, BetterServed>) {
+        self.change(|state| replace(&mut state.inputs.better_served, vips));
     }
 
     /// Applies `member.advertise`. While it is false, all VIPs and gateways are withdrawn.

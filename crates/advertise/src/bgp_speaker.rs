@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::{BgpPeering, ChangeLevel};
 use phalanx_bgp::Families;
-use phalanx_config::{Config, Labels, RouteAttributes, ServiceSpec};
+use phalanx_config::{BgpPeer, Config, Labels, RouteAttributes, ServiceSpec};
 use phalanx_flow::MemberId;
+use phalanx_host::Routers;
 use phalanx_status::{Code, EventKind, Problems, Readiness, Reporter, Severity, Subject, condition, lock};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -26,15 +27,21 @@ use crate::advertiser::{Advertiser, UNUSED_VIP};
 use crate::vip_state::{Peerings, Reason};
 
 mod bfd_link;
+mod default_routes;
+mod link_peer;
 mod peer_problems;
 mod peering;
+mod sessions;
 mod sockets;
 mod vip_routes;
+mod way_out;
 
+pub(crate) use default_routes::has_installed_default_route;
+use default_routes::{DefaultRouteDriver, Wanted};
 use peer_problems::PeerProblems;
-use peering::{Peering, Spec};
-pub use vip_routes::GRACEFUL_FOR;
+use peering::{Peering, Published, Spec, Target};
 use vip_routes::VipRoutes;
+use way_out::Router;
 
 /// The longest delay between a change of the evaluation or of a peering and its effect.
 const UPDATE_EVERY: Duration = Duration::from_millis(100);
@@ -56,7 +63,11 @@ struct Speaker {
     /// The runtime of the peers' tasks, once the file has had `[bgp]`.
     runtime: Option<Handle>,
     /// `None` without `[bgp]`.
-    peers: Option<Vec<Peer>>,
+    settings: Option<Settings>,
+    peers: Vec<Peer>,
+    routers: Routers,
+    /// Runs while a peer is a `gateway`, or the default route is to be installed.
+    default_routes: Option<DefaultRouteDriver>,
     routes: VipRoutes,
     /// The evaluation from which `routes` was computed.
     advertisements: Arc<Advertisements>,
@@ -64,13 +75,26 @@ struct Speaker {
     logged: BTreeSet<IpAddr>,
 }
 
+/// What `[bgp]` says for this member.
+struct Settings {
+    /// The configured peers, each with the attributes of `[bgp]` and its own.
+    peers: Vec<(Spec, RouteAttributes)>,
+    member_address: IpAddr,
+    advertises_address: bool,
+    installs_default_route: bool,
+}
+
+/// One session's task.
 struct Peer {
-    spec: Spec,
-    /// The attributes of `[bgp]` and of the peer.
+    /// The configured peer that the session is for.
+    configured: Spec,
+    slot: sessions::Slot,
     attributes: RouteAttributes,
     /// Dropping it ends the task.
     routes: watch::Sender<Arc<phalanx_bgp::Routes>>,
-    status: watch::Receiver<BgpPeering>,
+    /// Whether `routes` has the VIPs. `None` while it is outdated.
+    has_vips: Option<bool>,
+    published: watch::Receiver<Published>,
     task: JoinHandle<()>,
     problems: PeerProblems,
 }
@@ -81,6 +105,7 @@ impl BgpSpeaker {
         member: MemberId,
         advertiser: Arc<Advertiser>,
         readiness: Arc<Readiness>,
+        routers: Routers,
         problems: Problems,
     ) -> Self {
         Self(Arc::new(Mutex::new(Speaker {
@@ -91,7 +116,10 @@ impl BgpSpeaker {
             thread_reporter: problems.reporter(),
             problems,
             runtime: None,
-            peers: None,
+            settings: None,
+            peers: Vec::new(),
+            routers,
+            default_routes: None,
             routes: VipRoutes::default(),
             advertisements: Arc::default(),
             logged: BTreeSet::new(),
@@ -102,31 +130,52 @@ impl BgpSpeaker {
     /// have changed are reset.
     pub fn configure(&self, config: &Config, labels: &Labels, services: &[ServiceSpec]) {
         let mut speaker = lock(&self.0);
-        if config.bgp.is_some() && speaker.runtime.is_none() {
-            speaker.runtime = start_thread(&speaker.thread_reporter);
-            if speaker.runtime.is_some() {
-                tokio::spawn(self.clone().follow());
+        let was_running = speaker.runtime.is_some();
+        speaker.settings = config.bgp.as_ref().map(|bgp| {
+            let peer =
+                |peer: &BgpPeer| (Spec::new(config, bgp, peer), bgp.attributes.refined_by(&peer.attributes));
+            Settings {
+                peers: config.bgp_peers(labels).into_iter().map(peer).collect(),
+                member_address: config.member.address,
+                advertises_address: bgp.advertise_address,
+                installs_default_route: bgp.install_default_route,
             }
+        });
+        speaker.start_threads();
+        if !was_running && speaker.runtime.is_some() {
+            tokio::spawn(self.clone().follow());
         }
-        speaker.set_peers(config, labels);
         speaker.routes.set_attributes(config, services);
-        speaker.update(true);
+        speaker.peers.iter_mut().for_each(|peer| peer.has_vips = None);
+        speaker.update();
     }
 
     /// Passes the latest evaluation to the peers now, without waiting for the task that does so.
     pub fn update(&self) {
-        lock(&self.0).update(false);
+        lock(&self.0).update();
     }
 
     /// Describes the peerings for the admin API. It is `None` without `[bgp]`.
     pub fn peerings(&self) -> Option<Vec<BgpPeering>> {
-        Some(lock(&self.0).peers.as_ref()?.iter().map(|peer| peer.status.borrow().clone()).collect())
+        let speaker = lock(&self.0);
+        speaker.settings.as_ref()?;
+        let routers = speaker.adjacent_routers();
+        let describe = |peer: &Peer| {
+            let Published { status, router } = peer.published.borrow().clone();
+            let avoided = router.and_then(|router| router.why_avoided(&routers)).map(str::to_owned);
+            BgpPeering { avoided, ..status }
+        };
+        Some(speaker.peers.iter().map(describe).collect())
     }
 
     /// Ends all sessions with a NOTIFICATION, so that routers log a shutdown instead of a failure.
     pub async fn shut_down(&self) {
-        let tasks: Vec<_> =
-            lock(&self.0).peers.iter_mut().flat_map(std::mem::take).map(|peer| peer.task).collect();
+        let tasks: Vec<_> = {
+            let mut speaker = lock(&self.0);
+            speaker.settings = None;
+            speaker.default_routes = None;
+            speaker.peers.drain(..).map(|peer| peer.task).collect()
+        };
         let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
         for task in tasks {
             let _ = tokio::time::timeout_at(deadline, task).await;
@@ -142,57 +191,133 @@ impl BgpSpeaker {
 }
 
 impl Speaker {
-    fn set_peers(&mut self, config: &Config, labels: &Labels) {
-        let mut old = self.peers.take().unwrap_or_default();
-        if let Some(bgp) = &config.bgp {
-            let peers = config.bgp_peers(labels).into_iter().filter_map(|peer| {
-                let (spec, attributes) =
-                    (Spec::new(config, bgp, peer), bgp.attributes.refined_by(&peer.attributes));
-                let kept = old.iter().position(|old| old.spec == spec).map(|at| old.swap_remove(at));
-                Some(Peer { attributes, ..kept.or_else(|| self.start_peer(spec))? })
-            });
-            self.peers = Some(peers.collect());
-        }
+    /// Starts the threads that the settings need.
+    fn start_threads(&mut self) {
+        let has_gateway =
+            |peers: &[(Spec, _)]| peers.iter().any(|(spec, _)| matches!(spec.target, Target::Gateway { .. }));
+        let needs_routes =
+            self.settings.as_ref().is_some_and(|own| own.installs_default_route || has_gateway(&own.peers));
+        let mut start = || {
+            if self.settings.is_some() && self.runtime.is_none() {
+                self.runtime = Some(start_runtime()?);
+            }
+            if !needs_routes {
+                self.default_routes = None;
+            } else if self.default_routes.is_none() {
+                self.default_routes = Some(DefaultRouteDriver::start(self.problems.reporter())?);
+            }
+            anyhow::Ok(())
+        };
+        let failure = start().err().map(|error| {
+            let detail = format!("this member cannot start its BGP thread ({error}); reload it to try again");
+            condition!(Code::AdvertisingFails, Severity::Warning, "cannot speak BGP", detail)
+        });
+        self.thread_reporter.report(Instant::now(), failure);
     }
 
-    fn start_peer(&self, spec: Spec) -> Option<Peer> {
+    /// Starts and ends sessions, so that they are those of the configured peers.
+    fn update_sessions(&mut self) {
+        let mut old = std::mem::take(&mut self.peers);
+        let Some(Settings { peers: configured, .. }) = &self.settings else { return };
+        let gateways = self.default_routes.as_ref().and_then(DefaultRouteDriver::gateways);
+        let address = |(spec, _): &(Spec, _)| {
+            if let Target::Address(router) = spec.target { Some(router) } else { None }
+        };
+        let named: Vec<_> = configured.iter().filter_map(address).collect();
+        let mut peers = Vec::new();
+        for (spec, attributes) in configured {
+            let running = old.iter().filter(|peer| peer.configured == *spec);
+            let running: Vec<_> =
+                running.map(|peer| (peer.slot.clone(), peer.published.borrow().status.established)).collect();
+            for slot in sessions::slots(&spec.slot(), spec.port, &running, gateways.as_ref(), &named) {
+                let kept = old
+                    .iter()
+                    .position(|peer| peer.configured == *spec && peer.slot == slot)
+                    .map(|at| old.remove(at));
+                let peer = kept.or_else(|| self.start_peer(spec, slot));
+                peers.extend(peer.map(|peer| Peer { attributes: attributes.clone(), ..peer }));
+            }
+        }
+        self.peers = peers;
+    }
+
+    fn start_peer(&self, configured: &Spec, slot: sessions::Slot) -> Option<Peer> {
         let (routes, wanted) = watch::channel(Arc::default());
-        let (peering, status) =
-            Peering::new(spec.clone(), wanted, Arc::clone(&self.readiness), self.problems.clone());
-        let task = self.runtime.as_ref()?.spawn(peering.run());
+        let mut spec = configured.clone();
+        spec.target = slot.target.clone();
+        spec.name.clone_from(&slot.name);
+        let (peering, published) =
+            Peering::new(spec, wanted, Arc::clone(&self.readiness), self.problems.clone());
         Some(Peer {
-            spec,
+            configured: configured.clone(),
+            slot,
             attributes: RouteAttributes::default(),
             routes,
-            status,
-            task,
+            has_vips: None,
+            published,
+            task: self.runtime.as_ref()?.spawn(peering.run()),
             problems: PeerProblems::default(),
         })
     }
 
-    fn update(&mut self, has_new_settings: bool) {
+    fn adjacent_routers(&self) -> Vec<Router> {
+        self.peers.iter().filter_map(|peer| peer.published.borrow().router).collect()
+    }
+
+    fn update(&mut self) {
         let now = Instant::now();
+        self.update_sessions();
+        self.steer();
         let mut families = Families::default();
         let mut conditions = Vec::new();
-        for peer in self.peers.iter_mut().flatten() {
-            let status = peer.status.borrow().clone();
-            families = Families { ipv4: families.ipv4 || status.ipv4, ipv6: families.ipv6 || status.ipv6 };
-            conditions.extend(peer.problems.update(now, &status));
+        for peer in &mut self.peers {
+            let status = &peer.published.borrow().status;
+            if status.unserved_interface.is_none() {
+                families =
+                    Families { ipv4: families.ipv4 || status.ipv4, ipv6: families.ipv6 || status.ipv6 };
+            }
+            conditions.extend(peer.problems.update(now, status));
         }
         self.peer_reporter.report(now, conditions);
         self.advertiser
-            .set_peerings(self.peers.as_ref().map(|peers| Peerings { count: peers.len(), families }));
+            .set_peerings(self.settings.as_ref().map(|own| Peerings { count: own.peers.len(), families }));
         let advertisements = self.advertiser.poll(now);
         let is_new = !Arc::ptr_eq(&self.advertisements, &advertisements);
         let verdicts =
             || advertisements.vips.iter().filter_map(|(address, vip)| Some((*address, vip.bgp.as_ref()?)));
-        let has_changed = (is_new || self.routes.is_retiring()) && self.routes.update(now, verdicts());
-        for peer in self.peers.iter().flatten().filter(|_| has_changed || has_new_settings) {
-            peer.routes.send_replace(Arc::new(self.routes.for_peer(&peer.attributes)));
+        let has_changed = is_new && self.routes.update(verdicts(), advertisements.shutdown);
+        let own_address =
+            self.settings.as_ref().filter(|own| own.advertises_address).map(|own| own.member_address);
+        for peer in &mut self.peers {
+            let gets_vips = peer.published.borrow().status.unserved_interface.is_none();
+            if peer.has_vips.replace(gets_vips) != Some(gets_vips) || has_changed {
+                let mut routes =
+                    if gets_vips { self.routes.for_peer(&peer.attributes) } else { BTreeMap::new() };
+                routes.extend(own_address.map(|address| (address, Arc::default())));
+                peer.routes.send_replace(Arc::new(routes));
+            }
         }
         if is_new {
             self.log_changes(&verdicts().collect());
             self.advertisements = advertisements;
+        }
+    }
+
+    /// Passes the state of the routers to the forwarder's next hops, and to the kernel's default routes.
+    fn steer(&self) {
+        let routers = self.adjacent_routers();
+        let state =
+            |router: &Router| ((router.interface, router.address), router.why_avoided(&routers).is_none());
+        self.routers.set(routers.iter().map(state).collect());
+        if let Some(default_routes) = &self.default_routes {
+            let wanted = self.settings.as_ref().filter(|own| own.installs_default_route).map(|own| Wanted {
+                next_hops: Some(
+                    way_out::DEFAULTS.map(|destination| way_out::next_hops(&routers, destination)),
+                ),
+                source: Some(own.member_address),
+                has_session: self.peers.iter().any(|peer| peer.published.borrow().status.established),
+            });
+            default_routes.set(wanted.unwrap_or_default());
         }
     }
 
@@ -202,7 +327,7 @@ impl Speaker {
         for vip in self.logged.extract_if(.., |vip| !matches!(verdicts.get(vip), Some(Ok(())))) {
             let reason = match verdicts.get(&vip) {
                 Some(Err(reason)) => reason.to_string(),
-                _ if self.peers.is_none() => "the file has no [bgp] any more".to_owned(),
+                _ if self.settings.is_none() => "the file has no [bgp] any more".to_owned(),
                 _ => UNUSED_VIP.to_owned(),
             };
             tracing::info!(%vip, %member, reason, "VIP withdrawn from BGP");
@@ -218,16 +343,11 @@ impl Speaker {
 }
 
 /// Starts the thread of the peers' tasks, which runs until the process exits.
-fn start_thread(reporter: &Reporter) -> Option<Handle> {
-    let started = tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
-        let handle = runtime.handle().clone();
-        let run = move || runtime.block_on(std::future::pending::<()>());
-        std::thread::Builder::new().name("bgp".to_owned()).spawn(run).map(|_| handle)
-    });
-    let failure = started.as_ref().err().map(|error| {
-        let detail = format!("this member cannot start its BGP thread ({error}); reload it to try again");
-        condition!(Code::AdvertisingFails, Severity::Warning, "cannot speak BGP", detail)
-    });
-    reporter.report(Instant::now(), failure);
-    started.ok()
+fn start_runtime() -> std::io::Result<Handle> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new()
+        .name("bgp".to_owned())
+        .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(handle)
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, mpsc};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use phalanx_config::{Config, Seed, ServiceSpec};
@@ -16,6 +16,7 @@ use phalanx_forwarder::Forwarder;
 use phalanx_membership::Sign;
 use phalanx_netlink::{DiscoverySocket, EthernetSocket, Family, Hop, Link, Lookup, Netlink, RouteKind};
 
+use crate::bgp_speaker::has_installed_default_route;
 use crate::l2_announcer::hello_frame::{self, Hello};
 
 mod ping;
@@ -29,6 +30,9 @@ const REPLY_TIME: Duration = Duration::from_millis(250);
 
 /// A ping that a router returns to this host has been answered and counted within this time.
 const OWN_REPLY_TIME: Duration = Duration::from_millis(50);
+
+/// How long a member waits for the default route from BGP. That is several attempts to connect.
+const ROUTE_PATIENCE: Duration = Duration::from_secs(30);
 
 /// The most VIPs that are pinged. Any one of a running cluster's VIPs would do.
 const MAX_VIPS: usize = 8;
@@ -61,6 +65,11 @@ impl ClusterProbe {
             seeds: config.member.seeds.clone(),
             interfaces: config.forwarder.interfaces.clone(),
             vips: vips.into_iter().step_by(step).filter(|_| config.member.advertise).collect(),
+            awaits_route_until: config
+                .bgp
+                .as_ref()
+                .filter(|bgp| bgp.install_default_route)
+                .map(|_| Instant::now() + ROUTE_PATIENCE),
             forwarder,
             netlink: Netlink::open()?,
             hellos,
@@ -84,6 +93,7 @@ struct Worker {
     seeds: Vec<Seed>,
     interfaces: Vec<String>,
     vips: Vec<IpAddr>,
+    awaits_route_until: Option<Instant>,
     forwarder: Arc<dyn Forwarder>,
     netlink: Netlink,
     hellos: DiscoverySocket,
@@ -100,6 +110,12 @@ impl Worker {
         if usable.is_empty() {
             sleep(RESOLUTION_TIME);
             return vec![Sign::NoCarrier];
+        }
+        if self.awaits_route_until.is_some_and(|until| Instant::now() < until)
+            && !has_installed_default_route(&mut self.netlink)
+        {
+            sleep(RESOLUTION_TIME);
+            return vec![Sign::NoRoute];
         }
         let paths: Vec<_> = self
             .vips

@@ -21,13 +21,18 @@ use crate::takeover_delay::{self, Delayed, Takeovers};
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Peerings, Reason, VipEvent, VipState, can_advertise};
-use crate::{DeferenceCause, Placements, Standing};
+use crate::{BetterServed, DeferenceCause, Placements, Standing};
 
 /// Everything that determines which VIPs this member advertises.
 #[derive(Debug, Default)]
 pub(crate) struct Inputs {
     pub(crate) ready: bool,
+    /// See [`phalanx_status::Readiness::can_hand_off`].
+    pub(crate) can_hand_off: bool,
     pub(crate) leaving: bool,
+    /// The stage of a planned withdrawal, and [`Offer::residual_traffic`].
+    pub(crate) shutdown: Option<(crate::Shutdown, u64)>,
+    pub(crate) better_served: BTreeMap<IpAddr, BetterServed>,
     pub(crate) drained: bool,
     /// An override has drained this member's site, so it advertises no routes.
     pub(crate) site_drained: bool,
@@ -153,6 +158,7 @@ impl Evaluator {
             standing: inputs.standing,
             servers: ServerOffer::default(),
             hooks: inputs.hook_offers.clone(),
+            residual_traffic: inputs.shutdown.map(|(_, packets_per_second)| packets_per_second),
             routers: Some(inputs.routers.iter().map(|(address, path)| (*address, path.state)).collect()),
             lossy: Some(inputs.lossy.iter().map(|peer| peer.0).collect()),
         };
@@ -210,6 +216,7 @@ impl Evaluator {
         let vips = verdicts.into_iter().map(combine).collect();
         Advertisements {
             disabled: inputs.disabled,
+            shutdown: inputs.shutdown.map(|(stage, _)| stage),
             awaits_offers,
             delayed,
             offer: Arc::clone(&self.offer),
@@ -377,7 +384,10 @@ fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Ve
         (verdict, _) => verdict,
     };
     let can_route = || {
-        can_advertise(facts, Method::Route)?;
+        can_advertise(
+            &Facts { ready: facts.ready || inputs.can_hand_off && !inputs.ready, ..*facts },
+            Method::Route,
+        )?;
         if inputs.site_drained { Err(Reason::SiteDrained) } else { Ok(()) }
     };
     let bgp = |peerings: Peerings| can_route().and_then(|()| peerings.carry(address));
@@ -407,7 +417,11 @@ fn defer(
 ) {
     let is_gateway = inputs.gateways.contains_key(&address);
     let of_l2 = handicaps.of_l2(address, is_gateway, inputs.routers.get(&address), has_yielded);
-    let of_route = handicaps.of_route(address);
+    let better_served =
+        inputs.better_served.get(&address).filter(|better| better.is_routed(address, &inputs.members));
+    let of_route = better_served
+        .map(|better| Reason::ServedElsewhere(better.why.clone()))
+        .or_else(|| handicaps.of_route(address));
     for (verdict, reason) in verdicts.iter_mut().zip([of_l2, of_route.clone(), of_route]) {
         if let (Some(Ok(())), Some(reason)) = (&verdict, reason) {
             *verdict = Some(Err(reason));

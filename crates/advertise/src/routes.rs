@@ -24,7 +24,7 @@ use phalanx_status::{Code, EventKind, Problems, Reporter, Severity, Subject, con
 
 /// The route protocol number by which routing daemons recognize the routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
-const PROTOCOL: u8 = 80;
+pub(crate) const PROTOCOL: u8 = 80;
 
 /// The device's name. The kernel fills in the first free number, so members on one host do not collide.
 const DEVICE: &str = "phalanx%d";

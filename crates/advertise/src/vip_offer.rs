@@ -52,6 +52,9 @@ pub struct Offer {
     /// The IDs of the peers to which the member keeps losing packets. `None` before version 0.5.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) lossy: Option<BTreeSet<u32>>,
+    /// The packets per second that still arrive from clients, while the member waits for the routers to stop sending.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) residual_traffic: Option<u64>,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.

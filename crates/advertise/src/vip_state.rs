@@ -153,6 +153,8 @@ pub(crate) enum Reason {
     RouterSilent(RouterPath),
     /// The peers keep losing packets to this member, and a stable one offers the VIP.
     Unstable,
+    /// A peer that advertises the VIP serves it better, for this reason.
+    ServedElsewhere(String),
     Awaits(MemberId),
     Backends(Backends),
     /// The kernel refused the VIP's route, with this error.
@@ -211,6 +213,7 @@ impl fmt::Display for Reason {
                 write!(f, "router {router} does not answer on {interface}, but answers another member")
             }
             Self::Unstable => f.write_str("this member is unstable, and a stable one can advertise it"),
+            Self::ServedElsewhere(why) => f.write_str(why),
             Self::Awaits(member) => write!(
                 f,
                 "the VIP is new, and member {member} does not have the same services yet; update its configuration \

@@ -1,4 +1,4 @@
-//! One BFD session in asynchronous mode, without authentication or echoes (RFC 5880, RFC 5881).
+//! One BFD session in asynchronous mode, without authentication or echoes (RFC 5880, RFC 5881, RFC 5883).
 //!
 //! ```text
 //!   Down ── receives Down ──► Init ── receives Init or Up ──► Up
@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 
 /// The UDP port of single-hop control packets (RFC 5881 §4).
 pub const BFD_PORT: u16 = 3784;
+
+/// The UDP port of multihop control packets (RFC 5883 §5).
+pub const BFD_MULTIHOP_PORT: u16 = 4784;
 
 const PACKET_BYTES: usize = 24;
 
@@ -51,7 +54,7 @@ enum Diagnostic {
     AdministrativelyDown = 7,
 }
 
-/// A BFD session. The driver must pass it only packets from its router that arrive with a TTL of 255.
+/// A BFD session. The driver must pass it only packets from its router, and check their TTL.
 #[derive(Debug)]
 pub struct Bfd {
     settings: BfdSettings,
@@ -96,6 +99,11 @@ impl Bfd {
     /// Returns true while both sides hear each other.
     pub fn is_up(&self) -> bool {
         self.state == State::Up
+    }
+
+    /// Returns true while the router's session is known to answer this one, or to be about to.
+    pub const fn has_partner(&self) -> bool {
+        matches!(self.state, State::Init | State::Up)
     }
 
     /// Handles a control packet (§6.8.6). An invalid one is ignored.
@@ -151,14 +159,6 @@ impl Bfd {
     pub fn set_forwarding(&mut self, is_forwarding: bool) {
         if std::mem::replace(&mut self.is_forwarding, is_forwarding) && !is_forwarding {
             self.fail(Diagnostic::ForwardingPlaneReset);
-        }
-    }
-
-    /// Starts again, without a failure. Routers drop their BFD session with the BGP session, and that must not be taken
-    /// for a failure of the next one.
-    pub fn restart(&mut self) {
-        if self.is_up() {
-            self.enter(State::Down, Diagnostic::None);
         }
     }
 

@@ -11,18 +11,25 @@ use netgauze_bgp_pkt::notification::{
 use netgauze_parse_utils::error::ParseError;
 use netgauze_parse_utils::reader::SliceReader;
 
-use crate::{Families, notification_text};
+use crate::encode::GRACEFUL_SHUTDOWN;
+use crate::{DefaultRoute, DefaultRoutes, Families, Role, notification_text};
 
 // RFC 4271 §4.1.
 const MARKER: [u8; 16] = [0xff; 16];
 const HEADER_BYTES: usize = 19;
 pub(crate) const MAX_MESSAGE_BYTES: usize = 4096;
 
+// The types of path attributes (RFC 1997, RFC 4760).
+const COMMUNITIES: u8 = 8;
+const MP_REACH_NLRI: u8 = 14;
+const MP_UNREACH_NLRI: u8 = 15;
+
 /// A message from a router.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Message {
     Open(Open),
-    Update,
+    /// The default routes that it advertises or withdraws.
+    Update(DefaultRoutes),
     /// The reason, for people.
     Notification(String),
     Keepalive,
@@ -39,6 +46,8 @@ pub(crate) struct Open {
     pub(crate) families: Families,
     /// The router accepts IPv4 routes with an IPv6 next hop (RFC 8950).
     pub(crate) has_extended_next_hop: bool,
+    /// The router's role, as RFC 9234 numbers it.
+    pub(crate) role: Option<u8>,
 }
 
 /// Returns the first message in `bytes` with its length, or `None` if it is incomplete. An error is the NOTIFICATION with
@@ -77,9 +86,9 @@ pub(crate) fn message(bytes: &[u8]) -> Result<Option<(Message, usize)>, Notifica
             let error = OpenMessageError::UnsupportedVersionNumber { value: [0, 4].into() };
             return Err(Notification::OpenMessageError(error));
         }
-        (2, _) => check_update(SliceReader::new(body))
-            .map(|()| Message::Update)
-            .map_err(Notification::UpdateMessageError)?,
+        (2, _) => {
+            update(SliceReader::new(body)).map(Message::Update).map_err(Notification::UpdateMessageError)?
+        }
         (3, [code, subcode, data @ ..]) => {
             Message::Notification(notification_text::describe(*code, *subcode, data))
         }
@@ -98,6 +107,7 @@ fn open(mut body: SliceReader<'_>) -> Result<Result<Open, OpenMessageError>, Par
         has_as4: false,
         families: Families::default(),
         has_extended_next_hop: false,
+        role: None,
     };
     let mut length = usize::from(body.read_u8()?);
     // RFC 9072 §2.
@@ -123,6 +133,7 @@ fn open(mut body: SliceReader<'_>) -> Result<Result<Open, OpenMessageError>, Par
                 (5, list) => {
                     open.has_extended_next_hop |= list.chunks(6).any(|entry| entry == [0, 1, 0, 1, 0, 2])
                 }
+                (Role::CAPABILITY, &[role]) => open.role = Some(role),
                 // RFC 6793 §3.
                 (65, &[a, b, c, d]) => (open.asn, open.has_as4) = (u32::from_be_bytes([a, b, c, d]), true),
                 _ => {}
@@ -134,36 +145,70 @@ fn open(mut body: SliceReader<'_>) -> Result<Result<Open, OpenMessageError>, Par
     Ok(Ok(open))
 }
 
-/// Finds the errors in an UPDATE for which RFC 7606 still resets the session. Its other remedies discard routes or
-/// attributes, and this speaker discards all.
-fn check_update(mut body: SliceReader<'_>) -> Result<(), UpdateMessageError> {
+/// Finds the default routes in an UPDATE, and the errors for which RFC 7606 still resets the session. Its other remedies
+/// discard routes or attributes.
+fn update(mut body: SliceReader<'_>) -> Result<DefaultRoutes, UpdateMessageError> {
     let malformed = || UpdateMessageError::MalformedAttributeList { value: Box::default() };
     // §3 (b).
     let withdrawn = value(&mut body, true).map_err(|_| malformed())?;
     let mut attributes = value(&mut body, true).map_err(|_| malformed())?;
     // §5.3.
-    if !is_prefix_list(withdrawn) || !is_prefix_list(body) {
-        return Err(UpdateMessageError::InvalidNetworkField { value: Box::default() });
-    }
-    // §3 (g): MP_REACH_NLRI and MP_UNREACH_NLRI must not repeat.
-    let mut seen = [false; 2];
+    let invalid = || UpdateMessageError::InvalidNetworkField { value: Box::default() };
+    let is_withdrawn = has_default(withdrawn, 32).ok_or_else(invalid)?;
+    let is_advertised = has_default(body, 32).ok_or_else(invalid)?;
+    let mut multiprotocol = [None; 2];
+    let mut advertised = DefaultRoute::Present;
     while let Ok([flags, kind]) = attributes.read_array()
-        && value(&mut attributes, flags & 0x10 != 0).is_ok()
+        && let Ok(value) = value(&mut attributes, flags & 0x10 != 0)
     {
-        if matches!(kind, 14 | 15) && std::mem::replace(&mut seen[usize::from(kind - 14)], true) {
-            return Err(malformed());
+        let is_graceful = |community: &[u8]| community == GRACEFUL_SHUTDOWN.to_be_bytes();
+        match kind {
+            COMMUNITIES if value.as_slice().chunks(4).any(is_graceful) => {
+                advertised = DefaultRoute::ShuttingDown
+            }
+            MP_REACH_NLRI | MP_UNREACH_NLRI => {
+                let families = default_families(value, kind == MP_REACH_NLRI).unwrap_or_default();
+                // §3 (g).
+                if multiprotocol[usize::from(kind - MP_REACH_NLRI)].replace(families).is_some() {
+                    return Err(malformed());
+                }
+            }
+            _ => {}
         }
     }
-    Ok(())
+    let [reach, unreach] = multiprotocol.map(Option::unwrap_or_default);
+    let change = |is_advertised, is_withdrawn| match (is_advertised, is_withdrawn) {
+        (true, _) => Some(advertised),
+        (false, true) => Some(DefaultRoute::Absent),
+        (false, false) => None,
+    };
+    Ok(DefaultRoutes {
+        ipv4: change(is_advertised || reach.ipv4, is_withdrawn || unreach.ipv4),
+        ipv6: change(reach.ipv6, unreach.ipv6),
+    })
 }
 
-fn is_prefix_list(mut list: SliceReader<'_>) -> bool {
-    while let Ok(bits) = list.read_u8() {
-        if bits > 32 || list.read_bytes(bits.div_ceil(8).into()).is_err() {
-            return false;
-        }
+/// Returns the family whose default route a multiprotocol attribute has (RFC 4760 §3 and §4), or `None` if it is unreadable.
+fn default_families(mut attribute: SliceReader<'_>, has_next_hop: bool) -> Option<Families> {
+    let family: [u8; 3] = attribute.read_array().ok()?;
+    if has_next_hop {
+        value(&mut attribute, false).ok()?;
+        attribute.read_u8().ok()?;
     }
-    true
+    let is_present = has_default(attribute, 128)?;
+    Some(Families { ipv4: is_present && family == [0, 1, 1], ipv6: is_present && family == [0, 2, 1] })
+}
+
+/// Returns whether a list of prefixes has the default route, or `None` if it is unreadable.
+fn has_default(mut list: SliceReader<'_>, max_bits: u8) -> Option<bool> {
+    let mut is_present = false;
+    while let Ok(bits) = list.read_u8() {
+        if bits > max_bits || list.read_bytes(bits.div_ceil(8).into()).is_err() {
+            return None;
+        }
+        is_present |= bits == 0;
+    }
+    Some(is_present)
 }
 
 /// Reads a value that follows its length.

@@ -5,27 +5,31 @@ use std::net::{IpAddr, Ipv6Addr};
 use netgauze_bgp_pkt::BgpMessage;
 use netgauze_bgp_pkt::capabilities::{
     BgpCapability, ExtendedNextHopEncoding, ExtendedNextHopEncodingCapability, FourOctetAsCapability,
-    MultiProtocolExtensionsCapability,
+    MultiProtocolExtensionsCapability, UnrecognizedCapability,
 };
 use netgauze_bgp_pkt::community::{Community, LargeCommunity};
 use netgauze_bgp_pkt::nlri::{Ipv4Unicast, Ipv4UnicastAddress, Ipv6Unicast, Ipv6UnicastAddress};
 use netgauze_bgp_pkt::open::{BgpOpenMessage, BgpOpenMessageParameter};
 use netgauze_bgp_pkt::path_attribute::{
     As2PathSegment, As4Path, As4PathSegment, AsPath, AsPathSegmentType, Communities, LargeCommunities,
-    LocalPreference, MpReach, MpUnreach, MultiExitDiscriminator, NextHop, Origin, PathAttribute,
-    PathAttributeValue as Value,
+    LocalPreference, MpReach, MpUnreach, MultiExitDiscriminator, NextHop, OnlyToCustomer, Origin,
+    PathAttribute, PathAttributeValue as Value,
 };
 use netgauze_bgp_pkt::update::BgpUpdateMessage;
 use netgauze_iana::address_family::{AddressFamily, AddressType};
 use netgauze_parse_utils::WritablePdu as _;
 
-use crate::{Attributes, Settings};
+use crate::{Attributes, Families, Role, Settings, Shutdown};
 
 /// Stands for an AS number that does not fit into two bytes (RFC 6793 §9).
 const AS_TRANS: u16 = 23_456;
 
 /// RFC 8326 §5.
-const GRACEFUL_SHUTDOWN: u32 = 0xffff_0000;
+pub(crate) const GRACEFUL_SHUTDOWN: u32 = 0xffff_0000;
+
+/// The extra length of a path during a graceful shutdown, for routers that ignore the community. It exceeds what one
+/// `prepend` can add to a reserve site's path.
+const GRACEFUL_PREPEND: u8 = 12;
 
 /// What routers assume for a route without a local preference.
 const DEFAULT_LOCAL_PREF: u32 = 100;
@@ -57,6 +61,10 @@ pub(crate) fn open(settings: &Settings) -> BgpMessage {
         capabilities
             .push(BgpCapability::ExtendedNextHopEncoding(ExtendedNextHopEncodingCapability::new([encoding])));
     }
+    if let Some(role) = settings.role {
+        capabilities
+            .push(BgpCapability::Unrecognized(UnrecognizedCapability::new(Role::CAPABILITY, [role.value()])));
+    }
     BgpMessage::Open(BgpOpenMessage::new(
         two_bytes(settings.local_asn),
         u16::try_from(settings.hold_time.as_secs()).unwrap_or(u16::MAX),
@@ -79,6 +87,17 @@ pub(crate) fn withdraw(settings: &Settings, addresses: &[IpAddr], out: &mut Vec<
     }
 }
 
+/// Appends the End-of-RIB markers, for which a restarted router may wait before it selects routes (RFC 4724 §2).
+pub(crate) fn end_of_rib(families: Families, out: &mut Vec<u8>) {
+    if families.ipv4 {
+        write(&BgpMessage::Update(BgpUpdateMessage::new([], [], [])), out);
+    }
+    if families.ipv6 {
+        let empty = Value::MpUnreach(MpUnreach::Ipv6Unicast { nlri: Box::default() });
+        write(&BgpMessage::Update(BgpUpdateMessage::new([], path_attributes(vec![empty]), [])), out);
+    }
+}
+
 /// Appends the UPDATEs that advertise `addresses`. `has_as4` says whether the peer reads four-byte AS numbers.
 pub(crate) fn advertise(
     settings: &Settings,
@@ -90,7 +109,8 @@ pub(crate) fn advertise(
     for nlri in batches(addresses) {
         let mut values = common_values(settings, has_as4, attributes);
         // Routers expect a link-local next hop in the second field (RFC 2545 §3).
-        let link_local = |next_hop: Ipv6Addr| next_hop.is_unicast_link_local().then_some(next_hop);
+        let link_local =
+            |next_hop: Ipv6Addr| next_hop.is_unicast_link_local().then_some(next_hop).or(settings.link_local);
         let (reach, plain) = match (nlri, settings.next_hop) {
             (Nlri::V4(nlri), IpAddr::V4(next_hop)) => (Value::NextHop(NextHop::new(next_hop)), nlri),
             (Nlri::V4(nlri), next_hop @ IpAddr::V6(v6)) => {
@@ -134,14 +154,22 @@ fn batches(addresses: &[IpAddr]) -> Vec<Nlri> {
 /// Returns all path attributes but the next hop.
 fn common_values(settings: &Settings, has_as4: bool, attributes: &Attributes) -> Vec<Value> {
     let mut values = vec![Value::Origin(Origin::IGP)];
+    let shutdown =
+        attributes.shutdown.map(|stage| if settings.is_internal() { Shutdown::Graceful } else { stage });
     if settings.is_internal() {
         // RFC 4271 §5.1.2 and §5.1.5, and RFC 8326 §4.
         let preference = attributes.local_pref.unwrap_or(DEFAULT_LOCAL_PREF);
-        let preference = if attributes.is_shutting_down { 0 } else { preference };
+        let preference = if shutdown.is_some() { 0 } else { preference };
         values.push(Value::AsPath(AsPath::as4_path_segments([])));
         values.push(Value::LocalPreference(LocalPreference::new(preference)));
     } else {
-        let (asn, length) = (settings.local_asn, 1 + usize::from(attributes.prepend.min(MAX_PREPEND)));
+        let asn = settings.local_asn;
+        let extra = match shutdown {
+            None => 0,
+            Some(Shutdown::Lengthened) => 1,
+            Some(Shutdown::Graceful) => GRACEFUL_PREPEND,
+        };
+        let length = 1 + usize::from(attributes.prepend.saturating_add(extra).min(MAX_PREPEND));
         let wide = [As4PathSegment::new(AsPathSegmentType::AsSequence, vec![asn; length])];
         if has_as4 {
             values.push(Value::AsPath(AsPath::as4_path_segments(wide)));
@@ -152,9 +180,13 @@ fn common_values(settings: &Settings, has_as4: bool, attributes: &Attributes) ->
             values.extend(u16::try_from(asn).is_err().then(|| Value::As4Path(As4Path::new(wide))));
         }
     }
+    // RFC 9234 §5.
+    if settings.role == Some(Role::Peer) {
+        values.push(Value::OnlyToCustomer(OnlyToCustomer::new(settings.local_asn)));
+    }
     values.extend(attributes.med.map(|med| Value::MultiExitDiscriminator(MultiExitDiscriminator::new(med))));
     let mut standard: Vec<u32> = attributes.communities.iter().copied().take(MAX_COMMUNITIES).collect();
-    if attributes.is_shutting_down && !standard.contains(&GRACEFUL_SHUTDOWN) {
+    if shutdown == Some(Shutdown::Graceful) && !standard.contains(&GRACEFUL_SHUTDOWN) {
         standard.push(GRACEFUL_SHUTDOWN);
     }
     // An empty list is malformed (RFC 7606 §7.8).
@@ -182,7 +214,7 @@ fn path_attributes(mut values: Vec<Value>) -> Vec<PathAttribute> {
             Value::MpReach(_) | Value::MpUnreach(_) => (true, false, true),
             Value::Communities(_) | Value::LargeCommunities(_) => (true, true, true),
             Value::MultiExitDiscriminator(_) => (true, false, false),
-            Value::As4Path(_) => (true, true, false),
+            Value::As4Path(_) | Value::OnlyToCustomer(_) => (true, true, false),
             _ => (false, true, false),
         };
         PathAttribute::from(optional, transitive, false, may_be_long, value).ok()

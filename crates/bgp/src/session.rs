@@ -6,7 +6,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use netgauze_bgp_pkt::notification::{
 };
 
 use crate::decode::{self, Message, Open};
-use crate::{Attributes, Routes, encode};
+use crate::{Attributes, DefaultRoute, DefaultRoutes, Role, Routes, encode};
 
 /// How long a router may take to send its OPEN.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,19 +27,23 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Settings {
     /// The speaker's AS number.
     pub local_asn: u32,
-    /// The AS number that the router must have.
-    pub peer_asn: u32,
+    /// The AS number that the router must have. `None` accepts any but the speaker's own.
+    pub peer_asn: Option<u32>,
     /// The speaker's BGP identifier.
     pub router_id: Ipv4Addr,
     /// The hold time to propose, at least 3 s.
     pub hold_time: Duration,
     /// The next hop of all routes. With an IPv4 address, the session carries no IPv6 routes.
     pub next_hop: IpAddr,
+    /// The speaker's link-local address, if the router is on its link (RFC 2545 §3).
+    pub link_local: Option<Ipv6Addr>,
+    /// The role to offer, and to check the router's against.
+    pub role: Option<Role>,
 }
 
 impl Settings {
-    pub(crate) const fn is_internal(&self) -> bool {
-        self.local_asn == self.peer_asn
+    pub(crate) fn is_internal(&self) -> bool {
+        self.peer_asn == Some(self.local_asn)
     }
 }
 
@@ -83,7 +87,8 @@ pub enum Cease {
 
 /// One BGP session.
 ///
-/// **Getters**: [`state`](Self::state), [`families`](Self::families), [`advertised`](Self::advertised). **Inputs**:
+/// **Getters**: [`state`](Self::state), [`families`](Self::families), [`advertised`](Self::advertised),
+/// [`peer_asn`](Self::peer_asn), [`default_routes`](Self::default_routes). **Inputs**:
 /// [`handle_bytes`](Self::handle_bytes), [`handle_timeout`](Self::handle_timeout). **Commands**:
 /// [`set_routes`](Self::set_routes), [`cease`](Self::cease). **Outputs**: [`poll_transmit`](Self::poll_transmit),
 /// [`poll_timeout`](Self::poll_timeout).
@@ -93,6 +98,8 @@ pub struct Session {
     state: State,
     families: Families,
     has_as4: bool,
+    peer_asn: Option<u32>,
+    default_routes: DefaultRoutes,
     /// The negotiated hold time. Zero switches both timers off.
     hold_time: Duration,
     hold_until: Option<Instant>,
@@ -105,6 +112,7 @@ pub struct Session {
     /// The routes that the router was given.
     sent: Routes,
     pending: Pending,
+    has_sent_end_of_rib: bool,
 }
 
 /// What the next UPDATEs must contain.
@@ -125,6 +133,8 @@ impl Session {
             state: State::OpenSent,
             families: Families::default(),
             has_as4: false,
+            peer_asn: None,
+            default_routes: DefaultRoutes::default(),
             hold_time: OPEN_TIMEOUT,
             hold_until: Some(now + OPEN_TIMEOUT),
             keepalive_at: None,
@@ -132,7 +142,8 @@ impl Session {
             queued,
             wanted: Arc::default(),
             sent: Routes::new(),
-            pending: Pending::Nothing,
+            pending: Pending::Changes,
+            has_sent_end_of_rib: false,
         }
     }
 
@@ -144,6 +155,16 @@ impl Session {
     /// The families whose routes reach the router now.
     pub fn families(&self) -> Families {
         if self.state == State::Established { self.families } else { Families::default() }
+    }
+
+    /// The router's AS number, once its OPEN is accepted.
+    pub const fn peer_asn(&self) -> Option<u32> {
+        self.peer_asn
+    }
+
+    /// The default routes that the router advertises.
+    pub const fn default_routes(&self) -> DefaultRoutes {
+        self.default_routes
     }
 
     /// The number of routes that the router was given.
@@ -233,7 +254,8 @@ impl Session {
             (_, Message::Notification(reason)) => self.close(format!("the router reported {reason}")),
             (State::OpenSent, Message::Open(open)) => self.handle_open(now, &open),
             (State::OpenConfirm, Message::Keepalive) => self.state = State::Established,
-            (State::Established, Message::Keepalive | Message::Update) => {}
+            (State::Established, Message::Keepalive) => {}
+            (State::Established, Message::Update(update)) => self.default_routes.apply(update),
             (State::Established, Message::RouteRefresh) => self.pending = Pending::Everything,
             _ => {
                 let error = FiniteStateMachineError::Unspecific { value: Box::default() };
@@ -254,10 +276,21 @@ impl Session {
             ipv4: open.families.ipv4 && (!over_ipv6 || open.has_extended_next_hop),
             ipv6: open.families.ipv6 && over_ipv6,
         };
-        let (error, reason) = if open.asn != settings.peer_asn {
-            let reason =
-                format!("the router has AS {}, but the peer's asn is {}", open.asn, settings.peer_asn);
+        let wanted_role = settings.role.map(Role::counterpart);
+        let (error, reason) = if settings
+            .peer_asn
+            .map_or(open.asn == settings.local_asn, |asn| asn != open.asn)
+        {
+            let wanted = settings.peer_asn.map_or_else(|| "\"external\"".to_owned(), |asn| asn.to_string());
+            let reason = format!("the router has AS {}, but the peer's asn is {wanted}", open.asn);
             (OpenMessageError::BadPeerAs { value }, reason)
+        } else if let Some(((wanted, name), role)) = wanted_role.zip(open.role)
+            && role != wanted
+        {
+            (
+                OpenMessageError::RoleMismatch { value },
+                format!("the peer's role needs the role {name} on the router"),
+            )
         } else if open.router_id.is_unspecified()
             || settings.is_internal() && open.router_id == settings.router_id
         {
@@ -277,6 +310,9 @@ impl Session {
             (OpenMessageError::UnsupportedCapability { value }, format!("the router does not offer {needed}"))
         } else {
             (self.state, self.families, self.has_as4) = (State::OpenConfirm, families, open.has_as4);
+            self.peer_asn = Some(open.asn);
+            let absent = |is_carried: bool| is_carried.then_some(DefaultRoute::Absent);
+            self.default_routes = DefaultRoutes { ipv4: absent(families.ipv4), ipv6: absent(families.ipv6) };
             self.hold_time = settings.hold_time.min(Duration::from_secs(open.hold_seconds.into()));
             self.keepalive_at = (!self.hold_time.is_zero()).then(|| now + self.hold_time / 3);
             return encode::write(&BgpMessage::KeepAlive, &mut self.queued);
@@ -299,6 +335,9 @@ impl Session {
         for (attributes, addresses) in groups {
             encode::advertise(settings, self.has_as4, attributes, &addresses, out);
         }
+        if !std::mem::replace(&mut self.has_sent_end_of_rib, true) {
+            encode::end_of_rib(self.families, out);
+        }
     }
 
     fn fail(&mut self, notification: Notification, reason: String) {
@@ -311,6 +350,7 @@ impl Session {
     fn close(&mut self, reason: String) {
         (self.state, self.hold_until, self.keepalive_at) = (State::Closed(reason), None, None);
         self.sent.clear();
+        self.default_routes = DefaultRoutes::default();
     }
 
     const fn is_closed(&self) -> bool {

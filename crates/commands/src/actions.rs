@@ -8,6 +8,7 @@ use hyper::{Method, StatusCode};
 use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload};
 
 use crate::client::{Client, Request, lacks_route};
+use crate::drain_progress::awaits_routers;
 use crate::drain_wait::{POLL_INTERVAL, millis};
 use crate::output::{EXIT_USAGE, print, print_error, print_json};
 use crate::text;
@@ -251,7 +252,13 @@ async fn print_progress(client: &Client) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // Ignore errors here: the leave request itself reports them.
-        let Ok(Health { reasons, .. }) = wait::health(client).await else { continue };
+        let Ok(Health { mut reasons, .. }) = wait::health(client).await else { continue };
+        if reasons.is_empty()
+            && let Ok(status) = client.call::<phalanx_admin::Overview>(Request::get("/v1/status")).await
+        {
+            let own = status.withdrawals.iter().filter(|withdrawal| withdrawal.member == status.local);
+            reasons.extend(own.map(|own| format!("this member {}", awaits_routers(own.packets_per_second))));
+        }
         for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
             print_error(reason);
         }

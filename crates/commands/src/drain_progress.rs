@@ -119,6 +119,11 @@ impl DrainedBackend {
     }
 }
 
+/// Describes a planned withdrawal, after the name of a member or a site.
+pub(crate) fn awaits_routers(packets_per_second: u64) -> String {
+    format!("waits for the routers to stop sending: {packets_per_second} packets per second still arrive")
+}
+
 fn find_member(members: &Members, id: u32) -> Option<&MemberStatus> {
     let by_address =
         || members.members.iter().find(|member| member.address == IpAddr::from(id.to_be_bytes()));
@@ -237,10 +242,16 @@ impl DrainProgress {
         let there = || members.members.iter().filter(|member| member.site == site);
         let has_routes =
             there().any(|member| status.vips.iter().any(|vip| vip.routed_by.contains(&member.id)));
+        let withdrawals =
+            status.withdrawals.iter().filter(|one| there().any(|member| member.id == one.member));
         if status.drained_sites.iter().all(|drained| drained.site != site) {
             Self::Failed(format!("the drain of site {site} was cleared or has expired"))
         } else if members.members.iter().all(|member| member.weight == 0) {
             Self::Failed(format!("site {site} keeps its connections, because no other member can own them"))
+        } else if let Some(rate) =
+            withdrawals.map(|withdrawal| withdrawal.packets_per_second).reduce(u64::saturating_add)
+        {
+            Self::Waiting(format!("site {site} {}", awaits_routers(rate)))
         } else if has_routes {
             Self::Waiting(format!("site {site} still advertises routes"))
         } else if members.pending_view.is_some()

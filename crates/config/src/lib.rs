@@ -44,7 +44,9 @@ pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
-pub use model::bgp::{BgpConfig, BgpPeer, Community, Password, PeerAddress, RouteAttributes};
+pub use model::bgp::{
+    BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
+};
 pub use model::check_load::CheckKey;
 pub use model::claims::Claims;
 pub use model::definition::{

@@ -20,6 +20,7 @@ pub(crate) mod script_check;
 pub(crate) mod service;
 pub(crate) mod service_fields;
 pub(crate) mod service_rules;
+mod service_sites;
 pub(crate) mod takeover;
 pub(crate) mod tracker;
 pub(crate) mod validator;

@@ -11,8 +11,11 @@
 //! ```
 //! "Serves more" is a strict order. Two members with the same outage never yield to each other, and the member that
 //! serves most is never demoted. A dead backend affects all members equally, and demotes none.
+//!
+//! The same comparison, for the services of one VIP, tells the member which routes to leave to a peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
@@ -45,16 +48,31 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct SelfDemotion {
     state: DemotionState,
     outage: Outage,
-    /// The live peers that own flows. Empty unless this member may own flows too.
-    owners: Vec<MemberId>,
+    /// Flows are owned at the site where they enter, so only a peer at this member's site can take its flows.
+    owns_at_entry: bool,
+    /// The live peers that own flows: those that could take this member's, and the others. Empty unless this member may own
+    /// flows too.
+    owners: [Vec<MemberId>; 2],
+    /// The VIPs of which a peer serves more, each with that peer, and when it has last shown that.
+    better_served: BTreeMap<(IpAddr, MemberId), Instant>,
     query: Option<Query>,
     awaits_replies: bool,
     /// The replies that the next [`Self::handle_outage`] evaluates.
     replies: Replies<Serves>,
-    turn: usize,
+    turns: [usize; 2],
 }
 
 impl SelfDemotion {
+    /// Creates the state of a serving member. `owns_at_entry` is true with `owner_site = "entry"`.
+    pub fn new(owns_at_entry: bool) -> Self {
+        Self { owns_at_entry, ..Self::default() }
+    }
+
+    /// Lists the VIPs of which a peer serves all services that this member does, and more, each with such a peer.
+    pub fn better_served(&self) -> impl Iterator<Item = (IpAddr, MemberId)> {
+        self.better_served.keys().copied()
+    }
+
     /// Whether the member is demoted.
     pub const fn state(&self) -> DemotionState {
         self.state
@@ -88,26 +106,38 @@ impl SelfDemotion {
     ) {
         self.outage = outage;
         let replies = std::mem::take(&mut self.replies);
-        self.owners.clear();
-        if !wants_flows || view.get(local).is_none_or(|own| own.state != MemberState::Active) {
+        self.owners = Default::default();
+        self.better_served.retain(|_, at| now.saturating_duration_since(*at) < RECOVERY_DELAY);
+        let Some(own) = view.get(local).filter(|own| wants_flows && own.state == MemberState::Active) else {
             // A member that owns no flows, such as a director, need not reach any backend.
             self.state = DemotionState::Serving;
             return;
+        };
+        // A site that serves nothing has nothing to keep.
+        let is_confined = self.owns_at_entry && !self.outage.all && !self.outage.blocked;
+        let mut has_others = false;
+        for (member, _) in view.ranked().filter(|(member, _)| member.id != local) {
+            let is_elsewhere = is_confined && member.metadata.site != own.metadata.site;
+            // A suspected member keeps its rows until it is confirmed dead.
+            has_others |= !is_elsewhere;
+            if member.liveness == Liveness::Alive {
+                self.owners[usize::from(is_elsewhere)].push(member.id);
+            }
         }
-        let others = || view.ranked().map(|(member, _)| member).filter(|member| member.id != local);
-        self.owners
-            .extend(others().filter(|member| member.liveness == Liveness::Alive).map(|member| member.id));
-        // A suspected member keeps its rows until it is confirmed dead.
-        let has_others = others().next().is_some();
+        let mut better = None;
         // All peers may have been too busy to reply, which proves nothing.
-        let has_reply = replies.iter().any(|(_, reply)| !matches!(reply, Err(NoReply::Silent(_))));
+        let mut has_reply = false;
+        for (query, (member, reply)) in
+            self.query.iter().flat_map(|query| std::iter::repeat(query).zip(&replies))
+        {
+            let vips = reply.iter().flat_map(|theirs| better_vips(theirs, &self.outage, query));
+            self.better_served.extend(vips.map(|vip| ((vip, *member), now)));
+            if !self.owners[1].contains(member) {
+                has_reply |= !matches!(reply, Err(NoReply::Silent(_)));
+                better = better.or_else(|| is_better(reply, &self.outage, query).then_some(*member));
+            }
+        }
         if has_reply || self.outage.is_empty() || !has_others {
-            let better = self.query.as_ref().and_then(|query| {
-                replies
-                    .iter()
-                    .find(|(_, reply)| is_better(reply, &self.outage, query))
-                    .map(|(member, _)| *member)
-            });
             self.state = self.state.next(now, better, has_others);
         }
     }
@@ -120,12 +150,16 @@ impl SelfDemotion {
     /// Returns the members to ask, and the services to ask them about, if a query is due.
     pub fn poll_query(&mut self, now: Instant) -> Option<(Vec<MemberId>, Vec<ServiceKey>)> {
         let is_due = self.query.as_ref().is_none_or(|query| now.duration_since(query.at) >= QUERY_INTERVAL);
-        if self.outage.is_empty() || self.owners.is_empty() || self.awaits_replies || !is_due {
+        if self.outage.is_empty() || self.owners.iter().all(Vec::is_empty) || self.awaits_replies || !is_due {
             return None;
         }
-        let count = self.owners.len().min(QUERY_FANOUT);
-        let asked = self.owners.iter().cycle().skip(self.turn).take(count).copied().collect();
-        self.turn = (self.turn + count) % self.owners.len();
+        let mut asked = Vec::new();
+        for (owners, turn) in self.owners.iter().zip(&mut self.turns).filter(|(owners, _)| !owners.is_empty())
+        {
+            let count = owners.len().min(QUERY_FANOUT);
+            asked.extend(owners.iter().cycle().skip(*turn).take(count));
+            *turn = (*turn + count) % owners.len();
+        }
         self.awaits_replies = true;
         Some((asked, self.query.insert(self.outage.query(now)).services.clone()))
     }
@@ -189,13 +223,35 @@ fn is_better(reply: &Result<Serves, NoReply>, outage: &Outage, query: &Query) ->
     let has_ours = outage.all
         || outage.blocked
         || !theirs.lacks_more && theirs.lacks.iter().all(|key| outage.services.contains_key(key));
-    // Only a check that passed after our outage began counts. Otherwise the backend may have died since.
-    let mut proofs = query.services.iter().zip(&theirs.answered_ms);
-    let has_more = proofs.any(|(key, answered)| match (outage.services.get(key), answered) {
-        (Some(since), Some(ago)) => query.at.saturating_duration_since(*since) > Duration::from_millis(*ago),
-        _ => false,
-    });
-    !theirs.blocked && has_ours && (outage.blocked || has_more)
+    !theirs.blocked && has_ours && (outage.blocked || proven(theirs, outage, query).next().is_some())
+}
+
+/// Returns the VIPs of which a peer serves everything that this member does, and more.
+fn better_vips(theirs: &Serves, outage: &Outage, query: &Query) -> BTreeSet<IpAddr> {
+    let mut vips: BTreeSet<IpAddr> = proven(theirs, outage, query).map(|key| key.address).collect();
+    if outage.all && !vips.is_empty() {
+        // The query names only some of the services.
+        vips.extend(outage.services.keys().map(|key| key.address));
+    }
+    let only_they_lack = theirs.lacks.iter().filter(|key| !outage.services.contains_key(key));
+    for key in only_they_lack.filter(|_| !outage.all) {
+        vips.remove(&key.address);
+    }
+    vips.retain(|_| !theirs.blocked && (outage.all || !theirs.lacks_more));
+    vips
+}
+
+/// Iterates over the services that a peer has served during this member's outage. An earlier check proves nothing, because
+/// the backend may have died since.
+fn proven<'a>(
+    theirs: &'a Serves,
+    outage: &'a Outage,
+    query: &'a Query,
+) -> impl Iterator<Item = &'a ServiceKey> {
+    query.services.iter().zip(&theirs.answered_ms).filter_map(|(key, answered)| {
+        let age = query.at.saturating_duration_since(*outage.services.get(key)?);
+        (age > Duration::from_millis((*answered)?)).then_some(key)
+    })
 }
 
 /// The state machine of self-demotion, as in the diagram above.

@@ -158,6 +158,15 @@ pub const fn source_port(flow_hash: u64) -> u16 {
     0xc000 | (flow_hash >> 32) as u16 & 0x3fff
 }
 
+/// The number of shares in which flows are spread over the routers that lead to one destination.
+pub const ECMP_BUCKETS: u32 = 16;
+
+/// Returns a flow's share of [`ECMP_BUCKETS`].
+#[inline(always)]
+pub const fn ecmp_bucket(flow_hash: u64) -> u32 {
+    (flow_hash >> 32) as u32 & (ECMP_BUCKETS - 1)
+}
+
 /// Replaces the low `bits` (0 to 16) of `source` with bits of the flow hash, so that tunnels without ports still spread
 /// over receive queues. Use it only if this host may send from all of these addresses, and nothing filters them.
 #[inline(always)]

@@ -169,11 +169,22 @@ pub struct Hop {
     pub source_mac: [u8; 6],
     /// The largest IP packet, in bytes.
     pub mtu: u16,
+    /// The destination's group in `ECMP_GROUPS`, or 0 if it has no other next hop.
+    pub group: u8,
     /// Padding, always zero.
-    pub reserved: [u8; 2],
+    pub reserved: u8,
 }
 
 const _: () = assert!(size_of::<Hop>() == 20 && core::mem::offset_of!(Hop, destination_mac) == 4);
+
+/// The entries of `ECMP_GROUPS` for one forwarding plan: 32 groups, of which the first is unused.
+pub const ECMP_ENTRIES: u32 = 32 * phalanx_flow::encap::ECMP_BUCKETS;
+
+/// Returns the key in `ECMP_GROUPS` of a group's first bucket.
+#[inline(always)]
+pub const fn ecmp_key(plan: u32, group: u8) -> u32 {
+    plan.wrapping_mul(ECMP_ENTRIES).wrapping_add(group as u32 * phalanx_flow::encap::ECMP_BUCKETS)
+}
 
 /// A bit of [`Hop::interface`]: the daemon must send the packets that leave through this interface.
 pub const BY_DAEMON: u32 = 1 << 31;
@@ -421,7 +432,8 @@ impl FibLookup {
             mtu: self.length_mtu,
             source_mac: self.source_mac,
             destination_mac: self.destination_mac,
-            reserved: [0; 2],
+            group: 0,
+            reserved: 0,
         }
     }
 }

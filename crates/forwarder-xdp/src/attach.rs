@@ -63,8 +63,7 @@ impl Egresses {
 
     /// Returns true if one of the next hops uses an interface that did not exist when the kernel was queried.
     pub(crate) fn are_outdated(&self, next_hops: &NextHops) -> bool {
-        let NextHops { members, backends, .. } = next_hops;
-        let mut hops = members.iter().chain(backends).flatten();
+        let mut hops = next_hops.all();
         self.known.as_ref().is_some_and(|known| hops.any(|hop| !known.contains_key(&hop.interface)))
     }
 }
@@ -224,14 +223,8 @@ impl Attachments {
                 interface: nic,
             }));
         }
-        let mut leaving: Vec<u32> = next_hops
-            .members
-            .iter()
-            .chain(&next_hops.backends)
-            .flatten()
-            .filter(|hop| !egresses.takes(hop))
-            .map(|hop| hop.interface)
-            .collect();
+        let mut leaving: Vec<u32> =
+            next_hops.all().filter(|hop| !egresses.takes(hop)).map(|hop| hop.interface).collect();
         leaving.sort_unstable();
         leaving.dedup();
         slow.extend(leaving.into_iter().filter_map(|index| {
@@ -302,7 +295,8 @@ fn attach_error(name: &str, index: u32, error: io::Error) -> StartError {
 mod tests {
     use super::*;
 
-    const HOP: NextHop = NextHop { interface: 3, source_mac: [2; 6], destination_mac: [4; 6], mtu: 1500 };
+    const HOP: NextHop =
+        NextHop { interface: 3, source_mac: [2; 6], destination_mac: [4; 6], mtu: 1500, group: 0 };
 
     #[test]
     fn program_sends_only_on_interfaces_that_support_xdp() {

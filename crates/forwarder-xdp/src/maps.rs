@@ -11,8 +11,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::abi::{
     Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
-    HeaderExtension, Key4, Member, MemberKey, NamedKey, Ports, Prefix, ReplySource, ServiceKey, ServiceValue,
-    change, written,
+    HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Ports, Prefix, ReplySource, ServiceKey,
+    ServiceValue, change, written,
 };
 use crate::apply::Apply;
 use crate::flow_tables::{AnyFlows, Flows, Writes};
@@ -77,6 +77,7 @@ pub(crate) struct Maps {
     pub(crate) members: Map<u32, Member>,
     pub(crate) member_slots: Map<MemberKey, u32>,
     pub(crate) backends: Map<u32, Backend>,
+    pub(crate) ecmp_groups: Map<u32, Hop>,
     pub(crate) backend_names: Map<u32, BackendName>,
     pub(crate) named: Map<NamedKey, u32>,
     pub(crate) services: Map<ServiceKey, ServiceValue>,
@@ -134,6 +135,7 @@ impl Maps {
             members: Map::new(map("MEMBERS")?)?,
             member_slots: Map::new(map("MEMBER_SLOTS")?)?,
             backends: Map::new(map("BACKENDS")?)?,
+            ecmp_groups: Map::new(map("ECMP_GROUPS")?)?,
             backend_names: Map::new(map("BACKEND_NAMES")?)?,
             named: Map::new(map("NAMED")?)?,
             services: Map::new(map("SERVICES")?)?,

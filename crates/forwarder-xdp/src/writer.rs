@@ -20,7 +20,7 @@ use crate::abi::{
     BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_BLOCKS,
     HAS_NAT_REPLIES, HAS_PORT_RANGES, Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS,
     Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, ROW_BLOCKS, ROWS, SITE_MASK_SHIFT,
-    SITE_SHIFT, ServiceKey, ServiceValue, backend_key, front_index,
+    SITE_SHIFT, ServiceKey, ServiceValue, backend_key, ecmp_key, front_index,
 };
 use crate::attach::Egresses;
 use crate::failed_backends;
@@ -285,6 +285,7 @@ impl Writer {
             Some(previous) => self.rows_block(maps, previous, &[rows])?,
             None => NO_BLOCK,
         };
+        write_groups(maps, next_hops, next, host.egresses).map_err(refused("ECMP_GROUPS"))?;
         let numbers = self.write_backends(maps, names, plan, next_hops, next, host)?;
         self.write_names(maps, names, next).map_err(refused("BACKEND_NAMES"))?;
         self.write_members(maps, plan, next_hops, next, host)?;
@@ -399,6 +400,8 @@ impl Writer {
         // Backends that the forwarding plan lacks keep their entries, because flows may still use them.
         let mut table = self.backends[self.active() as usize].0.clone();
         table.truncate(names.by_number.len());
+        // The groups are numbered for each forwarding plan.
+        table.iter_mut().for_each(|backend| backend.hop.group = 0);
         let mut numbers = Vec::with_capacity(plan.backends.len());
         // Unused backend indexes are searched for only when no new ones are left.
         let mut unused = None;
@@ -541,7 +544,10 @@ impl Writer {
             return Ok(Hop::default());
         };
         let old = maps.members.get(&(self.active() * MAX_MEMBERS + slot))?;
-        Ok(old.filter(|old| old.address == *address).map(|old| old.hop).unwrap_or_default())
+        Ok(old
+            .filter(|old| old.address == *address)
+            .map(|old| Hop { group: 0, ..old.hop })
+            .unwrap_or_default())
     }
 
     /// Writes the services, and those of their slot blocks that are new.
@@ -646,12 +652,22 @@ fn name_of(backend: &Backend) -> BackendId {
     }
 }
 
+/// Writes the ECMP groups. The program gives the flows of a bucket that it cannot send to their destination's own next hop.
+fn write_groups(maps: &Maps, next_hops: &NextHops, plan: u32, egresses: &Egresses) -> io::Result<()> {
+    const _: () = assert!(ecmp_key(0, NextHops::MAX_GROUPS as u8 + 1) <= crate::abi::ECMP_ENTRIES);
+    let buckets = next_hops.groups.as_flattened().iter();
+    let buckets: Vec<Hop> = buckets.map(|next_hop| hop(Some(*next_hop), egresses)).collect();
+    let keys: Vec<u32> = (ecmp_key(plan, 1)..).take(buckets.len()).collect();
+    maps.ecmp_groups.put_all(&keys, &buckets)
+}
+
 fn hop(next_hop: Option<NextHop>, egresses: &Egresses) -> Hop {
     next_hop.map_or_else(Hop::default, |next_hop| Hop {
         interface: next_hop.interface | if egresses.takes(&next_hop) { 0 } else { BY_DAEMON },
         mtu: next_hop.mtu,
         source_mac: next_hop.source_mac,
         destination_mac: next_hop.destination_mac,
-        reserved: [0; 2],
+        group: next_hop.group,
+        reserved: 0,
     })
 }

@@ -43,8 +43,8 @@ pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERV
 pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
 pub use phalanx_flow::Upserted;
 pub use plan::{
-    Block, Draft, Handoff, NatReply, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService,
-    ServiceSettings, SlotSet, Slots,
+    Block, Draft, Handoff, NatReply, NextHop, NextHopGroup, NextHops, Plan, PlanBackend, PlanMember,
+    PlanService, ServiceSettings, SlotSet, Slots,
 };
 pub use service_key::ServiceKey;
 pub use service_lookup::ServiceLookup;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use phalanx_flow::decide::Admission;
+use phalanx_flow::encap::{ECMP_BUCKETS, ecmp_bucket};
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowSeed, MemberId, MemberSlot, Row};
@@ -223,6 +224,8 @@ pub struct NextHops {
     pub members: Vec<Option<NextHop>>,
     /// The backends' next hops, indexed by [`BackendIndex`].
     pub backends: Vec<Option<NextHop>>,
+    /// The ECMP groups, of which [`NextHop::group`] 1 is the first. There are at most [`NextHops::MAX_GROUPS`].
+    pub groups: Vec<NextHopGroup>,
     /// Per [`BackendIndex`]: an outer source address that overrides [`PlanBackend::source`]. It depends on the route, so it changes
     /// together with the next hop. The list may be shorter than `backends`.
     pub sources: Vec<Option<IpAddr>>,
@@ -235,7 +238,27 @@ pub struct NextHops {
     pub shared_vips: BTreeSet<IpAddr>,
 }
 
+/// The next hop of each [`ecmp_bucket`].
+pub type NextHopGroup = [NextHop; ECMP_BUCKETS as usize];
+
 impl NextHops {
+    /// The most ECMP groups. Destinations that have the same routers share one, so a host needs few.
+    pub const MAX_GROUPS: usize = 31;
+
+    /// Returns the next hop of the flow with this hash, for a destination that has `next_hop`.
+    #[inline]
+    pub fn of_flow(&self, next_hop: NextHop, flow_hash: u64) -> NextHop {
+        match self.groups.get(usize::from(next_hop.group).wrapping_sub(1)) {
+            Some(group) => NextHop { mtu: next_hop.mtu, ..group[ecmp_bucket(flow_hash) as usize] },
+            None => next_hop,
+        }
+    }
+
+    /// Iterates over all next hops, some of them repeatedly.
+    pub fn all(&self) -> impl Iterator<Item = &NextHop> {
+        self.members.iter().chain(&self.backends).flatten().chain(self.groups.as_flattened())
+    }
+
     /// `backend`, which is at position `index` of the forwarding plan, with the outer source address in force.
     #[inline]
     pub fn with_source(&self, index: usize, backend: &PlanBackend) -> PlanBackend {
@@ -255,6 +278,8 @@ pub struct NextHop {
     pub destination_mac: [u8; 6],
     /// The path MTU: the size of the largest IP packet, in bytes.
     pub mtu: u16,
+    /// The destination's ECMP group, of which this next hop is a part, or 0 if it has no other next hop.
+    pub group: u8,
 }
 
 impl NextHop {

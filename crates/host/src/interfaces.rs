@@ -47,13 +47,14 @@ impl InterfaceDriver {
         let mut netlink = Netlink::open().context("cannot open a netlink socket for interfaces")?;
         let waker = monitor.waker();
         let reporter = problems.reporter();
-        let essential = config.node_name().and_then(|_| interface_with(&mut netlink, address));
-        let essential = essential.filter(|name| config.forwarder.interfaces.contains(name));
+        let own =
+            interface_with(&mut netlink, address).filter(|name| config.forwarder.interfaces.contains(name));
+        let is_node = config.node_name().is_some();
         let stop = Arc::<AtomicBool>::default();
         let thread = std::thread::Builder::new().name("interfaces".to_owned()).spawn({
             let stop = Arc::clone(&stop);
             move || {
-                let mut outages = Outages { essential, ..Outages::default() };
+                let mut outages = Outages { own, is_node, ..Outages::default() };
                 while !stop.load(Ordering::Relaxed) {
                     let faults = forwarder.follow_interfaces();
                     let is_local = has_address(&mut netlink, address);
@@ -88,9 +89,10 @@ impl Drop for InterfaceDriver {
 /// The interfaces that keep the member from being ready.
 #[derive(Default)]
 struct Outages {
-    /// On a Kubernetes node, the interface with the member's address. The others may have been chosen by default, so
-    /// the member stays ready without them.
-    essential: Option<String>,
+    /// The interface with the member's address, if the forwarder receives on it.
+    own: Option<String>,
+    /// The host is a Kubernetes node. Its other interfaces may have been chosen by default, so it needs none of them.
+    is_node: bool,
     /// Unavailable interfaces, and since when.
     unavailable: BTreeMap<String, Instant>,
     /// Interfaces that returned within the last [`REJOIN_DELAY`], and when.
@@ -104,10 +106,14 @@ impl Outages {
         let mut unavailable = BTreeMap::new();
         for fault in faults {
             let interface = &fault.interface;
-            let is_redundant = match &self.essential {
-                Some(essential) => essential != interface,
-                // A link without carrier is only a warning while another interface works.
-                None => fault.why == FaultCause::NoCarrier && faults.len() < interfaces,
+            let has_another = faults.len() < interfaces;
+            let is_own = self.own.as_ref() == Some(interface);
+            let is_redundant = match fault.why {
+                _ if self.is_node && self.own.is_some() => !is_own,
+                FaultCause::NoCarrier => has_another,
+                FaultCause::Down | FaultCause::Gone => has_another && !is_own,
+                // Routers go on sending to such an interface.
+                _ => false,
             };
             let severity = if is_redundant { Severity::Warning } else { Severity::NotReady };
             let about = (Code::InterfaceUnavailable, Subject::interface(interface));
@@ -178,8 +184,22 @@ mod tests {
     }
 
     #[test]
-    fn member_is_not_ready_while_an_interface_is_unavailable() {
-        let mut outages = Outages::default();
+    fn uplink_that_is_shut_or_removed_is_a_warning_while_another_works() {
+        for (why, expected) in [
+            (FaultCause::Down, Severity::Warning),
+            (FaultCause::Gone, Severity::Warning),
+            (FaultCause::Unusable("its MTU is 576".to_owned()), Severity::NotReady),
+        ] {
+            assert_eq!(
+                severities(&Outages::default().update(Instant::now(), &[fault("up1", why)], 2)),
+                [expected]
+            );
+        }
+    }
+
+    #[test]
+    fn member_is_not_ready_while_the_interface_with_its_address_is_unavailable() {
+        let mut outages = Outages { own: Some("eth0".to_owned()), ..Outages::default() };
         let start = Instant::now();
         for why in [FaultCause::Gone, FaultCause::Down, FaultCause::Unusable("its MTU is 576".to_owned())] {
             assert_eq!(severities(&outages.update(start, &[fault("eth0", why)], 2)), [Severity::NotReady]);
@@ -218,7 +238,7 @@ mod tests {
 
     #[test]
     fn node_needs_only_the_interface_with_its_address() {
-        let mut outages = Outages { essential: Some("eth0".to_owned()), ..Outages::default() };
+        let mut outages = Outages { own: Some("eth0".to_owned()), is_node: true, ..Outages::default() };
         for (fault, expected) in [
             (fault("eth1", FaultCause::Gone), Severity::Warning),
             (fault("eth0", FaultCause::NoCarrier), Severity::NotReady),

@@ -5,6 +5,7 @@
 //! tables change.
 
 mod client_subnets;
+mod ecmp;
 mod local_backend;
 mod nat_host_check;
 mod obstacle;
@@ -21,9 +22,10 @@ use anyhow::Context as _;
 use phalanx_config::Config;
 use phalanx_control::Destinations;
 use phalanx_forwarder::{BackendKey, Forwarder};
-use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
+use phalanx_netlink::{Changes, Monitor, Netlink, Waker};
 
 use self::client_subnets::ClientSubnets;
+pub use self::ecmp::{RouterStates, Routers};
 use self::local_backend::LocalBackend;
 pub use self::nat_host_check::nat_obstacles;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
@@ -51,6 +53,7 @@ pub struct NextHopDriver {
     resolved: Arc<Mutex<Destinations>>,
     published: Arc<Mutex<Published>>,
     stop: Arc<AtomicBool>,
+    routers: Routers,
     waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
@@ -92,10 +95,12 @@ impl NextHopDriver {
         let stop = Arc::<AtomicBool>::default();
         let monitor = Monitor::open().context("cannot subscribe to route and neighbour events")?;
         let waker = monitor.waker();
+        let routers = Routers::new(waker.clone());
         let open_netlink =
             || Netlink::open().context("cannot open a netlink socket for routes and neighbours");
         let task = Task {
             monitor,
+            routers: routers.clone(),
             local_backend: LocalBackend::start(config, waker.clone())?,
             interfaces: config.forwarder.interfaces.clone(),
             resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)).with_seeds(config),
@@ -115,7 +120,7 @@ impl NextHopDriver {
             stop: Arc::clone(&stop),
         };
         let thread = std::thread::Builder::new().name("next-hops".to_owned()).spawn(move || task.run())?;
-        Ok(Self { wanted, resolved, published, stop, waker, thread: Some(thread) })
+        Ok(Self { wanted, resolved, published, stop, routers, waker, thread: Some(thread) })
     }
 
     /// Replaces the set of destinations to resolve.
@@ -127,6 +132,11 @@ impl NextHopDriver {
     /// The current destinations, each with the source address that the forwarder uses for it.
     pub fn resolved(&self) -> Arc<Mutex<Destinations>> {
         Arc::clone(&self.resolved)
+    }
+
+    /// Returns the handle by which BGP steers the choice among a route's routers.
+    pub fn routers(&self) -> Routers {
+        self.routers.clone()
     }
 
     /// Returns a handle that wakes the thread, for example after a new path MTU was learned.
@@ -164,6 +174,7 @@ impl Drop for NextHopDriver {
 /// The state of the next-hop thread.
 struct Task {
     monitor: Monitor,
+    routers: Routers,
     resolver: Resolver,
     local_backend: LocalBackend,
     /// `forwarder.interfaces`.
@@ -196,15 +207,13 @@ impl Task {
             let paths = self.path_mtus.changes();
             let mut is_new = changes.overrun || paths != learned;
             is_new |= self.local_backend.take_change();
+            is_new |= self.resolver.set_routers(self.routers.get());
             learned = paths;
             if changes.overrun {
                 self.resolver.reread_neighbours();
             }
             for neighbour in changes.neighbours.values() {
-                let matters = self.resolver.handle_neighbour(neighbour);
-                is_new |= matters;
-                // The route may have another gateway that works.
-                is_stale |= matters && neighbour.state == Reachability::Failed;
+                is_new |= self.resolver.handle_neighbour(neighbour);
             }
             if let Some(wanted) = self.new_destinations(&destinations) {
                 self.resolver.read_new(&wanted, now);

@@ -49,6 +49,8 @@ pub enum Sign {
     },
     /// No interface of the forwarder has a carrier, so this member cannot tell.
     NoCarrier,
+    /// BGP has yet to install the default route, so this member cannot tell.
+    NoRoute,
 }
 
 impl Sign {
@@ -60,7 +62,7 @@ impl Sign {
             Self::Hello { .. } => (2, None),
             Self::Answer { is_on_link: true, .. } => (3, None),
             Self::Answer { is_on_link: false, .. } => (4, None),
-            Self::NoCarrier => (5, None),
+            Self::NoCarrier | Self::NoRoute => (5, None),
         }
     }
 }
@@ -84,6 +86,9 @@ impl fmt::Display for Sign {
             ),
             Self::NoCarrier => f.write_str(
                 "no interface of forwarder.interfaces has a carrier, so this member cannot look for its cluster; check the links",
+            ),
+            Self::NoRoute => f.write_str(
+                "no BGP peer has advertised a default route yet, so this member cannot look for its cluster; check its peerings",
             ),
         }
     }

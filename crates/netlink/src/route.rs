@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop,
-    RouteNextHopFlags, RouteProtocol, RouteScope, RouteType,
+    RouteNextHopFlags, RouteProtocol, RouteScope, RouteType, RouteVia,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
@@ -15,6 +15,8 @@ use crate::{Error, Netlink, Result};
 pub const MAIN_TABLE: u32 = 254;
 /// The default protocol of a route (`RTPROT_STATIC`).
 pub const STATIC: u8 = 4;
+/// The metric of an IPv6 route that was given none (`IP6_RT_PRIO_USER`). That of an IPv4 route is 0.
+const IPV6_METRIC: u32 = 1024;
 
 /// IPv4 or IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -98,7 +100,7 @@ pub struct Route {
     pub table: u32,
     /// The number that identifies the route's creator (`ip route show proto`). It must match to delete the route.
     pub protocol: u8,
-    /// The metric, or `None` for the default. Of two routes to one network, the lower applies. Listed routes lack it.
+    /// The metric, or `None` for the default. Of two routes to one network, the lower applies.
     pub metric: Option<u32>,
     /// The preferred source address for locally generated packets.
     pub source: Option<IpAddr>,
@@ -123,6 +125,11 @@ impl Route {
             mtu: None,
             advmss: None,
         }
+    }
+
+    /// The metric that the kernel compares.
+    pub fn priority(&self) -> u32 {
+        self.metric.unwrap_or(if self.destination.is_ipv6() { IPV6_METRIC } else { 0 })
     }
 
     /// A default route through one router.
@@ -297,7 +304,7 @@ fn route_message(route: &Route) -> RouteMessage {
         [] => {}
         [hop] => {
             if let Some(gateway) = hop.gateway {
-                message.attributes.push(RouteAttribute::Gateway(gateway.into()));
+                message.attributes.push(gateway_attribute(route.destination, gateway));
             }
             if hop.index != 0 {
                 message.attributes.push(RouteAttribute::Oif(hop.index));
@@ -306,12 +313,22 @@ fn route_message(route: &Route) -> RouteMessage {
                 message.header.flags |= RouteFlags::Onlink;
             }
         }
-        hops => message.attributes.push(RouteAttribute::MultiPath(hops.iter().map(next_hop).collect())),
+        hops => message.attributes.push(RouteAttribute::MultiPath(
+            hops.iter().map(|hop| next_hop(route.destination, hop)).collect(),
+        )),
     }
     message
 }
 
-fn next_hop(hop: &NextHop) -> RouteNextHop {
+/// An IPv4 route may have an IPv6 router (RFC 8950).
+fn gateway_attribute(destination: IpAddr, gateway: IpAddr) -> RouteAttribute {
+    match (destination, gateway) {
+        (IpAddr::V4(_), IpAddr::V6(v6)) => RouteAttribute::Via(RouteVia::Inet6(v6)),
+        _ => RouteAttribute::Gateway(gateway.into()),
+    }
+}
+
+fn next_hop(destination: IpAddr, hop: &NextHop) -> RouteNextHop {
     let mut next = RouteNextHop::default();
     next.interface_index = hop.index;
     // `rtnh_hops` is the weight minus 1.
@@ -319,7 +336,7 @@ fn next_hop(hop: &NextHop) -> RouteNextHop {
     if hop.onlink {
         next.flags = RouteNextHopFlags::Onlink;
     }
-    next.attributes.extend(hop.gateway.map(|gateway| RouteAttribute::Gateway(gateway.into())));
+    next.attributes.extend(hop.gateway.map(|gateway| gateway_attribute(destination, gateway)));
     next
 }
 
@@ -356,6 +373,7 @@ fn route_of(message: RouteNetlinkMessage, family: Family) -> Option<Route> {
         match attribute {
             RouteAttribute::Destination(address) => route.destination = ip_of(address)?,
             RouteAttribute::Table(table) => route.table = *table,
+            RouteAttribute::Priority(metric) if *metric != route.priority() => route.metric = Some(*metric),
             RouteAttribute::PrefSource(address) => route.source = ip_of(address),
             RouteAttribute::Oif(oif) => index = *oif,
             RouteAttribute::Gateway(address) => gateway = ip_of(address),
@@ -417,8 +435,7 @@ fn hop_of(message: RouteNetlinkMessage) -> Option<Hop> {
     Some(hop)
 }
 
-fn via_address(via: &netlink_packet_route::route::RouteVia) -> Option<IpAddr> {
-    use netlink_packet_route::route::RouteVia;
+fn via_address(via: &RouteVia) -> Option<IpAddr> {
     match via {
         RouteVia::Inet(v4) => Some(IpAddr::V4(*v4)),
         RouteVia::Inet6(v6) => Some(IpAddr::V6(*v6)),
@@ -445,7 +462,9 @@ mod tests {
         ecmp.advmss = Some(1360);
         ecmp.hops[1].weight = 7;
         let single = Route::default_via(2, "fd00::1".parse().unwrap());
-        for route in [ecmp, single] {
+        let unnumbered =
+            Route { metric: Some(80), ..Route::new(Ipv4Addr::UNSPECIFIED.into(), 0, single.hops.clone()) };
+        for route in [ecmp, single, unnumbered] {
             let family = Family::of(route.destination);
             assert_eq!(route_of(RouteNetlinkMessage::NewRoute(route_message(&route)), family), Some(route));
         }
@@ -464,7 +483,7 @@ mod tests {
         let mut hop = NextHop::direct(1);
         for (weight, kernel) in [(0, 0), (1, 0), (256, 255), (u16::MAX, 255)] {
             hop.weight = weight;
-            assert_eq!(next_hop(&hop).hops, kernel);
+            assert_eq!(next_hop(Ipv4Addr::UNSPECIFIED.into(), &hop).hops, kernel);
         }
     }
 }

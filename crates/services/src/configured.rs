@@ -28,6 +28,8 @@ pub struct Configured {
     pub weight: u32,
     /// The member's site.
     pub(crate) site: String,
+    /// Flows are owned at the site where they enter.
+    owns_at_entry: bool,
     /// All applied services, including those that are not in force here.
     pub applied: Arc<Vec<ServiceSpec>>,
     /// All services from Kubernetes, including those that are not in force here.
@@ -60,6 +62,7 @@ impl Configured {
             services,
             weight: file.member.weight,
             site: file.member.site.clone(),
+            owns_at_entry: file.cluster.owner_site == phalanx_config::OwnerSite::Entry,
             applied,
             kubernetes,
             peer_servers: Arc::default(),
@@ -111,7 +114,16 @@ impl Configured {
     pub(crate) fn effective(&self, overrides: &Overrides, now: Instant, lost: &[IpAddr]) -> Vec<ServiceSpec> {
         let mut services = with_overrides(overrides, now, &self.services);
         self.kubernetes.drain_lost_nodes(&mut services[self.first_of_kubernetes..], lost);
+        for service in services.iter_mut().filter(|service| self.is_foreign(service)) {
+            service.health = None;
+            service.backends.iter_mut().for_each(|backend| backend.health = None);
+        }
         services
+    }
+
+    /// Returns true if this member only backs up the service's flows, and so need not reach its backends.
+    pub fn is_foreign(&self, service: &ServiceSpec) -> bool {
+        self.owns_at_entry && !service.is_at(&self.site)
     }
 
     /// The source of the service at this index of `services`.

@@ -186,6 +186,7 @@ impl AdminSource for Fake {
             coverage: Some(Coverage::default()),
             history: vec![Rates::default()],
             peerings: Vec::new(),
+            withdrawals: Vec::new(),
             drained_sites: Vec::new(),
         }
     }

@@ -38,7 +38,7 @@ impl PeerProblems {
         }
         if let Some(interface) = &status.unserved_interface {
             let detail = format!(
-                "the router {} sends the VIPs' packets to {interface}, where they are lost: add it to forwarder.interfaces",
+                "the router {} gets no VIP, because it would send their packets to {interface}: add it to forwarder.interfaces",
                 status.label()
             );
             conditions.push(condition!(

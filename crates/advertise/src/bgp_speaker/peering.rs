@@ -7,16 +7,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{BgpPeering, ChangeLevel};
-use phalanx_bgp::{Backoff, BfdSettings, Cease, Families, Routes, Session, Settings, State};
-use phalanx_config::{BGP_PORT, BgpConfig, BgpPeer, Config, Password, PeerAddress};
+use phalanx_bgp::{Backoff, BfdGate, BfdSettings, Cease, Families, Role, Routes, Session, Settings, State};
+use phalanx_config::{BGP_PORT, BgpConfig, BgpPeer, BgpRole, Config, Password, PeerAddress};
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_status::{EventKind, Problems, Readiness, Subject};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep_until, timeout};
 
-use super::bfd_link::BfdLink;
-use super::sockets;
+use super::bfd_link::{BfdLink, Distance};
+use super::sockets::SharedLink;
+use super::way_out::Router;
+use super::{link_peer, sockets};
 
 /// Long enough for three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -24,17 +26,40 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The most bytes that are read before the other peers get a turn.
 const READ_BYTES: usize = 16 * 1024;
 
+/// In this time after a session is established, a failure of BFD ends it only if BFD stays down. Routers drop their BFD
+/// session with the previous BGP session, or replace it once BGP has told them the local address.
+const BFD_SETTLES: Duration = Duration::from_secs(4);
+
+/// The delay before the next attempt once the router is known to be back.
+const PROMPT_RETRY: Duration = Duration::from_secs(1);
+
+/// How the router is found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Target {
+    Address(SocketAddr),
+    /// The other end of this interface.
+    Link(String),
+    /// A router of the IPv4 or the IPv6 default route. The speaker replaces this by an address for each that there is.
+    Gateway {
+        is_ipv6: bool,
+    },
+}
+
 /// The settings whose change resets a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Spec {
-    address: PeerAddress,
-    port: u16,
+    pub(super) target: Target,
+    /// The peer's name in the API, the metrics and the log.
+    pub(super) name: String,
+    pub(super) port: u16,
     source: Option<IpAddr>,
     password: Option<Password>,
     local_asn: u32,
-    peer_asn: u32,
+    peer_asn: Option<u32>,
     router_id: Ipv4Addr,
     hold_time: Duration,
+    min_ttl: u8,
+    role: Option<Role>,
     bfd: Option<BfdSettings>,
     member_address: IpAddr,
     /// The interfaces on which the forwarder receives.
@@ -44,14 +69,29 @@ pub(super) struct Spec {
 impl Spec {
     pub(super) fn new(config: &Config, bgp: &BgpConfig, peer: &BgpPeer) -> Self {
         Self {
-            address: peer.address,
+            target: match peer.address {
+                Some(PeerAddress::Fixed(address)) => Target::Address(SocketAddr::new(address, peer.port)),
+                Some(gateway) => Target::Gateway { is_ipv6: gateway == PeerAddress::Gateway6 },
+                None => Target::Link(peer.name()),
+            },
+            name: if peer.port == BGP_PORT {
+                peer.name()
+            } else {
+                format!("{} port {}", peer.name(), peer.port)
+            },
             port: peer.port,
             source: peer.source,
             password: peer.password.clone(),
             local_asn: peer.local_asn.unwrap_or(bgp.asn),
-            peer_asn: peer.asn,
+            peer_asn: peer.asn.number(),
             router_id: config.router_id(),
             hold_time: peer.hold_time,
+            min_ttl: peer.ttl_security.map_or(0, |hops| sockets::TTL - hops + 1),
+            role: peer.role.map(|role| match role {
+                BgpRole::Customer => Role::Customer,
+                BgpRole::Peer => Role::Peer,
+                BgpRole::RsClient => Role::RouteServerClient,
+            }),
             bfd: peer
                 .bfd
                 .then_some(BfdSettings { interval: peer.bfd_interval, multiplier: peer.bfd_multiplier }),
@@ -60,30 +100,38 @@ impl Spec {
         }
     }
 
-    /// The peer's name in the API, the metrics and the log.
-    pub(super) fn name(&self) -> String {
-        if self.port == BGP_PORT {
-            self.address.to_string()
-        } else {
-            format!("{} port {}", self.address, self.port)
-        }
-    }
-
     /// Returns the settings of a session from the address `local`.
-    fn settings(&self, local: IpAddr) -> Settings {
-        let Self { local_asn, peer_asn, router_id, hold_time, member_address, .. } = *self;
+    fn settings(&self, local: IpAddr, link: Option<SharedLink>) -> Settings {
+        let Self { local_asn, peer_asn, router_id, hold_time, member_address, role, .. } = *self;
         // A routing daemon on this host passes the routes on, and cannot use a loopback address as their next hop.
         let is_useless = local.is_loopback() && local.is_ipv4() == member_address.is_ipv4();
         let next_hop = if is_useless { member_address } else { local };
-        Settings { local_asn, peer_asn, router_id, hold_time, next_hop }
+        Settings {
+            local_asn,
+            peer_asn,
+            router_id,
+            hold_time,
+            next_hop,
+            link_local: link.and_then(|link| link.link_local),
+            role,
+        }
     }
+}
+
+/// What a peer's task publishes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Published {
+    pub(super) status: BgpPeering,
+    /// `None` unless the router has been on one of this member's links.
+    pub(super) router: Option<Router>,
 }
 
 /// One peer's task. Its methods return `None` once the peer is removed.
 pub(super) struct Peering {
     spec: Spec,
     routes: watch::Receiver<Arc<Routes>>,
-    status: watch::Sender<BgpPeering>,
+    published: watch::Sender<Published>,
+    link: Option<SharedLink>,
     readiness: Arc<Readiness>,
     problems: Problems,
     /// The BFD session of a peer that has one, or why it cannot run. It outlasts BGP sessions, because some routers
@@ -106,28 +154,29 @@ impl Peering {
         routes: watch::Receiver<Arc<Routes>>,
         readiness: Arc<Readiness>,
         problems: Problems,
-    ) -> (Self, watch::Receiver<BgpPeering>) {
+    ) -> (Self, watch::Receiver<Published>) {
         let bfd = spec.bfd.map(|_| false);
         let first = BgpPeering {
-            peer: spec.name(),
+            peer: spec.name.clone(),
             asn: spec.peer_asn,
             since_ms: wall_ms(),
             bfd,
             ..BgpPeering::default()
         };
-        let (status, published) = watch::channel(first);
+        let (published, receiver) = watch::channel(Published { status: first, router: None });
         (
             Self {
                 spec,
                 routes,
-                status,
+                published,
+                link: None,
                 readiness,
                 problems,
                 bfd: None,
                 bgp_reason: None,
                 established: None,
             },
-            published,
+            receiver,
         )
     }
 
@@ -136,7 +185,7 @@ impl Peering {
         while let Some(failure) = self.attempt().await {
             let lasted = self.established.map_or(Duration::ZERO, |since| since.elapsed());
             self.report_failure(failure);
-            if self.with_bfd(sleep(backoff.next(lasted, random() as u8))).await.is_none() {
+            if self.wait(backoff.next(lasted, random() as u8)).await.is_none() {
                 break;
             }
         }
@@ -146,16 +195,42 @@ impl Peering {
         }
     }
 
+    /// Waits for the next attempt. BFD shortens the wait when it shows that the router is back.
+    async fn wait(&mut self, delay: Duration) -> Option<()> {
+        let mut until = Instant::now() + delay;
+        let was_up = self.is_bfd_up();
+        loop {
+            let is_knocking = matches!(&self.bfd, Some(Ok(BfdLink { gate: BfdGate::Knocking { .. }, .. })));
+            if is_knocking || self.is_bfd_up() && !was_up {
+                until = until.min(Instant::now() + PROMPT_RETRY);
+            }
+            tokio::select! {
+                () = sleep_until(until.into()) => return Some(()),
+                changed = self.routes.changed() => changed.ok()?,
+                _ = bfd_changed(&mut self.bfd) => self.report_bfd(),
+            }
+        }
+    }
+
     /// Connects, and runs one session to its end.
     async fn attempt(&mut self) -> Option<Failure> {
-        let Spec { address, port, source, password, hold_time, .. } = self.spec.clone();
-        let router = match self.with_bfd(sockets::resolve(address, port)).await? {
+        let Spec { target, port, source, password, hold_time, min_ttl, .. } = self.spec.clone();
+        let found = match target {
+            Target::Address(router) => Ok(router),
+            Target::Link(interface) => self.with_bfd(link_peer::find(interface, port)).await?,
+            Target::Gateway { is_ipv6 } => Err(format!(
+                "this host has no IPv{} default route with a gateway",
+                if is_ipv6 { 6 } else { 4 }
+            )),
+        };
+        let router = match found {
             Ok(router) => router,
             Err(reason) => return Some(Failure::Transport(reason)),
         };
-        self.set_router(router);
+        let link = self.with_bfd(sockets::shared_link(router)).await?;
+        self.set_router(router, link);
         let connect =
-            timeout(CONNECT_TIMEOUT, sockets::connect(router, source, password.as_ref(), hold_time));
+            timeout(CONNECT_TIMEOUT, sockets::connect(router, source, password.as_ref(), hold_time, min_ttl));
         let connected = self.with_bfd(connect).await?.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let reason = match connected.and_then(|stream| Ok((stream.local_addr()?, stream))) {
             Ok((local, stream)) => {
@@ -164,22 +239,29 @@ impl Peering {
                     self.open_bfd(router);
                 }
                 let interfaces = self.spec.interfaces.clone();
-                let unserved = self.with_bfd(sockets::unserved_interface(local.ip(), router.ip(), interfaces)).await?;
-                self.status.send_modify(|status| status.unserved_interface = unserved);
+                let unserved =
+                    self.with_bfd(sockets::unserved_interface(local.ip(), router, interfaces)).await?;
+                self.set_status(|status| status.unserved_interface = unserved);
                 return self.speak(&stream, local.ip()).await;
             }
             // A segment with a wrong or missing signature is dropped without a reply.
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                "the router does not answer; check the path, and that both sides have the same password or none".to_owned()
+                let ttl = if min_ttl > 0 { ", that the router has TTL security too" } else { "" };
+                format!(
+                    "the router does not answer; check the path{ttl}, and that both sides have the same password or none"
+                )
             }
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => "the router refuses the connection".to_owned(),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                "the router refuses the connection".to_owned()
+            }
             Err(error) => format!("cannot connect: {error}"),
         };
         Some(Failure::Transport(reason))
     }
 
     async fn speak(&mut self, stream: &TcpStream, local: IpAddr) -> Option<Failure> {
-        let mut session = Session::new(Instant::now(), self.spec.settings(local));
+        let mut session = Session::new(Instant::now(), self.spec.settings(local, self.link));
+        let mut bfd_deadline: Option<Instant> = None;
         let (mut unsent, mut buffer, mut is_removed) = (Vec::new(), vec![0; READ_BYTES], false);
         loop {
             session.set_routes(Arc::clone(&self.routes.borrow_and_update()));
@@ -196,7 +278,7 @@ impl Peering {
                 return (!is_removed).then(|| Failure::Bgp(reason.clone()));
             }
             self.report_session(&session);
-            let wake = session.poll_timeout();
+            let wake = session.poll_timeout().into_iter().chain(bfd_deadline).min();
             tokio::select! {
                 _ = stream.readable() => {
                     match stream.try_read(&mut buffer) {
@@ -217,10 +299,15 @@ impl Peering {
                 has_failed = bfd_changed(&mut self.bfd) => {
                     self.report_bfd();
                     if has_failed {
-                        session.cease(Cease::BfdDown);
+                        bfd_deadline = Some(self.established.unwrap_or_else(Instant::now) + BFD_SETTLES);
+                    } else if self.is_bfd_up() {
+                        bfd_deadline = None;
                     }
                 }
                 () = sleep_until(wake.unwrap_or_else(Instant::now).into()), if wake.is_some() => {}
+            }
+            if bfd_deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                session.cease(Cease::BfdDown);
             }
             session.handle_timeout(Instant::now());
         }
@@ -238,18 +325,30 @@ impl Peering {
         }
     }
 
-    fn set_router(&mut self, router: SocketAddr) {
-        if self.status.borrow().address != Some(router.ip()) || !matches!(self.bfd, Some(Ok(_))) {
-            self.status.send_modify(|status| status.address = Some(router.ip()));
+    fn is_bfd_up(&self) -> bool {
+        matches!(&self.bfd, Some(Ok(bfd)) if bfd.session.is_up())
+    }
+
+    fn set_router(&mut self, router: SocketAddr, link: Option<SharedLink>) {
+        let was_adjacent = std::mem::replace(&mut self.link, link).is_some();
+        let is_new = self.published.borrow().status.address != Some(router.ip());
+        self.published.send_modify(|published| {
+            published.status.address = Some(router.ip());
+            if let Some(link) = link {
+                published.router =
+                    Some(Router { interface: link.index, address: router.ip(), default_routes: None });
+            }
+        });
+        if is_new || was_adjacent != link.is_some() || !matches!(self.bfd, Some(Ok(_))) {
             self.open_bfd(router);
         }
     }
 
     fn open_bfd(&mut self, router: SocketAddr) {
-        self.bfd = self.spec.bfd.map(|settings| {
-            let link = BfdLink::open(router, self.spec.source, settings, Arc::clone(&self.readiness));
-            link.map_err(|error| format!("this member cannot use UDP port 3784 ({error})"))
-        });
+        let Spec { source, min_ttl, bfd, .. } = self.spec;
+        let distance = if self.link.is_some() { Distance::Adjacent } else { Distance::Multihop { min_ttl } };
+        self.bfd = bfd
+            .map(|settings| BfdLink::open(router, source, settings, distance, Arc::clone(&self.readiness)));
         self.report_bfd();
     }
 
@@ -268,11 +367,20 @@ impl Peering {
         if *session.state() != State::Established {
             return;
         }
-        self.status.send_modify(|status| status.routes = session.advertised() as u64);
+        self.published.send_modify(|published| {
+            published.status.routes = session.advertised() as u64;
+            published.status.asn = session.peer_asn();
+            if let Some(router) = published.router.as_mut().filter(|_| self.link.is_some()) {
+                router.default_routes = Some(session.default_routes());
+            }
+        });
         if self.established.is_none() {
             (self.established, self.bgp_reason) = (Some(Instant::now()), None);
             self.set_state(session.families(), None);
-            tracing::info!(peer = self.spec.name(), asn = self.spec.peer_asn, "BGP peering established");
+            if let Some(Ok(bfd)) = &mut self.bfd {
+                bfd.gate = BfdGate::Open;
+            }
+            tracing::info!(peer = self.spec.name, asn = session.peer_asn(), "BGP peering established");
             self.record(ChangeLevel::Info, "is established");
         }
     }
@@ -283,26 +391,30 @@ impl Peering {
             (Failure::Transport(reason), Some(earlier)) => format!("{earlier}; since then {reason}"),
             (Failure::Transport(reason), None) => reason,
         };
-        if self.established.take().is_some() {
-            tracing::warn!(peer = self.spec.name(), reason, "BGP peering down");
-            self.record(ChangeLevel::Warning, &format!("went down: {reason}"));
-            if let Some(Ok(bfd)) = &mut self.bfd {
-                bfd.session.restart();
-            }
-            self.report_bfd();
+        if let Some(Ok(bfd)) = &mut self.bfd {
+            bfd.gate.handle_bgp_failure(bfd.session.has_partner());
         }
+        if self.established.take().is_some() {
+            tracing::warn!(peer = self.spec.name, reason, "BGP peering down");
+            self.record(ChangeLevel::Warning, &format!("went down: {reason}"));
+        }
+        self.published.send_modify(|published| {
+            published.router.iter_mut().for_each(|router| router.default_routes = None)
+        });
         self.set_state(Families::default(), Some(reason));
     }
 
     /// Publishes that the session is established, or with a reason that it is down.
     fn set_state(&self, families: Families, reason: Option<String>) {
-        self.status.send_modify(|status| {
+        self.set_status(|status| {
             if status.established != reason.is_none() {
                 status.drops += u64::from(status.established);
                 (status.established, status.since_ms) = (reason.is_none(), wall_ms());
             }
-            status.routes *= u64::from(status.established);
-            status.unserved_interface.take_if(|_| !status.established);
+            if !status.established {
+                status.routes = 0;
+                status.unserved_interface = None;
+            }
             (status.ipv4, status.ipv6, status.reason) = (families.ipv4, families.ipv6, reason);
         });
     }
@@ -313,12 +425,16 @@ impl Peering {
             Some(Ok(bfd)) => (!bfd.session.is_up()).then(|| "the router does not answer".to_owned()),
             Some(Err(reason)) => Some(reason.clone()),
         };
-        self.status.send_modify(|status| (status.bfd, status.bfd_reason) = (Some(reason.is_none()), reason));
+        self.set_status(|status| (status.bfd, status.bfd_reason) = (Some(reason.is_none()), reason));
+    }
+
+    fn set_status(&self, change: impl FnOnce(&mut BgpPeering)) {
+        self.published.send_modify(|published| change(&mut published.status));
     }
 
     fn record(&self, level: ChangeLevel, what: &str) {
-        let subject = Subject { bgp_peer: Some(self.spec.name()), ..Subject::default() };
-        let text = format!("the BGP peering with {} {what}", self.status.borrow().label());
+        let subject = Subject { bgp_peer: Some(self.spec.name.clone()), ..Subject::default() };
+        let text = format!("the BGP peering with {} {what}", self.published.borrow().status.label());
         self.problems.history().add(EventKind::Vip, level, subject, &text);
     }
 }

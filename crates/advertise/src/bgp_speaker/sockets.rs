@@ -1,19 +1,18 @@
-//! Finds a router's address, and opens the sockets for BGP and BFD.
+//! Finds the path to a router, and opens the sockets for BGP and BFD.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-use phalanx_bgp::BFD_PORT;
-use phalanx_config::{Password, PeerAddress};
-use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, RET};
-use phalanx_netlink::{Family, Link, Lookup, MAIN_TABLE, Netlink};
+use phalanx_config::Password;
+use phalanx_netlink::classic_bpf::{JGE, LD_B_ABS, RET};
+use phalanx_netlink::{Link, Lookup, Netlink, RouteKind};
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
 /// Every packet has the highest TTL. That reaches distant routers, and passes the check of RFC 5082 and RFC 5881 §5.
-const TTL: u32 = 255;
+pub(super) const TTL: u8 = 255;
 
 /// The traffic class of network control, CS6 (RFC 4594 §3.2).
 const NETWORK_CONTROL: u32 = 0xc0;
@@ -32,38 +31,52 @@ struct Md5Signature {
     key: [u8; 80],
 }
 
-/// Returns the router's address. An error is a clause.
-pub(super) async fn resolve(address: PeerAddress, port: u16) -> Result<SocketAddr, String> {
-    let (family, name) = match address {
-        PeerAddress::Fixed(address) => return Ok(SocketAddr::new(address, port)),
-        PeerAddress::Gateway => (Family::V4, "IPv4"),
-        PeerAddress::Gateway6 => (Family::V6, "IPv6"),
+/// The link that this member shares with a router.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SharedLink {
+    pub(super) index: u32,
+    /// This member's link-local address on it.
+    pub(super) link_local: Option<Ipv6Addr>,
+}
+
+/// Returns the link to a router, or `None` if the router is further away, is on this host, or has no route.
+pub(super) async fn shared_link(router: SocketAddr) -> Option<SharedLink> {
+    let find = move || {
+        let mut netlink = Netlink::open().ok()?;
+        let index = match router {
+            SocketAddr::V6(v6) if v6.scope_id() != 0 => v6.scope_id(),
+            _ => {
+                let hop = netlink.lookup(&Lookup::to(router.ip())).ok()?;
+                (hop.kind == RouteKind::Unicast && hop.gateway.is_none()).then_some(hop.index)?
+            }
+        };
+        let link_local = netlink.addresses().ok()?.iter().find_map(|own| match own.address {
+            IpAddr::V6(v6) if own.index == index && v6.is_unicast_link_local() => Some(v6),
+            _ => None,
+        });
+        Some(SharedLink { index, link_local })
     };
-    let routes = tokio::task::spawn_blocking(move || Netlink::open()?.routes(family)).await;
-    let routes = routes.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    // The kernel lists the route with the best metric first.
-    let defaults = routes.iter().filter(|route| route.prefix == 0 && route.table == MAIN_TABLE);
-    let gateway = defaults.flat_map(|route| &route.hops).find_map(|hop| match hop.gateway? {
-        IpAddr::V6(v6) if v6.is_unicast_link_local() => {
-            Some(SocketAddrV6::new(v6, port, 0, hop.index).into())
-        }
-        other => Some(SocketAddr::new(other, port)),
-    });
-    gateway.ok_or_else(|| format!("this host has no {name} default route with a gateway"))
+    tokio::task::spawn_blocking(find).await.ok()?
 }
 
 /// Returns the interface on which the router will send the VIPs' packets, if the forwarder does not receive on it.
 ///
 /// That interface is known only if it has the next hop `local` and also leads to the router. Otherwise, as for a source on
 /// a dummy interface, the result is `None`.
-pub(super) async fn unserved_interface(local: IpAddr, router: IpAddr, served: Vec<String>) -> Option<String> {
+pub(super) async fn unserved_interface(
+    local: IpAddr,
+    router: SocketAddr,
+    served: Vec<String>,
+) -> Option<String> {
     let find = move || {
         let mut netlink = Netlink::open().ok()?;
-        let index = netlink.addresses().ok()?.iter().find(|address| address.address == local)?.index;
-        let is_link_local = matches!(local, IpAddr::V6(v6) if v6.is_unicast_link_local());
-        let leads_to_router = is_link_local || netlink.lookup(&Lookup::to(router)).ok()?.index == index;
+        let index = match router {
+            SocketAddr::V6(v6) if v6.scope_id() != 0 => v6.scope_id(),
+            _ => netlink.lookup(&Lookup::to(router.ip())).ok()?.index,
+        };
+        netlink.addresses().ok()?.iter().find(|own| own.address == local && own.index == index)?;
         let links = netlink.links().ok()?;
-        let link = links.iter().find(|link| link.index == index && !link.loopback && leads_to_router)?;
+        let link = links.iter().find(|link| link.index == index && !link.loopback)?;
         // XDP may run on the ports of a bond or a bridge.
         let covers = |other: &Link| other.index == index || other.master == Some(index);
         (!links.iter().any(|other| served.contains(&other.name) && covers(other))).then(|| link.name.clone())
@@ -77,10 +90,17 @@ pub(super) async fn connect(
     source: Option<IpAddr>,
     password: Option<&Password>,
     hold_time: Duration,
+    min_ttl: u8,
 ) -> io::Result<TcpStream> {
     let socket = open(router, Type::STREAM)?;
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_user_timeout(Some(hold_time))?;
+    let (level, name) = if router.is_ipv4() {
+        (libc::IPPROTO_IP, libc::IP_MINTTL)
+    } else {
+        (libc::IPPROTO_IPV6, libc::IPV6_MINHOPCOUNT)
+    };
+    set_option(&socket, level, name, &libc::c_int::from(min_ttl))?;
     if let Some(password) = password {
         sign(&socket, router, password).map_err(|error| context("the kernel refuses TCP MD5", &error))?;
     }
@@ -90,20 +110,29 @@ pub(super) async fn connect(
     TcpSocket::from_std_stream(socket.into()).connect(router).await
 }
 
-/// Opens the socket that receives one router's BFD packets.
-pub(super) fn bfd_receiver(mut router: SocketAddr, source: Option<IpAddr>) -> io::Result<UdpSocket> {
-    let socket = open(router, Type::DGRAM)?;
-    let ttl_offset = if router.is_ipv4() { 8 } else { 7 };
+/// Makes a datagram socket drop the packets with a lower TTL.
+pub(super) fn filter_by_ttl(socket: &Socket, is_ipv4: bool, min_ttl: u8) -> io::Result<()> {
+    let ttl_offset = if is_ipv4 { 8 } else { 7 };
     socket.attach_filter(&[
         SockFilter::new(LD_B_ABS, 0, 0, (libc::SKF_NET_OFF + ttl_offset).cast_unsigned()),
-        SockFilter::new(JEQ, 0, 1, TTL),
+        SockFilter::new(JGE, 0, 1, min_ttl.into()),
         SockFilter::new(RET, 0, 0, u32::MAX),
         SockFilter::new(RET, 0, 0, 0),
-    ])?;
+    ])
+}
+
+/// Opens the socket that receives one router's BFD packets, on the port that `router` has.
+pub(super) fn bfd_receiver(
+    mut router: SocketAddr,
+    source: Option<IpAddr>,
+    min_ttl: u8,
+) -> io::Result<UdpSocket> {
+    let socket = open(router, Type::DGRAM)?;
+    filter_by_ttl(&socket, router.is_ipv4(), min_ttl)?;
     // All peers share the port. Connecting to port 0 makes the kernel match on the router's address alone
     // (`compute_score` in net/ipv4/udp.c), so other routers' packets go to other sockets.
     socket.set_reuse_address(true)?;
-    socket.bind(&local(router, source, BFD_PORT))?;
+    socket.bind(&local(router, source, router.port()))?;
     router.set_port(0);
     socket.connect(&router.into())?;
     UdpSocket::from_std(socket.into())
@@ -123,11 +152,11 @@ pub(super) fn bfd_sender(router: SocketAddr, source: Option<IpAddr>) -> io::Resu
 fn open(router: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(router), kind.nonblocking(), None)?;
     if router.is_ipv4() {
-        socket.set_ttl_v4(TTL)?;
+        socket.set_ttl_v4(TTL.into())?;
         socket.set_tos_v4(NETWORK_CONTROL)?;
     } else {
         socket.set_only_v6(true)?;
-        socket.set_unicast_hops_v6(TTL)?;
+        socket.set_unicast_hops_v6(TTL.into())?;
         socket.set_tclass_v6(NETWORK_CONTROL)?;
     }
     Ok(socket)
@@ -149,10 +178,14 @@ fn sign(socket: &Socket, router: SocketAddr, Password(password): &Password) -> i
         key: [0; 80],
     };
     signature.key.get_mut(..password.len()).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(password);
-    let (value, size) = ((&raw const signature).cast(), size_of_val(&signature) as libc::socklen_t);
-    // SAFETY: the pointer and length are those of `signature`, which lives through the call.
+    set_option(socket, libc::IPPROTO_TCP, libc::TCP_MD5SIG, &signature)
+}
+
+fn set_option<T>(socket: &Socket, level: libc::c_int, name: libc::c_int, value: &T) -> io::Result<()> {
+    let size = size_of::<T>() as libc::socklen_t;
+    // SAFETY: the pointer and length are those of `value`, which lives through the call.
     let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MD5SIG, value, size) };
+        unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, std::ptr::from_ref(value).cast(), size) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 

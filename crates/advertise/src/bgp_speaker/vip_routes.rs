@@ -3,22 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use phalanx_bgp::{Attributes, Routes};
+use phalanx_bgp::{Attributes, Routes, Shutdown};
 use phalanx_config::{Community, Config, RouteAttributes, ServiceSpec};
 
 use crate::vip_state::Reason;
 
-/// How long a route has the graceful shutdown community before a planned withdrawal. Routers use that time to find
-/// another path while this one still works.
-pub const GRACEFUL_FOR: Duration = Duration::from_secs(1);
-
 /// The VIPs that have a route.
 #[derive(Debug, Default)]
 pub(super) struct VipRoutes {
-    /// Each VIP, with the time of its planned withdrawal.
-    vips: BTreeMap<IpAddr, Option<Instant>>,
+    /// Each VIP, with the stage of its planned withdrawal.
+    vips: BTreeMap<IpAddr, Option<Shutdown>>,
     /// The attributes that each VIP has from its services and its pool. The evaluation may still or already have other
     /// VIPs, which must not be advertised without their communities.
     attributes: BTreeMap<IpAddr, RouteAttributes>,
@@ -37,23 +32,19 @@ impl VipRoutes {
         }
     }
 
-    /// Returns true while a planned withdrawal is pending.
-    pub(super) fn is_retiring(&self) -> bool {
-        self.vips.values().any(Option::is_some)
-    }
-
-    /// Follows the verdicts, and returns true if the routes have changed.
+    /// Follows the verdicts, and returns true if the routes have changed. A planned withdrawal waits while there is a `shutdown`.
     pub(super) fn update<'a>(
         &mut self,
-        now: Instant,
         verdicts: impl Iterator<Item = (IpAddr, &'a Result<(), Reason>)>,
+        shutdown: Option<Shutdown>,
     ) -> bool {
         let vips = verdicts.filter_map(|(vip, verdict)| match verdict {
             // A session sends its routes as soon as it is established.
             Ok(()) | Err(Reason::NoPeering(_)) => Some((vip, None)),
-            Err(Reason::Leaving | Reason::SiteDrained) => {
-                let until = self.vips.get(&vip)?.unwrap_or(now + GRACEFUL_FOR);
-                (now < until).then_some((vip, Some(until)))
+            Err(Reason::Leaving | Reason::SiteDrained)
+                if shutdown.is_some() && self.vips.contains_key(&vip) =>
+            {
+                Some((vip, shutdown))
             }
             Err(_) => None,
         });
@@ -63,24 +54,19 @@ impl VipRoutes {
 
     /// Returns the routes of a peer that has these attributes.
     pub(super) fn for_peer(&self, common: &RouteAttributes) -> Routes {
-        let shared = Arc::new(convert(common, false));
-        let route = |(vip, until): (&IpAddr, &Option<Instant>)| match (self.attributes.get(vip)?, until) {
-            (own, None) if own.is_empty() => Some((*vip, Arc::clone(&shared))),
-            (own, until) => Some((*vip, Arc::new(convert(&common.refined_by(own), until.is_some())))),
+        let shared = Arc::new(convert(common, None));
+        let route = |(vip, shutdown): (&IpAddr, &Option<Shutdown>)| match self.attributes.get(vip)? {
+            own if own.is_empty() && shutdown.is_none() => Some((*vip, Arc::clone(&shared))),
+            own => Some((*vip, Arc::new(convert(&common.refined_by(own), *shutdown)))),
         };
         self.vips.iter().filter_map(route).collect()
     }
 }
 
-fn convert(settings: &RouteAttributes, is_shutting_down: bool) -> Attributes {
+fn convert(settings: &RouteAttributes, shutdown: Option<Shutdown>) -> Attributes {
     let RouteAttributes { ref communities, local_pref, med, prepend } = *settings;
-    let mut attributes = Attributes {
-        local_pref,
-        med,
-        prepend: prepend.unwrap_or(0),
-        is_shutting_down,
-        ..Attributes::default()
-    };
+    let mut attributes =
+        Attributes { local_pref, med, prepend: prepend.unwrap_or(0), shutdown, ..Attributes::default() };
     for community in communities {
         match *community {
             Community::Standard(high, low) => {
@@ -101,20 +87,24 @@ mod tests {
 
     #[test]
     fn only_a_planned_withdrawal_of_an_advertised_route_is_graceful() {
-        let (start, vip, mut routes) = (Instant::now(), IpAddr::from([192, 0, 2, 1]), VipRoutes::default());
+        let vip = IpAddr::from([192, 0, 2, 1]);
+        let mut routes = VipRoutes::default();
         routes.attributes.insert(vip, RouteAttributes::default());
-        let mut after = |time, verdict| {
-            routes.update(start + time, [(vip, &verdict)].into_iter());
-            routes.for_peer(&RouteAttributes::default()).get(&vip).map(|route| route.is_shutting_down)
-        };
-        assert_eq!(after(Duration::ZERO, Err(Reason::SiteDrained)), None);
-        assert_eq!(after(Duration::ZERO, Ok(())), Some(false));
-        assert_eq!(after(Duration::ZERO, Err(Reason::NotReady)), None);
-        assert_eq!(after(Duration::ZERO, Ok(())), Some(false));
-        assert_eq!(after(Duration::ZERO, Err(Reason::SiteDrained)), Some(true));
-        assert_eq!(after(GRACEFUL_FOR / 2, Err(Reason::Leaving)), Some(true));
-        assert_eq!(after(GRACEFUL_FOR, Err(Reason::Leaving)), None);
-        assert_eq!(after(GRACEFUL_FOR, Err(Reason::Leaving)), None);
+        let [first, second] = [Shutdown::Lengthened, Shutdown::Graceful].map(Some);
+        for (verdict, shutdown, expected) in [
+            (Err(Reason::SiteDrained), first, None),
+            (Ok(()), None, Some(None)),
+            (Err(Reason::NotReady), first, None),
+            (Ok(()), None, Some(None)),
+            (Err(Reason::SiteDrained), first, Some(first)),
+            (Err(Reason::Leaving), second, Some(second)),
+            (Err(Reason::Leaving), None, None),
+            (Err(Reason::Leaving), first, None),
+        ] {
+            routes.update([(vip, &verdict)].into_iter(), shutdown);
+            let route = routes.for_peer(&RouteAttributes::default()).remove(&vip);
+            assert_eq!(route.map(|route| route.shutdown), expected, "{verdict:?}");
+        }
     }
 
     #[test]
@@ -135,13 +125,15 @@ mod tests {
         config.bgp = Some(phalanx_config::BgpConfig {
             asn: 1,
             router_id: None,
+            install_default_route: false,
+            advertise_address: false,
             attributes: RouteAttributes::default(),
             peers: Vec::new(),
         });
         let services = [with(3, Some(4), None), with(4, Some(3), None)]
             .map(|bgp| ServiceSpec { bgp, ..service.clone() });
         routes.set_attributes(&config, &services);
-        routes.update(Instant::now(), [(vip, &Ok(()))].into_iter());
+        routes.update([(vip, &Ok(()))].into_iter(), None);
         let expected = Attributes {
             communities: [1, 2, 3, 4].into(),
             local_pref: Some(20),

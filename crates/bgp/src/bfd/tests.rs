@@ -93,7 +93,7 @@ fn router_that_replaces_its_session_is_no_failure() {
 #[test]
 fn invalid_packets_are_ignored() {
     let mut pair = Pair::up(SETTINGS);
-    pair.router.restart();
+    pair.router.set_forwarding(false);
     let down = pair.router.poll_transmit(pair.now, 0).unwrap();
     // Version, authentication, multipoint, multiplier, two lengths, and the receiver's discriminator.
     for (at, value) in [(0, 0x40), (1, 0x44), (1, 0x41), (2, 0), (3, 23), (3, 25), (8, 9)] {

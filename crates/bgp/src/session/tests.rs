@@ -6,16 +6,19 @@ use netgauze_parse_utils::traits::ParseFromWithOneInput as _;
 use proptest::prelude::*;
 
 use super::*;
+use crate::Shutdown;
 use crate::decode::MAX_MESSAGE_BYTES;
 
 const SECOND: Duration = Duration::from_secs(1);
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const EXTERNAL: Settings = Settings {
     local_asn: 65_001,
-    peer_asn: 65_000,
+    peer_asn: Some(65_000),
     router_id: Ipv4Addr::new(10, 0, 0, 9),
     hold_time: Duration::from_secs(30),
     next_hop: IpAddr::V4(Ipv4Addr::new(10, 0, 1, 11)),
+    link_local: None,
+    role: None,
 };
 
 // Capabilities.
@@ -101,8 +104,11 @@ fn internal_route_has_an_empty_path_and_a_local_preference_that_a_shutdown_lower
     let sent = advertise(&mut session, &[VIP], Attributes { prepend: 2, ..Attributes::default() });
     let attributes = [0x40, 1, 1, 0, 0x40, 2, 0, 0x40, 3, 4, 10, 0, 1, 11, 0x40, 5, 4, 0, 0, 0, 100];
     assert_eq!(sent, update(&attributes, &[32, 192, 0, 2, 1]));
-    let sent =
-        advertise(&mut session, &[VIP], Attributes { is_shutting_down: true, ..Attributes::default() });
+    let sent = advertise(
+        &mut session,
+        &[VIP],
+        Attributes { shutdown: Some(Shutdown::Lengthened), ..Attributes::default() },
+    );
     assert!(contains(&sent, &[0x40, 5, 4, 0, 0, 0, 0, 0xd0, 8, 0, 4, 0xff, 0xff, 0, 0]), "{sent:x?}");
 }
 
@@ -152,7 +158,7 @@ fn largest_updates_fit_into_a_message() {
         large_communities: (0..500).map(|number| [1, 2, number]).collect(),
         med: Some(1),
         prepend: u8::MAX,
-        is_shutting_down: true,
+        shutdown: Some(Shutdown::Graceful),
         ..Attributes::default()
     };
     let addresses: Vec<IpAddr> =
@@ -299,5 +305,88 @@ proptest! {
         prop_assert_eq!(whole.state(), split.state());
         prop_assert_eq!(whole.poll_transmit(), split.poll_transmit());
         prop_assert!(split.partial.len() < MAX_MESSAGE_BYTES);
+    }
+}
+
+fn answer(settings: Settings, capabilities: &[&[u8]]) -> Session {
+    let mut session = Session::new(crate::test_epoch(), settings);
+    session.handle_bytes(crate::test_epoch(), &[open(capabilities), frame(4, &[])].concat());
+    session
+}
+
+#[test]
+fn external_peer_may_have_any_number_but_the_speakers() {
+    let any = Settings { peer_asn: None, ..EXTERNAL };
+    assert_eq!(answer(any, &[IPV4]).peer_asn(), Some(65_000));
+    assert!(reason(&answer(Settings { local_asn: 65_000, ..any }, &[IPV4])).contains("external"));
+}
+
+#[test]
+fn role_is_offered_and_must_suit_the_routers_if_that_has_one() {
+    for (role, own, suitable) in [(Role::Customer, 3, 0), (Role::RouteServerClient, 2, 1), (Role::Peer, 4, 4)]
+    {
+        let settings = Settings { role: Some(role), ..EXTERNAL };
+        assert!(contains(&answer(settings, &[IPV4]).poll_transmit(), &[9, 1, own]));
+        for theirs in 0..5 {
+            let session = answer(settings, &[IPV4, &[9, 1, theirs]]);
+            assert_eq!(*session.state() == State::Established, theirs == suitable, "{role:?} {theirs}");
+        }
+        let bytes = advertise(&mut established(settings, &[IPV4]).1, &[VIP], Attributes::default());
+        assert_eq!(contains(&bytes, &[0xc0, 35, 4, 0, 0, 0xfd, 0xe9]), role == Role::Peer, "OTC of {role:?}");
+    }
+}
+
+#[test]
+fn first_routes_are_followed_by_end_of_rib_for_each_family() {
+    let markers = [update(&[], &[]), update(&[0x90, 15, 0, 3, 0, 2, 1], &[])].concat();
+    let mut session = answer(over_ipv6(), &[IPV4, IPV6, EXTENDED_NEXT_HOP]);
+    let first = advertise(&mut session, &[VIP], Attributes::default());
+    assert!(first.ends_with(&markers) && contains(&first, &[32, 192, 0, 2, 1]));
+    assert!(!contains(&advertise(&mut session, &[], Attributes::default()), &markers));
+}
+
+#[test]
+fn global_next_hop_is_followed_by_the_link_local_one() {
+    let link_local: Ipv6Addr = "fe80::11".parse().unwrap();
+    let (_, mut session) = established(Settings { link_local: Some(link_local), ..over_ipv6() }, &[IPV6]);
+    let bytes = advertise(&mut session, &["2001:db8::1".parse().unwrap()], Attributes::default());
+    let global: Ipv6Addr = "fd00::11".parse().unwrap();
+    assert!(contains(&bytes, &[&[32][..], &global.octets(), &link_local.octets()].concat()));
+}
+
+#[test]
+fn default_routes_follow_the_updates_of_the_carried_families() {
+    use DefaultRoute::{Absent, Present, ShuttingDown};
+    let reach = |family| update(&[&[0x80, 14, 22, 0, family, 1, 16][..], &[0xfd; 16], &[0, 0]].concat(), &[]);
+    let (now, mut session) = established(over_ipv6(), &[IPV4, IPV6, EXTENDED_NEXT_HOP]);
+    for (bytes, ipv4, ipv6) in [
+        (update(&[], &[8, 10]), Absent, Absent),
+        (update(&[], &[8, 10, 0]), Present, Absent),
+        (update(&[0xc0, 8, 4, 0xff, 0xff, 0, 0], &[0]), ShuttingDown, Absent),
+        (reach(2), ShuttingDown, Present),
+        (frame(2, &[0, 1, 0, 0, 0]), Absent, Present),
+        (reach(1), Present, Present),
+        (update(&[0x80, 15, 4, 0, 2, 1, 0], &[]), Present, Absent),
+    ] {
+        session.handle_bytes(now, &bytes);
+        assert_eq!(
+            session.default_routes(),
+            DefaultRoutes { ipv4: Some(ipv4), ipv6: Some(ipv6) },
+            "{bytes:?}"
+        );
+    }
+    let (now, mut session) = established(EXTERNAL, &[IPV4, IPV6]);
+    session.handle_bytes(now, &reach(2));
+    assert_eq!(session.default_routes().ipv6, None);
+}
+
+#[test]
+fn external_route_gets_the_graceful_shutdown_community_only_in_the_second_stage() {
+    let (_, mut session) = established(EXTERNAL, &[IPV4, AS4]);
+    for (stage, hops, has_community) in [(Shutdown::Lengthened, 2, false), (Shutdown::Graceful, 13, true)] {
+        let sent =
+            advertise(&mut session, &[VIP], Attributes { shutdown: Some(stage), ..Attributes::default() });
+        assert!(contains(&sent, &[0x40, 2, 2 + 4 * hops, 2, hops]), "{sent:x?}");
+        assert_eq!(contains(&sent, &[8, 0, 4, 0xff, 0xff, 0, 0]), has_community);
     }
 }

@@ -74,6 +74,14 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
     }
     let _ = write!(out, "\n{}\n{}\n", self::members(overview), vips(overview, &names));
     out += &peerings(&overview.peerings, now_ms);
+    for withdrawal in &overview.withdrawals {
+        let member = names.label(withdrawal.member);
+        let _ = writeln!(
+            out,
+            "member {member} {}\n",
+            crate::drain_progress::awaits_routers(withdrawal.packets_per_second)
+        );
+    }
     out += &takeovers(&overview.takeovers);
 
     let unhealthy = overview.unhealthy.iter().map(|backend| {
@@ -213,11 +221,14 @@ fn peerings(peerings: &[BgpPeering], now_ms: u64) -> String {
         let time = rough_duration(now_ms.saturating_sub(peering.since_ms));
         rows.push(vec![
             peering.label(),
-            peering.asn.to_string(),
+            peering.asn.map_or_else(|| "-".to_owned(), |asn| asn.to_string()),
             peering.routes.to_string(),
             peering.bfd.map_or("-", |is_up| if is_up { "up" } else { "DOWN" }).to_owned(),
             match (peering.established, &peering.reason) {
-                (true, _) => format!("established for {time}"),
+                (true, _) => match &peering.avoided {
+                    Some(why) => format!("established for {time}; avoided, because {why}"),
+                    None => format!("established for {time}"),
+                },
                 (false, Some(reason)) => format!("DOWN for {time}: {reason}"),
                 (false, None) => "connecting".to_owned(),
             },

@@ -19,6 +19,15 @@ pub struct BgpConfig {
     ///
     /// Value: an IPv4 address. Default: the member's IPv4 address, or else a number that follows from its id.
     pub router_id: Option<Ipv4Addr>,
+    /// If true, the member installs the default route that its peers advertise, with metric 80, through all routers that
+    /// are on its links and usable. It replaces no other route, and one with a lower metric wins.
+    ///
+    /// Default: `false`.
+    pub install_default_route: bool,
+    /// If true, the member also advertises `member.address`, from its start until it exits.
+    ///
+    /// Default: `false`.
+    pub advertise_address: bool,
     /// Not a setting: the attributes of all routes.
     pub attributes: RouteAttributes,
     /// The routers.
@@ -32,11 +41,18 @@ pub struct BgpPeer {
     /// The router, which may be several hops away. An IPv4 session carries IPv4 VIPs. An IPv6 session carries IPv6 VIPs,
     /// and IPv4 VIPs too if the router accepts extended next hops (RFC 8950).
     ///
-    /// Value: an IPv4 or IPv6 address, or `"gateway"` or `"gateway6"` for the first router of the host's IPv4 or IPv6
-    /// default route.
-    pub address: PeerAddress,
+    /// Value: an IPv4 or IPv6 address, or `"gateway"` or `"gateway6"` for each router of the host's IPv4 or IPv6
+    /// default route. Default: none, if the peer has `interface`.
+    pub address: Option<PeerAddress>,
+    /// Instead of `address`: the point-to-point link to the router. If it has an IPv4 /31 or /30, the router has the other
+    /// address. Otherwise both sides find each other's link-local address by router advertisements (BGP unnumbered).
+    ///
+    /// Value: an interface's name. Default: none.
+    pub interface: Option<String>,
     /// The router's AS number. If it is the members' too, the session is internal (iBGP).
-    pub asn: u32,
+    ///
+    /// Value: a number, or `"external"` for any but the members' own.
+    pub asn: PeerAsn,
     /// The members' AS number towards this router.
     ///
     /// Default: the value of `bgp.asn`.
@@ -55,12 +71,22 @@ pub struct BgpPeer {
     pub password_file: Option<PathBuf>,
     /// Not a setting: the contents of the password file. Members at other sites do not read it.
     pub password: Option<Password>,
+    /// The most hops that the router may be away. Packets with a lower TTL than that allows are dropped (RFC 5082), so the
+    /// router must send with a TTL of 255.
+    ///
+    /// Default: none, which accepts any TTL.
+    pub ttl_security: Option<u8>,
+    /// The members' role towards an external router (RFC 9234). A router that has a role too must have the matching one.
+    ///
+    /// Default: none.
+    pub role: Option<BgpRole>,
     /// The silence after which either side ends the session. The shorter of the two sides' values applies, and
     /// keepalives are sent three times as often.
     ///
     /// Default: `"30s"`.
     pub hold_time: Duration,
-    /// If true, single-hop BFD watches the path. The router must be on the member's link, and must have BFD on too.
+    /// If true, BFD watches the path. The router must have BFD on too. It is multihop BFD (RFC 5883) if the router is not on
+    /// the member's link, or if the router uses that.
     ///
     /// Default: `false`.
     pub bfd: bool,
@@ -85,6 +111,16 @@ pub struct BgpPeer {
 }
 
 impl BgpPeer {
+    /// Names the peer as the file does.
+    pub fn name(&self) -> String {
+        self.address.map(|address| address.to_string()).or_else(|| self.interface.clone()).unwrap_or_default()
+    }
+
+    /// Returns true if both entries mean the same router.
+    pub(crate) fn is_same_router(&self, other: &Self) -> bool {
+        (self.address, &self.interface, self.port) == (other.address, &other.interface, other.port)
+    }
+
     /// Returns true if members at `site` may connect to the router.
     pub(crate) fn serves(sites: &[String], site: &str) -> bool {
         sites.is_empty() || sites.iter().any(|name| name == site)
@@ -96,9 +132,9 @@ impl BgpPeer {
 pub enum PeerAddress {
     /// The given address.
     Fixed(IpAddr),
-    /// The router of the IPv4 default route.
+    /// The routers of the IPv4 default route.
     Gateway,
-    /// The router of the IPv6 default route.
+    /// The routers of the IPv6 default route.
     Gateway6,
 }
 
@@ -108,6 +144,63 @@ impl fmt::Display for PeerAddress {
             Self::Fixed(address) => address.fmt(formatter),
             Self::Gateway => formatter.write_str("gateway"),
             Self::Gateway6 => formatter.write_str("gateway6"),
+        }
+    }
+}
+
+/// The values of `bgp.peer.asn`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PeerAsn {
+    /// Any number but the members' own.
+    External,
+    /// The given number.
+    #[serde(untagged)]
+    Number(u32),
+}
+
+impl PeerAsn {
+    /// Returns the number, if the file gives one.
+    pub const fn number(self) -> Option<u32> {
+        match self {
+            Self::External => None,
+            Self::Number(asn) => Some(asn),
+        }
+    }
+}
+
+/// The values of `bgp.peer.role`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BgpRole {
+    /// The router is a provider.
+    Customer,
+    /// The router is a lateral peer.
+    Peer,
+    /// The router is a route server.
+    RsClient,
+}
+
+impl BgpConfig {
+    /// Returns true if the sessions with `peer` are iBGP.
+    pub fn is_internal(&self, peer: &BgpPeer) -> bool {
+        peer.asn == PeerAsn::Number(peer.local_asn.unwrap_or(self.asn))
+    }
+
+    /// Returns the attribute that no peer would get if all routes had `attributes`, and why.
+    pub(crate) fn unused_attribute(
+        &self,
+        attributes: &RouteAttributes,
+        peers: &[BgpPeer],
+    ) -> Option<(&'static str, &'static str)> {
+        let are_all =
+            |internal| !peers.is_empty() && peers.iter().all(|peer| self.is_internal(peer) == internal);
+        if attributes.prepend.is_some_and(|count| count > 0) && are_all(true) {
+            Some(("prepend", "has no effect, because iBGP does not carry it: use local_pref or med"))
+        } else if attributes.local_pref.is_some() && are_all(false) {
+            Some(("local_pref", "has no effect, because eBGP does not carry it: use prepend or med"))
+        } else {
+            None
         }
     }
 }
@@ -234,7 +327,7 @@ impl Config {
         for peer in self.bgp.iter().flat_map(|bgp| &bgp.peers) {
             if BgpPeer::serves(&peer.sites, &self.member.site)
                 && peer.node_selector.iter().all(|requirement| requirement.matches(labels))
-                && selected.iter().all(|first| (first.address, first.port) != (peer.address, peer.port))
+                && selected.iter().all(|first| !first.is_same_router(peer))
             {
                 selected.push(peer);
             }

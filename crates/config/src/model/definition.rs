@@ -107,6 +107,12 @@ pub struct ServiceDefinition {
     /// Value: an interface's name. Default: the interface in whose subnet the VIP is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
+    /// Only members at these sites advertise the VIP. With `owner_site = "entry"`, the others also need not reach the
+    /// backends, and do not check them. All services of a VIP must have the same value.
+    ///
+    /// Value: a list of names. Default: all sites.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<String>,
     /// Only if `method` or `previous_method` is `gue`: the UDP port on which the recipient decapsulates.
     ///
     /// Default: `6080`.

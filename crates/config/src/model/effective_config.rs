@@ -179,6 +179,8 @@ struct Log<'a> {
 struct Bgp<'a> {
     asn: u32,
     router_id: Ipv4Addr,
+    install_default_route: bool,
+    advertise_address: bool,
     #[serde(flatten)]
     attributes: &'a RouteAttributes,
     peer: Vec<Peer<'a>>,
@@ -186,8 +188,11 @@ struct Bgp<'a> {
 
 #[derive(Serialize)]
 struct Peer<'a> {
-    address: String,
-    asn: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    interface: Option<&'a str>,
+    asn: crate::PeerAsn,
     #[serde(skip_serializing_if = "Option::is_none")]
     local_asn: Option<u32>,
     port: u16,
@@ -195,6 +200,10 @@ struct Peer<'a> {
     source: Option<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     password_file: Option<&'a Path>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_security: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    role: Option<crate::BgpRole>,
     #[serde(serialize_with = "time")]
     hold_time: Duration,
     bfd: bool,
@@ -212,12 +221,15 @@ struct Peer<'a> {
 impl<'a> Bgp<'a> {
     fn of(config: &'a BgpConfig, router_id: Ipv4Addr) -> Self {
         let peers = config.peers.iter().map(|peer| Peer {
-            address: peer.address.to_string(),
+            address: peer.address.map(|address| address.to_string()),
+            interface: peer.interface.as_deref(),
             asn: peer.asn,
             local_asn: peer.local_asn,
             port: peer.port,
             source: peer.source,
             password_file: peer.password_file.as_deref(),
+            ttl_security: peer.ttl_security,
+            role: peer.role,
             hold_time: peer.hold_time,
             bfd: peer.bfd,
             bfd_interval: peer.bfd_interval,
@@ -226,7 +238,14 @@ impl<'a> Bgp<'a> {
             node_selector: peer.node_selector.iter().map(ToString::to_string).collect(),
             attributes: &peer.attributes,
         });
-        Self { asn: config.asn, router_id, attributes: &config.attributes, peer: peers.collect() }
+        Self {
+            asn: config.asn,
+            router_id,
+            install_default_route: config.install_default_route,
+            advertise_address: config.advertise_address,
+            attributes: &config.attributes,
+            peer: peers.collect(),
+        }
     }
 }
 

@@ -26,6 +26,7 @@ impl ServiceSpec {
             protocol: _,
             method: _,
             interface: _,
+            sites: _,
             gue_port: _,
             gateway: _,
             direct_clients: _,
@@ -69,6 +70,7 @@ impl ServiceSpec {
             ((0, 5), self.is_primary_only(), "primary_only"),
             ((0, 5), self.resets_on_move(), "on_move = \"reset\""),
             ((0, 5), self.interface.is_some(), "interface"),
+            ((0, 5), !self.sites.is_empty(), "sites"),
             (
                 (0, 5),
                 self.on_members.as_ref().is_some_and(|own| !own.takeover_delay.is_zero()),

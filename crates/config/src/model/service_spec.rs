@@ -72,6 +72,8 @@ pub struct ServiceSpec {
     pub method: Method,
     /// The interface on which ARP or NDP is answered, default the one in whose subnet the VIP is.
     pub interface: Option<String>,
+    /// The sites whose members advertise the VIP, sorted. Empty for all.
+    pub sites: Vec<String>,
     /// UDP port of the GUE decapsulator: 1 to 65535, default 6080. Only if [`Self::uses_gue`].
     pub gue_port: u16,
     /// The floating address that the backends use as their gateway, default none. For method nat only.
@@ -379,6 +381,11 @@ impl HealthKind {
 }
 
 impl ServiceSpec {
+    /// Returns true if the members at `site` offer the service to clients.
+    pub fn is_at(&self, site: &str) -> bool {
+        self.sites.is_empty() || self.sites.iter().any(|name| name == site)
+    }
+
     /// Returns a service on one port, without backends and with the default of every other field.
     pub fn new(name: String, socket: SocketAddr, protocol: Protocol, method: Method) -> Self {
         Self {
@@ -389,6 +396,7 @@ impl ServiceSpec {
             protocol,
             method,
             interface: None,
+            sites: Vec::new(),
             gue_port: crate::GUE_PORT,
             gateway: None,
             direct_clients: Vec::new(),

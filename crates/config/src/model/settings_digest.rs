@@ -132,6 +132,7 @@ fn service(service: &ServiceSpec) -> String {
         protocol: _,
         method: _,
         interface: _,
+        sites: _,
         gue_port: _,
         gateway: _,
         direct_clients: _,

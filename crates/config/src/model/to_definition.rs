@@ -88,6 +88,7 @@ impl Defaults {
             primary_only: on_members.and_then(|own| self.field(own.primary_only, false)),
             on_move: on_members.and_then(|own| self.field(own.on_move, OnMove::Keep)),
             interface: service.interface.clone(),
+            sites: service.sites.clone(),
             gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
             gateway: service.gateway,
             direct_clients: prefix_list(&service.direct_clients),

@@ -8,10 +8,14 @@ use toml::de::DeValue;
 use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
 use crate::read::kubernetes::{label_requirement, values_of};
+use crate::read::vip_interface;
 use crate::syntax::file;
 use crate::syntax::toml_reader::Section;
 use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MS, Read, SECOND};
-use crate::{BGP_PORT, BgpConfig, BgpPeer, Community, Password, PeerAddress, RouteAttributes};
+use crate::{
+    BGP_PORT, BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
+    ServiceSpec,
+};
 
 /// The most peers in a file: two routers for each of many racks.
 const MAX_PEERS: usize = 1024;
@@ -21,6 +25,9 @@ const MAX_COMMUNITIES: usize = 25;
 const MAX_PREPEND: u32 = 10;
 /// `TCP_MD5SIG_MAXKEYLEN` in include/uapi/linux/tcp.h.
 const MAX_PASSWORD: usize = 80;
+
+const ROLES: [(&str, BgpRole); 3] =
+    [("customer", BgpRole::Customer), ("peer", BgpRole::Peer), ("rs_client", BgpRole::RsClient)];
 
 /// What the peers are checked against.
 #[derive(Clone, Copy)]
@@ -42,40 +49,71 @@ pub(crate) fn bgp(root: &mut Section<'_, '_>, context: Context<'_>) -> Option<Bg
             value.as_str().and_then(|text| text.parse::<Ipv4Addr>().ok()).filter(|id| !id.is_unspecified());
         id.ok_or_else(|| values::wrong("an IPv4 address other than 0.0.0.0".to_owned(), value))
     });
-    let mut peers: Vec<BgpPeer> = Vec::new();
+    let mut config = BgpConfig {
+        asn,
+        router_id: router_id.map(|at| at.value),
+        install_default_route: section.boolean("install_default_route", false),
+        advertise_address: section.boolean("advertise_address", false),
+        attributes: attributes(&mut section),
+        peers: Vec::new(),
+    };
     for mut entry in section.sections("peer") {
-        if peers.len() == MAX_PEERS {
+        if config.peers.len() == MAX_PEERS {
             let message = format!("there are more than {MAX_PEERS} peers: use address = \"gateway\"");
             section.fail(entry.line(), "peer", Kind::Range, message);
             break;
         }
         let peer = peer(&mut entry, context);
-        let is_same = |other: &BgpPeer| {
-            (other.address, other.port, &other.sites, &other.node_selector)
-                == (peer.address, peer.port, &peer.sites, &peer.node_selector)
-        };
-        if peer.address != PeerAddress::Fixed(INVALID_ADDRESS) && peers.iter().any(is_same) {
-            let message = format!("peer {} is listed twice: remove one", peer.address);
-            entry.fail(entry.line(), "address", Kind::Duplicate, message);
-        }
+        check_peer(&entry, &config, &peer);
         entry.finish();
-        peers.push(peer);
+        config.peers.push(peer);
     }
-    if peers.is_empty() {
+    if config.peers.is_empty() {
         section.warn(
             section.line(),
             "peer",
             "no peer is defined, so no router learns a VIP: add a [[bgp.peer]]",
         );
     }
-    let config = BgpConfig {
-        asn,
-        router_id: router_id.map(|at| at.value),
-        attributes: attributes(&mut section),
-        peers,
-    };
+    if let Some((key, message)) = config.unused_attribute(&config.attributes, &config.peers) {
+        section.warn(section.line(), key, message);
+    }
     section.finish();
     Some(config)
+}
+
+/// Checks a peer against `[bgp]` and the earlier peers.
+fn check_peer(entry: &Section<'_, '_>, config: &BgpConfig, peer: &BgpPeer) {
+    let is_same = |other: &BgpPeer| {
+        other.is_same_router(peer)
+            && (&other.sites, &other.node_selector) == (&peer.sites, &peer.node_selector)
+    };
+    if peer.address != Some(PeerAddress::Fixed(INVALID_ADDRESS)) && config.peers.iter().any(is_same) {
+        let message = format!("peer {} is listed twice: remove one", peer.name());
+        entry.fail(entry.line(), "address", Kind::Duplicate, message);
+    }
+    if peer.role.is_some() && config.is_internal(peer) {
+        entry.fail(entry.line(), "role", Kind::Conflict, "applies only to eBGP: remove it");
+    }
+    if config.install_default_route
+        && matches!(peer.address, Some(PeerAddress::Gateway | PeerAddress::Gateway6))
+    {
+        let message = "needs a default route other than the one that bgp.install_default_route installs: name the \
+            peer by its interface or its address instead";
+        entry.warn(entry.line(), "address", message);
+    }
+    if let Some((key, message)) = config.unused_attribute(&peer.attributes, std::slice::from_ref(peer)) {
+        entry.warn(entry.line(), key, message);
+    }
+}
+
+/// Warns of the services' attributes that no peer gets.
+pub(crate) fn check_services(root: &Section<'_, '_>, config: &BgpConfig, services: &[ServiceSpec]) {
+    for service in services {
+        if let Some((key, message)) = config.unused_attribute(&service.bgp, &config.peers) {
+            root.warn(0, &format!("service.bgp.{key}"), format!("in service {}, it {message}", service.name));
+        }
+    }
 }
 
 /// Reads the subsection `bgp` of a service or a pool.
@@ -106,7 +144,21 @@ fn attributes(section: &mut Section<'_, '_>) -> RouteAttributes {
 }
 
 fn peer(section: &mut Section<'_, '_>, context: Context<'_>) -> BgpPeer {
-    let address = section.require("address", "\"10.0.1.1\"", address).map(|at| at.value);
+    let interface = section.take("interface", vip_interface::name);
+    let address = if interface.is_some() {
+        section.take("address", address)
+    } else {
+        section.require("address", "\"10.0.1.1\"", address)
+    };
+    let address = address.map(|at| at.value);
+    if let (Some(interface), Some(_)) = (&interface, address) {
+        section.fail(
+            interface.line,
+            "interface",
+            Kind::Conflict,
+            "names the router instead of address: remove one",
+        );
+    }
     let source = section.take("source", values::unicast);
     if let (Some(source), Some(address)) = (&source, address) {
         let is_ipv6 = matches!(address, PeerAddress::Gateway6 | PeerAddress::Fixed(IpAddr::V6(_)));
@@ -137,13 +189,18 @@ fn peer(section: &mut Section<'_, '_>, context: Context<'_>) -> BgpPeer {
     });
     let (password_file, password) = password.map(|at| at.value).unzip();
     BgpPeer {
-        address: address.unwrap_or(PeerAddress::Fixed(INVALID_ADDRESS)),
-        asn: section.require("asn", "65000", asn).map_or(0, |at| at.value),
+        address: address.or_else(|| interface.is_none().then_some(PeerAddress::Fixed(INVALID_ADDRESS))),
+        interface: interface.map(|at| at.value),
+        asn: section.require("asn", "65000", peer_asn).map_or(PeerAsn::External, |at| at.value),
         local_asn: section.take("local_asn", asn).map(|at| at.value),
         port: section.port("port", BGP_PORT).value,
         source: source.map(|at| at.value),
         password_file,
         password: password.flatten(),
+        ttl_security: section
+            .take("ttl_security", |value| values::integer(value, 1..=254))
+            .map(|at| at.value as u8),
+        role: section.take("role", |value| values::choice(value, &ROLES)).map(|at| at.value),
         hold_time: section.duration("hold_time", 3 * SECOND..=HOUR, 30 * SECOND).value,
         bfd: section.boolean("bfd", false),
         bfd_interval: section.duration("bfd_interval", 50 * MS..=10 * SECOND, 200 * MS).value,
@@ -160,10 +217,20 @@ fn address(value: &DeValue<'_>) -> Read<PeerAddress> {
         (Some("gateway6"), _) => Ok(PeerAddress::Gateway6),
         (_, Ok(IpAddr::V6(v6))) if v6.is_unicast_link_local() => Err((
             Kind::Value,
-            "a link-local address is ambiguous without its interface: use a routable address, or \"gateway6\"".to_owned(),
+            "a link-local address is ambiguous without its interface: write `interface` instead, or use \"gateway6\"".to_owned(),
         )),
         (_, Ok(address)) => Ok(PeerAddress::Fixed(address)),
         (_, Err(_)) => Err(values::wrong("a router's IP address, \"gateway\" or \"gateway6\"".to_owned(), value)),
+    }
+}
+
+fn peer_asn(value: &DeValue<'_>) -> Read<PeerAsn> {
+    match value.as_str() {
+        Some("external") => Ok(PeerAsn::External),
+        Some(text) if values::whole_number(text).is_none() => {
+            Err(values::wrong("an AS number or \"external\"".to_owned(), value))
+        }
+        _ => asn(value).map(PeerAsn::Number),
     }
 }
 

@@ -120,6 +120,10 @@ fn config(
     };
     let bgp = bgp::bgp(&mut root, context);
     let services = services(&mut root, &host);
+    if let Some(bgp) = &bgp {
+        bgp::check_services(&root, bgp, &services);
+    }
+    super::service_sites::check_names(&root, &cluster.sites, &services);
     if services.is_empty() && member.state_dir.is_none() && kubernetes.is_none() {
         let message = "no service is defined: add a [[service]], or use `phalanx apply` and set member.state_dir to \
             store what it applies";

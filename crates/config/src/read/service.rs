@@ -117,6 +117,7 @@ pub(crate) fn service(
         protocol,
         method: method.unwrap_or(Method::IpIp),
         interface: section.take("interface", vip_interface::name).map(|at| at.value),
+        sites: super::service_sites::read(section),
         gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
         gateway,
         direct_clients: client_settings::direct_clients(section, address, method),

@@ -127,6 +127,7 @@ pub(crate) fn check_across(
     check_roles(root, services, &lines.services);
     on_members::check_across(root, services, &lines.services);
     super::vip_interface::check_across(root, services, &lines.services);
+    super::service_sites::check_across(root, services, &lines.services);
     HostChecks::check_loops(root, services, &lines.backends);
     host.sources(root, services, &lines.backends);
     for (service, line) in services.iter().zip(&lines.services) {

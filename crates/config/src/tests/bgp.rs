@@ -29,6 +29,9 @@ fn mistakes_are_named() {
         (PEER.replace("65001", "23456"), "four-byte"),
         (PEER.replace("10.0.1.1", "default"), "\"gateway\""),
         (PEER.replace("10.0.1.1", "fe80::1"), "link-local"),
+        (PEER.replace("65000", "\"internal\""), "\"external\""),
+        (format!("{PEER}interface = \"up1\""), "remove one"),
+        (PEER.replace("65000", "65001") + "role = \"customer\"", "only to eBGP"),
         (format!("{PEER}source = \"fd00::1\""), "address family"),
         (format!("{PEER}communities = [\"70000:1\"]"), "65535"),
         (format!("{PEER}hold_time = \"1s\""), "3s"),
@@ -64,7 +67,7 @@ fn peers_are_chosen_by_site_and_label() {
         good(&format!("{SMALL}{PEER}{other_site}[[bgp.peer]]\naddress = \"gateway\"\nasn = 2\n"));
     let chosen = |config: &Config, labels: &[(&str, &str)]| -> Vec<u32> {
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        config.bgp_peers(&labels).iter().map(|peer| peer.asn).collect()
+        config.bgp_peers(&labels).iter().filter_map(|peer| peer.asn.number()).collect()
     };
     assert_eq!(chosen(&config, &[]), [2]);
     config.member.site = "far".to_owned();
@@ -109,4 +112,33 @@ fn service_attributes_survive_an_export_and_refine_the_members() {
         vec![Community::Standard(1, 1), Community::Standard(65_535, 65_281), Community::Large([1, 2, 3])];
     let expected = RouteAttributes { communities, local_pref: Some(7), med: Some(5), prepend: Some(3) };
     assert_eq!(member.refined_by(&service.bgp), expected);
+}
+
+#[test]
+fn attribute_that_no_peer_gets_is_a_warning() {
+    let internal = PEER.replace("65000", "65001");
+    let both = format!("{internal}[[bgp.peer]]\ninterface = \"up1\"\nasn = \"external\"\n");
+    let for_all = |text: &str, line: &str| text.replacen("[[bgp.peer]]", &format!("{line}\n[[bgp.peer]]"), 1);
+    for (text, unused) in [
+        (format!("{internal}prepend = 2"), Some("bgp.peer.prepend")),
+        (format!("{PEER}local_pref = 50"), Some("bgp.peer.local_pref")),
+        (format!("{both}local_pref = 50"), Some("bgp.peer.local_pref")),
+        (for_all(&internal, "prepend = 2"), Some("bgp.prepend")),
+        (format!("[service.bgp]\nlocal_pref = 50\n{PEER}"), Some("service.bgp.local_pref")),
+        (for_all(&both, "prepend = 2\nlocal_pref = 50"), None),
+        (format!("{internal}local_pref = 50"), None),
+        (format!("{PEER}prepend = 2"), None),
+    ] {
+        let warnings = good(&format!("{SMALL}{text}")).warnings;
+        let found = warnings.iter().find(|warning| warning.field.contains("bgp"));
+        assert_eq!(found.map(|warning| warning.field.as_str()), unused, "{text}");
+    }
+}
+
+#[test]
+fn peer_by_interface_is_printed_as_it_was_written() {
+    let peer =
+        "[bgp]\nasn = 65001\n[[bgp.peer]]\ninterface = \"up1\"\nasn = \"external\"\nrole = \"rs_client\"\n";
+    let config = good(&format!("{SMALL}{peer}ttl_security = 1"));
+    assert_eq!(good(&config.to_toml().unwrap()).bgp.unwrap().peers, config.bgp.unwrap().peers);
 }

@@ -92,3 +92,22 @@ fn member_is_restored_after_the_delay_or_when_alone() {
     assert_eq!(again.weight(100), 0);
     assert_eq!(demoted.next(now, Some(other), false), DemotionState::Serving);
 }
+
+#[test]
+fn peer_is_better_for_a_vip_whatever_it_lacks_on_others() {
+    let now = crate::test_epoch() + Duration::from_secs(100);
+    let ours = outage(now, &[80], false);
+    let other_vip = ServiceKey { address: [192, 0, 2, 2].into(), ..key(80) };
+    for (theirs, is_better) in [
+        (serves(&[Some(500)], &[]), true),
+        (Serves { lacks: vec![other_vip], ..serves(&[Some(500)], &[]) }, true),
+        (serves(&[Some(500)], &[443]), false),
+        (serves(&[Some(10_500)], &[]), false),
+        (serves(&[None], &[80]), false),
+        (Serves { blocked: true, ..serves(&[Some(500)], &[]) }, false),
+        (Serves { lacks_more: true, ..serves(&[Some(500)], &[]) }, false),
+    ] {
+        let expected = BTreeSet::from_iter(is_better.then_some(key(80).address));
+        assert_eq!(better_vips(&theirs, &ours, &ours.query(now)), expected, "{theirs:?}");
+    }
+}

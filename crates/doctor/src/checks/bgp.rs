@@ -16,7 +16,7 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) {
             (true, _, Some(reason)) => findings.fail(
                 subject,
                 format!("BFD with {peer} is down: {reason}"),
-                "enable single-hop BFD on the router, and let UDP port 3784 pass",
+                "enable BFD on the router, and let UDP ports 3784 and 4784 pass",
             ),
             (false, Some(reason), _) => findings.fail(
                 subject,

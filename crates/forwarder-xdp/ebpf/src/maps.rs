@@ -10,8 +10,8 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, FRONT, FRONT_REPLY_ENTRIES,
-    FailedKey, FrontReply, FrontService, Header, HeaderExtension, Key4, MAX_MEMBERS, MAX_PREFIXES, Member,
+    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT, FRONT_REPLY_ENTRIES,
+    FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4, MAX_MEMBERS, MAX_PREFIXES, Member,
     MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, Written,
     stage,
 };
@@ -81,6 +81,9 @@ pub(crate) static OWN_ADDRESSES: Trie<u32> = Trie::with_max_entries(MAX_PREFIXES
 /// The next hops of the [`route_cache`]. Not pinned.
 #[map]
 pub(crate) static NEXT_HOPS: Array<route_cache::Entry> = Array::with_max_entries(route_cache::ENTRIES, 0);
+/// The next hop of each bucket of each ECMP group, by forwarding plan. Not pinned, so it starts empty.
+#[map]
+pub(crate) static ECMP_GROUPS: Array<Hop> = Array::with_max_entries(PLANS * ECMP_ENTRIES, 0);
 /// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);

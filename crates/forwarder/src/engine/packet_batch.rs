@@ -363,14 +363,15 @@ impl Batch<'_> {
             Verdict::Forward(index) => (|| {
                 Some(Target::Backend {
                     backend: next_hops.with_source(index.0 as usize, plan.backend(index)?),
-                    next_hop: (*next_hops.backends.get(index.0 as usize)?)?,
+                    next_hop: next_hops.of_flow((*next_hops.backends.get(index.0 as usize)?)?, decision.hash),
                     fragment: plan.service(decision.service)?.fragment,
                 })
             })(),
             Verdict::HandOff(hand_off) => (|| {
                 Some(Target::Member {
                     member: *plan.member(hand_off.to)?,
-                    next_hop: (*next_hops.members.get(usize::from(hand_off.to.0))?)?,
+                    next_hop: next_hops
+                        .of_flow((*next_hops.members.get(usize::from(hand_off.to.0))?)?, decision.hash),
                     hand_off,
                     bypassed: plan.member(hand_off.bypassed).map(|member| member.id),
                 })

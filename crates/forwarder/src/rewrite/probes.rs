@@ -39,6 +39,7 @@ pub fn echo_frame(batch: &Batch<'_>, to: MemberSlot, token: u64) -> Result<Local
     let member = batch.plan().member(to).ok_or(SendError::Unknown)?;
     let next_hop =
         batch.next_hops().members.get(usize::from(to.0)).copied().flatten().ok_or(SendError::NoNextHop)?;
+    let next_hop = batch.next_hops().of_flow(next_hop, token << 32);
     let outer = hand_off_outer(batch, member, token << 32);
     let mut bytes = vec![0; HEADROOM];
     bytes.extend_from_slice(&token.to_be_bytes());
@@ -153,6 +154,7 @@ pub fn probe_frame(
     let packet = parse(ip_packet, Link::Ip).map_err(|_| SendError::Unknown)?;
     let (source, family) = octets(batch.next_hops().with_source(index.0 as usize, backend).source);
     let hash = flow_hash(batch.plan().plan.seed, &packet.key);
+    let next_hop = batch.next_hops().of_flow(next_hop, hash);
     let port = u16::from_be_bytes(backend.id.port);
     let outer = Outer::new(method, family, source, backend.id.address, port, hash);
     let mut bytes = vec![0; HEADROOM];

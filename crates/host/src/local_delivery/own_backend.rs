@@ -48,7 +48,13 @@ impl OwnBackend {
         };
         accept_local(netlink, inward.index)?;
         let (source, destination) = out.mac.zip(inward.mac).context("the veth pair has no MAC addresses")?;
-        Ok(NextHop { interface: out.index, source_mac: source.0, destination_mac: destination.0, mtu: MTU })
+        Ok(NextHop {
+            interface: out.index,
+            source_mac: source.0,
+            destination_mac: destination.0,
+            mtu: MTU,
+            group: 0,
+        })
     }
 
     /// The delivery device's problem with IPv6, if any. See [`DeliveryDevice::ipv6_problem`].

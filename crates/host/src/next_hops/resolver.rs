@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_control::{Destination, Destinations};
-use phalanx_forwarder::{NextHop, NextHops};
+use phalanx_forwarder::{NextHop, NextHopGroup, NextHops};
 use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, RouteKind};
 
+use super::ecmp::{self, RouterStates};
 use super::local_addresses;
 use super::local_backend::LocalState;
 use super::nat_host_check::NatInterface;
@@ -41,6 +42,8 @@ struct RoutePath {
     /// The address to resolve: the gateway's or the destination's own. `None` if the interface has no link-layer header.
     neighbour: Option<IpAddr>,
     is_router: bool,
+    /// The weight among the route's next hops.
+    weight: u16,
 }
 
 /// The result of a route lookup for a destination.
@@ -50,7 +53,7 @@ enum RouteResult {
     Local,
     /// A backend with an address of this host, and the next hop that loops packets back.
     Own(NextHop),
-    /// The route's paths, with the kernel's choice first. Others are looked up only if that one does not work.
+    /// The route's paths, with the kernel's choice first.
     Paths(Vec<RoutePath>),
     /// There is no usable route to the member or backend.
     Unusable(Obstacle),
@@ -115,6 +118,7 @@ pub(super) struct Resolver {
     /// Outer source addresses of the tunnels that do not use `member.address`.
     sources: HashMap<Destination, IpAddr>,
     neighbours: HashMap<NeighbourKey, NeighbourState>,
+    routers: RouterStates,
     /// The links as of the last time that the routes were read.
     links: HashMap<u32, Link>,
     own_backend: OwnBackend,
@@ -133,6 +137,7 @@ impl Resolver {
             found: HashMap::new(),
             sources: HashMap::new(),
             neighbours: HashMap::new(),
+            routers: RouterStates::new(),
             links: HashMap::new(),
             own_backend: OwnBackend::default(),
             seeds: Vec::new(),
@@ -185,6 +190,11 @@ impl Resolver {
                 self.found.insert(*destination, found);
             }
         }
+    }
+
+    /// Sets what BGP knows of the routers. Returns true if that has changed.
+    pub(super) fn set_routers(&mut self, routers: RouterStates) -> bool {
+        std::mem::replace(&mut self.routers, routers) != self.routers
     }
 
     /// Applies a neighbour event. Returns true if it affects a next hop.
@@ -246,9 +256,10 @@ impl Resolver {
     /// Builds the next hops from the current routes and neighbours.
     pub(super) fn resolve(&self, destinations: &Destinations, now: Instant) -> ResolvedHops {
         let mut hops = ResolvedHops::default();
+        let mut groups = Vec::new();
         let mut of = |list: &[Destination], role: Role| -> Vec<Option<NextHop>> {
             let one = |destination: &Destination| {
-                let (next_hop, obstacle) = self.choose(destination);
+                let (next_hop, obstacle) = self.choose(destination, &mut groups);
                 let is_previous =
                     role == Role::Backend && destinations.previous.contains(&destination.address);
                 let role = if is_previous { Role::Previous } else { role };
@@ -281,7 +292,8 @@ impl Resolver {
         let with_source = destinations.backends.iter().filter(|_| !self.sources.is_empty());
         let sources = with_source.map(|backend| self.sources.get(backend).copied()).collect();
         let local_addresses = self.local_addresses.clone().unwrap_or_default();
-        hops.next_hops = NextHops { members, backends, sources, local_addresses, ..NextHops::default() };
+        hops.next_hops =
+            NextHops { members, backends, groups, sources, local_addresses, ..NextHops::default() };
         for backend in destinations.backends.iter().filter(|backend| backend.is_needed && is_nat(backend)) {
             if let Some(RouteResult::Paths(paths)) = self.found.get(backend) {
                 let is_ipv4 = backend.address.is_ipv4();
@@ -311,14 +323,18 @@ impl Resolver {
         let members = destinations.members.iter().chain(&self.seeds);
         members
             .filter(|member| is_neighbour(member))
-            .filter_map(|member| Some(self.choose(member).0?.destination_mac))
+            .filter_map(|member| Some(self.choose(member, &mut Vec::new()).0?.destination_mac))
             .filter(|mac| *mac != [0; 6])
             .collect()
     }
 
-    /// Returns the first path whose neighbour answers. Otherwise returns the first with a known MAC address, if any,
-    /// and the obstacle.
-    fn choose(&self, destination: &Destination) -> (Option<NextHop>, Option<Obstacle>) {
+    /// Combines the paths whose neighbours answer, without those that BGP avoids unless no other is left. If none answers,
+    /// returns the first with a known MAC address, if any, and the obstacle.
+    fn choose(
+        &self,
+        destination: &Destination,
+        groups: &mut Vec<NextHopGroup>,
+    ) -> (Option<NextHop>, Option<Obstacle>) {
         let paths = match self.found.get(destination) {
             Some(RouteResult::Paths(paths)) => paths,
             Some(RouteResult::Local) => return (None, None),
@@ -328,12 +344,19 @@ impl Resolver {
         };
         let mut last = None;
         let mut obstacle = None;
+        let mut usable = Vec::new();
+        let mut avoided = Vec::new();
         for path in paths {
-            let Some(key) = path.key() else { return (Some(path.next_hop(Mac::default())), None) };
+            let Some(key) = path.key() else {
+                usable.push((path.next_hop(Mac::default()), path.weight));
+                continue;
+            };
             let entry = self.neighbours.get(&key).copied().unwrap_or(NeighbourState::NEW);
             let next_hop = entry.mac.map(|mac| path.next_hop(mac));
-            if next_hop.is_some() && entry.resolution == Resolution::Resolved {
-                return (next_hop, None);
+            if let Some(next_hop) = next_hop.filter(|_| entry.resolution == Resolution::Resolved) {
+                if self.is_avoided(key, entry.mac) { &mut avoided } else { &mut usable }
+                    .push((next_hop, path.weight));
+                continue;
             }
             last = last.or(next_hop);
             obstacle = obstacle.or_else(|| {
@@ -344,7 +367,22 @@ impl Resolver {
                 })
             });
         }
-        (last, obstacle)
+        match ecmp::combine(if usable.is_empty() { &avoided } else { &usable }, groups) {
+            Some(next_hop) => (Some(next_hop), None),
+            None => (last, obstacle),
+        }
+    }
+
+    /// Returns true if BGP finds this neighbour unusable. A router's other addresses, such as that of the other family, are
+    /// recognized by their MAC address.
+    fn is_avoided(&self, key: NeighbourKey, mac: Option<Mac>) -> bool {
+        let is_same = |peer: &NeighbourKey| {
+            peer.0 == key.0 && self.neighbours.get(peer).is_some_and(|peer| peer.mac == mac)
+        };
+        match self.routers.get(&key) {
+            Some(is_usable) => !is_usable,
+            None => self.routers.iter().any(|(peer, is_usable)| !is_usable && is_same(peer)),
+        }
     }
 
     /// Selects the outer source address of a tunnel that cannot use `member.address`. The outer error is a failed
@@ -426,16 +464,22 @@ impl Resolver {
             Err(error) => return unchanged(error),
         };
         let first = self.path(destination, hop.index, hop.gateway, hop.mtu, now);
-        let first_works = first.as_ref().is_ok_and(|path| {
-            path.key().is_none_or(|key| {
-                self.neighbours.get(&key).is_none_or(|entry| entry.resolution != Resolution::Failed)
-            })
-        });
         let mut paths: Vec<RoutePath> = first.iter().cloned().collect();
-        if !first_works && let Ok(route) = self.netlink.lookup_route(&lookup) {
-            for hop in route.hops.iter().filter(|hop| hop.index != 0) {
-                let other = self.path(destination, hop.index, hop.gateway, route.mtu, now);
-                paths.extend(other.ok().filter(|other| !paths.contains(other)));
+        // A destination on a working link has no other path.
+        if !first.as_ref().is_ok_and(|path| !path.is_router && path.neighbour.is_some())
+            && let Ok(route) = self.netlink.lookup_route(&lookup)
+        {
+            for other in route.hops.iter().filter(|other| other.index != 0) {
+                let Ok(path) = self.path(destination, other.index, other.gateway, hop.mtu, now) else {
+                    continue;
+                };
+                match paths
+                    .iter_mut()
+                    .find(|known| (known.interface, known.neighbour) == (path.interface, path.neighbour))
+                {
+                    Some(known) => known.weight = other.weight,
+                    None => paths.push(RoutePath { weight: other.weight, ..path }),
+                }
             }
         }
         match first {
@@ -481,6 +525,7 @@ impl Resolver {
             mtu,
             neighbour: link.ethernet.then(|| router.unwrap_or(destination.address)),
             is_router: router.is_some(),
+            weight: 1,
         };
         if let Some(key) = path.key()
             && !self.neighbours.contains_key(&key)
@@ -531,6 +576,7 @@ impl RoutePath {
             source_mac: self.source.0,
             destination_mac: destination.0,
             mtu: self.mtu,
+            group: 0,
         }
     }
 }
@@ -564,7 +610,15 @@ mod tests {
 
     fn path(neighbour: Option<[u8; 4]>, is_router: bool) -> RoutePath {
         let neighbour = neighbour.map(IpAddr::from);
-        RoutePath { interface: 4, name: "eth1".to_owned(), source: MAC, mtu: 1500, neighbour, is_router }
+        RoutePath {
+            interface: 4,
+            name: "eth1".to_owned(),
+            source: MAC,
+            mtu: 1500,
+            neighbour,
+            is_router,
+            weight: 1,
+        }
     }
 
     fn resolver(
@@ -593,19 +647,45 @@ mod tests {
         let silent = ([10, 0, 0, 1], Some(MAC), Resolution::Failed);
         let (both, destination) =
             resolver(paths.clone(), &[silent, ([10, 0, 0, 2], Some(other), Resolution::Resolved)]);
-        let (next_hop, obstacle) = both.choose(&destination);
+        let (next_hop, obstacle) = both.choose(&destination, &mut Vec::new());
         assert_eq!((next_hop.map(|hop| hop.destination_mac), obstacle), (Some(other.0), None));
         // If no gateway answers, the kernel's choice is used and reported.
         let (none, destination) = resolver(paths, &[silent, ([10, 0, 0, 2], None, Resolution::Failed)]);
-        let (next_hop, obstacle) = none.choose(&destination);
+        let (next_hop, obstacle) = none.choose(&destination, &mut Vec::new());
         assert_eq!(next_hop.map(|hop| hop.destination_mac), Some(MAC.0));
         assert_eq!(obstacle, Some(Obstacle::GatewayNoReply(IpAddr::from([10, 0, 0, 1]), "eth1".to_owned())));
     }
 
     #[test]
+    fn flows_use_all_routers_but_those_that_bgp_avoids_unless_none_is_left() {
+        let paths = vec![path(Some([10, 0, 0, 1]), true), path(Some([10, 0, 0, 2]), true)];
+        let answering = |last, mac| ([10, 0, 0, last], Some(Mac([mac; 6])), Resolution::Resolved);
+        // Address 3 is another one of router 1.
+        let (mut resolver, destination) =
+            resolver(paths, &[answering(1, 1), answering(2, 2), answering(3, 1)]);
+        for (states, expected) in [
+            (&[][..], &[1, 2][..]),
+            (&[(1, true), (2, true)], &[1, 2]),
+            (&[(1, false)], &[2]),
+            (&[(3, false)], &[2]),
+            (&[(1, true), (3, false)], &[1, 2]),
+            (&[(1, false), (2, false)], &[1, 2]),
+        ] {
+            resolver.set_routers(
+                states.iter().map(|&(last, state)| ((4, [10, 0, 0, last].into()), state)).collect(),
+            );
+            let mut all = NextHops::default();
+            let first = resolver.choose(&destination, &mut all.groups).0.unwrap();
+            let used: BTreeSet<u8> =
+                (0..16).map(|bucket| all.of_flow(first, bucket << 32).destination_mac[0]).collect();
+            assert_eq!(Vec::from_iter(used), expected, "{states:?}");
+        }
+    }
+
+    #[test]
     fn path_without_link_header_needs_no_neighbour() {
         let (resolver, destination) = resolver(vec![path(None, false)], &[]);
-        let (next_hop, obstacle) = resolver.choose(&destination);
+        let (next_hop, obstacle) = resolver.choose(&destination, &mut Vec::new());
         assert_eq!((next_hop.map(|hop| hop.destination_mac), obstacle), (Some([0; 6]), None));
     }
 }

@@ -52,6 +52,7 @@ pub(super) mod rebuild;
 mod reload;
 pub(super) mod report;
 mod resets;
+pub(super) mod withdrawal;
 
 use advertising::Advertising;
 use backends::Backends;
@@ -165,11 +166,10 @@ impl ControlDriver {
             self.core.handle_timeout(now);
             ran_at = now;
             self.drain(now);
-            if self
-                .leave
-                .withdrawn_at
-                .is_some_and(|at| !self.advertising.awaits_successor(&self.file, now - at))
-            {
+            if self.leave.withdrawn_at.is_some_and(|at| {
+                !self.advertising.withdrawal.is_pending(now)
+                    && !self.advertising.awaits_successor(&self.file, now - at)
+            }) {
                 let steps = self.leave.sequence.handle_timeout(now);
                 self.take_leave_steps(steps);
             }
@@ -187,6 +187,7 @@ impl ControlDriver {
                 self.update_servers();
                 self.query_peers(now);
                 self.update_reachability(now);
+                self.advertising.watch_traffic(now, &self.file, &*self.forwarder);
                 self.find_dead_machines();
                 self.exchange_nat_replies(now);
                 self.log.counters.inboxes = inboxes.lengths();
@@ -345,7 +346,7 @@ impl ControlDriver {
         self.metadata.weight = gossiped_weight(WeightInputs {
             wanted: self.effective.weight,
             gossiped: self.metadata.weight,
-            is_site_withdrawing: self.advertising.is_site_withdrawing(Instant::now()),
+            is_withdrawing: self.advertising.withdrawal.is_pending(Instant::now()),
             is_demoted: self.reachability.is_demoted(),
             defers: deferred_to.is_some(),
         });
@@ -472,10 +473,16 @@ impl ControlDriver {
         for step in steps {
             match step {
                 LeaveStep::Withdraw => {
-                    let withdrawn = self.advertising.withdraw();
+                    let now = Instant::now();
+                    let withdrawn = self.advertising.withdraw(now);
                     self.publish_offer();
-                    let steps =
-                        self.leave.handle_withdrawn(Instant::now(), &withdrawn, &self.effective.services);
+                    let is_withdrawing = self.advertising.withdrawal.is_pending(now);
+                    let steps = self.leave.handle_withdrawn(
+                        now,
+                        &withdrawn,
+                        &self.effective.services,
+                        is_withdrawing,
+                    );
                     self.take_leave_steps(steps);
                 }
                 LeaveStep::Transfer => {

@@ -35,6 +35,7 @@ use super::control::overrides::OverrideDriver;
 use super::control::reachability::Reachability;
 use super::control::rebuild::Rebuilds;
 use super::control::report::Monitors;
+use super::control::withdrawal::Withdrawal;
 use super::control::{ControlDriver, Ended, inboxes};
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
@@ -112,7 +113,7 @@ impl Member {
         )?;
         let core = self.core(planner);
 
-        let shared = self.shared_state(&core, lease, &problems, checks.board(), routes.clone());
+        let shared = self.shared_state(&core, lease, &problems, checks.board(), routes.clone(), &next_hops);
         let (advertiser, requests) = (Arc::clone(&shared.advertiser), senders.requests);
         let reloader = Reloader::new(Arc::clone(file), requests.clone())?;
         let source = Arc::new(Source::new(
@@ -164,7 +165,7 @@ impl Member {
             reporter: problems.reporter(),
             problems: problems.clone(),
             placed: None,
-            site_drained: None,
+            withdrawal: Withdrawal::default(),
         };
         advertising.set_keys(keys);
         supervisor::spawn(Arc::clone(&shared.readiness));
@@ -176,6 +177,7 @@ impl Member {
             "phalanx started"
         );
         let exchange = OverrideExchange::new(Instant::now(), overrides);
+        let reachability = Reachability::new(file, problems.clone());
         let control = ControlDriver {
             monitors: Monitors::new(file.member.id, &problems),
             file: self.file,
@@ -199,7 +201,7 @@ impl Member {
             backends: Backends::new(checks, &problems),
             servers,
             rebuilds: Rebuilds::default(),
-            reachability: Reachability::new(problems.clone()),
+            reachability,
             advertising,
             nat_replies: NatReplyExchange::default(),
             leave: Leave::default(),
@@ -254,6 +256,7 @@ impl Member {
         problems: &Problems,
         checks: HealthStatusHandle,
         routes: Option<Routes>,
+        next_hops: &NextHopDriver,
     ) -> Arc<DaemonState> {
         let Self { file, effective, forwarder, .. } = self;
         let (local, confirm_after) = (file.member.id, file.cluster.profile.timing().confirm_after);
@@ -277,7 +280,13 @@ impl Member {
         phalanx_advertise::watch_connections(Arc::clone(&advertiser), forwarder);
         Arc::new(DaemonState {
             status: ArcSwap::from_pointee(status),
-            bgp: BgpSpeaker::new(local, Arc::clone(&advertiser), Arc::clone(&readiness), problems.clone()),
+            bgp: BgpSpeaker::new(
+                local,
+                Arc::clone(&advertiser),
+                Arc::clone(&readiness),
+                next_hops.routers(),
+                problems.clone(),
+            ),
             readiness,
             problems: problems.clone(),
             lease,

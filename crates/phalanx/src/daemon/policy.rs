@@ -10,6 +10,7 @@ pub(super) mod leave;
 pub(super) mod lost_members;
 pub(super) mod manual_recovery;
 pub(super) mod name_lookup;
+pub(super) mod planned_withdrawal;
 mod site_drain;
 pub(super) mod status_problems;
 

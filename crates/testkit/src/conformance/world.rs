@@ -297,6 +297,7 @@ impl World {
             source_mac: OUR_MAC,
             destination_mac: ROUTER_MAC,
             mtu: self.mtu,
+            group: 0,
         });
         let backends = backends().len() + if self.nat { FAMILIES.len() } else { 0 };
         NextHops { members: vec![hop; 4], backends: vec![hop; backends], ..NextHops::default() }

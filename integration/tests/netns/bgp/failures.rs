@@ -149,6 +149,8 @@ fn peering_on_an_interface_without_the_forwarder_is_a_problem() {
     });
     site.spawn(1);
     until_problem(&site, "bgp_interface_unserved", "add it to forwarder.interfaces");
+    until_problem(&site, "vip_not_advertised", "192.0.2.1");
+    assert_eq!(router.route(VIP), None);
 
     site.kill(1);
     site.spawn_all(&file);

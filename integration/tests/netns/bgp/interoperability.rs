@@ -6,7 +6,7 @@ use std::time::Duration;
 use phalanx_integration::bgp_router::{BgpRouter, Implementation, Learned, Neighbour, ROUTER_ASN};
 use phalanx_integration::{ip, until, within};
 
-use super::{VIP, learned, peering, service_at, site, until_withdrawn};
+use super::{VIP, client_address, learned, peering, service_at, site, until_withdrawn};
 
 macro_rules! with_each_router {
     ($($test:ident),*) => {$(
@@ -123,12 +123,7 @@ fn multihop_session_has_its_source_and_hold_time(implementation: Implementation)
         site.client(),
         &[Neighbour { multihop: true, ..Neighbour::new(source) }],
     );
-    let addresses = site.client().netlink().expect("netlink").addresses().expect("addresses");
-    let address = addresses
-        .iter()
-        .map(|one| one.address)
-        .find(|one| one.is_ipv4() && !one.is_loopback())
-        .expect("an address");
+    let address = client_address(&site);
     let peer = format!(
         "[[bgp.peer]]\naddress = \"{address}\"\nasn = 65000\nsource = \"{source}\"\nhold_time = \"3s\"\n"
     );

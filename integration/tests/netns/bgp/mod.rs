@@ -3,7 +3,10 @@
 mod failures;
 mod interoperability;
 mod peers;
+mod router_settings;
 mod site_drain;
+mod site_faults;
+mod two_routers;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -41,6 +44,25 @@ fn learned(router: &BgpRouter, vip: IpAddr) -> Learned {
 
 fn until_withdrawn(router: &BgpRouter, vip: IpAddr) {
     until(&format!("{vip} is withdrawn"), || router.route(vip).is_none());
+}
+
+/// Returns the IPv4 address of the client's host, which is two hops from the members.
+fn client_address(site: &Site) -> IpAddr {
+    let addresses = site.client().netlink().expect("netlink").addresses().expect("addresses");
+    addresses
+        .iter()
+        .map(|one| one.address)
+        .find(|one| one.is_ipv4() && !one.is_loopback())
+        .expect("an address")
+}
+
+/// Returns the first block of code in this language after `heading`, on a page of the manual's part on set-up.
+fn recipe(page: &str, heading: &str, language: &str) -> String {
+    let text = std::fs::read_to_string(format!("{}/../docs/set-up/{page}", env!("CARGO_MANIFEST_DIR")))
+        .expect("the page");
+    let (_, section) = text.split_once(heading).expect("the heading");
+    let (_, block) = section.split_once(&format!("```{language}\n")).expect("a block");
+    block.split_once("```").expect("its end").0.to_owned()
 }
 
 /// Returns the status of a member's first peering.

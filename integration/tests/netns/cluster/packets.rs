@@ -141,7 +141,7 @@ fn enter_by_the_backup(interval: Duration) -> LabOptions {
 }
 
 #[test]
-fn flow_entering_at_its_backup_does_not_expire_at_its_owner() {
+fn flow_entering_at_its_backup_survives_that_members_crash() {
     lossless_with_a_third_deviating(enter_by_the_backup(Duration::from_millis(400)));
 }
 
@@ -150,8 +150,8 @@ fn flow_entering_at_its_backup_is_lost_without_replication() {
     lossy(without_replication(enter_by_the_backup(Duration::from_millis(400))));
 }
 
-/// Negative control: an idle flow does expire, which shows that the timeout was in effect.
+/// The clients are silent for three idle timeouts, so that the records are dormant.
 #[test]
-fn idle_flow_expires() {
-    lossy(enter_by_the_backup(Duration::from_secs(6)));
+fn dormant_flow_entering_at_its_backup_survives_that_members_crash() {
+    lossless_with_a_third_deviating(enter_by_the_backup(Duration::from_secs(6)));
 }

@@ -112,7 +112,13 @@ fn start(
     let start = || RawsockForwarder::start(&config, plan(options, member));
     let forwarder = host.netns.enter(start).expect("enter").expect("the forwarder starts");
     let to = |other: &Host| {
-        Some(NextHop { interface: host.index, source_mac: host.mac, destination_mac: other.mac, mtu: 1500 })
+        Some(NextHop {
+            interface: host.index,
+            source_mac: host.mac,
+            destination_mac: other.mac,
+            mtu: 1500,
+            group: 0,
+        })
     };
     forwarder.set_next_hops(NextHops {
         members: others.iter().map(|other| to(other)).chain([None, None]).collect(),

@@ -57,7 +57,7 @@ impl Cluster {
     pub(super) fn set_next_hops(&self) {
         let hop = |to: u8| {
             let destination_mac = [2, 0, 0, 0, 0, to];
-            Some(NextHop { interface: 1, source_mac: [2; 6], destination_mac, mtu: 1600 })
+            Some(NextHop { interface: 1, source_mac: [2; 6], destination_mac, mtu: 1600, group: 0 })
         };
         for (control, forwarder) in self.members.values() {
             let plan = control.planner().plan();

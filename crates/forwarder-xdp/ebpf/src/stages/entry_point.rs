@@ -9,7 +9,7 @@ use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey, is_eligible};
 use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, parse, parse_plain};
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
-use super::send::{backend, is_translatable, link_in_words, transmit};
+use super::send::{backend, hop_of_flow, is_translatable, link_in_words, transmit};
 use super::{count, count_hit, counters, drop, header, line, nat_reply, shared_vip, stats, tail_call, work};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
 use crate::decision_tables::{View, coarse_ms};
@@ -133,9 +133,9 @@ fn fast_path(
         let port = u16::from_be_bytes(backend.port_be);
         let (source, destination) = (read(&backend.source), read(&backend.address));
         let outer = Outer::new(method, backend.family, source, destination, port, hash);
-        let hop = &backend.hop;
+        let hop = hop_of_flow(plan, &backend.hop, hash);
         let stats = stats(header, plan, words, found.backend);
-        match encapsulate(&mut XdpFrame { ctx }, packet, &outer, hop.mtu, &link_in_words(hop)) {
+        match encapsulate(&mut XdpFrame { ctx }, packet, &outer, backend.hop.mtu, &link_in_words(hop)) {
             Ok(()) => {
                 if !microflow_hit {
                     view.touch(reported);

@@ -6,7 +6,7 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::checksum::fold;
-use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, encapsulate, hand_off};
+use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, ecmp_bucket, encapsulate, hand_off};
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdict};
@@ -14,10 +14,10 @@ use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdic
 use super::{counters, drop, header, stats, tail_call, work};
 use crate::abi::{
     BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member,
-    backend_key, drops, punt, stage,
+    backend_key, drops, ecmp_key, punt, stage,
 };
 use crate::flow_keys::in_map;
-use crate::maps::{BACKENDS, MEMBERS, Work};
+use crate::maps::{BACKENDS, ECMP_GROUPS, MEMBERS, Work};
 use crate::packet_access::{XdpFrame, load};
 
 /// Sends the packet to its backend.
@@ -34,7 +34,7 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     {
         stats.count_connection();
     }
-    let mut hop = backend.hop;
+    let mut hop = Hop { mtu: backend.hop.mtu, ..*hop_of_flow(work.plan, &backend.hop, work.decision.hash) };
     let Some(method) = Method::from_u8(backend.method) else { return drop(counters, drops::NO_NEXT_HOP) };
     // A FIB lookup may return a router, which would send an `l2` packet back. Only the daemon knows which backends are
     // on-link.
@@ -71,7 +71,7 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
     let Some(header) = header(work.plan) else { return XDP_DROP };
     let Verdict::HandOff(to) = work.decision.verdict else { return XDP_DROP };
     let Some(member) = member(work.plan, to.to) else { return drop(counters, drops::NO_NEXT_HOP) };
-    let mut hop = member.hop;
+    let mut hop = Hop { mtu: member.hop.mtu, ..*hop_of_flow(work.plan, &member.hop, work.decision.hash) };
     if !resolve_hop(&ctx, counters, member.family, &header.local_address, &member.address, &mut hop) {
         work.why = punt::NO_NEXT_HOP;
         return tail_call(&ctx, counters, stage::PUNT);
@@ -99,6 +99,18 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
         *remote = remote.wrapping_add(member.remote.into());
     }
     sent(&ctx, counters, work, &hop, wrapped)
+}
+
+/// Returns the interface and MAC addresses for the flow with this hash. The MTU is that of `hop`.
+#[inline(always)]
+pub(super) fn hop_of_flow(plan: u32, hop: &'static Hop, hash: u64) -> &'static Hop {
+    if hop.group == 0 {
+        return hop;
+    }
+    match ECMP_GROUPS.get(ecmp_key(plan, hop.group).wrapping_add(ecmp_bucket(hash))) {
+        Some(bucket) if bucket.is_direct() => bucket,
+        _ => hop,
+    }
 }
 
 /// Resolves the next hop if necessary, and returns true if the program can send to it. Otherwise the daemon sends the

@@ -10,7 +10,7 @@ use phalanx_flow::syn_flood::is_recoverable;
 use phalanx_flow::{FlowEventKind, FlowKey, Method, Requester};
 
 use super::entry_point::start_work;
-use super::send::{backend, is_translatable, link_in_words, transmit};
+use super::send::{backend, hop_of_flow, is_translatable, link_in_words, transmit};
 use super::write_flow_record::send_event;
 use super::{count, counters, drop, header, stats, tail_call};
 use crate::abi::{CpuCounters, Header, drops, stage};
@@ -68,8 +68,7 @@ fn record_and_send(
     let new = new_flow(packet, &view)?;
     let backend = backend(plan, new.entry.backend)?;
     let method = Method::from_u8(backend.method)?;
-    let hop = &backend.hop;
-    if !hop.is_direct() || !is_forwardable(packet, method, backend.family, hop.mtu) {
+    if !backend.hop.is_direct() || !is_forwardable(packet, method, backend.family, backend.hop.mtu) {
         return None;
     }
     if method.translates() && !is_translatable(&XdpFrame { ctx }, packet, words) {
@@ -99,7 +98,8 @@ fn record_and_send(
     let port = u16::from_be_bytes(backend.port_be);
     let (source, destination) = (read(&backend.source), read(&backend.address));
     let outer = Outer::new(method, backend.family, source, destination, port, new.hash);
-    let wrapped = encapsulate(&mut XdpFrame { ctx }, packet, &outer, hop.mtu, &link_in_words(hop));
+    let hop = hop_of_flow(plan, &backend.hop, new.hash);
+    let wrapped = encapsulate(&mut XdpFrame { ctx }, packet, &outer, backend.hop.mtu, &link_in_words(hop));
     // `is_forwardable` has ruled out every error except a lack of headroom.
     if wrapped.is_err() {
         return Some(drop(counters, drops::TRANSMIT));

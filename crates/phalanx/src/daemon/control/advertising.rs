@@ -1,20 +1,24 @@
 //! Connects the [`Advertiser`] to the services, gossip and the peers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
-    Advertisements, Advertiser, BgpSpeaker, GRACEFUL_FOR, Hooks, L2Announcer, Placements, Routes, Trackers,
-    WITHDRAWN_FOR,
+    Advertisements, Advertiser, BetterServed, BgpSpeaker, Hooks, L2Announcer, Placements, Routes, Trackers,
+    without_local_backends,
 };
-use phalanx_config::{Config, Placement};
+use phalanx_config::{Config, OwnerSite, Placement, ServiceSpec};
 use phalanx_control::overrides::Overrides;
+use phalanx_control::self_demotion::SelfDemotion;
 use phalanx_flow::MemberId;
+use phalanx_forwarder::Forwarder;
 use phalanx_health::HealthTable;
 use phalanx_membership::{Digest, KeyRing, MemberView, Metadata, View};
 use phalanx_services::{Configured, Effective};
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
+use super::withdrawal::Withdrawal;
 use crate::daemon::peer_rpc::{self, Limits};
 use crate::daemon::peers::Peers;
 
@@ -33,8 +37,7 @@ pub(crate) struct Advertising {
     pub(crate) reporter: Reporter,
     /// The services from which the advertiser's placements were computed. Each reload replaces them.
     pub(crate) placed: Option<Arc<Configured>>,
-    /// When this member learned that its site is drained.
-    pub(crate) site_drained: Option<Instant>,
+    pub(crate) withdrawal: Withdrawal,
 }
 
 impl Advertising {
@@ -103,17 +106,50 @@ impl Advertising {
         let is_site_drained = overrides.is_site_drained(now, &file.member.site);
         // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
         self.advertiser.set_drained(is_site_drained || overrides.weight_of(now, file.member.id, 1) == 0);
+        if is_site_drained {
+            self.withdrawal.begin(now, &self.advertiser);
+        }
         self.advertiser.set_site_drained(is_site_drained);
-        self.site_drained = is_site_drained.then(|| self.site_drained.unwrap_or(now));
+        if !is_site_drained {
+            self.withdrawal.cancel(&self.advertiser);
+        }
     }
 
-    /// Returns true while routers may still send packets to this member's drained site.
-    pub(super) fn is_site_withdrawing(&self, now: Instant) -> bool {
-        self.site_drained.is_some_and(|since| now < since + GRACEFUL_FOR + WITHDRAWN_FOR)
+    /// See [`Withdrawal::handle_timeout`].
+    pub(super) fn watch_traffic(&mut self, now: Instant, file: &Config, forwarder: &dyn Forwarder) {
+        self.withdrawal.handle_timeout(now, file, forwarder, &self.advertiser, &self.problems);
+    }
+
+    /// Leaves the routes of the VIPs that a peer serves better to that peer.
+    pub(super) fn compare_backends(
+        &self,
+        file: &Config,
+        services: &[ServiceSpec],
+        health: &HealthTable,
+        view: &View,
+        demotion: &SelfDemotion,
+    ) {
+        let mut vips = if file.cluster.owner_site == OwnerSite::Entry {
+            let members: Vec<_> =
+                view.members.iter().map(|member| (member.id, member.metadata.site.as_str())).collect();
+            without_local_backends(&file.member.site, services, &members, |service, backend| {
+                health.is_unhealthy(service.key(), service.backend_id(backend))
+            })
+        } else {
+            BTreeMap::new()
+        };
+        for (vip, peer) in demotion.better_served() {
+            let why =
+                "this member reaches no backend of one of its services, but another member does".to_owned();
+            vips.entry(vip).or_insert(BetterServed { why, ..BetterServed::default() }).peers.insert(peer);
+        }
+        self.advertiser.set_better_served(vips);
     }
 
     /// Withdraws all VIPs permanently. Returns what the member advertised until now.
-    pub(super) fn withdraw(&self) -> Arc<Advertisements> {
+    pub(super) fn withdraw(&mut self, now: Instant) -> Arc<Advertisements> {
+        self.withdrawal.is_final = true;
+        self.withdrawal.begin(now, &self.advertiser);
         let before = self.advertiser.leave();
         if let Some(routes) = &self.routes {
             routes.update(&self.advertiser);
@@ -167,6 +203,15 @@ fn placements(file: &Config, configured: &Configured) -> Placements {
         if let Some(interface) = &service.interface {
             placements.insert(service.address, Placement::Interfaces(vec![interface.clone()]));
         }
+    }
+    // One service must not withdraw the VIP of another.
+    let (here, elsewhere): (Vec<_>, Vec<_>) =
+        configured.services.iter().partition(|service| service.is_at(&file.member.site));
+    for service in
+        elsewhere.iter().filter(|service| here.iter().all(|other| other.address != service.address))
+    {
+        let why = format!("service {} is only for these sites: {}", service.name, service.sites.join(", "));
+        placements.insert(service.address, Placement::Barred(why));
     }
     placements
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::Done;
-use phalanx_advertise::{Advertisements, GRACEFUL_FOR, WITHDRAWN_FOR};
+use phalanx_advertise::{Advertisements, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec, counted};
 use phalanx_control::Control;
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
@@ -32,12 +32,14 @@ impl Leave {
         self.waiters.push(reply);
     }
 
-    /// Handles the withdrawal of the VIPs. `before` is what the member advertised until then.
+    /// Handles the withdrawal of the VIPs. `before` is what the member advertised until then, and `is_withdrawing` is
+    /// true while routers may still send to it.
     pub(super) fn handle_withdrawn(
         &mut self,
         now: Instant,
         before: &Advertisements,
         services: &[ServiceSpec],
+        is_withdrawing: bool,
     ) -> &'static [LeaveStep] {
         self.withdrawn_at = Some(now);
         self.abandoned_vips = before.irreplaceable().collect();
@@ -47,10 +49,7 @@ impl Leave {
                 self.abandoned_vips.insert(service.address);
             }
         }
-        let uses_bgp = before.vips().any(|vip| before.is_on_bgp(vip));
-        let delays = [(uses_bgp, GRACEFUL_FOR), (before.advertises_any(), WITHDRAWN_FOR)];
-        let delay: Duration =
-            delays.into_iter().filter_map(|(applies, delay)| applies.then_some(delay)).sum();
+        let delay = if before.advertises_any() || is_withdrawing { WITHDRAWN_FOR } else { Duration::ZERO };
         self.sequence.handle_withdrawn(now, delay)
     }
 

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_config::{BackendSpec, ServiceSpec};
+use phalanx_config::{BackendSpec, Config, OwnerSite, ServiceSpec};
 use phalanx_control::self_demotion::{DemotionState, Outage, SelfDemotion, Serves};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::{BackendCheck, HealthTable};
 use phalanx_host::{NextHopDriver, Obstacle, Role};
+use phalanx_services::Effective;
 use phalanx_status::{Code, Problems, Reporter, Severity, condition, named};
 
 use super::backends::Backends;
@@ -28,8 +29,9 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    pub(crate) fn new(problems: Problems) -> Self {
-        Self { reporter: problems.reporter(), problems, ..Self::default() }
+    pub(crate) fn new(file: &Config, problems: Problems) -> Self {
+        let demotion = SelfDemotion::new(file.cluster.owner_site == OwnerSite::Entry);
+        Self { demotion, reporter: problems.reporter(), problems, ..Self::default() }
     }
 
     pub(super) fn is_demoted(&self) -> bool {
@@ -40,10 +42,11 @@ impl Reachability {
     pub(super) fn find_outage(
         &mut self,
         now: Instant,
-        all: &[ServiceSpec],
+        effective: &Effective,
         backends: &Backends,
         next_hops: &NextHopDriver,
     ) -> Outage {
+        let all = &effective.services[..];
         let health = backends.health();
         let unreachable = next_hops.unreachable().into_iter();
         let missing: HashSet<IpAddr> = unreachable
@@ -63,7 +66,10 @@ impl Reachability {
         if fails || !unresolved.is_empty() {
             let checks = if fails { checks_by_service(all, backends) } else { HashMap::new() };
             // All members have the same results for their own servers, so none serves more than another.
-            for service in all.iter().filter(|service| service.on_members.is_none()) {
+            for service in all
+                .iter()
+                .filter(|service| service.on_members.is_none() && !effective.configured.is_foreign(service))
+            {
                 let used = || first_choice(service).filter(|backend| backend.effective_weight() > 0);
                 let missing = || used().map(|backend| unresolved.get(&backend.address).copied());
                 let no_route =
@@ -92,14 +98,18 @@ impl Reachability {
     pub(super) fn serves(
         &self,
         asked: &[ServiceKey],
-        services: &[ServiceSpec],
+        effective: &Effective,
         backends: &Backends,
         next_hops: &NextHopDriver,
     ) -> Serves {
-        let (now, checks) = (Instant::now(), checks_by_service(services, backends));
+        let services = &effective.services;
+        let now = Instant::now();
+        let checks = checks_by_service(services, backends);
         let unresolved: HashSet<IpAddr> = next_hops.unresolved().into_iter().collect();
         self.demotion.serves(asked, |key| {
-            let service = services.iter().find(|service| service.key() == *key)?;
+            let service = services
+                .iter()
+                .find(|service| service.key() == *key && !effective.configured.is_foreign(service))?;
             // A service that has just been added is not in the outage yet, even if no backend is reachable.
             let mut unchecked = first_choice(service).filter(|backend| service.health_of(backend).is_none());
             if unchecked.any(|backend| !unresolved.contains(&backend.address)) {

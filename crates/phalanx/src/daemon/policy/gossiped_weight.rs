@@ -7,8 +7,8 @@ pub(in crate::daemon) struct WeightInputs {
     pub(in crate::daemon) wanted: u32,
     /// The weight that the member has gossiped last.
     pub(in crate::daemon) gossiped: u32,
-    /// The member's site is drained, and routers may still send packets to it.
-    pub(in crate::daemon) is_site_withdrawing: bool,
+    /// The member leaves or its site is drained, and routers may still send packets to it.
+    pub(in crate::daemon) is_withdrawing: bool,
     /// A peer reaches backends that this member does not.
     pub(in crate::daemon) is_demoted: bool,
     /// A peer has the better view of Kubernetes.
@@ -19,8 +19,8 @@ pub(in crate::daemon) struct WeightInputs {
 pub(in crate::daemon) const fn gossiped_weight(inputs: WeightInputs) -> u32 {
     if inputs.is_demoted || inputs.defers {
         0
-    } else if inputs.is_site_withdrawing {
-        // As in a leave, the flows move only once their packets enter elsewhere.
+    } else if inputs.is_withdrawing {
+        // The flows move only once their packets enter elsewhere.
         inputs.gossiped
     } else {
         inputs.wanted

@@ -415,7 +415,7 @@ fn leave_that_would_break_connections_needs_force() {
 #[test]
 fn member_that_cannot_serve_gossips_no_weight_even_while_its_site_withdraws() {
     let plain = WeightInputs { wanted: 50, gossiped: 100, ..WeightInputs::default() };
-    let withdrawing = WeightInputs { is_site_withdrawing: true, ..plain };
+    let withdrawing = WeightInputs { is_withdrawing: true, ..plain };
     for (inputs, expected) in [
         (plain, 50),
         (withdrawing, 100),

@@ -26,6 +26,7 @@ impl Source {
             unhealthy: overview::unhealthy_backends(&services),
             overrides: overview::overrides(&members, &services),
             peerings: self.shared.bgp.peerings().unwrap_or_default(),
+            withdrawals: self.shared.advertiser.current().withdrawals(),
             drained_sites: self.drained_sites(&status),
             blocks: self.blocks(&status),
             takeovers: services.services.iter().filter_map(|service| service.takeover.clone()).collect(),

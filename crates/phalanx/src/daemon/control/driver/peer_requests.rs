@@ -51,7 +51,12 @@ impl ControlDriver {
                 reply.send(&key.and_then(|key| self.forwarder.get(&key)).map(|record| HeldFlow::of(&record)));
             }
             Incoming::Serves(request, reply) => {
-                reply.send(&self.reachability.serves(&request.0, services, &self.backends, &self.next_hops));
+                reply.send(&self.reachability.serves(
+                    &request.0,
+                    &self.effective,
+                    &self.backends,
+                    &self.next_hops,
+                ));
             }
             Incoming::Overrides(request, reply) => {
                 self.overrides.exchange.handle_request(now, request.into());
@@ -66,7 +71,15 @@ impl ControlDriver {
                     overrides: self.overrides.current(),
                     dead_machines: &self.backends.resets.dead_machines,
                 };
-                reply.send(&evidence.votes(&request.0, services));
+                let mut votes = evidence.votes(&request.0, services);
+                let foreign = services.iter().filter(|service| self.effective.configured.is_foreign(service));
+                let foreign: Vec<_> = foreign.map(phalanx_config::ServiceSpec::key).collect();
+                for (vote, _) in
+                    votes.iter_mut().zip(&request.0).filter(|(_, (service, _))| foreign.contains(service))
+                {
+                    *vote = phalanx_control::reset_agreement::Vote::Abstain;
+                }
+                reply.send(&votes);
             }
             Incoming::CheckResults(_, reply) => reply.send(&peer_results::of(self.backends.health())),
             Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
@@ -171,9 +184,16 @@ impl ControlDriver {
     pub(in crate::daemon::control) fn update_reachability(&mut self, now: Instant) {
         let wants_flows = !self.core.leaving() && self.effective.weight > 0;
         let (services, view) = (&self.effective.services, self.core.view());
-        let outage = self.reachability.find_outage(now, services, &self.backends, &self.next_hops);
+        let outage = self.reachability.find_outage(now, &self.effective, &self.backends, &self.next_hops);
         let before = self.reachability.demotion.state();
         self.reachability.demotion.handle_outage(now, outage, view, self.file.member.id, wants_flows);
+        self.advertising.compare_backends(
+            &self.file,
+            services,
+            self.backends.health(),
+            view,
+            &self.reachability.demotion,
+        );
         if self.reachability.report(before, services, self.backends.health()) {
             self.publish_metadata();
         }

@@ -1,0 +1,109 @@
+//! Withdraws this member's routes for a drain of its site, or for its leave.
+//!
+//! ```text
+//!   Advertising ── with BGP ──► AwaitingRouters ── the wait ends ──► Withdrawn
+//!        └──────────────────────── otherwise ───────────────────────────▲
+//! ```
+
+use std::time::{Duration, Instant};
+
+use phalanx_admin::ChangeLevel;
+use phalanx_advertise::{Advertiser, WITHDRAWN_FOR};
+use phalanx_config::Config;
+use phalanx_forwarder::Forwarder;
+use phalanx_status::{EventKind, Problems, Subject};
+
+use crate::daemon::policy::planned_withdrawal::{ClientTraffic, Wait, WaitEnd};
+
+/// The interval at which the traffic is sampled, except during the wait.
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+
+/// The progress of the withdrawal, and the traffic that it waits for.
+#[derive(Default)]
+pub(crate) struct Withdrawal {
+    phase: Phase,
+    /// A leave cannot be cancelled.
+    pub(super) is_final: bool,
+    traffic: ClientTraffic,
+    sample_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Phase {
+    #[default]
+    Advertising,
+    AwaitingRouters(Wait),
+    /// Packets may arrive until then.
+    Withdrawn(Instant),
+}
+
+impl Withdrawal {
+    /// Returns true while routers may still send packets to this member, although it drains or leaves.
+    pub(super) fn is_pending(&self, now: Instant) -> bool {
+        match self.phase {
+            Phase::Advertising => false,
+            Phase::AwaitingRouters(_) => true,
+            Phase::Withdrawn(until) => now < until,
+        }
+    }
+
+    /// Begins the withdrawal, unless it has begun. Call it before the advertiser learns of the cause.
+    pub(super) fn begin(&mut self, now: Instant, advertiser: &Advertiser) {
+        let Phase::Advertising = self.phase else { return };
+        let current = advertiser.current();
+        self.phase = if current.uses_bgp() {
+            let wait = Wait::new(now);
+            advertiser.set_shutdown(Some((wait.stage, self.traffic.packets_per_second)));
+            Phase::AwaitingRouters(wait)
+        } else {
+            Phase::Withdrawn(if current.advertises_any() { now + WITHDRAWN_FOR } else { now })
+        };
+    }
+
+    /// Ends the withdrawal of a drain.
+    pub(super) fn cancel(&mut self, advertiser: &Advertiser) {
+        if !self.is_final {
+            self.phase = Phase::Advertising;
+            advertiser.set_shutdown(None);
+        }
+    }
+
+    /// Follows the clients' traffic, and withdraws the routes that have waited for it to stop.
+    pub(super) fn handle_timeout(
+        &mut self,
+        now: Instant,
+        file: &Config,
+        forwarder: &dyn Forwarder,
+        advertiser: &Advertiser,
+        problems: &Problems,
+    ) {
+        let is_due = file.bgp.is_some() && self.sample_at.is_none_or(|at| at <= now);
+        if is_due {
+            self.sample_at = Some(now + SAMPLE_EVERY);
+        }
+        if is_due || matches!(self.phase, Phase::AwaitingRouters(_)) {
+            self.traffic.handle_counters(now, &forwarder.counters());
+        }
+        let Phase::AwaitingRouters(wait) = &mut self.phase else { return };
+        let packets_per_second = self.traffic.packets_per_second;
+        let stage = wait.stage;
+        let Some(end) =
+            wait.advance(now, &self.traffic, advertiser.current().has_other_routes(file.member.id))
+        else {
+            // Each new rate makes the peers fetch the offer.
+            if is_due || wait.stage != stage {
+                advertiser.set_shutdown(Some((wait.stage, packets_per_second)));
+            }
+            return;
+        };
+        if end == WaitEnd::Limit {
+            tracing::warn!(packets_per_second, "withdrawing routes although routers still send packets");
+            let text = format!(
+                "this member withdraws its routes, although routers still send it {packets_per_second} packets per second"
+            );
+            problems.history().add(EventKind::Vip, ChangeLevel::Warning, Subject::default(), &text);
+        }
+        self.phase = Phase::Withdrawn(now + WITHDRAWN_FOR);
+        advertiser.set_shutdown(None);
+    }
+}

@@ -544,6 +544,8 @@ export interface Overview {
   vips: VipStatus[];
   /** The responding member's BGP peerings. Absent if it has none. */
   peerings?: BgpPeering[];
+  /** The members that wait for the routers before they withdraw their routes. Absent if there are none. */
+  withdrawals?: PlannedWithdrawal[];
   /** The number of services. */
   services: number;
   /** The number of backends, summed over the services. */
@@ -973,12 +975,12 @@ export interface TopClient {
 
 /** One of the responding member's BGP peerings. */
 export interface BgpPeering {
-  /** The peer's `address` in the configuration file, followed by its port if that is not 179. */
+  /** The peer's `address` or `interface` in the configuration file, followed by its port if that is not 179. Each further router of a `gateway` is followed by its address. */
   peer: string;
-  /** The router's address, or null until the default gateway is found. */
+  /** The router's address, or null until it is found. */
   address: string | null;
-  /** The router's AS number. */
-  asn: number;
+  /** The router's AS number. With `asn = "external"`, it is null until the router has sent it. */
+  asn: number | null;
   /** True while the session is established. */
   established: boolean;
   /** When `established` last changed, in milliseconds since the Unix epoch. */
@@ -999,6 +1001,16 @@ export interface BgpPeering {
   bfd_reason: string | null;
   /** The interface on which the router sends the VIPs' packets, if the forwarder does not receive on it. Otherwise absent. */
   unserved_interface?: string;
+  /** Why the member sends no packets through this router while it has another, or absent. Since version 0.5. */
+  avoided?: string;
+}
+
+/** A member that is about to withdraw its routes, and waits for the routers to stop sending to it. */
+export interface PlannedWithdrawal {
+  /** The member's id. */
+  member: number;
+  /** The rate at which clients' packets still arrive there. */
+  packets_per_second: number;
 }
 
 /** A site whose members advertise no routes and own no connections. */

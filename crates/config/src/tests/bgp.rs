@@ -140,5 +140,7 @@ fn peer_by_interface_is_printed_as_it_was_written() {
     let peer =
         "[bgp]\nasn = 65001\n[[bgp.peer]]\ninterface = \"up1\"\nasn = \"external\"\nrole = \"rs_client\"\n";
     let config = good(&format!("{SMALL}{peer}ttl_security = 1"));
-    assert_eq!(good(&config.to_toml().unwrap()).bgp.unwrap().peers, config.bgp.unwrap().peers);
+    let printed = config.to_toml().unwrap();
+    let section = printed.split_once("[bgp]").unwrap().1.split("[[service]]").next().unwrap();
+    assert_eq!(good(&format!("{SMALL}[bgp]{section}")).bgp.unwrap().peers, config.bgp.unwrap().peers);
 }

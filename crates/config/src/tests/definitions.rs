@@ -38,6 +38,7 @@ direct_clients = ["10.0.9.9", "10.8.0.0/16"]
 all_down = "refuse"
 eject_for = "45s"
 bgp = { med = 5 }
+sites = ["a"]
 affinity = "client"
 affinity_prefix = 24
 allowed_sources = ["192.0.2.7", "10.0.0.0/8"]

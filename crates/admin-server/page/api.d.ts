@@ -364,6 +364,8 @@ export interface Holder {
   recovered: boolean;
   /** True if the record is replicated: the backup has acknowledged it. */
   protected: boolean;
+  /** True if the connection has been idle for longer than `idle_timeout`. Absent otherwise. */
+  dormant?: boolean;
   /** The time since the member last saw a packet of the flow. */
   idle_ms: number;
 }
@@ -861,6 +863,8 @@ export interface Event {
   subject: Subject;
   /** The code of the problem that began or ended. Present only with the kind `problem`. */
   code?: string;
+  /** The severity of the problem that began or changed. `level` says only whether its member is ready. */
+  severity?: ProblemSeverity;
   /** What has happened, as a sentence for people. */
   text: string;
   /** The figures of a failover, a leave, a partition or a backend's failure that has ended. */

@@ -27,7 +27,12 @@ impl Members {
     /// The names of the current and the lost members.
     pub fn names(&self) -> MemberNames {
         let lost = self.lost.iter().map(|lost| (lost.id, lost.name.as_str()));
-        lost.chain(self.members.iter().map(|member| (member.id, member.name.as_str()))).collect()
+        let mut names: MemberNames =
+            lost.chain(self.members.iter().map(|member| (member.id, member.name.as_str()))).collect();
+        for member in &self.members {
+            names.set_address(member.id, member.address);
+        }
+        names
     }
 }
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::problem_types::Subject;
+use crate::problem_types::{ProblemSeverity, Subject};
 use crate::types::ChangeLevel;
 
 /// The events that a client asks for. An event must match all filters.
@@ -48,6 +48,9 @@ pub struct Event {
     /// The code of the problem that began or ended. Present only with the kind `problem`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
+    /// The severity of the problem that began or changed. `level` says only whether its member is ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub severity: Option<ProblemSeverity>,
     /// What has happened, as a sentence for people.
     pub text: String,
     /// The figures of a failover, a leave, a partition or a backend's failure that has ended.

@@ -64,7 +64,7 @@ pub use daemon_interface::{Action, AdminSource, FlowQuery, Freshness, Refusal};
 pub use doctor_types::{DoctorCheck, DoctorReport, Finding, Outcome};
 pub use duration::rough_duration;
 pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};
-pub use member_names::MemberNames;
+pub use member_names::{FIRST_DERIVED_ID, MemberNames};
 pub use metrics::{Metric, MetricKind, Sample};
 pub use orders::{Actions, Done, Forecast, ForgetOrder, LeaveOrder, Order};
 pub use overview::{

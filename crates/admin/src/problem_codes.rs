@@ -77,10 +77,12 @@ codes! {
     BackendUnhealthy = "backend_unhealthy" Warning
         "A backend fails its health checks, and gets no new connections"
         "Repair the server, or its setup for the VIP";
+    /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy).
     ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
         "Clients' SYNs reach a service, but a twentieth or more of their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
+    /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
     BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
@@ -191,7 +193,7 @@ codes! {
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     MemberIsolated = "member_isolated" Critical raise_after 5
         "Half or more of a member's peers do not respond to it"
-        "Check that member's links, and that its firewall passes gossip and hand-offs (UDP ports 7946 and 6081 by default)";
+        "Check that member's links and routes, and that its firewall passes gossip and hand-offs (UDP ports 7946 and 6081 by default)";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     SeedSilent = "seed_silent" Warning
         "No member answers at one of `member.seeds`"

@@ -489,6 +489,9 @@ pub struct Holder {
     pub recovered: bool,
     /// True if the record is replicated: the backup has acknowledged it.
     pub protected: bool,
+    /// True if the connection has been idle for longer than `idle_timeout`. Absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dormant: bool,
     /// The time since the member last saw a packet of the flow.
     pub idle_ms: u64,
 }

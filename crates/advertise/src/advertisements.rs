@@ -7,6 +7,7 @@ use std::sync::Arc;
 use phalanx_admin::{Announcement, PlannedWithdrawal, VipStatus};
 use phalanx_config::Placement;
 use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
 use phalanx_status::named;
 
 use crate::handicap::{RouterPath, RouterState};
@@ -30,6 +31,8 @@ pub struct Advertisements {
     pub(crate) members: Vec<Member>,
     /// The members to which most others keep losing packets.
     pub(crate) unstable: BTreeSet<MemberId>,
+    /// The VIPs that a router no longer sends to their holder, each with that router.
+    pub(crate) misdirected: BTreeSet<(IpAddr, IpAddr)>,
     pub(crate) vips: BTreeMap<IpAddr, Advertisement>,
 }
 
@@ -137,9 +140,23 @@ impl Advertisements {
         *self.delayed.get(&vip)?
     }
 
-    /// Returns true if the router of `vip` answers this member.
+    /// Returns true if a router of `vip` answers this member's ARP or NDP requests.
     pub fn hears_router(&self, vip: IpAddr) -> bool {
-        self.offer.routers.as_ref().and_then(|routers| routers.get(&vip)) == Some(&RouterState::Answering)
+        let mut tests = self.offer.router_tests.get(&vip).into_iter().flatten();
+        tests.any(|test| test.discovery == RouterState::Answering)
+    }
+
+    /// Returns the routers of `vip` that the peers have default routes through.
+    pub(crate) fn routers_of_peers(&self, local: MemberId, vip: IpAddr) -> impl Iterator<Item = IpAddr> {
+        let site = self.member(local).map(|own| &own.site);
+        let peers = self.members.iter().filter(move |peer| peer.id != local && Some(&peer.site) == site);
+        peers.flat_map(move |peer| peer.router_tests(vip)).filter(|test| test.is_own).map(|test| test.router)
+    }
+
+    /// Returns true if the server of `member` [is wavering](crate::OwnServer::is_wavering).
+    pub fn is_wavering(&self, member: MemberId, service: ServiceKey) -> bool {
+        let offer = self.member(member).and_then(|member| member.offer.as_ref());
+        offer.is_some_and(|offer| offer.wavering.contains(&service))
     }
 
     /// Returns the priority that `member` has for `vip`.

@@ -26,8 +26,9 @@ use tokio::sync::watch;
 use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
-use crate::handicap::{self, RouterPath};
+use crate::handicap;
 use crate::hook_state::HookOffer;
+use crate::router_evidence::RouterTests;
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::{Link, Peerings};
@@ -152,6 +153,7 @@ impl Advertiser {
                 | replace(&mut state.inputs.can_hand_off, !ready && self.readiness.can_hand_off())
                 | replace(&mut state.inputs.has_given_up_waiting, gives_up)
                 | !self.current.load().delayed.is_empty()
+                | state.evaluator.awaits_decisions()
         });
         self.current()
     }
@@ -296,7 +298,7 @@ impl Advertiser {
         self.change(|state| replace(&mut state.inputs.links, links));
     }
 
-    pub(crate) fn set_routers(&self, routers: BTreeMap<IpAddr, RouterPath>) {
+    pub(crate) fn set_routers(&self, routers: RouterTests) {
         self.change(|state| replace(&mut state.inputs.routers, routers));
     }
 

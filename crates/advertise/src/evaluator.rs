@@ -13,10 +13,12 @@ use phalanx_membership::Digest;
 use crate::advertisements::{Advertisement, Advertisements};
 use crate::announcer_election::elect;
 use crate::backend_monitor::Backends;
+use crate::first_election::FirstElections;
 use crate::gateway_groups::Groups;
-use crate::handicap::{Handicaps, RouterPath, RouterState};
+use crate::handicap::{Handicaps, RouterPath};
 use crate::hook_state::HookOffer;
 use crate::member_servers::{OwnServer, ServerOffer, ServerState, Situation};
+use crate::router_evidence::{RouterEvidence, RouterTests};
 use crate::takeover_delay::{self, Delayed, Takeovers};
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
@@ -54,8 +56,7 @@ pub(crate) struct Inputs {
     pub(crate) open: BTreeMap<ServiceKey, bool>,
     /// This member's link to the LAN of each VIP and gateway.
     pub(crate) links: BTreeMap<IpAddr, Link>,
-    /// The router of each VIP and gateway that has one.
-    pub(crate) routers: BTreeMap<IpAddr, RouterPath>,
+    pub(crate) routers: RouterTests,
     /// The peers to which this member keeps losing packets.
     pub(crate) lossy: BTreeSet<MemberId>,
     /// The routes that the kernel refused, with its errors. `None` without `member.route_table`.
@@ -90,6 +91,14 @@ impl Inputs {
         vips.chain(gateways.map(|gateway| (*gateway, None)))
     }
 
+    /// Returns true if this member has yet to look for the LAN of `address`, or to check its backends.
+    fn is_undecided(&self, address: IpAddr) -> bool {
+        let needs_link =
+            self.answer_arp && !self.hook_vips.contains(&address) || self.gateways.contains_key(&address);
+        needs_link && !self.links.contains_key(&address)
+            || matches!(self.backends.get(&address), Some(Backends::Unchecked(_)))
+    }
+
     /// Returns why this member's node must not advertise `address`.
     fn bar(&self, address: IpAddr) -> Option<&str> {
         let cause = self.standing.and_then(|standing| Some(standing.deference?.cause));
@@ -120,6 +129,8 @@ pub(crate) struct Evaluator {
     /// The addresses that this member has left to a peer because of their router.
     yielded: BTreeSet<IpAddr>,
     takeovers: Takeovers,
+    routers: RouterEvidence,
+    first_elections: FirstElections,
 }
 
 /// The results of [`can_advertise`] for ARP or NDP, for a kernel route, and for BGP.
@@ -134,6 +145,8 @@ impl Evaluator {
             offer: Arc::default(),
             yielded: BTreeSet::new(),
             takeovers: Takeovers::default(),
+            routers: RouterEvidence::default(),
+            first_elections: FirstElections::default(),
         }
     }
 
@@ -147,6 +160,8 @@ impl Evaluator {
         let is_on_link = |address: &&IpAddr| {
             inputs.links.get(address).map_or(inputs.answer_arp, |link| !matches!(link, Link::Guessed { .. }))
         };
+        self.routers.handle_tests(self.local, &inputs.routers, &inputs.members);
+        let addresses = || inputs.addresses().map(|(address, _)| address);
         let mut offer = Offer {
             serial: self.offer.serial,
             drained: inputs.drained,
@@ -159,8 +174,11 @@ impl Evaluator {
             servers: ServerOffer::default(),
             hooks: inputs.hook_offers.clone(),
             residual_traffic: inputs.shutdown.map(|(_, packets_per_second)| packets_per_second),
-            routers: Some(inputs.routers.iter().map(|(address, path)| (*address, path.state)).collect()),
+            routers: Some(self.routers.states()),
             lossy: Some(inputs.lossy.iter().map(|peer| peer.0).collect()),
+            router_tests: inputs.routers.clone(),
+            undecided: addresses().filter(|address| inputs.is_undecided(*address)).collect(),
+            wavering: inputs.servers.iter().filter(|own| own.is_wavering).map(|own| own.service).collect(),
         };
         let handicaps = Handicaps::new(self.local, &inputs.members);
         let yielded = std::mem::take(&mut self.yielded);
@@ -177,7 +195,14 @@ impl Evaluator {
             let mut facts = self.advance(inputs, address, services);
             facts.ready &= !unclaimed.contains(&address);
             let mut of_vip = judge(inputs, address, self.link(inputs, address), &facts);
-            defer(&mut of_vip, inputs, address, &handicaps, yielded.contains(&address));
+            defer(
+                &mut of_vip,
+                inputs,
+                address,
+                &handicaps,
+                self.routers.path(address),
+                yielded.contains(&address),
+            );
             if let [Some(Err(Reason::RouterSilent(_))), ..] = of_vip {
                 self.yielded.insert(address);
             }
@@ -210,6 +235,12 @@ impl Evaluator {
             self.offer = Arc::new(Offer { serial: offer.serial.saturating_add(1), ..offer });
         }
         let members: Vec<Member> = inputs.members.iter().map(|member| self.with_own_offer(member)).collect();
+        let is_active = inputs.ready && members.iter().any(|member| member.id == self.local && member.active);
+        // A gateway waits for no peer to have the services.
+        let is_expected = |peer: &Member, address| {
+            inputs.services.contains_key(&address) || peer.backends == inputs.backends_digest
+        };
+        self.first_elections.update(inputs.now, is_active, addresses().collect(), &members, is_expected);
         let groups = Groups::new(&members);
         let combine =
             |(address, verdicts)| (address, self.combine(inputs, &members, &groups, address, verdicts));
@@ -222,6 +253,7 @@ impl Evaluator {
             offer: Arc::clone(&self.offer),
             placements: Arc::clone(&inputs.placements),
             unstable: Handicaps::new(self.local, &members).unstable,
+            misdirected: self.routers.misdirected(&members, &vips),
             members,
             vips,
         }
@@ -239,6 +271,11 @@ impl Evaluator {
             links: &inputs.links,
             can_judge: inputs.ready && (holds_any || !awaits_offers),
         })
+    }
+
+    /// Returns true if an added VIP has no holder yet because a member has not decided on it.
+    pub(crate) fn awaits_decisions(&self) -> bool {
+        self.first_elections.has_timer()
     }
 
     /// Returns true if a VIP is [`VipState::New`]. Only then does the result depend on the members' backend digests.
@@ -329,8 +366,9 @@ impl Evaluator {
         let is_new = self.states.get(&address) == Some(&VipState::New);
         let lacks_vip =
             |member: &Member| is_new && member.summary.is_none() && member.backends != inputs.backends_digest;
+        let waits = self.first_elections.waits(address);
         let elected = elect(address, groups.of(address), heard.clone())
-            .filter(|id| !members.iter().any(|member| member.id == *id && lacks_vip(member)));
+            .filter(|id| !waits && !members.iter().any(|member| member.id == *id && lacks_vip(member)));
         let is_successor = |member: &&Member| member.id != self.local && member.eligible;
         let (answers, routes) = (elected == Some(self.local), route == Some(Ok(())) || bgp == Some(Ok(())));
         let is_last_to_answer = answers && !heard.filter(is_successor).any(|peer| peer.can_answer(address));
@@ -354,13 +392,13 @@ impl Evaluator {
             .any(|verdict| matches!(verdict, Some(Err(Reason::NotReady | Reason::Delayed))));
         Advertisement {
             is_by_hook,
-            is_taken: !only_forwards && (answers || routes && elected.is_none() && !is_standby),
-            is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting,
+            is_taken: !only_forwards && !waits && (answers || routes && elected.is_none() && !is_standby),
+            is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting && !waits,
             is_gateway: inputs.gateways.contains_key(&address),
-            silent_router: inputs
+            silent_router: self
                 .routers
-                .get(&address)
-                .filter(|path| answers && path.state == RouterState::Silent)
+                .path(address)
+                .filter(|path| answers && path.stops_clients(inputs.services.contains_key(&address)))
                 .cloned(),
             l2,
             route,
@@ -413,10 +451,11 @@ fn defer(
     inputs: &Inputs,
     address: IpAddr,
     handicaps: &Handicaps<'_>,
+    path: Option<&RouterPath>,
     has_yielded: bool,
 ) {
     let is_gateway = inputs.gateways.contains_key(&address);
-    let of_l2 = handicaps.of_l2(address, is_gateway, inputs.routers.get(&address), has_yielded);
+    let of_l2 = handicaps.of_l2(address, is_gateway, path, has_yielded);
     let better_served =
         inputs.better_served.get(&address).filter(|better| better.is_routed(address, &inputs.members));
     let of_route = better_served

@@ -28,6 +28,18 @@ pub(crate) struct RouterPath {
     pub(crate) router: IpAddr,
     pub(crate) interface: String,
     pub(crate) state: RouterState,
+    /// The router answers ARP or NDP, so any silence is that of its IP packets.
+    pub(crate) answers_discovery: bool,
+    /// This member holds the VIP, and its pings reach it through the router.
+    pub(crate) passes_vip: bool,
+}
+
+impl RouterPath {
+    /// Returns true if the holder's clients are not served. A router that has only stopped answering pings still passes
+    /// them on to a VIP. A gateway has no such test, so it leaves that conclusion to its VIPs.
+    pub(crate) fn stops_clients(&self, is_vip: bool) -> bool {
+        self.state == RouterState::Silent && (!self.answers_discovery || is_vip && !self.passes_vip)
+    }
 }
 
 /// What a member knows of itself and its peers.
@@ -108,6 +120,7 @@ fn is_blamed(id: MemberId, members: &[Member]) -> bool {
 /// Returns the problems of silent routers and lossy links, as member `local` sees them.
 pub(crate) fn conditions(local: MemberId, all: &Advertisements) -> Vec<Condition> {
     let mut conditions = router_conditions(all);
+    conditions.extend(misdirected_conditions(all));
     for member in &all.unstable {
         let detail = format!(
             "the other members keep losing packets to member {}, or suspecting it, although they reach each other; \
@@ -151,26 +164,50 @@ fn router_conditions(all: &Advertisements) -> Vec<Condition> {
             _ => continue,
         };
         let name = format!("{} {address}", noun(vip.is_gateway));
-        by_router.entry((&path.interface, path.router, has_moved)).or_default().push(name);
+        by_router
+            .entry((&path.interface, path.router, has_moved, path.answers_discovery))
+            .or_default()
+            .push(name);
     }
-    let describe = |((interface, router, has_moved), names): ((&String, IpAddr, bool), Vec<String>)| {
+    let describe = |(key, names): ((&String, IpAddr, bool, bool), Vec<String>)| {
+        let (interface, router, has_moved, answers_discovery) = key;
+        let only = if answers_discovery { " (ARP or NDP still passes, but pings no longer do)" } else { "" };
         let addresses = format!("{}{}", names[0], and_more(names.len() - 1));
         let subject = Subject::interface(interface);
         if has_moved {
             let detail = format!(
-                "router {router} answers other members but not this one on {interface}, so this member leaves {addresses} \
+                "router {router} answers other members but not this one on {interface}{only}, so this member leaves {addresses} \
                  to them; check its switch port for isolation, a missing VLAN or a filter"
             );
             condition!((Code::RouterMissesMember, subject), Severity::Warning, "router does not reach this member", detail, %router, %interface)
         } else {
             let detail = format!(
-                "router {router} does not answer this member on {interface}, and no member that it answers can take \
+                "router {router} does not answer this member on {interface}{only}, and no member that it answers can take \
                  {addresses}, so clients behind it are not served; check the router, and the switch between it and the members"
             );
             condition!((Code::RouterSilent, subject), Severity::Warning, "router does not answer", detail, %router, %interface)
         }
     };
     by_router.into_iter().map(describe).collect()
+}
+
+/// Returns a condition for each router that sends VIPs' packets elsewhere.
+fn misdirected_conditions(all: &Advertisements) -> impl Iterator<Item = Condition> {
+    let mut by_router: BTreeMap<IpAddr, Vec<IpAddr>> = BTreeMap::new();
+    for (vip, router) in &all.misdirected {
+        by_router.entry(*router).or_default().push(*vip);
+    }
+    by_router.into_iter().map(|(router, vips)| {
+        let vip = vips[0];
+        let detail = format!(
+            "router {router} answers the members, but no longer passes their pings on to VIP {vip}{}, and announcing the \
+             VIP again has not helped; clear the router's ARP or neighbour entry for it, and check for a static entry, a \
+             route or a filter there",
+            and_more(vips.len() - 1)
+        );
+        let about = (Code::RouterMissesVip, Subject::vip(vip));
+        condition!(about, Severity::Warning, "router does not reach a VIP", detail, %router, %vip)
+    })
 }
 
 #[cfg(test)]

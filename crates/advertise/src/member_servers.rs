@@ -50,6 +50,8 @@ pub struct OwnServer {
     pub service: ServiceKey,
     /// The server's state.
     pub state: ServerState,
+    /// The latest result of the server's check contradicts its state.
+    pub is_wavering: bool,
     /// The server is drained, alone or with its member.
     pub is_drained: bool,
     /// Only one member takes the service's new connections.

@@ -17,6 +17,7 @@ use crate::Standing;
 use crate::handicap::RouterState;
 use crate::hook_state::HookOffer;
 use crate::member_servers::{Claim, ServerOffer};
+use crate::router_evidence::{RouterTest, RouterTests};
 
 /// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +56,15 @@ pub struct Offer {
     /// The packets per second that still arrive from clients, while the member waits for the routers to stop sending.
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) residual_traffic: Option<u64>,
+    /// The results from which the member has derived `routers`.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) router_tests: RouterTests,
+    /// The addresses for which the member has yet to read its interfaces, or to check the backends.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) undecided: BTreeSet<IpAddr>,
+    /// The services whose server on this member [is wavering](crate::OwnServer::is_wavering).
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) wavering: BTreeSet<ServiceKey>,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.
@@ -162,6 +172,10 @@ impl Member {
     /// Returns whether the router of a VIP or gateway reaches the member, if the member knows of one.
     pub(crate) fn router(&self, address: IpAddr) -> Option<RouterState> {
         self.offer.as_ref()?.routers.as_ref()?.get(&address).copied()
+    }
+
+    pub(crate) fn router_tests(&self, address: IpAddr) -> &[RouterTest] {
+        self.offer.as_ref().and_then(|offer| offer.router_tests.get(&address)).map_or(&[], Vec::as_slice)
     }
 
     /// Returns true if the member publishes to which peers it keeps losing packets.

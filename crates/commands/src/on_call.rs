@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use phalanx_admin::{ClusterProblems, EventKind, EventQuery, TopQuery};
+use phalanx_admin::{ClusterProblems, EventKind, EventQuery, Services, TopQuery};
 
 use crate::client::Request;
 use crate::drain_wait::millis;
@@ -79,7 +79,19 @@ pub(crate) async fn events(
         ("limit", Some(limit.to_string())),
     ]);
     let limit = *limit as usize;
-    Ok(show_response(daemon, request, |events, names| text::events(events, names, limit)).await?.0)
+    let (printed, list) =
+        show_response(daemon, request, |events, names| text::events(events, names, limit)).await?;
+    // A service that was removed may still have events, so an unknown name is no error.
+    if let Some(name) = service.as_ref().filter(|_| list.events.is_empty()) {
+        let all = daemon.connection.for_query()?.call::<Services>(Request::get("/v1/services")).await;
+        if all.is_ok_and(|all| all.services.iter().all(|one| one.name != *name)) {
+            let name = phalanx_config::shown(name);
+            crate::output::print_error(&format!(
+                "warning: there is no service {name}; `phalanx services` lists them"
+            ));
+        }
+    }
+    Ok(printed)
 }
 
 pub(crate) async fn top(

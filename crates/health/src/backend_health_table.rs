@@ -1,12 +1,12 @@
 //! A snapshot of the health of all backends, by service identity.
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
-use super::Health;
 use super::usable_backends::{Candidate, Fallback, Usable, usable_backends};
+use super::{Health, HealthDriver};
 
 /// The health of every checked backend, and the services that fail open, refuse or use spares. In the default table nothing
 /// is checked.
@@ -15,6 +15,8 @@ pub struct HealthTable {
     backends: HashMap<ServiceKey, HashMap<BackendId, Health>>,
     /// Services with the default are omitted.
     fallbacks: HashMap<ServiceKey, Fallback>,
+    /// The backends whose latest check contradicts their health, in the services that have an unhealthy one.
+    wavering: HashSet<(ServiceKey, BackendId)>,
 }
 
 impl HealthTable {
@@ -35,13 +37,33 @@ impl HealthTable {
         services: &[ServiceSpec],
         checked: impl IntoIterator<Item = (ServiceKey, BackendId, Health)>,
     ) -> Self {
-        let mut next = Self { backends: HashMap::default(), fallbacks: self.fallbacks.clone() };
+        let mut next = Self { fallbacks: self.fallbacks.clone(), ..Self::default() };
         for (service, backend, health) in checked {
             next.backends.entry(service).or_default().insert(backend, health);
         }
         let fallbacks = services.iter().map(|service| (service.key(), next.usable(service).fallback));
         next.fallbacks = fallbacks.filter(|(_, fallback)| *fallback != Fallback::default()).collect();
         next
+    }
+
+    /// Adds which backends are wavering, for [`Usable::may_evict`]. `checks` must have the latest results.
+    #[must_use]
+    pub fn with_wavering(mut self, checks: &HealthDriver) -> Self {
+        for (service, backends) in &self.backends {
+            if backends.values().any(|health| *health == Health::Unhealthy) {
+                let wavering =
+                    backends.iter().filter(|(id, health)| !checks.confirms(*service, **id, **health));
+                self.wavering.extend(wavering.map(|(id, _)| (*service, *id)));
+            }
+        }
+        self
+    }
+
+    /// Returns true if a backend has stopped wavering without a change of its health, so that this table is outdated.
+    pub fn has_settled(&self, checks: &HealthDriver) -> bool {
+        self.wavering.iter().any(|&(service, backend)| {
+            self.get(service, backend).is_some_and(|health| checks.confirms(service, backend, health))
+        })
     }
 
     /// Returns a backend's health, or `None` if it is not checked.
@@ -109,6 +131,7 @@ impl HealthTable {
             weight: backend.effective_weight(),
             spare: backend.spare,
             health: self.get(service.key(), service.backend_id(backend)).unwrap_or(Health::Healthy),
+            is_wavering: self.wavering.contains(&(service.key(), service.backend_id(backend))),
         };
         let candidates: Vec<Candidate> = service.backends.iter().map(candidate).collect();
         usable_backends(&candidates, service.when_all_down(), self.fallback(service.key()))

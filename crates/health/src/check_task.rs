@@ -98,6 +98,8 @@ impl<N: Network> Task<N> {
                 continue;
             }
             let began = Instant::now();
+            let is_cut_off = || self.local_errors.is_cut_off_from(self.key.backend.ip());
+            let was_cut_off = is_cut_off();
             // Boxed, so that the task is small between checks.
             let checked = tokio::select! {
                 checked = Box::pin(self.check_once(began, &mut silence)) => checked,
@@ -105,7 +107,11 @@ impl<N: Network> Task<N> {
             };
             let Some((result, symptom)) = checked else { continue };
             next_hop_waits.by_ref().for_each(drop);
-            let is_local = matches!(result, Err(CheckFailure::Local(_)));
+            let is_local = match &result {
+                Ok(()) => false,
+                Err(CheckFailure::Local(_)) => true,
+                Err(failure) => !failure.is_negative_reply() && (was_cut_off || is_cut_off()),
+            };
             if let Err(CheckFailure::Local(cause)) = &result
                 && lock(&self.subscribers.list).iter().any(|one| !one.is_own_server)
             {

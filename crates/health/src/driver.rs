@@ -167,6 +167,18 @@ impl HealthDriver {
         self.tracked.get(&(service, backend)).map(|tracked| lock(&tracked.status).clone())
     }
 
+    /// Returns true if a backend still has this health, and is not [wavering](BackendCheck::is_wavering).
+    pub(crate) fn confirms(&self, service: ServiceKey, backend: BackendId, health: Health) -> bool {
+        let id = (service, backend);
+        if let Some(report) = self.reported.report(&id).filter(|_| self.servers.contains(&id)) {
+            return report.health == health && !report.is_wavering;
+        }
+        self.tracked.get(&id).is_some_and(|tracked| {
+            let status = lock(&tracked.status);
+            status.health() == health && !status.is_wavering()
+        })
+    }
+
     /// Replaces the health of the members' servers that this member does not check. Returns the changes.
     pub fn set_reports(&mut self, reports: Vec<Report>) -> Vec<HealthChange> {
         let changes = self.reported.replace(reports, &self.servers);

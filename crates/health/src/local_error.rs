@@ -1,17 +1,28 @@
 //! Detects and reports local errors that prevent health checks and say nothing about the backend.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_status::{Code, Problems, Reporter, Severity, condition};
+use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition};
 
 /// Reports local errors as a single problem, however many checks they affect.
 #[derive(Debug, Default)]
-pub(super) struct LocalErrorReporter(Reporter);
+pub(super) struct LocalErrorReporter {
+    reporter: Reporter,
+    problems: Problems,
+}
 
 impl LocalErrorReporter {
     pub(super) fn new(problems: Problems) -> Self {
-        Self(problems.reporter())
+        Self { reporter: problems.reporter(), problems }
+    }
+
+    /// Returns true if this host has no route to `backend`, and the member is out of service for that. A member that still
+    /// serves must find such a backend unhealthy, so that it uses the others.
+    pub(super) fn is_cut_off_from(&self, backend: IpAddr) -> bool {
+        self.problems.has(Code::BackendsUnreachable, &Subject::default())
+            && phalanx_netlink::lacks_route(None, backend)
     }
 
     /// Records that a local error prevented a check, which runs again within `period`. A success does not end the
@@ -28,7 +39,7 @@ impl LocalErrorReporter {
             detail,
             reason = cause.to_owned()
         );
-        self.0.report_once(now, error.clear_after(code.definition().clear_after.max(period * 2)));
+        self.reporter.report_once(now, error.clear_after(code.definition().clear_after.max(period * 2)));
     }
 }
 

@@ -20,6 +20,8 @@ pub struct Report {
     pub address: IpAddr,
     /// The server's health.
     pub health: Health,
+    /// See [`BackendCheck::is_wavering`].
+    pub is_wavering: bool,
     /// The reason for it, or empty.
     pub reason: String,
 }
@@ -48,6 +50,10 @@ impl Reported {
             (before != after).then_some(HealthChange { service, backend, before, after, reason })
         };
         servers.iter().filter_map(change).collect()
+    }
+
+    pub(crate) fn report(&self, (service, backend): &Server) -> Option<&Report> {
+        self.0.get(&(*service, backend.ip())).map(|(report, _)| report)
     }
 
     pub(crate) fn get(&self, &(service, backend): &Server) -> Option<BackendCheck> {

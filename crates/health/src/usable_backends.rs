@@ -13,6 +13,8 @@ pub(crate) struct Candidate {
     pub(crate) spare: bool,
     /// The result of the health checks. Healthy if the backend has none.
     pub(crate) health: Health,
+    /// The latest check contradicts `health`, which may be about to change.
+    pub(crate) is_wavering: bool,
 }
 
 /// How a service makes up for a lack of usable regular backends. By default it does not need to.
@@ -33,9 +35,10 @@ pub struct Usable {
     pub weights: Vec<u32>,
     /// Whether the backends with a weight are unhealthy, or spares.
     pub fallback: Fallback,
-    /// Flows may be evicted from unhealthy backends. A service that can fail open waits until a backend in use has passed
-    /// its check, because a wrong check fails on all backends, one after the other.
-    pub may_evict: bool,
+    /// For each backend, whether it may lose its flows if it is unhealthy. In a service that can fail open, it must have
+    /// failed its latest check, and a backend in use must have passed its own. Backends that fail or recover together, as
+    /// with a wrong check, differ only by the timing of their checks.
+    pub may_evict: Vec<bool>,
 }
 
 /// Computes the weights of a service's backends for new flows.
@@ -69,6 +72,9 @@ pub(crate) fn usable_backends(candidates: &[Candidate], all_down: AllDown, befor
         };
     let spares = any(is_selected) && !any_regular(is_selected);
     let is_used = |one: &Candidate| one.weight > 0 && one.spare == spares && is_selected(one.health);
+    let has_successor =
+        candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy && !one.is_wavering);
+    let cannot_fail_open = may_refuse || !any(|_| true);
     Usable {
         weights: candidates.iter().map(|one| if is_used(one) { one.weight } else { 0 }).collect(),
         fallback: Fallback {
@@ -76,9 +82,10 @@ pub(crate) fn usable_backends(candidates: &[Candidate], all_down: AllDown, befor
             spares,
             refuses: may_refuse && !any(Health::is_usable) && (before.refuses || !any(is_new)),
         },
-        may_evict: may_refuse
-            || candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy)
-            || !any(|_| true),
+        may_evict: candidates
+            .iter()
+            .map(|one| cannot_fail_open || has_successor && !one.is_wavering)
+            .collect(),
     }
 }
 
@@ -90,9 +97,13 @@ mod tests {
     const IN_USE: Health = Health::Unknown { in_use: true };
     const NEW: Health = Health::Unknown { in_use: false };
 
+    const fn settled(weight: u32, health: Health) -> Candidate {
+        Candidate { weight, spare: false, health, is_wavering: false }
+    }
+
     fn select(candidates: &[(u32, Health)], was_open: bool) -> Usable {
         let candidates: Vec<Candidate> =
-            candidates.iter().map(|&(weight, health)| Candidate { weight, spare: false, health }).collect();
+            candidates.iter().map(|&(weight, health)| settled(weight, health)).collect();
         usable_backends(&candidates, AllDown::Use, Fallback { fail_open: was_open, ..NONE })
     }
 
@@ -141,9 +152,9 @@ mod tests {
 
     /// Selects among regular backends, followed by one spare.
     fn with_spare(regular: &[(u32, Health)], (weight, health): (u32, Health), before: Fallback) -> Usable {
-        let regular = regular.iter().map(|&(weight, health)| Candidate { weight, spare: false, health });
+        let regular = regular.iter().map(|&(weight, health)| settled(weight, health));
         usable_backends(
-            &regular.chain([Candidate { weight, spare: true, health }]).collect::<Vec<_>>(),
+            &regular.chain([Candidate { spare: true, ..settled(weight, health) }]).collect::<Vec<_>>(),
             AllDown::Use,
             before,
         )
@@ -215,23 +226,38 @@ mod tests {
             ((1, NEW), NONE, 0, NONE),
             ((1, NEW), REFUSES, 0, REFUSES),
         ] {
-            let candidates =
-                [(9, Unhealthy), other].map(|(weight, health)| Candidate { weight, spare: false, health });
-            let expected = Usable { weights: vec![0, weight], fallback: after, may_evict: true };
+            let candidates = [(9, Unhealthy), other].map(|(weight, health)| settled(weight, health));
+            let expected = Usable { weights: vec![0, weight], fallback: after, may_evict: vec![true; 2] };
             assert_eq!(usable_backends(&candidates, AllDown::Refuse, before), expected, "{other:?}");
         }
     }
 
     #[test]
     fn idle_spare_does_not_allow_eviction() {
-        let may_evict = |other| with_spare(&[(9, Unhealthy), (9, other)], (1, Healthy), NONE).may_evict;
+        let may_evict = |other| with_spare(&[(9, Unhealthy), (9, other)], (1, Healthy), NONE).may_evict[0];
         assert_eq!([IN_USE, Unhealthy].map(may_evict), [false, true]);
     }
 
     #[test]
     fn eviction_waits_until_another_backend_has_passed() {
-        let may_evict = |other| select(&[(100, Unhealthy), (100, other)], false).may_evict;
+        let may_evict = |other| select(&[(100, Unhealthy), (100, other)], false).may_evict[0];
         assert_eq!([Healthy, IN_USE, NEW, Unhealthy].map(may_evict), [true, false, false, false]);
-        assert!(select(&[(0, Unhealthy)], false).may_evict, "a drained service does not fail open");
+        assert!(select(&[(0, Unhealthy)], false).may_evict[0], "a drained service does not fail open");
+    }
+
+    #[test]
+    fn backends_that_fail_or_recover_together_keep_their_flows() {
+        // `.` is healthy and `x` unhealthy. `f` is healthy but has begun to fail, and `r` is unhealthy but has begun to pass.
+        for (states, expected) in
+            [("x.", true), ("xf.", true), ("xr.", true), ("xf", false), ("xfx", false), ("r.", false)]
+        {
+            let candidate = |state| Candidate {
+                is_wavering: matches!(state, 'f' | 'r'),
+                ..settled(1, if matches!(state, '.' | 'f') { Healthy } else { Unhealthy })
+            };
+            let candidates: Vec<_> = states.chars().map(candidate).collect();
+            assert_eq!(usable_backends(&candidates, AllDown::Use, NONE).may_evict[0], expected, "{states}");
+            assert!(usable_backends(&candidates, AllDown::Refuse, NONE).may_evict[0], "{states}");
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 mod causes;
 mod checker;
+mod hung_disk;
 mod injection;
 mod observer;
 
@@ -13,12 +14,13 @@ use crate::chaos::SplitMix64;
 pub(crate) use causes::Cause;
 pub(crate) use checker::{CLEARED_WITHIN, Injected, Timeline};
 pub use checker::{FaultReport, ProblemCheck};
+pub(crate) use hung_disk::set_disk_hung;
 pub(crate) use observer::Observer;
 
 /// The default length of a fault. It exceeds the time that the members have to name it.
 pub const FAULT_LENGTH: Duration = Duration::from_secs(40);
 
-/// A fault of the network or of a backend's host. Each has the number of the member or backend that it affects.
+/// A fault of the network or of a host. Each has the number of the member or backend that it affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The switch drops packets from a member, or from all if `None`, whose source address is not the member's.
@@ -41,6 +43,8 @@ pub enum Fault {
     IsolateFromRouter(u32),
     /// A member's link loses some frames in both directions.
     LossyLink(u32),
+    /// A member's write to its state directory does not return.
+    HangDisk(u32),
 }
 
 /// A UDP port between the members.
@@ -65,7 +69,7 @@ pub enum Direction {
 
 impl Fault {
     /// Returns one fault of each kind, for the given member and backend.
-    pub const fn all(member: u32, backend: u32) -> [Self; 16] {
+    pub const fn all(member: u32, backend: u32) -> [Self; 17] {
         [
             Self::FilterSources(Some(member)),
             Self::FilterSources(None),
@@ -83,6 +87,7 @@ impl Fault {
             Self::BackendArp(backend),
             Self::IsolateFromRouter(member),
             Self::LossyLink(member),
+            Self::HangDisk(member),
         ]
     }
 
@@ -104,6 +109,7 @@ impl Fault {
             Self::BackendArp(_) => "backend-arp",
             Self::IsolateFromRouter(_) => "isolate-from-router",
             Self::LossyLink(_) => "lossy-link",
+            Self::HangDisk(_) => "hang-disk",
         }
     }
 
@@ -119,7 +125,8 @@ impl Fault {
             | Self::SmallBackendMtu(number)
             | Self::BackendArp(number)
             | Self::IsolateFromRouter(number)
-            | Self::LossyLink(number) => Some(number),
+            | Self::LossyLink(number)
+            | Self::HangDisk(number) => Some(number),
         }
     }
 

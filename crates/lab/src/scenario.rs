@@ -268,6 +268,9 @@ pub struct ScenarioArgs {
     /// Make a member's link lose 7 % of its frames.
     #[arg(long, value_name = "ID@TIME[+LENGTH]")]
     pub lossy_link: Vec<When>,
+    /// Make a member's writes to its state directory hang.
+    #[arg(long, value_name = "ID@TIME[+LENGTH]")]
+    pub hang_disk: Vec<When>,
 }
 
 impl ScenarioArgs {
@@ -327,6 +330,7 @@ impl ScenarioArgs {
             ("backend-arp", &self.backend_arp),
             ("isolate-from-router", &self.isolate_from_router),
             ("lossy-link", &self.lossy_link),
+            ("hang-disk", &self.hang_disk),
         ];
         let mut events = Vec::new();
         for (name, whens) in lists {

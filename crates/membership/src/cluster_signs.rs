@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     net::{IpAddr, SocketAddr},
     time::{Duration, Instant},
 };
@@ -67,29 +66,24 @@ impl Sign {
     }
 }
 
-impl fmt::Display for Sign {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Sign {
+    /// Returns the sign and its remedy as a sentence. `name` gives the members' names.
+    pub fn describe(&self, name: impl Fn(MemberId) -> String) -> String {
         const FIREWALL: &str = "check that firewalls allow UDP on cluster.gossip_port in both directions";
         match self {
-            Self::Gossip(seed) => seed.fmt(f),
-            Self::Greeting(address) => write!(
-                f,
+            Self::Gossip(seed) => seed.to_string(),
+            Self::Greeting(address) => format!(
                 "the member at {address} is running but has not admitted this member; check that its cluster.key_file contains this member's first key and that the cluster-wide settings are equal, and {FIREWALL}"
             ),
-            Self::Hello { member, interface, .. } => write!(
-                f,
-                "member {member} is running on the LAN of {interface}, but its gossip does not arrive; {FIREWALL}"
+            Self::Hello { member, interface, .. } => format!(
+                "member {} is running on the LAN of {interface}, but its gossip does not arrive; {FIREWALL}",
+                name(*member)
             ),
-            Self::Answer { vip, .. } => write!(
-                f,
+            Self::Answer { vip, .. } => format!(
                 "another member serves the VIP {vip}, but its gossip does not arrive; {FIREWALL}, and that member.seeds lists a running member. If the VIP belongs to another cluster, start with member.advertise = false"
             ),
-            Self::NoCarrier => f.write_str(
-                "no interface of forwarder.interfaces has a carrier, so this member cannot look for its cluster; check the links",
-            ),
-            Self::NoRoute => f.write_str(
-                "no BGP peer has advertised a default route yet, so this member cannot look for its cluster; check its peerings",
-            ),
+            Self::NoCarrier => "no interface of forwarder.interfaces has a carrier, so this member cannot look for its cluster; check the links".to_owned(),
+            Self::NoRoute => "no BGP peer has advertised a default route yet, so this member cannot look for its cluster; check its peerings".to_owned(),
         }
     }
 }

@@ -89,7 +89,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// Returns a message for the refused member's operator, with the cause and the remedy.
-    pub fn message(self, by: MemberId) -> String {
+    pub fn message(self, by: impl std::fmt::Display) -> String {
         match self {
             Self::Differs(field) => format!(
                 "{} differs from that of member {by}; make it the same on every member. This member cannot join until then",

@@ -85,8 +85,12 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
             }
         };
     }
-    let member =
-        config.awaited_node().map_or_else(|| config.member.id.to_string(), |node| format!("on Node {node}"));
+    let member = match config.awaited_node() {
+        Some(node) => format!("on Node {node}"),
+        None if config.member.id.0 < phalanx_admin::FIRST_DERIVED_ID => config.member.id.to_string(),
+        None if config.member.name.is_empty() => format!("at {}", config.member.address),
+        None => format!("{} ({})", config.member.name, config.member.address),
+    };
     output_lines.push(format!(
         "{shown}: OK: member {member} of cluster {}, {} service{}",
         config.cluster.name,

@@ -101,7 +101,7 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
     }
     let address = config.member.address;
     let hand_offs = (address, config.cluster.handoff_port);
-    let member = format!("member {} at {address}", config.member.id);
+    let member = format!("the member at {address}");
     let interfaces = match retry_while_running(|| phalanx_forwarder_rawsock::detach(hand_offs)) {
         Ok(interfaces) => interfaces,
         Err(error) if error.kind() != ErrorKind::WouldBlock => {

@@ -56,6 +56,8 @@ fn example_with_a_new_key_is_valid() {
     let checked = phalanx(&["check", show(&directory.config("[member]", "[member]"))]);
     assert!(checked.status.success(), "{checked:?}");
     assert!(text(&checked.stdout).contains("OK: member 1 of cluster example, 2 services"));
+    let derived = phalanx(&["check", show(&directory.config("\nid = 1", "\nid = \"10.0.1.11\""))]);
+    assert!(derived.status.success() && !text(&derived.stdout).contains("167772427"), "{derived:?}");
     // A second `keygen` does not overwrite the key file.
     assert_eq!(phalanx(&["keygen", show(&key)]).status.code(), Some(2));
 }

@@ -135,8 +135,9 @@ impl FailoverShare {
 }
 
 impl Departure {
-    /// Creates the summary event from the members' shares. The members in `missing` sent none.
-    pub fn summary(self, shares: &[FailoverShare], missing: Vec<u32>) -> Event {
+    /// Creates the summary event from the members' shares. The members in `missing` sent none. A member that
+    /// `is_back` may only have been suspected.
+    pub fn summary(self, shares: &[FailoverShare], missing: Vec<u32>, is_back: bool) -> Event {
         let sum = |count: fn(&FailoverShare) -> u64| shares.iter().map(count).fold(0, u64::saturating_add);
         let mut guesses: BTreeMap<u64, bool> = BTreeMap::new();
         for (flow, is_silent) in shares.iter().flat_map(|share| &share.guesses) {
@@ -151,14 +152,15 @@ impl Departure {
             shares.iter().filter_map(|share| share.heard_ago_ms).min().filter(|_| !self.is_graceful);
         let duration_ms = heard_ago_ms.map(|heard| heard.saturating_sub(resumed_ago_ms));
         let member = self.member;
+        let failed = if is_back { "briefly did not respond" } else { "failed" };
         let mut text = match duration_ms {
             _ if self.is_graceful => format!("member {member} left", member = named(member)),
             Some(ms) => format!(
-                "member {member} failed, and other members took over after {:.1} s",
+                "member {member} {failed}, and other members took over after {:.1} s",
                 ms as f64 / 1000.0,
                 member = named(member)
             ),
-            None => format!("member {member} failed, and other members took over", member = named(member)),
+            None => format!("member {member} {failed}, and other members took over", member = named(member)),
         };
         let _ = write!(
             text,

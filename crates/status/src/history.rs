@@ -60,7 +60,7 @@ struct Events {
 /// Creates an event that happens now, and is about this member.
 pub fn event(kind: EventKind, level: ChangeLevel, text: &str) -> Event {
     let (seen_by, subject, text) = (Vec::new(), Subject::default(), text.to_owned());
-    Event { at_ms: wall_ms(), kind, level, seen_by, subject, code: None, text, summary: None }
+    Event { at_ms: wall_ms(), kind, level, seen_by, subject, code: None, severity: None, text, summary: None }
 }
 
 impl History {

@@ -30,7 +30,12 @@ pub fn all() -> Arc<MemberNames> {
 /// Learns the names of a view's members.
 pub fn learn(view: &View) {
     let mut names = MemberNames::clone(&all());
-    if view.members.iter().filter(|member| names.set(member.id.0, &member.metadata.name)).count() > 0 {
+    let mut has_changed = false;
+    for member in &view.members {
+        has_changed |= names.set(member.id.0, &member.metadata.name);
+        has_changed |= names.set_address(member.id.0, member.address.ip());
+    }
+    if has_changed {
         NAMES.store(Arc::new(names));
     }
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use phalanx_admin::{ChangeLevel, ClusterProblem, Code, Event, EventKind, ProblemSeverity, Subject};
+use phalanx_admin::{ChangeLevel, ClusterProblem, Code, Event, EventKind, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
@@ -86,10 +86,7 @@ impl Problems {
             let definition = condition.code.definition();
             Some(ClusterProblem {
                 code: definition.name.to_owned(),
-                severity: match condition.severity {
-                    Severity::Warning => definition.severity,
-                    Severity::NotReady => ProblemSeverity::Critical,
-                },
+                severity: condition.problem_severity(),
                 seen_by: vec![local.0],
                 subject: condition.subject.clone(),
                 since_ms: *since_ms,
@@ -217,7 +214,10 @@ fn announce(condition: &Condition, history: &History) {
         Severity::Warning => ChangeLevel::Warning,
         Severity::NotReady => ChangeLevel::Error,
     };
-    record(condition, level, &condition.detail, history);
+    history.record(Event {
+        severity: Some(condition.problem_severity()),
+        ..event_of(condition, level, &condition.detail)
+    });
 }
 
 fn announce_end(condition: &Condition, history: &History) {
@@ -229,15 +229,15 @@ fn announce_end(condition: &Condition, history: &History) {
     if let Some(log) = &condition.log_end {
         log();
     }
-    record(condition, ChangeLevel::Info, &format!("resolved: {problem} ({subject})"), history);
+    history.record(event_of(condition, ChangeLevel::Info, &format!("resolved: {problem} ({subject})")));
 }
 
-fn record(condition: &Condition, level: ChangeLevel, text: &str, history: &History) {
-    history.record(Event {
+fn event_of(condition: &Condition, level: ChangeLevel, text: &str) -> Event {
+    Event {
         code: Some(condition.code.name().to_owned()),
         subject: condition.subject.clone(),
         ..event(EventKind::Problem, level, text)
-    });
+    }
 }
 
 #[cfg(test)]

@@ -116,6 +116,7 @@ impl AdminSource for Fake {
 
     async fn events(self: Arc<Self>, _: EventQuery) -> Events {
         let event = Event {
+            severity: None,
             at_ms: 1_766_192_728_000,
             kind: EventKind::Failover,
             level: ChangeLevel::Warning,

@@ -89,6 +89,11 @@ fn unreached_member_and_lossy_link_are_named() {
 }
 
 #[test]
+fn hung_disk_is_named() {
+    assert_named(options(&[Fault::HangDisk(2)], Duration::from_secs(12)));
+}
+
+#[test]
 fn checker_fails_when_clients_fail_and_no_member_can_tell_why() {
     let report = run_in(options(&[Fault::SmallBackendMtu(1)], FAULT_LENGTH), |world| {
         world.backends[0].netns.sysctl(&[("net/ipv4/icmp_echo_ignore_all", "1")]).expect("sysctl");

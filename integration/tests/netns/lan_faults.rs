@@ -1,13 +1,14 @@
 //! The router's frames do not reach a member, and a member's link loses packets. Needs root.
 
 use std::net::TcpListener;
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::fault_injection::LinkFault;
 use phalanx::lab::network::SERVICE_PORT;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, Site, ip, until, within};
+use phalanx_integration::{SOON, Site, ip, stdout_of, text, until, within};
 use serde_json::Value;
 
 /// Members that answer ARP or NDP for a VIP, whose client is behind their router.
@@ -53,6 +54,25 @@ impl Lan {
 
     fn isolate_from_router(&self, id: u32, is_isolated: bool) {
         self.set_fault(id, &LinkFault::NotFrom(self.bridge().mac.expect("a MAC address")), is_isolated);
+    }
+
+    /// Drops the router's IP packets to these members, except for NDP.
+    fn filter_ip_to(&self, ids: &[u32]) {
+        let rule = |id: &u32| {
+            let port = self.site.host(*id).port;
+            format!("oif {port} ether type {{ ip, ip6 }} drop;")
+        };
+        let rules = format!(
+            "table bridge lan; flush table bridge lan; table bridge lan {{ chain out {{ type filter hook output priority 0; \
+             icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept; {} }}; }}",
+            ids.iter().map(rule).collect::<String>()
+        );
+        stdout_of(&self.site.world.router, Command::new("nft").arg(rules));
+    }
+
+    fn assert_doctor_fails(&self, id: u32) {
+        let report = self.site.phalanx(id, &["doctor"]);
+        assert!(!report.status.success() && text(&report.stdout).contains("router "), "{report:?}");
     }
 
     /// The problems with this code, as a member lists them.
@@ -114,6 +134,58 @@ fn router_that_reaches_no_member_moves_nothing_and_is_critical() {
     assert_eq!(lan.moves(), moves);
 }
 
+/// The time in which the members see the router answer their pings.
+const FIRST_PINGS: Duration = Duration::from_secs(4);
+
+#[test]
+fn vip_leaves_a_member_that_only_arp_or_ndp_reaches() {
+    for (forwarder, ipv6) in [(ForwarderKind::Rawsock, true), (ForwarderKind::Xdp, false)] {
+        let lan = Lan::start(2, forwarder, ipv6);
+        let holder = lan.holder();
+        let other = 3 - holder;
+        sleep(FIRST_PINGS);
+        lan.filter_ip_to(&[holder]);
+        lan.until_served();
+        assert_eq!(lan.holder(), other);
+        until("the member is named", || !lan.problems(other, "router_misses_member").is_empty());
+
+        lan.filter_ip_to(&[holder, other]);
+        until("no move helps", || !lan.problems(other, "router_silent").is_empty());
+        lan.assert_doctor_fails(other);
+
+        lan.filter_ip_to(&[]);
+        until("the problems end", || lan.site.phalanx(other, &["problems"]).status.success());
+        lan.until_served();
+        assert!(lan.site.ids().all(|id| !lan.site.log(id).contains("router_misses_vip")));
+    }
+}
+
+#[test]
+fn router_that_stops_answering_pings_but_forwards_is_no_problem() {
+    let lan = Lan::start(2, ForwarderKind::Rawsock, false);
+    let holder = lan.holder();
+    sleep(FIRST_PINGS);
+    let moves = lan.moves();
+    lan.site.world.router.sysctl(&[("net/ipv4/icmp_echo_ignore_all", "1")]).expect("a setting");
+    sleep(Duration::from_secs(12));
+    lan.site.run_ok(holder, &["problems"]);
+    assert_eq!(lan.moves(), moves);
+}
+
+#[test]
+fn holder_without_a_default_route_tests_the_router_of_its_peers() {
+    for ipv6 in [false, true] {
+        let lan = Lan::start(2, ForwarderKind::Rawsock, ipv6);
+        let holder = lan.holder();
+        ip(&lan.site.host(holder).netns, if ipv6 { "-6 route del default" } else { "route del default" });
+        // The members read their routes every 5 s.
+        assert_eq!(lan.site.agreed_holder(Duration::from_secs(6)), holder);
+        lan.isolate_from_router(holder, true);
+        lan.until_served();
+        until("the member is named", || !lan.problems(holder, "router_misses_member").is_empty());
+    }
+}
+
 fn wrong_entry_is_corrected_or_reported(forwarder: ForwarderKind, ipv6: bool) {
     let lan = Lan::start(2, forwarder, ipv6);
     let holder = lan.holder();
@@ -134,6 +206,11 @@ fn wrong_entry_is_corrected_or_reported(forwarder: ForwarderKind, ipv6: bool) {
     ip(router, &format!("neigh replace {entry} lladdr 02:00:00:00:00:99 nud permanent"));
     until("the static entry is a problem", || !lan.problems(3 - holder, "router_misses_vip").is_empty());
     assert_eq!(lan.holder(), holder);
+    lan.site.run_ok(holder, &["drain", "--member", &holder.to_string()]);
+    until("the VIP moves", || lan.site.answered_by(holder) == Some(3 - holder));
+    sleep(Duration::from_secs(8));
+    assert!(lan.site.ids().all(|id| !lan.site.log(id).contains("problem=\"router does not reach a VIP")));
+    lan.assert_doctor_fails(holder);
     ip(router, &format!("neigh del {entry}"));
     until("the problem ends", || lan.problems(3 - holder, "router_misses_vip").is_empty());
 }

@@ -14,7 +14,7 @@ fn lan(members: u32, forwarder: ForwarderKind) -> Site {
     let mut site = Site::builder(members).forwarder(forwarder).on_link().state_dirs().build();
     site.file.member_lines = "answer_arp = true".to_owned();
     (0..2).for_each(|backend| site.serve(backend, SERVICE_PORT));
-    site.start(&site.web());
+    site.start(&site.service("web", SERVICE_PORT, "health = { kind = \"tcp\" }"));
     until("clients are served", || is_served(&site));
     site
 }
@@ -35,6 +35,12 @@ fn member_without_routes_stays_out_until_they_return(forwarder: ForwarderKind) {
     let holder = site.agreed_holder(Duration::from_secs(1));
     let other = holder % 3 + 1;
     let is_ready = || site.ask(holder, "/healthz")["ready"] == true;
+    let count = || {
+        let all = site.ask(holder, "/v1/events?limit=2000");
+        let is_own = |one: &&Value| one["seen_by"].as_array().is_some_and(|ids| ids.contains(&holder.into()));
+        all["events"].as_array().into_iter().flatten().filter(is_own).count()
+    };
+    let before = count();
     ip(&site.host(holder).netns, "route flush table main");
     until("the others have failed over", || !with_code(&site, other, "problems", "member_down").is_empty());
     until("the others serve the client", || is_served(&site));
@@ -45,10 +51,15 @@ fn member_without_routes_stays_out_until_they_return(forwarder: ForwarderKind) {
         std::thread::sleep(Duration::from_millis(200));
     }
     assert_eq!(with_code(&site, holder, "events", "backends_unreachable").len(), 1, "it begins only once");
+    assert_eq!(with_code(&site, holder, "problems", "member_isolated").len(), 1);
+    assert!(count() - before <= 10, "{}", site.run_ok(holder, &["events"]));
 
     ip(&site.host(holder).netns, &format!("route add 10.0.1.0/24 dev {INTERFACE}"));
     site.until_settled();
     assert_eq!(with_code(&site, holder, "problems", "backends_unreachable"), [] as [Value; 0]);
+    for code in ["member_down", "backend_unhealthy", "service_fails_open"] {
+        assert!(!site.log(holder).contains(code), "the member has reported {code}");
+    }
 }
 
 #[test]
@@ -208,6 +219,24 @@ fn failed_member_is_forgotten_by_its_successor_or_by_a_command() {
     assert!(site.run_clean(2, &["forget", "lb3"]).starts_with("member lb3 ("));
     until("nothing is wrong", || site.phalanx(1, &["problems"]).status.success());
     assert!(site.run_refused(1, &["forget", "4"]).contains("is not listed as down"));
+
+    site.kill(2);
+    until("a seed is down", || site.ask(1, "/v1/members")["lost"][0]["id"] == 2);
+    assert!(site.run_ok(1, &["forget", &site.host(2).v4.to_string()]).contains("member.seeds"));
+}
+
+#[test]
+fn rebuilt_member_does_not_record_old_services_as_added() {
+    let mut site = Site::builder(2).build();
+    site.start("");
+    apply(&site, &site.web());
+    site.kill(2);
+    site.spawn(2);
+    site.until_settled();
+    let events = site.ask(2, "/v1/events?service=web&kind=catalog")["events"].take();
+    assert_eq!((events.as_array().map(Vec::len), &events[0]["seen_by"]), (Some(1), &[1].into()), "{events}");
+    let warning = |name| text(&site.phalanx(1, &["events", "--kind", "leave", "--service", name]).stderr);
+    assert!(warning("wbe").contains("there is no service wbe") && warning("web").is_empty());
 }
 
 fn doctor_passes_right_after_a_new_vip(forwarder: ForwarderKind) {
@@ -217,6 +246,9 @@ fn doctor_passes_right_after_a_new_vip(forwarder: ForwarderKind) {
         let _servers = [0, 1].map(|backend| site.listen(backend, site.vip(SERVICE_PORT)));
         apply(&site, &site.service(&format!("web{last}"), SERVICE_PORT, ""));
         assert!(!text(&site.phalanx(1, &["doctor"]).stdout).contains("FAILED"));
+        let advertised = format!("VIP advertised vip={} ", site.file.service);
+        let changes: usize = site.ids().map(|id| site.log(id).matches(&advertised).count()).sum();
+        assert_eq!(changes, 1, "it had another holder first");
     }
 }
 

@@ -156,12 +156,12 @@ fn describe(x: bool) -> (&str, &str) {
 }
 "#;
         let expected = [
-            "error one [vip code detail ready]",
-            "error two [vip code detail ready]",
+            "error one [vip code severity detail ready]",
+            "error two [vip code severity detail ready]",
             "info gateway advertised [via]",
             "info VIP advertised [via]",
-            "warn one [vip code detail]",
-            "warn two [vip code detail]",
+            "warn one [vip code severity detail]",
+            "warn two [vip code severity detail]",
         ];
         assert_eq!(listed(source), expected);
     }

@@ -20,7 +20,7 @@ pub(super) fn parts() -> Parts {
                 write!(delays, " It is reported once it has lasted for {} s.", code.raise_after.as_secs());
         }
         if !code.clear_after.is_zero() {
-            let _ = write!(delays, " It ends {} s after its cause.", code.clear_after.as_secs());
+            let _ = write!(delays, " It ends {} s after it was last detected.", code.clear_after.as_secs());
         }
         let _ = write!(
             entries,

@@ -3,6 +3,8 @@
 mod member_servers;
 
 use super::*;
+use crate::handicap::RouterState;
+use crate::router_evidence::{RouterTest, VipPings};
 use crate::vip_offer::tests::{address, member};
 
 /// Members 1 to `count`, which start with VIP 0 and can advertise by both methods.
@@ -364,9 +366,15 @@ fn drained_site_withdraws_routes_but_still_answers_on_its_lan() {
 }
 
 impl Cluster {
+    /// Sets the state of a router that has never answered a ping.
     fn set_router(&mut self, id: usize, state: RouterState) {
-        let path = RouterPath { router: address(254), interface: "eth0".to_owned(), state };
-        self.inputs(id).routers = [(address(0), path)].into();
+        self.set_test(id, state, RouterState::Silent, VipPings::Undecided);
+    }
+
+    fn set_test(&mut self, id: usize, discovery: RouterState, pings: RouterState, vip_pings: VipPings) {
+        let interface = "eth0".to_owned();
+        let test = RouterTest { router: address(254), interface, is_own: true, discovery, pings, vip_pings };
+        self.inputs(id).routers = [(address(0), vec![test])].into();
     }
 
     fn accuse(&mut self, id: usize, peers: &[usize]) {
@@ -431,4 +439,55 @@ fn unstable_member_keeps_a_vip_only_if_no_stable_one_can_serve_it() {
         cluster.inputs(other).disabled = true;
     }
     assert_eq!(cluster.advertisers(0), (1, 1));
+}
+
+#[test]
+fn lost_pings_count_once_any_member_has_seen_them_pass() {
+    use RouterState::{Answering, Silent};
+    use VipPings::{Lost, Passing, Undecided};
+    let mut cluster = Cluster::new(2);
+    let (first, _) = cluster.outcome();
+    let second = 3 - first;
+    for (case, own, vip, peer, holder, codes) in [
+        ("the router ignores all pings", Silent, Lost, Silent, first, &[][..]),
+        ("it answers only the peer", Silent, Lost, Answering, second, &["router_misses_member"]),
+        ("it filters the VIP's pings", Answering, Lost, Answering, first, &[]),
+        ("it stops answering, but forwards", Silent, Passing, Silent, first, &[]),
+        ("its packets reach no member", Silent, Lost, Silent, first, &["router_silent"]),
+        ("its entry is wrong", Answering, Lost, Answering, first, &["router_misses_vip"; 2]),
+    ] {
+        cluster.set_test(first, Answering, own, vip);
+        cluster.set_test(second, Answering, peer, Undecided);
+        assert_eq!(cluster.outcome(), (holder, codes.to_vec()), "{case}");
+    }
+    cluster.inputs(first).drained = true;
+    for (vip, problems) in [(Undecided, 2), (Lost, 2), (Passing, 0)] {
+        cluster.set_test(second, Answering, Answering, vip);
+        assert_eq!(
+            cluster.outcome(),
+            (second, vec!["router_misses_vip"; problems]),
+            "the next holder: {vip:?}"
+        );
+    }
+}
+
+#[test]
+fn added_vip_has_no_holder_until_all_have_decided_or_one_is_too_slow() {
+    for slow in 1..=3 {
+        for decides in [true, false] {
+            let mut cluster = Cluster::new(3);
+            let link = cluster.inputs(slow).links.remove(&address(1)).expect("a link");
+            (1..=3).for_each(|id| cluster.reload(id, &[(0, 80), (1, 80)]));
+            for _ in 0..4 {
+                assert!(cluster.round().iter().all(|own| own.elected(address(1)).is_none()));
+            }
+            assert_eq!(cluster.advertisers(0).0, 1);
+            if decides {
+                cluster.inputs(slow).links.insert(address(1), link);
+            } else {
+                (1..=3).for_each(|id| cluster.inputs(id).now += Duration::from_secs(2));
+            }
+            assert_eq!(cluster.advertisers(1).0, 1);
+        }
+    }
 }

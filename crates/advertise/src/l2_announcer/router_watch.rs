@@ -1,4 +1,4 @@
-//! Tracks whether one router's frames reach this member. The member asks the router by ARP or NDP twice per second.
+//! Tracks whether a router's replies to one kind of request reach this member, which asks twice per second.
 //!
 //! ```text
 //!                  replies for PROOF                     no reply for SILENCE
@@ -60,11 +60,6 @@ impl RouterWatch {
         self.state
     }
 
-    /// The router's MAC address, while it is answering.
-    pub(super) fn mac(&self) -> Option<Mac> {
-        self.replies.filter(|_| self.state == RouterState::Answering).map(|(mac, _)| mac)
-    }
-
     pub(super) fn handle_reply(&mut self, now: Instant, mac: Mac) {
         let first = self.replies.map_or(now, |(_, first)| first);
         self.replies = Some((mac, first));
@@ -73,10 +68,15 @@ impl RouterWatch {
         self.state = if now >= first + PROOF { RouterState::Answering } else { RouterState::Unsure };
     }
 
+    /// Restarts the count of silence, because this member may have missed replies.
+    pub(super) const fn excuse(&mut self, now: Instant) {
+        self.heard = now;
+    }
+
     /// Advances the state, and returns a request if one is due. Call it several times per second.
     pub(super) fn poll_request(&mut self, now: Instant) -> Option<Request> {
         if now > self.polled + MAX_POLL_GAP {
-            self.heard = now;
+            self.excuse(now);
         }
         self.polled = now;
         if now >= self.heard + SILENCE {

@@ -1,8 +1,7 @@
 //! Tests the clients' way to the VIPs that this member holds, by pinging each VIP through the router.
 //!
-//! The router sends the ping to the MAC address that it has for the VIP, and any member's forwarder answers. Each round
-//! also pings the router itself, which tells a wrong entry from a router that drops or limits pings. A router that has
-//! never passed a VIP's ping may filter it, so that proves nothing.
+//! The router sends the ping to the MAC address that it has for the VIP, and any member's forwarder answers.
+//! [`crate::router_evidence`] decides what lost pings mean.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use super::packets::Mac;
 use crate::cluster_probe::Ping;
+use crate::router_evidence::VipPings;
 
 const ROUND: Duration = Duration::from_secs(1);
-/// The interval between the pings of a VIP, unless the last one was lost.
+/// The interval between the pings of a VIP, unless their result is in doubt.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The most VIPs in a round, because routers handle such packets slowly. The others wait for their turn.
 const MAX_PER_ROUND: usize = 8;
@@ -27,11 +27,13 @@ pub(super) struct Way {
     pub(super) index: u32,
     pub(super) own: (IpAddr, Mac),
     pub(super) router: (IpAddr, Mac),
+    /// The router does not answer this member's pings.
+    pub(super) is_silent: bool,
 }
 
-/// The pings of all VIPs (sans-io).
+/// The pings of all VIPs that this member holds (sans-io).
 #[derive(Debug, Default)]
-pub(super) struct VipPings {
+pub(super) struct VipPinger {
     /// By VIP and router.
     tests: BTreeMap<(IpAddr, IpAddr), Test>,
     round_at: Option<Instant>,
@@ -40,10 +42,12 @@ pub(super) struct VipPings {
 #[derive(Debug)]
 struct Test {
     due: Instant,
-    has_passed: bool,
+    result: VipPings,
     losses: u8,
-    /// The ping of the VIP and that of the router, each with whether it was answered.
-    sent: Option<[(Ping, bool); 2]>,
+    /// See [`Way::is_silent`].
+    was_silent: bool,
+    /// The ping of this round, and whether it was answered.
+    sent: Option<(Ping, bool)>,
 }
 
 /// What to do after a round.
@@ -52,18 +56,26 @@ pub(super) struct Round {
     /// The frames to send, each with the index of its interface.
     pub(super) frames: Vec<(u32, Vec<u8>)>,
     pub(super) to_announce: BTreeSet<IpAddr>,
+    /// A [result](VipPinger::result) has changed.
+    pub(super) has_news: bool,
 }
 
-impl VipPings {
-    /// The VIPs that a router no longer sends to a member, each with that router.
-    pub(super) fn misdirected(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
-        self.tests.iter().filter(|(_, test)| test.losses >= LOSSES_TO_REPORT).map(|(key, _)| *key)
+impl VipPinger {
+    pub(super) fn result(&self, vip: IpAddr, router: IpAddr) -> VipPings {
+        self.tests.get(&(vip, router)).map(|test| test.result).unwrap_or_default()
     }
 
     /// Handles received ICMP and ICMPv6 frames.
     pub(super) fn handle_frames(&mut self, frames: &[Vec<u8>]) {
-        for (ping, is_answered) in self.tests.values_mut().filter_map(|test| test.sent.as_mut()).flatten() {
+        for (ping, is_answered) in self.tests.values_mut().filter_map(|test| test.sent.as_mut()) {
             *is_answered |= frames.iter().any(|frame| ping.is_answered_in(frame));
+        }
+    }
+
+    /// Disregards the pings of this round that have no reply yet.
+    pub(super) fn excuse(&mut self) {
+        for test in self.tests.values_mut() {
+            test.sent.take_if(|(_, is_answered)| !*is_answered);
         }
     }
 
@@ -72,53 +84,77 @@ impl VipPings {
         self.round_at.is_none_or(|at| at <= now)
     }
 
-    /// Forgets the addresses that are no VIPs any more.
-    pub(super) fn retain(&mut self, is_vip: impl Fn(IpAddr) -> bool) {
-        self.tests.retain(|(vip, _), _| is_vip(*vip));
-    }
-
     /// Judges the last round, and starts the next. `held` has the VIPs that this member holds, with each way to them.
     pub(super) fn start_round(&mut self, now: Instant, held: &[(IpAddr, Way)]) -> Round {
         self.round_at = Some(now + ROUND);
         let mut ways: BTreeMap<_, _> = held.iter().map(|(vip, way)| ((*vip, way.router.0), way)).collect();
         let mut round = Round::default();
-        for (key, test) in &mut self.tests {
-            let answers = test.sent.take().map(|pings| pings.map(|(_, is_answered)| is_answered));
-            match answers {
-                _ if !ways.contains_key(key) => test.losses = 0,
-                Some([true, _]) => {
-                    test.has_passed = true;
-                    test.losses = 0;
-                }
-                Some([false, true]) if test.has_passed => {
-                    test.losses = test.losses.saturating_add(1);
-                    test.due = now;
-                    if test.losses == LOSSES_TO_ANNOUNCE {
-                        round.to_announce.insert(key.0);
-                    }
-                }
-                Some([false, _]) | None => {}
+        self.tests.retain(|key, test| {
+            let before = test.result;
+            let Some(way) = ways.get(key) else {
+                round.has_news |= before != VipPings::Undecided;
+                return false;
+            };
+            test.judge(now, way.is_silent);
+            round.has_news |= test.result != before;
+            if before == VipPings::Passing && test.result != before {
+                round.to_announce.insert(key.0);
             }
-        }
+            true
+        });
         ways.retain(|key, _| self.tests.get(key).is_none_or(|test| test.due <= now));
         let mut due: Vec<_> = ways.into_iter().collect();
         // A test that is about to reach its verdict does not wait for all others.
-        due.sort_by_key(|(key, _)| {
-            self.tests.get(key).map(|test| (!(1..LOSSES_TO_REPORT).contains(&test.losses), test.due))
-        });
+        due.sort_by_key(|(key, _)| self.tests.get(key).map(|test| (!test.is_in_doubt(), test.due)));
         for ((vip, router), way) in due.into_iter().take(MAX_PER_ROUND) {
-            // The VIP's ping goes first, so that a rate limit hits the other one.
-            let pings = [vip, router].map(|to| Ping::new(way.own.0, to));
-            let frames = pings.iter().filter_map(|ping| {
-                ping.frame(phalanx_netlink::Mac(way.own.1), phalanx_netlink::Mac(way.router.1))
-            });
-            round.frames.extend(frames.map(|frame| (way.index, frame)));
-            let new = Test { due: now, has_passed: false, losses: 0, sent: None };
+            let ping = Ping::new(way.own.0, vip);
+            let frame = ping.frame(phalanx_netlink::Mac(way.own.1), phalanx_netlink::Mac(way.router.1));
+            round.frames.extend(frame.map(|frame| (way.index, frame)));
+            let new = Test {
+                due: now,
+                result: VipPings::Undecided,
+                losses: 0,
+                was_silent: way.is_silent,
+                sent: None,
+            };
             let test = self.tests.entry((vip, router)).or_insert(new);
             test.due = now + INTERVAL;
-            test.sent = Some(pings.map(|ping| (ping, false)));
+            test.sent = Some((ping, false));
         }
         round
+    }
+}
+
+impl Test {
+    fn judge(&mut self, now: Instant, is_silent: bool) {
+        match self.sent.take() {
+            Some((_, true)) => {
+                self.result = VipPings::Passing;
+                self.losses = 0;
+            }
+            Some((_, false)) => {
+                self.losses = self.losses.saturating_add(1);
+                match self.losses {
+                    ..LOSSES_TO_ANNOUNCE => {}
+                    LOSSES_TO_ANNOUNCE..LOSSES_TO_REPORT => self.result = VipPings::Undecided,
+                    LOSSES_TO_REPORT.. => self.result = VipPings::Lost,
+                }
+                if self.is_in_doubt() {
+                    self.due = now;
+                }
+            }
+            None => {}
+        }
+        // While none of the router's IP packets arrived, the losses said nothing about its entry for the VIP.
+        if std::mem::replace(&mut self.was_silent, is_silent) && !is_silent && self.losses > 0 {
+            self.result = VipPings::Undecided;
+            self.losses = 0;
+            self.due = now;
+        }
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        (1..LOSSES_TO_REPORT).contains(&self.losses)
     }
 }
 
@@ -130,7 +166,7 @@ mod tests {
     const ROUTER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 18, 255, 254));
 
     struct Lan {
-        pings: VipPings,
+        pings: VipPinger,
         held: Vec<(IpAddr, Way)>,
         now: Instant,
         announcements: usize,
@@ -138,16 +174,17 @@ mod tests {
 
     impl Lan {
         fn new(vips: u16) -> Self {
-            let way = Way { index: 1, own: (address(9999), [2; 6]), router: (ROUTER, [4; 6]) };
+            let way =
+                Way { index: 1, own: (address(9999), [2; 6]), router: (ROUTER, [4; 6]), is_silent: false };
             let held = (0..vips).map(|number| (address(number), way)).collect();
-            Self { pings: VipPings::default(), held, now: Instant::now(), announcements: 0 }
+            Self { pings: VipPinger::default(), held, now: Instant::now(), announcements: 0 }
         }
 
-        /// Runs rounds in which the selected addresses answer, and returns the number of misdirected VIPs.
+        /// Runs rounds in which the selected addresses answer, and returns the number of VIPs whose pings are lost.
         fn run(&mut self, rounds: u32, answers: impl Fn(IpAddr) -> bool) -> usize {
             for _ in 0..rounds {
                 let round = self.pings.start_round(self.now, &self.held);
-                assert!(round.frames.len() <= 2 * MAX_PER_ROUND);
+                assert!(round.frames.len() <= MAX_PER_ROUND);
                 self.announcements += round.to_announce.len();
                 let mut replies: Vec<Vec<u8>> = round.frames.into_iter().map(|(_, frame)| frame).collect();
                 for frame in &mut replies {
@@ -159,7 +196,7 @@ mod tests {
                 self.pings.handle_frames(&replies);
                 self.now += ROUND;
             }
-            self.pings.misdirected().count()
+            self.pings.tests.values().filter(|test| test.result == VipPings::Lost).count()
         }
     }
 
@@ -167,26 +204,26 @@ mod tests {
     fn vip_that_stops_answering_is_announced_and_then_reported() {
         let mut lan = Lan::new(1);
         assert_eq!(lan.run(5, |_| true), 0);
-        assert_eq!((lan.run(3, |to| to == ROUTER), lan.announcements), (0, 1));
-        assert_eq!((lan.run(4, |to| to == ROUTER), lan.announcements), (1, 1));
-        assert_eq!(lan.run(2, |_| true), 0);
+        assert_eq!((lan.run(3, |_| false), lan.announcements), (0, 1));
+        assert_eq!((lan.run(4, |_| false), lan.announcements), (1, 1));
+        assert_eq!(lan.run(6, |_| true), 0);
     }
 
     #[test]
-    fn router_that_filters_pings_proves_nothing() {
+    fn vip_whose_pings_have_never_passed_is_not_announced_again() {
         let mut lan = Lan::new(1);
-        assert_eq!(lan.run(60, |to| to == ROUTER), 0, "it has never passed one");
-        lan.run(10, |_| true);
-        assert_eq!((lan.run(60, |_| false), lan.announcements), (0, 0), "it drops all");
+        assert_eq!((lan.run(60, |_| false), lan.announcements), (1, 0));
     }
 
     #[test]
-    fn report_ends_when_the_vip_moves() {
+    fn losses_are_discarded_when_the_router_answers_again_or_the_vip_moves() {
         let mut lan = Lan::new(1);
-        lan.run(5, |_| true);
-        assert_eq!(lan.run(10, |to| to == ROUTER), 1);
+        lan.held[0].1.is_silent = true;
+        assert_eq!(lan.run(10, |_| false), 1);
+        lan.held[0].1.is_silent = false;
+        assert_eq!([1, 10].map(|rounds| lan.run(rounds, |_| false)), [0, 1]);
         lan.held.clear();
-        assert_eq!(lan.run(1, |to| to == ROUTER), 0);
+        assert_eq!(lan.run(1, |_| false), 0);
     }
 
     #[test]
@@ -194,6 +231,6 @@ mod tests {
         let mut lan = Lan::new(100);
         lan.run(14, |_| true);
         assert_eq!(lan.run(20, |to| to != address(99)), 1);
-        assert_eq!(lan.run(120, |to| to == ROUTER), 100);
+        assert_eq!(lan.run(120, |_| false), 100);
     }
 }

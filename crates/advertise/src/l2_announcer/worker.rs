@@ -25,7 +25,6 @@ use super::vip_interfaces::{self, Segment};
 use super::warnings::{self, Warnings};
 use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
-use crate::handicap::RouterState;
 use crate::{Advertisements, Advertiser, Link, Placements};
 
 /// The interval at which warnings and the host's own access to the VIPs are updated.
@@ -76,8 +75,6 @@ pub(super) struct Worker {
     hairpin: Hairpin,
     reply_paths: ReplyPaths,
     router_check: RouterCheck,
-    /// The routers' states when they were last passed to the advertiser.
-    router_states: Vec<RouterState>,
     /// The host has had a default route since it has had gateways.
     had_default_route: bool,
     /// When the interfaces were last read, and when to read them next.
@@ -121,7 +118,6 @@ impl Worker {
             hairpin: Hairpin::new(SocketAddr::new(config.member.address, config.cluster.handoff_port)),
             reply_paths: ReplyPaths::default(),
             router_check: RouterCheck::open().context("cannot open the ICMP sockets")?,
-            router_states: Vec::new(),
             had_default_route: false,
             segments_read: now,
             segments_at: now,
@@ -255,23 +251,25 @@ impl Worker {
         let Some(gateways) = &self.advertisements.offer().gateways else { return };
         let routers = &mut self.router_check.routers;
         let before = routers.addresses();
-        if let Err(error) = routers.read(now, &mut self.netlink, &self.interfaces, segments, gateways) {
+        let of_peers = |vip| self.advertisements.routers_of_peers(self.local, vip);
+        if let Err(error) =
+            routers.read(now, &mut self.netlink, &self.interfaces, segments, gateways, of_peers)
+        {
             tracing::debug!(%error, "cannot find the routers");
         }
-        self.advertiser.set_routers(routers.states());
         if routers.addresses() != before {
             self.select_packets();
         }
+        self.advertiser.set_routers(self.router_check.tests());
     }
 
     fn check_routers(&mut self, now: Instant) {
-        for (index, frame) in self.router_check.poll(now, &self.vips, &mut self.speaker) {
+        let (frames, has_news) = self.router_check.poll(now, &mut self.speaker);
+        for (index, frame) in frames {
             self.send(index, &frame);
         }
-        let states = self.router_check.routers.summary();
-        if states != self.router_states {
-            self.router_states = states;
-            self.advertiser.set_routers(self.router_check.routers.states());
+        if has_news {
+            self.advertiser.set_routers(self.router_check.tests());
         }
     }
 
@@ -383,7 +381,7 @@ impl Worker {
         let is_responsive = |id| self.view.get(id).is_some_and(|member| !member.is_unresponsive());
         self.speaker.conflicts().excuse_members(now, is_responsive);
         let conflicts = self.warnings.conflicts(now, self.speaker.conflicts(), &mut self.netlink, &self.vips);
-        self.lan_reporter.report(now, unheard.chain(conflicts).chain(self.router_check.conditions()));
+        self.lan_reporter.report(now, unheard.chain(conflicts));
     }
 
     /// Lets this host reach the VIPs that this member holds: through a peer if possible, and otherwise by the hairpin.

@@ -21,6 +21,7 @@ pub(crate) fn connections(answer: &Connections, names: &MemberNames) -> String {
         "owner",
         "backup",
         "owner-name",
+        "backup-name",
     ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(answer.connections.iter().map(|connection| row(connection, names)));
@@ -41,6 +42,8 @@ pub(crate) fn connections(answer: &Connections, names: &MemberNames) -> String {
 fn row(connection: &ConnectionStatus, names: &MemberNames) -> Vec<String> {
     let ConnectionStatus { client, service, backup, second_backup, .. } = connection;
     let backups: Vec<String> = backup.iter().chain(second_backup).map(u32::to_string).collect();
+    let backup_names: Vec<&str> =
+        backup.iter().chain(second_backup).map(|id| names.get(*id).unwrap_or("-")).collect();
     vec![
         connection.protocol.clone(),
         SocketAddr::new(client.address, client.port).to_string(),
@@ -53,6 +56,7 @@ fn row(connection: &ConnectionStatus, names: &MemberNames) -> Vec<String> {
         connection.owner.to_string(),
         dash(&backups.join(",")),
         dash(names.get(connection.owner).unwrap_or_default()),
+        dash(&backup_names.join(",")),
     ]
 }
 
@@ -62,17 +66,17 @@ mod tests {
 
     #[test]
     fn table_is_followed_by_the_total_and_warnings() {
-        let names = [(1, "lb1")].into_iter().collect();
+        let names = [(1, "lb1"), (2, "lb2")].into_iter().collect();
         let connections = |answer: &Connections| connections(answer, &names);
         let mut answer = phalanx_testkit::admin::connections();
         assert_eq!(
             connections(&answer),
-            "protocol  client             service  address       backend    state        idle  owner  backup  owner-name\n\
-             tcp       198.51.100.7:1234  web      192.0.2.1:80  10.0.2.21  established  1m5s  1      2,3     lb1\n\
+            "protocol  client             service  address       backend    state        idle  owner  backup  owner-name  backup-name\n\
+             tcp       198.51.100.7:1234  web      192.0.2.1:80  10.0.2.21  established  1m5s  1      2,3     lb1         lb2,-\n\
              1 of 86 connections; use filters or --limit to see others\n"
         );
         answer.matched = 1;
-        assert!(connections(&answer).ends_with("lb1\n1 connection\n"));
+        assert!(connections(&answer).ends_with("lb2,-\n1 connection\n"));
         (answer.connections, answer.matched) = (Vec::new(), 0);
         answer.coverage.warnings.push("member 2 is absent".into());
         assert_eq!(connections(&answer), "0 connections\nwarning: member 2 is absent\n");

@@ -138,6 +138,7 @@ mod tests {
             deviates: true,
             spares: Vec::new(),
             holders: vec![Holder {
+                dormant: false,
                 member: 1,
                 role: "backup".into(),
                 backend: "10.0.2.22".parse().unwrap(),

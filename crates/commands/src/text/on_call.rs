@@ -60,7 +60,9 @@ pub(crate) fn events(list: &Events, names: &MemberNames, limit: usize) -> String
             _ => format!("{} members", event.seen_by.len()),
         };
         let time = humantime::format_rfc3339_seconds(time).to_string().replace('T', " ").replace('Z', "");
-        rows.push(vec![time, level.to_owned(), event.kind.as_str().to_owned(), seen_by, event.text.clone()]);
+        let mark = if event.severity == Some(ProblemSeverity::Critical) { "CRITICAL: " } else { "" };
+        let text = format!("{mark}{}", event.text);
+        rows.push(vec![time, level.to_owned(), event.kind.as_str().to_owned(), seen_by, text]);
     }
     let mut out = if list.events.is_empty() { "no events\n".to_owned() } else { columns(&rows) };
     if list.events.len() >= limit {

@@ -12,10 +12,19 @@ use crate::routes::Routes;
 
 const NOT_ADVERTISING: &str = "set member.advertise = true and reload when the cluster should take the VIP";
 
+/// The problems that fail this check. Its own probes of an on-link VIP do not pass the router.
+const FAULTS: [Code; 7] = [
+    Code::VipNotAdvertised,
+    Code::SplitBrain,
+    Code::MemberNotOnLan,
+    Code::HookFails,
+    Code::RouterMissesMember,
+    Code::RouterSilent,
+    Code::RouterMissesVip,
+];
+
 pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()> {
-    let faults: Vec<_> = facts
-        .problems(&[Code::VipNotAdvertised, Code::SplitBrain, Code::MemberNotOnLan, Code::HookFails])
-        .collect();
+    let faults: Vec<_> = facts.problems(&FAULTS).collect();
     faults.iter().for_each(|problem| findings.fail_by(problem));
     let vips =
         || facts.vips.iter().filter(|vip| faults.iter().all(|fault| fault.subject.vip != Some(vip.address)));

@@ -10,6 +10,9 @@ use phalanx_status::{Code, Condition, Severity, condition};
 /// The most addresses listed in one message. The rest are only counted.
 const MAX_LISTED: usize = 5;
 
+/// A member that hears its peers but has no route to them drops them from its view, and adds them again within this time.
+const VIEW_CYCLE: std::time::Duration = std::time::Duration::from_secs(3);
+
 /// The reason why a member or backend is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Obstacle {
@@ -124,7 +127,13 @@ pub(super) fn conditions(unreachable: &BTreeSet<Unreachable>, reachable: usize) 
             ""
         };
         let detail = format!("{} cannot be reached: {why}{advice}", names(*role, addresses));
-        conditions.push(condition!(Code::NoNextHop, Severity::Warning, summary, detail, count = addresses.len(), reason = %why));
+        let lack = condition!(Code::NoNextHop, Severity::Warning, summary, detail, count = addresses.len(), reason = %why);
+        let is_unsteady = *role == Role::Member && **why == Obstacle::NoRoute;
+        conditions.push(if is_unsteady {
+            lack.with_changing_figures().clear_after(VIEW_CYCLE)
+        } else {
+            lack
+        });
     }
     let ours = unreachable.iter().find(|one| one.role == Role::Backend && one.why.is_ours());
     if let Some(first) = ours

@@ -28,7 +28,8 @@ impl Cause {
                 is(Code::BackendHandshakesFail) && self.is_about_host(problem)
             }
             Fault::DropMemberRoutes(_) => {
-                (is(Code::BackendsUnreachable) || is(Code::MemberDown)) && self.is_about_host(problem)
+                [Code::BackendsUnreachable, Code::MemberIsolated, Code::MemberDown].into_iter().any(is)
+                    && self.is_about_host(problem)
             }
             Fault::Block(Channel::Gossip, ..) => {
                 [Code::MemberIsolated, Code::MemberDown, Code::PeerIncompatible, Code::SeedSilent]
@@ -45,6 +46,7 @@ impl Cause {
             Fault::IsolateFromRouter(_) => {
                 (is(Code::RouterMissesMember) || is(Code::RouterSilent)) && self.is_about_host(problem)
             }
+            Fault::HangDisk(_) => is(Code::StateNotStored) && self.is_about_host(problem),
             Fault::LossyLink(member) => {
                 is(Code::MemberUnstable) && problem.subject.member == Some(member)
                     || is(Code::LinkUnstable) && self.is_about_host(problem)

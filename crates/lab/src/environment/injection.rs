@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use phalanx_netlink::{Route, RouteKind, Veth};
 
 use super::{Channel, Fault};
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// Applies a fault, or removes it.
+    /// Applies a fault of the network, or removes it.
     pub(crate) fn set_fault(&self, fault: Fault, is_active: bool) -> Result<()> {
         let (hosts, noun) =
             if fault.is_at_backend() { (&self.backends, "backend") } else { (&self.members, "member") };
@@ -75,6 +75,7 @@ impl World {
             Fault::BackendArp(_) => self.set_answers_arp(host, is_active),
             Fault::IsolateFromRouter(_) => self.set_isolated_from_router(host, is_active),
             Fault::LossyLink(_) => self.set_filter(host, &LinkFault::Loss(LOSS_PERCENT), is_active),
+            Fault::HangDisk(_) => bail!("{fault} is no fault of the network"),
         })
     }
 

@@ -22,6 +22,8 @@ impl Lab {
         let text = if speaks_bgp { text + &bird::speaker_section(&self.world) } else { text };
         let text = if self.options.uses_catalog() {
             member.with_state_dir(&text)
+        } else if self.options.checks_problems && self.options.upgrade_from.is_none() {
+            member.with_state_dir(&text) + &file.services_toml()
         } else {
             text + &file.services_toml()
         };

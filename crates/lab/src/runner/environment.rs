@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use phalanx_admin::Subject;
 
 use super::super::action::Action;
 use super::super::environment::{
     CLEARED_WITHIN, Cause, FAULT_LENGTH, Fault, Injected, Observer, ProblemCheck, Timeline, schedule,
+    set_disk_hung,
 };
 use super::super::traffic::Ledger;
 use super::Lab;
@@ -44,11 +45,17 @@ impl Lab {
         };
         ensure!(!active.iter().any(|index| overlaps(faults[*index].cause.fault)), "it is still active");
         let now = Instant::now();
-        self.world.set_fault(fault, true)?;
+        self.set_fault(fault, true)?;
         let injected = Injected { cause: self.cause(fault), active: now..now + length };
         self.environment.active.push(self.environment.faults.len());
         self.environment.faults.push(injected);
         Ok(())
+    }
+
+    fn set_fault(&self, fault: Fault, is_active: bool) -> Result<()> {
+        let Fault::HangDisk(id) = fault else { return self.world.set_fault(fault, is_active) };
+        let member = self.members.iter().find(|member| member.id == id);
+        set_disk_hung(member.context("there is no such member in this lab")?, is_active)
     }
 
     /// Removes the faults that have expired, and prints the problems that have begun or ended.
@@ -56,7 +63,7 @@ impl Lab {
         let State { faults, active, .. } = &mut self.environment;
         let expired = active.extract_if(.., |index| faults[*index].active.end <= now);
         for fault in expired.map(|index| faults[index].cause.fault).collect::<Vec<_>>() {
-            self.world.set_fault(fault, false)?;
+            self.set_fault(fault, false)?;
             self.print_progress(&format!("{fault} ended"));
         }
         let state = &mut self.environment;

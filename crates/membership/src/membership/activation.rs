@@ -1,7 +1,6 @@
 //! Decides when a joining member asks to join, or forms a cluster, and what it waits for until then.
 
 use std::{
-    fmt,
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -45,23 +44,22 @@ pub enum JoinWait {
     Transfers,
 }
 
-impl fmt::Display for JoinWait {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl JoinWait {
+    /// Returns the cause and the remedy as a sentence. `name` gives the members' names.
+    pub fn describe(&self, name: impl Fn(MemberId) -> String) -> String {
         const QUIC: &str = "check that firewalls allow UDP on cluster.transfer_port in both directions";
         match self {
-            Self::Seeds => f.write_str(
-                "no active member has replied yet; this member forms a cluster when cluster.bootstrap_wait has passed",
+            Self::Seeds => "no active member has replied yet; this member forms a cluster when cluster.bootstrap_wait has passed".to_owned(),
+            Self::Cluster(sign) => format!("this member forms no cluster of its own and takes no traffic: {}", sign.describe(name)),
+            Self::Founder(id) => format!(
+                "no member is active, and member {} has not formed the cluster yet; its status says why",
+                name(*id)
             ),
-            Self::Cluster(sign) => write!(f, "this member forms no cluster of its own and takes no traffic: {sign}"),
-            Self::Founder(id) => write!(
-                f,
-                "no member is active, and member {id} has not formed the cluster yet; its status says why"
-            ),
-            Self::Metadata => f.write_str("this member waits for the gossip of other members"),
-            Self::TableMemory => f.write_str("this member is reserving memory for its flow table"),
-            Self::Catalog => write!(f, "this member does not have the cluster's service catalog in force yet; {QUIC}"),
-            Self::HealthChecks => f.write_str("this member waits for the first results of its health checks"),
-            Self::Transfers => write!(f, "the active members are transferring flows to this member; if that does not end, {QUIC}"),
+            Self::Metadata => "this member waits for the gossip of other members".to_owned(),
+            Self::TableMemory => "this member is reserving memory for its flow table".to_owned(),
+            Self::Catalog => format!("this member does not have the cluster's service catalog in force yet; {QUIC}"),
+            Self::HealthChecks => "this member waits for the first results of its health checks".to_owned(),
+            Self::Transfers => format!("the active members are transferring flows to this member; if that does not end, {QUIC}"),
         }
     }
 }

@@ -52,14 +52,14 @@ impl CompatibilityMonitor {
                 Code::MemberCannotJoin,
                 Severity::NotReady,
                 "cannot reach the running cluster",
-                wait.to_string()
+                wait.describe(named)
             )
             .at_once(),
             _ => condition!(
                 Code::MemberCannotJoin,
                 Severity::NotReady,
                 "member is still joining",
-                wait.to_string()
+                wait.describe(named)
             ),
         });
         self.join_reporter.report(now, waiting);

@@ -263,11 +263,10 @@ impl ControlDriver {
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
             MembershipEvent::View(view, heard) => {
-                self.source.watch_members(
-                    (self.core.view(), &view),
-                    &self.core.planner().rows.current(),
-                    &heard,
-                );
+                if !self.log.is_cut_off() {
+                    let rows = self.core.planner().rows.current();
+                    self.source.watch_members((self.core.view(), &view), &rows, &heard);
+                }
                 self.handle_view(view);
             }
             MembershipEvent::PushPull(with, state) => {
@@ -279,7 +278,7 @@ impl ControlDriver {
             }
             MembershipEvent::ClockSet(wall_ms) => self.core.raise_clock(Instant::now(), wall_ms),
             MembershipEvent::Event(MemberEvent::Refused { by, reason }) => {
-                return Some(Ended::Refused(reason.message(by)));
+                return Some(Ended::Refused(reason.message(phalanx_status::named(by))));
             }
             MembershipEvent::Event(MemberEvent::Left) => return Some(Ended::Left { dropping_for: None }),
             MembershipEvent::Event(event) => {

@@ -180,6 +180,7 @@ impl Member {
         let reachability = Reachability::new(file, problems.clone());
         let control = ControlDriver {
             monitors: Monitors::new(file.member.id, &problems),
+            log: EventLog::new(file.member.address, problems.clone()),
             file: self.file,
             effective: self.effective,
             core,
@@ -205,7 +206,6 @@ impl Member {
             advertising,
             nat_replies: NatReplyExchange::default(),
             leave: Leave::default(),
-            log: EventLog::new(problems),
             checkpoint: restart_checkpoint::Writer::default(),
             finished: senders.finished,
         };

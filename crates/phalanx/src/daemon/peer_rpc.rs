@@ -312,6 +312,13 @@ pub(super) struct HeldFlow {
     pub protected: bool,
     /// The flow's idle time in milliseconds.
     pub idle_ms: u32,
+    /// The record is dormant. Versions before 0.5 do not send this, which postcard reports as an error.
+    #[serde(deserialize_with = "absent_as_false")]
+    pub dormant: bool,
+}
+
+fn absent_as_false<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    Ok(bool::deserialize(deserializer).unwrap_or_default())
 }
 
 impl HeldFlow {
@@ -323,6 +330,7 @@ impl HeldFlow {
             recovered: record.flags.has(phalanx_flow::FlowFlags::RECOVERED),
             protected: record.flags.has(phalanx_flow::FlowFlags::PROTECTED),
             idle_ms: record.idle_ms,
+            dormant: record.is_dormant(),
         }
     }
 }
@@ -330,6 +338,14 @@ impl HeldFlow {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn held_flow_of_an_earlier_release_is_not_dormant() {
+        let backend = phalanx_forwarder::BackendKey::from(std::net::IpAddr::from([10, 0, 0, 1]));
+        let bytes = postcard::to_stdvec(&Some((backend, 1_u8, false, true, 7_u32))).unwrap();
+        let held = postcard::from_bytes::<Option<HeldFlow>>(&bytes).unwrap().unwrap();
+        assert_eq!((held.idle_ms, held.dormant), (7, false));
+    }
 
     #[test]
     fn requests_keep_their_released_encoding() {

@@ -70,9 +70,9 @@ pub(crate) fn calls(code: &str) -> Vec<Call<'_>> {
     for (offset, name) in code.match_indices("condition!(") {
         if let [_, severity, summary, _, own @ ..] = &arguments(&code[offset + name.len()..])[..] {
             let (level, added): (_, &[&str]) = if severity.ends_with("NotReady") {
-                ("error", &["code", "detail", "ready"])
+                ("error", &["code", "severity", "detail", "ready"])
             } else {
-                ("warn", &["code", "detail"])
+                ("warn", &["code", "severity", "detail"])
             };
             let message = if summary.starts_with('"') { unquote(summary) } else { format!("{{{summary}}}") };
             let fields = fields(&[own, added].concat());

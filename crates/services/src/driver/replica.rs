@@ -43,7 +43,7 @@ impl<D: Daemon> Replica<D> {
     pub(super) async fn replace(&mut self, new: Applied, changes: &[Change]) {
         self.state.applied = Arc::new(new);
         self.install_and_store().await;
-        self.log(changes);
+        self.log(changes, false);
     }
 
     /// Puts the services in force, unless they already are.
@@ -101,8 +101,20 @@ impl<D: Daemon> Replica<D> {
         block_in_place(|| received.map(|reply| decode(reply?)).collect())
     }
 
-    /// Logs each changed service with its author.
-    fn log(&self, changes: &[Change]) {
+    /// Logs each changed service with its author. The changes that a starting member receives did not happen now, so they
+    /// are one event.
+    fn log(&self, changes: &[Change], are_earlier: bool) {
+        if are_earlier && !changes.is_empty() {
+            let count = phalanx_config::counted(changes.len(), "service", "services");
+            let text =
+                format!("this member has received earlier changes of {count}; `phalanx history` lists them");
+            self.state.problems.history().add(
+                EventKind::Catalog,
+                ChangeLevel::Info,
+                Subject::default(),
+                &text,
+            );
+        }
         for (index, (change, author)) in changes.iter().enumerate() {
             let (service, verb) = (&change.service, difference::verb(change.kind));
             let origin = author.as_ref().map(|author| tracing::field::display(author.member));
@@ -113,6 +125,7 @@ impl<D: Daemon> Replica<D> {
                 .as_ref()
                 .map(|author| format!(" by {} on member {}", author.name, named(author.member)));
             let entry = match index {
+                _ if are_earlier => continue,
                 ..LISTED_CHANGES => format!("service {service} {verb}{}: {detail}", by.unwrap_or_default()),
                 LISTED_CHANGES => format!("further services changed: {}; see the log", changes.len() - index),
                 _ => continue,
@@ -229,7 +242,12 @@ impl<D: Daemon> Host for Replica<D> {
             self.log_conflicts(&catalog, &pulled.conflicts);
             (Applied::new(catalog, Some(&self.state.applied)), changes)
         });
-        self.replace(applied, &changes).await;
+        if self.state.has_caught_up {
+            self.replace(applied, &changes).await;
+        } else {
+            self.replace(applied, &[]).await;
+            self.log(&changes, true);
+        }
     }
 
     async fn sleep(&mut self, time: Duration) {

@@ -81,8 +81,10 @@ fn count(state: FlowState, is_guess: bool, created_ms: i64, last_packet_ms: i64)
     };
     let mut share = FailoverShare::default();
     share.add(&record, true, timestamp(0), timestamp(5000));
-    let summary =
-        Departure { member: MemberId(2), is_graceful: false }.summary(&[share], Vec::new()).summary.unwrap();
+    let summary = Departure { member: MemberId(2), is_graceful: false }
+        .summary(&[share], Vec::new(), false)
+        .summary
+        .unwrap();
     [summary.continued, summary.hashed, summary.may_have_broken].map(Option::unwrap)
 }
 
@@ -111,7 +113,10 @@ fn outage_lasts_from_the_last_reply_until_the_last_member_has_taken_over() {
         unlisted: (1, u64::from(heard == 7500)),
     };
     let departure = Departure { member: MemberId(3), is_graceful: false };
-    let event = departure.summary(&[share(7500, 7100), share(7600, 7000)], vec![4]);
+    assert!(
+        departure.summary(&[], Vec::new(), true).text.starts_with("member 3 briefly did not respond, and")
+    );
+    let event = departure.summary(&[share(7500, 7100), share(7600, 7000)], vec![4], false);
     assert_eq!(
         event.text,
         "member 3 failed, and other members took over after 0.5 s; counted: 20 of its connections continued from their \

@@ -280,3 +280,14 @@ fn share_is_not_judged_by_two_short_interruptions_or_old_failures() {
     member.run(17, 1, &[(1, Served, 5)]);
     assert_eq!(judge_share(&member.evidence(), false), None);
 }
+
+#[test]
+fn manual_says_how_long_a_problem_outlasts_its_cause() {
+    let [.., longest] = verdict::SPANS;
+    for code in [crate::Code::ServiceHandshakesFail, crate::Code::BackendHandshakesFail] {
+        let definition = code.definition();
+        // A handshake fails after 4 s, and the members scan and judge within another 3 s.
+        let limit = longest + 7 + definition.clear_after.as_secs();
+        assert!(definition.details.contains(&format!("last {longest} s, so it can last until {limit} s")));
+    }
+}

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use phalanx_admin::{Code, Subject};
+use phalanx_admin::{Code, ProblemSeverity, Subject};
 
 /// Creates a [`Condition`]: `condition!(about, severity, summary, detail, fields…)`.
 ///
@@ -38,11 +38,12 @@ macro_rules! with_log_fields {
             $(let $name = $value;)*
             move |condition: &$crate::Condition| {
                 let code = condition.code.name();
+                let severity = condition.problem_severity().as_str();
                 let detail = condition.detail.as_str();
                 let summary = condition.summary;
                 match condition.severity {
-                    $crate::Severity::Warning => ::tracing::warn!($($name,)* code, detail, "{summary}"),
-                    $crate::Severity::NotReady => ::tracing::error!($($name,)* ready = false, code, detail, "{summary}"),
+                    $crate::Severity::Warning => ::tracing::warn!($($name,)* code, severity, detail, "{summary}"),
+                    $crate::Severity::NotReady => ::tracing::error!($($name,)* ready = false, code, severity, detail, "{summary}"),
                 }
             }
         };
@@ -144,6 +145,14 @@ impl Condition {
     /// Logs a further event after `problem resolved`.
     pub fn logging_at_end(self, log: impl Fn() + Send + Sync + 'static) -> Self {
         Self { log_end: Some(Box::new(log)), ..self }
+    }
+
+    /// Returns whether the problem is critical, as it is if its member is not ready.
+    pub const fn problem_severity(&self) -> ProblemSeverity {
+        match self.severity {
+            Severity::Warning => self.code.definition().severity,
+            Severity::NotReady => ProblemSeverity::Critical,
+        }
     }
 
     pub(super) fn identity(&self) -> (Code, Subject) {

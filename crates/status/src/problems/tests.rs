@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use phalanx_admin::ProblemSeverity;
+
 use super::*;
 use crate::condition;
 

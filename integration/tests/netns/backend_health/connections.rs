@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
-use phalanx_integration::{Connection, SOON, Site, answers, stdout_of, until, within};
+use phalanx_integration::{Connection, SOON, Site, answers, stdout_of, udp_answers, until, within};
 use phalanx_lab::netns::Netns;
 use socket2::{Domain, Socket, Type};
 
@@ -193,10 +193,75 @@ fn connection_outlasts_its_idle_timeout_a_change_of_backends_and_a_crash() {
             total(&site, "phalanx_dormant_flows", "") == 2 * pool.len()
         });
         assert_eq!(total(&site, "phalanx_flows", "established"), 0);
+        let ends =
+            [pool[0].client.local_addr(), pool[0].client.peer_addr()].map(|end| end.unwrap().to_string());
+        assert!(site.run_ok(1, &["explain", &ends[0], &ends[1]]).contains("the record is dormant"));
         site.run_ok(1, &["drain", &site.backend_address(1), "--wait"]);
 
         site.kill(1);
         site.converge();
         pool.iter_mut().for_each(Connection::assert_works);
+    }
+}
+
+#[test]
+fn backends_that_fail_and_recover_together_keep_their_connections_and_udp_flows() {
+    let mut site = Site::builder(2).build();
+    (0..2).for_each(|backend| site.serve(backend, PORT));
+    let check = StaggeredCheck::new(site.directory.path(), [1, 2].map(|number| site.backend_address(number)));
+    let udp = format!("protocol = \"udp\"\n{}", check.lines());
+    site.start(&(site.service("web", PORT, &check.lines()) + &site.service("dns", PORT, &udp)));
+    let until_health = |health| site.ids().for_each(|member| site.until_health(member, 1, health));
+    until_health(["healthy"; 2]);
+    let connections = site.connect(PORT);
+    let flows = site.udp_flows(PORT);
+    let current = || (answers(&connections), udp_answers(&flows));
+    let before = current();
+    check.fail_and_recover(|| assert_eq!(current(), before));
+    until_health(["healthy"; 2]);
+
+    check.set_failing(0, true);
+    until("a backend that fails alone loses both", || {
+        let (connections, flows) = current();
+        !connections.contains(&Some(0)) && !flows.contains(&0)
+    });
+}
+
+/// A check that two backends fail by a file each, and that takes 3 s to change their health.
+pub(crate) struct StaggeredCheck {
+    prefix: String,
+    addresses: [String; 2],
+}
+
+impl StaggeredCheck {
+    pub(crate) fn new(directory: &std::path::Path, addresses: [String; 2]) -> Self {
+        Self { prefix: format!("{}/failed-", directory.display()), addresses }
+    }
+
+    pub(crate) fn lines(&self) -> String {
+        format!(
+            "[service.health]\nkind = \"script\"\ncommand = [\"/bin/sh\", \"-c\", \"test ! -e {}$PHALANX_BACKEND\"]\n\
+             interval = \"300ms\"\ntimeout = \"20s\"\nrise = 10\nfall = 10\non_failure = \"reset\"",
+            self.prefix
+        )
+    }
+
+    pub(crate) fn set_failing(&self, backend: usize, fails: bool) {
+        let file = format!("{}{}", self.prefix, self.addresses[backend]);
+        if fails { std::fs::write(file, "") } else { std::fs::remove_file(file) }.expect("a file");
+    }
+
+    /// Lets the second backend follow the first by 1.5 s in both directions, and keeps calling `meanwhile`.
+    pub(crate) fn fail_and_recover(&self, meanwhile: impl Fn()) {
+        for (backend, fails, lasts_ms) in
+            [(0, true, 1500), (1, true, 5000), (0, false, 1500), (1, false, 5000)]
+        {
+            self.set_failing(backend, fails);
+            let began = Instant::now();
+            while began.elapsed() < Duration::from_millis(lasts_ms) {
+                meanwhile();
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Backend health and overrides in a running cluster: across reloads, between members, and on unusual hosts.
 
 mod checks;
-mod connections;
+pub(crate) mod connections;
 mod failures;
 mod kinds;
 mod postgresql;

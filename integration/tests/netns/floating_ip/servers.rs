@@ -7,6 +7,7 @@ use std::time::Instant;
 use phalanx_integration::stdout_of;
 
 use super::*;
+use crate::backend_health::connections::StaggeredCheck;
 
 const ONE_ACTIVE: &str = "active = \"one\"\ngroup = \"pair\"\npriority = { lb1 = 150, lb2 = 100 }";
 
@@ -315,4 +316,23 @@ fn removed_service_leaves_no_route_for_an_address_that_the_operator_has_added() 
     pair.configure(1, "");
     pair.run_ok(1, &["reload"]);
     until("the route is removed", || !is_guarded(&pair));
+}
+
+#[test]
+fn servers_that_fail_and_recover_together_keep_their_connections() {
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let _servers = pair.servers();
+    let check =
+        StaggeredCheck::new(pair.directory.path(), MEMBERS.map(|id| Family::V4.member(id).to_string()));
+    pair.start(&services(&check.lines()));
+    let until_health = |health| MEMBERS.into_iter().for_each(|id| pair.until_health(id, 0, health));
+    until_health(["healthy"; 2]);
+    let connections = open(&pair.network.client);
+    check.fail_and_recover(|| assert_unbroken(&connections));
+    until_health(["healthy"; 2]);
+
+    check.set_failing(0, true);
+    until("a server that fails alone loses them", || {
+        connections.iter().all(|(stream, machine)| served_by(stream).is_ok() == (*machine == 2))
+    });
 }

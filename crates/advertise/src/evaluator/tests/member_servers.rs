@@ -6,6 +6,7 @@ fn server(vip: u16, priority: u32, preempt: bool) -> OwnServer {
     OwnServer {
         service: ServiceKey { address: address(vip), port: 80, protocol: 6 },
         state: ServerState::Healthy,
+        is_wavering: false,
         is_drained: false,
         is_exclusive: true,
         must_pass: false,

@@ -117,8 +117,8 @@ impl Backends {
     }
 
     /// Returns true if there are changes that affect no table, and wait for the next rebuild.
-    pub(super) const fn has_deferred_changes(&self) -> bool {
-        self.has_deferred_changes
+    pub(super) fn has_deferred_changes(&self) -> bool {
+        self.has_deferred_changes || self.health.has_settled(&self.checks)
     }
 
     /// Notes that a rebuild was requested, which will include the deferred changes.
@@ -139,11 +139,6 @@ impl Backends {
             }
         }
         affects_tables
-    }
-
-    /// See [`Resets::own_votes`].
-    pub(super) fn own_votes(&self) -> Vec<phalanx_control::reset_agreement::Vote> {
-        self.resets.own_votes(|| self.checks.statuses())
     }
 
     /// See [`Resets::poll_drains`].
@@ -187,7 +182,11 @@ impl Backends {
 
     /// Selects the backends by the latest results.
     pub(super) fn select(&self, file: &Config, services: &[ServiceSpec]) -> Selection {
-        Selection::new(file, services, self.health.next(services, self.checks.health()))
+        Selection::new(
+            file,
+            services,
+            self.health.next(services, self.checks.health()).with_wavering(&self.checks),
+        )
     }
 
     /// Selects the backends that `services` will have after [`Self::reload_checks`]. It changes no check.
@@ -202,7 +201,7 @@ impl Backends {
         Ok(Selection::new(
             file,
             services,
-            self.health.next(services, self.checks.health_after_reload(services)),
+            self.health.next(services, self.checks.health_after_reload(services)).with_wavering(&self.checks),
         ))
     }
 

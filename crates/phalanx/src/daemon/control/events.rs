@@ -1,7 +1,7 @@
 //! Reports the events of the membership and the control core to the operator, and remembers what messages need.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,9 @@ use crate::daemon::state_snapshot::DriverCounters;
 
 /// The minimum interval between log events about one peer's full table, which refuses records in every batch.
 const PEER_FULL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Live peers are back in the view within this time after the routes to them have returned.
+const RETURN_TIME: Duration = Duration::from_secs(5);
 
 /// Returns the fixed log message for a membership warning, and the member that it is about.
 pub(super) const fn summarize(warning: &Warning) -> (&'static str, Option<MemberId>) {
@@ -61,6 +64,11 @@ pub(crate) struct EventLog {
     lost_reporter: Reporter,
     plan_reporter: Reporter,
     lost: LostMembers,
+    /// The members that were lost while this member [was cut off](Self::is_cut_off).
+    lost_while_cut_off: HashSet<MemberId>,
+    own_address: Option<IpAddr>,
+    /// The addresses of the members in the view.
+    in_view: Vec<IpAddr>,
     /// The addresses of all members seen, including those that are gone.
     addresses: HashMap<MemberId, IpAddr>,
     /// When each peer's refusal of records was last logged.
@@ -68,8 +76,9 @@ pub(crate) struct EventLog {
 }
 
 impl EventLog {
-    pub(crate) fn new(problems: Problems) -> Self {
+    pub(crate) fn new(own_address: IpAddr, problems: Problems) -> Self {
         Self {
+            own_address: Some(own_address),
             warning_reporter: problems.reporter(),
             lost_reporter: problems.reporter(),
             plan_reporter: problems.reporter(),
@@ -80,7 +89,16 @@ impl EventLog {
 
     pub(super) fn set_view(&mut self, view: &View) {
         names::learn(view);
+        self.in_view = view.members.iter().map(|member| member.address.ip()).collect();
         self.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
+    }
+
+    /// Returns true if this host has no route to any peer. Its view then says nothing about them, and keeps changing
+    /// because it still hears them.
+    pub(super) fn is_cut_off(&self) -> bool {
+        let all = self.in_view.iter().copied().chain(self.lost_addresses());
+        let mut peers = all.filter(|peer| Some(*peer) != self.own_address).peekable();
+        peers.peek().is_some() && peers.all(|peer| phalanx_netlink::lacks_route(self.own_address, peer))
     }
 
     /// Iterates over the members that are confirmed dead, each with its address and the time of its failure.
@@ -133,9 +151,16 @@ impl EventLog {
         self.problems.history().add(kind, level, Subject::default(), text);
     }
 
+    /// Adds a change of the view to the history.
+    fn add_view_change(&self, subject: Subject, level: ChangeLevel, text: &str) {
+        if !self.is_cut_off() {
+            self.problems.history().add(EventKind::Member, level, subject, text);
+        }
+    }
+
     /// Adds an event about another member to the history.
     fn add_about(&self, id: MemberId, level: ChangeLevel, text: &str) {
-        self.problems.history().add(EventKind::Member, level, Subject::member(id.0), text);
+        self.add_view_change(Subject::member(id.0), level, text);
     }
 
     /// Returns a member's name as a log field, which is omitted while the name is unknown.
@@ -184,21 +209,36 @@ impl EventLog {
                     Self::name_field(id),
                     view,
                 );
+                if self.is_cut_off() {
+                    self.lost_while_cut_off.insert(id);
+                } else {
+                    self.lost_while_cut_off.remove(&id);
+                }
                 self.report_lost(Instant::now());
             }
         }
     }
 
     fn report_lost(&self, now: Instant) {
+        let is_cut_off = self.is_cut_off();
+        let isolation = is_cut_off.then(|| {
+            let detail = "this host has no route to any other member, so it cannot tell whether they are running; restore its routes";
+            condition!(Code::MemberIsolated, Severity::Warning, "no route to any member", detail).raise_after(Duration::from_secs(1))
+        });
         let down = |id: MemberId| {
             let detail = format!(
                 "{} is down, and its connections failed over to its backups; check its host and its daemon",
                 self.name_of(id)
             );
             let about = (Code::MemberDown, Subject::member(id.0));
-            condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = self.address_of(id), reason = %"Confirmed")
+            let down = condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = self.address_of(id), reason = %"Confirmed");
+            if self.lost_while_cut_off.contains(&id) {
+                (!is_cut_off).then(|| down.raise_after(RETURN_TIME))
+            } else {
+                Some(down)
+            }
         };
-        self.lost_reporter.report(now, self.lost().map(|(id, ..)| down(id)));
+        self.lost_reporter.report(now, self.lost().filter_map(|(id, ..)| down(id)).chain(isolation));
     }
 
     fn report_liveness(&self, id: MemberId, liveness: Liveness) {
@@ -241,8 +281,9 @@ impl EventLog {
         self.add_to_history(EventKind::Member, Info, text);
     }
 
-    /// Forgets the lost members that will not return, and returns them.
+    /// Forgets the lost members that will not return, and returns them. Call it once per second.
     pub(super) fn forget_lost(&mut self, now: Instant, view: &View) -> Vec<MemberId> {
+        self.report_lost(now);
         let forgotten = self.lost.poll_forgotten(now, view);
         for &(id, reason) in &forgotten {
             let why = match reason {
@@ -313,7 +354,7 @@ impl EventLog {
                     digest,
                     "cluster view changed"
                 );
-                self.add_to_history(EventKind::Member, Info, &message);
+                self.add_view_change(Subject::default(), Info, &message);
             }
             ControlEvent::Slots(_)
             | ControlEvent::Preallocated
@@ -322,8 +363,8 @@ impl EventLog {
             ControlEvent::Planned(records) => {
                 tracing::info!(records, "copying flow records to their new owners and backups");
                 let records = counted(*records, "flow record", "flow records");
-                self.add_to_history(
-                    EventKind::Member,
+                self.add_view_change(
+                    Subject::default(),
                     Info,
                     &format!("transferring {records} to new owners and backups"),
                 );

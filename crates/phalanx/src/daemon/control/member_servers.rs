@@ -159,6 +159,7 @@ impl MemberServers {
         let describe = |(service, settings): (&ServiceSpec, &OnMembers)| {
             let server = service.server_of(file.member.id)?;
             let check = backends.own_result(service.key(), service.backend_id(server));
+            let is_wavering = check.as_ref().is_some_and(phalanx_health::BackendCheck::is_wavering);
             let state = check.map_or(ServerState::Unchecked, |check| match check.health() {
                 Health::Healthy => ServerState::Healthy,
                 Health::Unhealthy => ServerState::Unhealthy(check.reason().unwrap_or_default()),
@@ -167,6 +168,7 @@ impl MemberServers {
             Some(OwnServer {
                 service: service.key(),
                 state: self.host.obstacle(service.address).map_or(state, ServerState::Unreachable),
+                is_wavering,
                 is_drained: server.effective_weight() == 0,
                 is_exclusive: settings.active == Active::One,
                 must_pass: settings.primary_only
@@ -204,6 +206,7 @@ impl MemberServers {
                     service: *service,
                     address: peer.server.address,
                     health,
+                    is_wavering: peer.presence == Presence::Active && offers.is_wavering(*id, *service),
                     reason,
                 };
                 let presence = match peer.presence {
@@ -225,6 +228,7 @@ impl MemberServers {
                     service: *service,
                     address: file.member.address,
                     health: Health::Unhealthy,
+                    is_wavering: false,
                     reason: reason.clone(),
                 });
             }

@@ -1,11 +1,10 @@
 //! Finds the backends whose flows are evicted, and those that stay drained after a failure. The other members are asked
 //! before TCP connections are reset or a backend is drained: see [`ResetAgreement`].
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use phalanx_config::{AllDown, Protocol, ServiceSpec};
+use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::FailedBackends;
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
@@ -14,7 +13,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
 use phalanx_health::{BackendCheck, HealthTable};
 
-use crate::daemon::policy::eviction::{Evidence, Ground, moves_with_siblings, overdue};
+use crate::daemon::policy::eviction::{Evidence, Ground, overdue};
 use crate::daemon::policy::manual_recovery::ManualRecovery;
 
 /// The members' agreement on the backends that this member finds unhealthy.
@@ -25,29 +24,13 @@ pub(super) struct Resets {
     to_reset: BTreeMap<ServiceBackend, Ground>,
     /// The failed members whose machines are dead.
     pub(super) dead_machines: BTreeSet<MemberId>,
-    /// The backends in `to_reset` whose service fails open when its other backends fail too.
-    may_fail_open: BTreeSet<ServiceBackend>,
-    /// The backends of the latest query.
-    asked: Vec<ServiceBackend>,
     manual_recovery: ManualRecovery,
 }
 
 impl Resets {
     /// Returns the backends to ask all live peers about, if a query is due.
     pub(super) fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
-        self.agreement.poll_query(now).inspect(|asked| self.asked.clone_from(asked))
-    }
-
-    /// Returns this member's own reply to its latest query. It votes against a reset while [`moves_with_siblings`] holds.
-    pub(super) fn own_votes(&self, checks: impl FnOnce() -> Vec<BackendCheck>) -> Vec<Vote> {
-        let checks = LazyCell::new(|| checks().iter().map(Into::into).collect::<Vec<_>>());
-        let vote = |backend| {
-            let waits = self.may_fail_open.contains(backend)
-                && !self.agreement.is_agreed(backend)
-                && moves_with_siblings(backend, &checks);
-            if waits { Vote::NotUnhealthy } else { Vote::Unhealthy }
-        };
-        self.asked.iter().map(vote).collect()
+        self.agreement.poll_query(now)
     }
 
     /// Handles the replies to a query. Returns true if an agreement began or ended.
@@ -97,25 +80,21 @@ impl Resets {
         overrides: &Overrides,
     ) -> Vec<FailedBackends> {
         let evidence = Evidence { now, health, overrides, dead_machines: &self.dead_machines };
-        let tcp = services.iter().filter(|service| service.protocol == Protocol::Tcp);
-        let to_reset = tcp.flat_map(|service| {
-            evidence
-                .evictable(service)
-                .into_iter()
-                .map(|(id, ground)| ((service.key(), BackendKey::of(&id)), ground))
+        let evictable: Vec<_> =
+            services.iter().map(|service| (service, evidence.evictable(service))).collect();
+        let tcp = evictable.iter().filter(|(service, _)| service.protocol == Protocol::Tcp);
+        let to_reset = tcp.flat_map(|(service, backends)| {
+            backends.iter().map(|(id, ground)| ((service.key(), BackendKey::of(id)), *ground))
         });
         self.to_reset = to_reset.collect();
-        let open = services.iter().filter(|one| one.on_members.is_none() && one.all_down != AllDown::Refuse);
-        let open: BTreeSet<_> = open.map(ServiceSpec::key).collect();
-        self.may_fail_open = self.to_reset.keys().filter(|(key, _)| open.contains(key)).copied().collect();
         self.manual_recovery.update(now, services, before, health, overrides);
         self.agreement.handle_unhealthy(
             now,
             self.to_reset.keys().chain(self.manual_recovery.failed()).copied().collect(),
         );
-        let failed = |service: &ServiceSpec| {
+        let failed = |(service, backends): (&ServiceSpec, Vec<_>)| {
             let mut evicted = overdue(now, service, overrides);
-            for (id, _) in evidence.evictable(service) {
+            for (id, _) in backends {
                 let is_agreed = self.agreement.is_agreed(&(service.key(), BackendKey::of(&id)));
                 if (is_agreed || service.protocol == Protocol::Udp) && !evicted.contains(&id) {
                     evicted.push(id);
@@ -127,6 +106,6 @@ impl Resets {
                 evicted,
             }
         };
-        services.iter().map(failed).collect()
+        evictable.into_iter().map(failed).collect()
     }
 }

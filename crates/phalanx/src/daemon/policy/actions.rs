@@ -355,7 +355,8 @@ impl Actions<'_> {
             }
             (None, Some(backend)) => {
                 let (service, backends) =
-                    name_lookup::backends(&self.effective.services, order.service.as_deref(), backend)?;
+                    name_lookup::backends(&self.effective.services, order.service.as_deref(), backend)
+                        .map_err(|refusal| name_lookup::suggest_member(refusal, self.view, backend))?;
                 Ok(Target::Backends(service, backends))
             }
             _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),

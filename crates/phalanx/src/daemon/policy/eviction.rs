@@ -10,7 +10,7 @@ use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
-use phalanx_health::{BackendCheck, Health, HealthTable};
+use phalanx_health::HealthTable;
 use phalanx_membership::View;
 
 /// Why a member would evict a backend's flows.
@@ -38,18 +38,18 @@ impl Evidence<'_> {
         // Selecting the usable backends is costly, and most services have no failed one.
         let usable = std::cell::LazyCell::new(|| self.health.usable(service));
         let has_other_server = || service.backends.iter().any(|other| !self.is_unhealthy(service, other));
-        let ground = |backend: &BackendSpec| {
+        let ground = |(index, backend): (usize, &BackendSpec)| {
             let has_failed = self.is_unhealthy(service, backend) && {
                 let resets =
                     service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
                 let is_dead = backend.member.is_some_and(|member| self.dead_machines.contains(&member));
-                (resets || service.protocol == Protocol::Udp) && usable.may_evict
+                (resets || service.protocol == Protocol::Udp) && usable.may_evict[index]
                     || is_dead && has_other_server()
             };
             let standby = || self.is_displaced(service, backend).then_some(Ground::Standby);
             Some((service.backend_id(backend), has_failed.then_some(Ground::Failure).or_else(standby)?))
         };
-        service.backends.iter().filter_map(ground).collect()
+        service.backends.iter().enumerate().filter_map(ground).collect()
     }
 
     /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
@@ -83,32 +83,6 @@ impl Evidence<'_> {
                 .chain([Subject::Backend(service.key(), server.key())])
                 .any(awaits_deadline)
     }
-}
-
-/// A backend's health, and the result of its latest check.
-pub(crate) struct LatestCheck {
-    pub(super) backend: ServiceBackend,
-    pub(super) is_healthy: bool,
-    pub(super) has_passed: bool,
-}
-
-impl From<&BackendCheck> for LatestCheck {
-    fn from(check: &BackendCheck) -> Self {
-        Self {
-            backend: (check.service, BackendKey::of(&check.backend)),
-            is_healthy: check.health() == Health::Healthy,
-            has_passed: check.failing_since.is_none() && check.last_success_at.is_some(),
-        }
-    }
-}
-
-/// Returns true if an unhealthy backend may differ from its healthy siblings only by the timing of their checks: it has
-/// begun to pass, or they have all begun to fail. When a service fails open, no backend then loses its connections.
-pub(crate) fn moves_with_siblings(backend: &ServiceBackend, checks: &[LatestCheck]) -> bool {
-    let of_service = || checks.iter().filter(|check| check.backend.0 == backend.0);
-    let healthy = || of_service().filter(|check| check.is_healthy);
-    of_service().any(|check| check.backend == *backend && check.has_passed)
-        || healthy().next().is_some() && !healthy().any(|check| check.has_passed)
 }
 
 /// Returns the failed members whose machines are dead, so that their servers' connections cannot continue.

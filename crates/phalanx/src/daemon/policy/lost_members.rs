@@ -82,10 +82,12 @@ impl LostMembers {
     }
 }
 
-/// Words the result of `phalanx forget`. `missing` has the members that did not confirm it.
+/// Words the result of `phalanx forget`. `missing` has the members that did not confirm it, and `is_seed`
+/// says that this member has the forgotten one in `member.seeds`.
 pub(in crate::daemon) fn outcome_of_forgetting(
     name: &str,
     was_lost: bool,
+    is_seed: bool,
     missing: &[u32],
 ) -> Result<Done, Refusal> {
     if !was_lost {
@@ -97,8 +99,13 @@ pub(in crate::daemon) fn outcome_of_forgetting(
     let warn = |id: &u32| {
         format!("member {} did not respond or runs a version before 0.5, and may still list it", named(id))
     };
+    let advice = if is_seed {
+        "; also remove it from member.seeds on all members, and run `phalanx reload`"
+    } else {
+        ""
+    };
     Ok(Done {
-        done: format!("{name} is no longer listed as down"),
+        done: format!("{name} is no longer listed as down{advice}"),
         warnings: missing.iter().map(warn).collect(),
         ..Done::default()
     })

@@ -78,6 +78,19 @@ pub(in crate::daemon) fn backends<'a>(
     }
 }
 
+/// Adds the flag `--member` to the refusal of an unknown backend, if a member has that name or address.
+pub(in crate::daemon) fn suggest_member(refusal: Refusal, view: &View, name: &str) -> Refusal {
+    let is_named = |member: &MemberView| {
+        member.metadata.name.eq_ignore_ascii_case(name) || name.parse() == Ok(member.address.ip())
+    };
+    match refusal {
+        Refusal::Unknown(field @ "backend", _) if !name.is_empty() && view.members.iter().any(is_named) => {
+            Refusal::Unknown(field, format!("{name} is a member, not a backend; use --member {name}"))
+        }
+        other => other,
+    }
+}
+
 /// Finds the backends of all services on the host that has this address, or a backend with this name.
 pub(in crate::daemon) fn host<'a>(
     services: &'a [ServiceSpec],
@@ -114,7 +127,7 @@ fn matching<'a>(
 
 /// Formats a member and its address for messages.
 pub(in crate::daemon) fn describe_member(id: MemberId, address: Option<IpAddr>) -> String {
-    match address {
+    match address.filter(|address| address.to_string() != named(id)) {
         Some(address) => format!("member {} ({address})", named(id)),
         None => format!("member {}", named(id)),
     }
@@ -126,7 +139,7 @@ pub(in crate::daemon) fn member(view: &View, id: u32) -> Result<&MemberView, Ref
     let by_id = view.members.iter().find(|member| member.id.0 == id);
     by_id.or_else(|| view.members.iter().find(|member| member.address.ip() == address)).ok_or_else(|| {
         let all: Vec<String> = view.members.iter().map(|member| named(member.id)).collect();
-        Refusal::Unknown("member", format!("unknown member {id}; current members: {}", list(&all)))
+        Refusal::Unknown("member", format!("unknown member {}; current members: {}", named(id), list(&all)))
     })
 }
 

@@ -606,18 +606,15 @@ fn machine_is_dead_only_if_its_member_has_failed_and_another_host_answers() {
 }
 
 #[test]
-fn backends_that_fail_or_recover_together_keep_their_connections() {
-    // `.` is healthy and `x` unhealthy. `f` is healthy but has begun to fail, and `r` is unhealthy but has begun to pass.
-    for (states, expected) in
-        [("x.", false), ("xf.", false), ("xx", false), ("xf", true), ("xfx", true), ("r.", true)]
-    {
-        let key = Cluster::new(".", ".").service().key();
-        let check = |(index, state)| eviction::LatestCheck {
-            backend: (key, backend(index)),
-            is_healthy: matches!(state, '.' | 'f'),
-            has_passed: matches!(state, '.' | 'r'),
-        };
-        let checks: Vec<_> = states.chars().enumerate().map(check).collect();
-        assert_eq!(eviction::moves_with_siblings(&(key, backend(0)), &checks), expected, "{states}");
+fn drain_of_a_members_name_as_a_backend_suggests_the_flag() {
+    let mut cluster = Cluster::new("..", ".");
+    cluster.view.members[0].metadata = Arc::new(Metadata { name: "lb1".to_owned(), ..Metadata::default() });
+    for (name, has_hint) in [("lb1", true), ("10.0.1.1", true), ("lb9", false)] {
+        let refusal = super::name_lookup::suggest_member(
+            Refusal::Unknown("backend", String::new()),
+            &cluster.view,
+            name,
+        );
+        assert_eq!(format!("{refusal:?}").contains(&format!("--member {name}")), has_hint, "{refusal:?}");
     }
 }

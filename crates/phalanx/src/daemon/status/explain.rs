@@ -93,6 +93,7 @@ impl Source {
                 state: flow_state_name(held.state).to_owned(),
                 recovered: held.recovered,
                 protected: held.protected,
+                dormant: held.dormant,
                 idle_ms: u64::from(held.idle_ms),
             })
             .collect();
@@ -116,6 +117,12 @@ impl Source {
         );
         if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {
             explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
+        }
+        if !held.is_empty() && held.values().all(|held| held.dormant) {
+            explain.verdict.push_str(
+                "; the record is dormant, because the connection has been idle for longer than idle_timeout, and its next \
+                 packet wakes it",
+            );
         }
         explain.service = facts.service;
         explain.hash = format!("{:016x}", facts.hash);

@@ -101,7 +101,8 @@ impl Source {
         missing.retain(|id| *id != member.0);
         let shares: Vec<FailoverShare> =
             replies.into_iter().filter_map(|(_, share)| share).chain(own).collect();
-        self.report(departure.summary(&shares, missing));
+        let is_back = status.view.get(member).is_some_and(|one| one.liveness == Liveness::Alive);
+        self.report(departure.summary(&shares, missing, is_back));
     }
 
     /// Counts the flows of `member`'s rows in `table`. A flow's first remaining holder is responsible for

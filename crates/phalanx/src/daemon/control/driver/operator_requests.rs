@@ -102,13 +102,16 @@ impl ControlDriver {
             );
             return drop(reply.send(Err(Refusal::Conflict(refusal))));
         }
+        let address = self.log.lost().find(|(lost, ..)| *lost == id).and_then(|(_, address, _)| address);
+        let mut seeds = self.file.member.seeds.iter();
+        let is_seed = seeds.any(|seed| seed.member_id() == id || Some(seed.address.ip()) == address);
         let was_lost = self.forget(id);
         let local = self.file.member.id;
         let peers = self.links.peers().clone();
         tokio::spawn(async move {
             let (replies, missing) = peers.ask_view(&view, local, peer_rpc::Forget(id.0)).await;
             let was_lost = was_lost || replies.iter().any(|(_, was_lost)| *was_lost);
-            let _ = reply.send(lost_members::outcome_of_forgetting(&name, was_lost, &missing));
+            let _ = reply.send(lost_members::outcome_of_forgetting(&name, was_lost, is_seed, &missing));
         });
     }
 

@@ -129,14 +129,13 @@ impl ControlDriver {
                     );
                 }
             }
-            Finished::Votes(mut replies) => {
-                replies.push((self.file.member.id, Ok(self.backends.own_votes())));
+            Finished::Votes(replies) => {
                 if self.backends.resets.handle_votes(now, &replies, self.overrides.current()) {
                     self.update_backends();
                 }
                 let has_answered = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
                 let is_member_missing =
-                    has_answered < self.core.view().members.len() || self.log.lost().next().is_some();
+                    has_answered + 1 < self.core.view().members.len() || self.log.lost().next().is_some();
                 let drains = self.backends.poll_drains(is_member_missing);
                 if !drains.is_empty() {
                     self.overrides.exchange.set(now, wall_ms(), self.file.member.id, drains);

@@ -62,6 +62,10 @@ fn every_code_begins_and_ends_in_the_list_the_log_the_events_and_the_metric() {
         let raised =
             Traces { listed: 1, metric: 1, events: vec![ChangeLevel::Warning], log: vec![began.clone()] };
         assert_eq!(traces(code, &problems, log.path()), raised, "{code:?}");
+        assert_eq!(problems.history().after(None).1[0].severity, Some(definition.severity));
+        let lines = std::fs::read_to_string(log.path()).unwrap();
+        let line: serde_json::Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
+        assert_eq!(line["severity"], definition.severity.as_str());
 
         reporter.report(now, []);
         assert_eq!(

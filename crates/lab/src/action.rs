@@ -67,6 +67,12 @@ pub enum Action {
     DrainSite(u32, Duration),
     /// Kills the BGP daemon of a site's router, and starts it again.
     RestartRouter(u32),
+    /// Makes a rack router drop all packets for the given time. Its links stay up. Site 1 has routers 1 and 2.
+    HangRouter(u32, Duration),
+    /// Drops all packets between a rack router and its upstream router for the given time.
+    CutUpstream(u32, Duration),
+    /// Sets an uplink down on its member for the given time. Member 1 has uplinks 1 and 2.
+    ShutUplink(u32, Duration),
     /// Routes the packets of a site's clients to another site for the given time.
     Reroute(u32, Duration),
     /// Cuts the link on which clients' packets reach a member, for the given time. The member still reaches the other
@@ -156,6 +162,9 @@ impl fmt::Display for Action {
                 write!(f, "drain site {id} for {}", humantime::format_duration(*length))
             }
             Self::RestartRouter(id) => write!(f, "restart router {id}"),
+            Self::HangRouter(id, length) | Self::CutUpstream(id, length) | Self::ShutUplink(id, length) => {
+                write!(f, "{} {id} for {}", self.kind(), humantime::format_duration(*length))
+            }
             Self::Reroute(id, length) => {
                 write!(f, "reroute {id} for {}", humantime::format_duration(*length))
             }
@@ -204,6 +213,9 @@ impl Action {
             Self::CrashSite(_) => "crash site",
             Self::DrainSite(..) => "drain site",
             Self::RestartRouter(_) => "restart router",
+            Self::HangRouter(..) => "hang router",
+            Self::CutUpstream(..) => "cut upstream",
+            Self::ShutUplink(..) => "shut uplink",
             Self::Reroute(..) => "reroute",
             Self::CutClientLink(..) => "cut client link",
             Self::ChangeServices(change) => change.as_str(),
@@ -214,7 +226,7 @@ impl Action {
 
     /// Returns the kind of an action from its [`fmt::Display`] text.
     pub fn kind_of(words: &str) -> Option<&'static str> {
-        const KINDS: [&str; 30] = [
+        const KINDS: [&str; 33] = [
             "kill",
             "cut client link",
             "cut site",
@@ -222,6 +234,9 @@ impl Action {
             "crash site",
             "drain site",
             "restart router",
+            "hang router",
+            "cut upstream",
+            "shut uplink",
             "reroute",
             "crash backend",
             "crash",
@@ -292,6 +307,9 @@ impl Action {
             | Self::ChangeCatalog(_)
             | Self::Environment(..)
             | Self::RestartRouter(_)
+            | Self::HangRouter(..)
+            | Self::CutUpstream(..)
+            | Self::ShutUplink(..)
             | Self::Reroute(..) => false,
         }
     }
@@ -336,6 +354,9 @@ mod tests {
             Action::CrashSite(1),
             Action::DrainSite(1, length),
             Action::RestartRouter(1),
+            Action::HangRouter(1, length),
+            Action::CutUpstream(1, length),
+            Action::ShutUplink(1, length),
             Action::Reroute(1, length),
             Action::CutClientLink(None, length),
             Action::CutClientLink(Some(1), length),

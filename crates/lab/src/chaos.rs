@@ -119,6 +119,10 @@ enum Kind {
     CrashSite,
     Reroute,
     CutClientLink,
+    HangRouter,
+    CutUpstream,
+    ShutUplink,
+    DrainSite,
     Services(ServiceChange),
 }
 
@@ -153,6 +157,8 @@ const KINDS: [Kind; 27] = [
 ];
 /// Additional kinds for labs with several sites.
 const SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CrashSite, Kind::Reroute];
+/// The kinds for the fabric topology, which replace all others.
+const FABRIC_KINDS: [Kind; 4] = [Kind::HangRouter, Kind::CutUpstream, Kind::ShutUplink, Kind::DrainSite];
 
 impl Kind {
     const fn spares_members(self) -> bool {
@@ -176,6 +182,7 @@ impl Schedule {
             Topology::Routed => 2,
             Topology::Bgp => 3,
             Topology::Arp => 4,
+            Topology::Fabric => 5,
         };
         let mut rng = SplitMix64(seed);
         // The number of sites is mixed in only if there are several, which keeps single-site schedules stable.
@@ -345,6 +352,26 @@ impl Schedule {
                 let id = if is_answering { None } else { Some(self.rng.pick(&owners)?) };
                 Some(Action::CutClientLink(id, seconds(&mut self.rng, 200, 8000)))
             }
+            // Most last long enough that a client would exceed the limit on its wait if traffic did not move away.
+            Kind::HangRouter | Kind::CutUpstream => {
+                let number = self.rng.between(1, 2 * u64::from(self.site.sites)) as u32;
+                let length = seconds(&mut self.rng, 2000, 12_000);
+                let hangs = kind == Kind::HangRouter;
+                Some(if hangs {
+                    Action::HangRouter(number, length)
+                } else {
+                    Action::CutUpstream(number, length)
+                })
+            }
+            Kind::ShutUplink => {
+                let number = self.rng.between(1, 2 * u64::from(self.site.members)) as u32;
+                Some(Action::ShutUplink(number, seconds(&mut self.rng, 2000, 12_000)))
+            }
+            // Longer than the default advertisement interval, so that the traffic leaves the site.
+            Kind::DrainSite if self.site.sites > 1 => {
+                let number = self.rng.between(1, self.site.sites.into()) as u32;
+                Some(Action::DrainSite(number, seconds(&mut self.rng, 20_000, 28_000)))
+            }
             Kind::Services(change) => self.allows(change).then_some(Action::ChangeServices(change)),
             _ => None,
         }
@@ -446,6 +473,10 @@ impl Iterator for Schedule {
         }
         let first = match self.draw(|kind| !refills || kind == Kind::Join) {
             Some(action) => action,
+            None if self.site.topology == Topology::Fabric => {
+                self.due.extend(FABRIC_KINDS);
+                self.draw(|_| true)?
+            }
             None => {
                 // Kinds left over from the last round stay in the list, so they are more likely in this one.
                 self.due.extend(KINDS);
@@ -595,6 +626,22 @@ mod tests {
                 steps.iter().flat_map(|step| &step.actions).map(Action::kind).collect();
             assert!(!kinds.contains("add reset check"), "seed {seed}");
             assert_eq!(kinds.len(), KINDS.len() - 1 + SITE_KINDS.len(), "seed {seed}: only {kinds:?}");
+        }
+    }
+
+    #[test]
+    fn each_round_of_a_fabric_has_each_of_its_faults() {
+        let two_sites = ChaosSite { sites: 2, ..site(Topology::Fabric) };
+        for (site, expected) in [
+            (site(Topology::Fabric), &["cut upstream", "hang router", "shut uplink"][..]),
+            (two_sites, &["cut upstream", "drain site", "hang router", "shut uplink"]),
+        ] {
+            let mut kinds: Vec<String> =
+                Schedule::new(1, site).skip(3).take(120).map(|step| step.kind()).collect();
+            for round in kinds.chunks_mut(expected.len()) {
+                round.sort();
+                assert_eq!(round, expected);
+            }
         }
     }
 

@@ -21,9 +21,9 @@ const ROWS: [&str; 5] = ["crash, pause", "partition", "join, leave", "reload, lo
 /// Returns the row for a kind of change.
 fn row(kind: &str) -> usize {
     match kind {
-        "kill" | "crash" | "pause" | "restart" | "wrong key" | "firewall" => 0,
-        "partition" | "split" | "cut client link" => 1,
-        "join" | "leave" | "drain" | "undrain" => 2,
+        "kill" | "crash" | "pause" | "restart" | "wrong key" | "firewall" | "hang router" => 0,
+        "partition" | "split" | "cut client link" | "cut upstream" | "shut uplink" => 1,
+        "join" | "leave" | "drain" | "undrain" | "drain site" => 2,
         "reload" | "loss" => 3,
         _ if ServiceChange::ALL.iter().any(|change| change.as_str() == kind) => 3,
         _ => 4,

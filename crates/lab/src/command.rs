@@ -44,6 +44,17 @@ pub struct LabArgs {
     /// BGP themselves. --upgrade-from implies it.
     #[arg(long)]
     member_bird: bool,
+    /// With --topology fabric, let the members advertise through `route_table` and an FRR on each host, instead of
+    /// speaking BGP themselves.
+    #[arg(long)]
+    member_frr: bool,
+    /// With --topology fabric, disable the members' BFD, so that clients wait too long when a router hangs. Shows that
+    /// the lab detects this.
+    #[arg(long)]
+    no_bfd: bool,
+    /// With --topology fabric, the minimum time between two BGP updates from a rack router to its upstream router.
+    #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    advertisement_interval: Duration,
     /// The members' forwarder; xdp needs root.
     #[arg(long, default_value = "rawsock", value_parser = parse_forwarder, value_name = "rawsock|xdp")]
     forwarder: ForwarderKind,
@@ -151,7 +162,8 @@ pub struct LabArgs {
     /// Apply no events. If this flag, events and --duration are all absent, the lab adds a backend after 2 s, drains
     /// backend 1 after 5 s, and kills member 2 after 9 s. With --topology bgp, member 3 also leaves after 14 s, and all
     /// backends fail their health checks from 19 s to 25 s. With three sites it has a hung member, a router
-    /// restart, a site drain and a site crash instead of those two.
+    /// restart, a site drain and a site crash instead of those two. With --topology fabric, routers and an uplink fail
+    /// instead of a member.
     #[arg(long)]
     no_events: bool,
     /// Print the report as JSON.
@@ -221,6 +233,9 @@ impl LabArgs {
                         None if self.topology == Topology::Bgp => {
                             scenario::bgp_scenario(members, self.backends)
                         }
+                        None if self.topology == Topology::Fabric => {
+                            scenario::fabric_scenario(self.sites, self.backends)
+                        }
                         None => scenario::default_scenario(members, self.backends),
                     }
                 }
@@ -239,6 +254,9 @@ impl LabArgs {
             site_mtu: self.site_mtu,
             reserve_site: self.reserve_site,
             member_bird: self.member_bird,
+            member_frr: self.member_frr,
+            bfd: !self.no_bfd,
+            advertisement_interval: self.advertisement_interval,
             forwarder: self.forwarder,
             method: self.method,
             affinity: self.affinity,
@@ -337,6 +355,9 @@ fn prepare(args: &LabArgs) -> Result<LabOptions> {
         bail!(
             "XDP programs cannot be loaded from a user namespace: run the lab as root, or without --forwarder xdp"
         );
+    }
+    if options.uses_fabric() && !rustix::process::geteuid().is_root() {
+        bail!("FRR cannot change to its own user in a user namespace: run the fabric topology as root");
     }
     privilege::become_root()?;
     // The first signal ends the run gracefully. A second one exits immediately.
@@ -471,6 +492,10 @@ mod tests {
             (&["--method", "l2", "--topology", "routed"], "method l2 needs"),
             (&["--filter-sources", "1s", "--kill", "1@1s"], "only with faults of the environment"),
             (&["--affinity", "--sites", "2"], "affinity with one site only"),
+            (&["--member-frr"], "need the fabric topology"),
+            (&["--topology", "fabric", "--ipv6"], "cannot be combined with --ipv6"),
+            (&["--topology", "fabric", "--method", "l2"], "method l2 needs"),
+            (&["--topology", "fabric", "--advertisement-interval", "1500ms"], "whole number of seconds"),
         ] {
             let error = crate::Lab::new(options(words).unwrap()).unwrap_err().to_string();
             assert!(error.contains(reason), "{words:?}: {error}");

@@ -5,6 +5,7 @@
 //!               ├─► Member     processes `phalanx run`                (member)
 //!               ├─► Routers    multipath route, "BFD"                 (router)
 //!               ├─► Birds      or BIRD, which installs that route     (bird)
+//!               ├─► Daemons    or FRR, on two routers for each site   (frr)
 //!               ├─► Scraper    admin API, on a thread of its own      (metrics)
 //!               ├─► Traffic    clients and servers, a thread each     (traffic)
 //!               ├─► Observer   the members' problems, a thread each   (environment)
@@ -26,6 +27,7 @@ pub mod environment;
 mod event_report;
 mod failover_report;
 pub mod fault_injection;
+mod frr;
 pub mod hashed_backend;
 pub mod member;
 pub mod metrics;

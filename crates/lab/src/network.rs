@@ -8,6 +8,7 @@
 //! ```
 //! With several sites, each is laid out as `routed` with its own client and router, and the routers are connected. All
 //! links within a site are veth pairs with the kernel's default offloads. Every host has IPv4 and IPv6 addresses.
+//! The module `fabric` describes the topology with two further routers for each site.
 
 use std::iter::once;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -28,9 +29,11 @@ use super::netns::Netns;
 use super::services::addable;
 use super::topology::{added_vip, service_address};
 use super::wan::Wan;
+use fabric::{RackRouter, UPLINKS};
 
 mod client_addresses;
 mod client_lan;
+pub(crate) mod fabric;
 mod inter_site;
 mod nat_gateway;
 
@@ -85,7 +88,7 @@ pub struct WorldOptions {
 impl WorldOptions {
     /// Returns true if members and backends share one segment. Labs with several sites are always routed.
     const fn has_segment(&self) -> bool {
-        self.sites == 1 && !matches!(self.topology, Topology::Routed)
+        self.sites == 1 && !matches!(self.topology, Topology::Routed | Topology::Fabric)
     }
 }
 
@@ -112,6 +115,8 @@ pub struct Host {
     pub port: u32,
     /// The router's end of a member's link to the client-side LAN, in the arp topology.
     pub client_port: Option<u32>,
+    /// The rack routers' ends of a member's uplinks, in the fabric topology.
+    uplink_ports: Vec<u32>,
 }
 
 impl Host {
@@ -130,13 +135,22 @@ impl Host {
         NextHop::via(self.router_link, self.address(v6))
     }
 
+    /// Returns the names of the host's interfaces.
+    pub const fn interfaces(&self) -> &'static [&'static str] {
+        if !self.uplink_ports.is_empty() {
+            &UPLINKS
+        } else if self.client_port.is_some() {
+            &[INTERFACE, CLIENT_INTERFACE]
+        } else {
+            &[INTERFACE]
+        }
+    }
+
     /// Takes the host's links down.
     pub fn cut(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
-        let index = netlink.link(INTERFACE)?.index;
-        netlink.set_down(index)?;
-        if self.client_port.is_some() {
-            let index = netlink.link(CLIENT_INTERFACE)?.index;
+        for name in self.interfaces() {
+            let index = netlink.link(name)?.index;
             netlink.set_down(index)?;
         }
         Ok(())
@@ -145,6 +159,14 @@ impl Host {
     /// Brings the host's links up, and restores the addresses and routes that taking them down removed.
     pub fn restore(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
+        if !self.uplink_ports.is_empty() {
+            // Uplinks keep their IPv4 addresses, and BGP restores the routes.
+            for name in UPLINKS {
+                let index = netlink.link(name)?.index;
+                netlink.set_up(index)?;
+            }
+            return Ok(());
+        }
         let index = netlink.link(INTERFACE)?.index;
         netlink.set_up(index)?;
         netlink.add_address(&Address { index, address: self.v4, prefix: self.prefix_v4 })?;
@@ -178,6 +200,8 @@ pub struct World {
     pub router: Netns,
     /// The namespaces of the other sites.
     pub other_sites: Vec<SiteNamespaces>,
+    /// The two rack routers of each site, in the fabric topology.
+    pub(crate) rack_routers: Vec<RackRouter>,
     /// The next hop from each site's router to each other site.
     pub(crate) inter_site_hops: Vec<Vec<NextHop>>,
     /// The links between sites, if there are several sites.
@@ -217,8 +241,11 @@ impl World {
             bail!("a reserve site needs the bgp topology, and must be one of the lab's sites");
         }
         let (mut members, mut backends, mut passes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut rack_routers = Vec::new();
         let mut sites = (0..options.sites as usize)
-            .map(|site| Self::site(options, site, &mut members, &mut backends, &mut passes))
+            .map(|site| {
+                Self::site(options, site, &mut members, &mut backends, &mut rack_routers, &mut passes)
+            })
             .collect::<Result<Vec<_>>>()?;
         for hosts in [&mut members, &mut backends] {
             hosts.sort_by_key(|host| host.number);
@@ -230,6 +257,7 @@ impl World {
             client,
             router,
             other_sites: sites,
+            rack_routers,
             inter_site_hops,
             wan,
             members,
@@ -238,12 +266,13 @@ impl World {
         })
     }
 
-    /// Builds one site, and appends its hosts to `members` and `backends`.
+    /// Builds one site, and appends its hosts to `members`, `backends` and `rack_routers`.
     fn site(
         options: WorldOptions,
         site: usize,
         members: &mut Vec<Host>,
         backends: &mut Vec<Host>,
+        rack_routers: &mut Vec<RackRouter>,
         passes: &mut Vec<OwnedFd>,
     ) -> Result<SiteNamespaces> {
         let router = Netns::new(&format!("router{}", site + 1))?;
@@ -264,8 +293,13 @@ impl World {
         let client = builder.client()?;
         builder.segment()?;
         let here = |number: &u32| (number - 1) % options.sites == site as u32;
-        for number in (1..=options.members).filter(here) {
-            members.push(builder.member(number)?);
+        let numbers = (1..=options.members).filter(here);
+        if options.topology == Topology::Fabric {
+            rack_routers.extend(builder.rack(numbers, members)?);
+        } else {
+            for number in numbers {
+                members.push(builder.member(number)?);
+            }
         }
         for number in (1..=options.backends).filter(here) {
             backends.push(builder.backend(number)?);
@@ -288,6 +322,15 @@ impl World {
     /// The router of a host's site.
     pub fn router_of(&self, host: &Host) -> &Netns {
         self.routers().nth(host.site).unwrap_or(&self.router)
+    }
+
+    /// Returns the routers' ends of a host's links, except its link to a client-side LAN.
+    pub(crate) fn ports_of(&self, host: &Host) -> Vec<(&Netns, u32)> {
+        if host.uplink_ports.is_empty() {
+            return vec![(self.router_of(host), host.port)];
+        }
+        let routers = self.rack_routers_of(host.site).map(|router| &router.netns);
+        routers.zip(host.uplink_ports.iter().copied()).collect()
     }
 
     /// The VIP of the lab's service.
@@ -443,6 +486,7 @@ impl Builder<'_> {
             router_link: link,
             port: link,
             client_port: None,
+            uplink_ports: Vec::new(),
         };
         host.restore()?;
         let client = Arc::into_inner(host.netns).context("the client's namespace is shared")?;
@@ -532,6 +576,7 @@ impl Builder<'_> {
             router_link,
             port: link,
             client_port: None,
+            uplink_ports: Vec::new(),
         };
         host.restore()?;
         Ok(host)

@@ -24,6 +24,9 @@ const WITHDRAWN: &str = "\nall_down = \"withdraw\"";
 /// A configuration line that sends all connections of a client address to one backend.
 const AFFINITY: &str = "\naffinity = \"client\"";
 
+/// The longest advertisement interval. It is the one that RFC 4271 §10 suggests, and the longest that a drain waits.
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The options of a lab run. `LabOptions::default()` is the README's run without events.
 #[derive(Clone, Debug)]
 pub struct LabOptions {
@@ -41,6 +44,12 @@ pub struct LabOptions {
     pub reserve_site: Option<u32>,
     /// With BGP, members advertise through `route_table` and a BIRD on their hosts.
     pub member_bird: bool,
+    /// In the fabric topology, members advertise through `route_table` and an FRR on their hosts.
+    pub member_frr: bool,
+    /// In the fabric topology, members use BFD.
+    pub bfd: bool,
+    /// In the fabric topology, the minimum time between two updates from a rack router to its upstream router.
+    pub advertisement_interval: Duration,
     /// The members' forwarder.
     pub forwarder: ForwarderKind,
     /// The forwarding method to backends. `None` means `l2` on a single segment and `ipip` otherwise.
@@ -133,6 +142,9 @@ impl Default for LabOptions {
             site_mtu: None,
             reserve_site: None,
             member_bird: false,
+            member_frr: false,
+            bfd: true,
+            advertisement_interval: Duration::from_secs(15),
             forwarder: ForwarderKind::Rawsock,
             method: None,
             affinity: false,
@@ -180,8 +192,12 @@ impl Default for LabOptions {
 impl LabOptions {
     /// The forwarding method to backends.
     pub fn method(&self) -> Method {
-        let is_routed = self.sites > 1 || self.topology == Topology::Routed;
-        self.method.unwrap_or(if is_routed { Method::IpIp } else { Method::L2 })
+        self.method.unwrap_or(if self.is_routed() { Method::IpIp } else { Method::L2 })
+    }
+
+    /// Returns true if there are routers between members and backends.
+    const fn is_routed(&self) -> bool {
+        self.sites > 1 || matches!(self.topology, Topology::Routed | Topology::Fabric)
     }
 
     /// Returns true if the members translate addresses, and the backends' replies pass them.
@@ -192,12 +208,26 @@ impl LabOptions {
     /// Rejects combinations of options that cannot work.
     pub(crate) fn validate(&self) -> Result<()> {
         ensure!(
-            self.method() != Method::L2 || (self.topology != Topology::Routed && self.sites == 1),
+            self.method() != Method::L2 || !self.is_routed(),
             "method l2 needs members and backends on one segment: use ipip or gue, or the lan topology"
         );
         ensure!(
             !self.uses_catalog() || !(self.direct || self.upgrade_from.is_some()),
             "the catalog needs members of the current version"
+        );
+        ensure!(
+            self.uses_fabric() || self.bfd && !self.member_frr,
+            "--member-frr and --no-bfd need the fabric topology"
+        );
+        ensure!(
+            !self.uses_fabric() || !(self.ipv6 || self.direct || self.member_bird || self.checks_problems),
+            "the fabric topology cannot be combined with --ipv6, --direct, --member-bird or a check of the members' \
+             problems"
+        );
+        ensure!(
+            self.advertisement_interval.subsec_nanos() == 0 && self.advertisement_interval <= MAX_INTERVAL,
+            "the advertisement interval must be a whole number of seconds, up to {}",
+            MAX_INTERVAL.as_secs()
         );
         ensure!(!(self.uses_nat() && self.direct), "method nat needs members to translate the addresses");
         ensure!(
@@ -258,6 +288,11 @@ impl LabOptions {
         self.uses_bgp() && (self.member_bird || self.upgrade_from.is_some())
     }
 
+    /// Returns true if each member has uplinks to two routers that run FRR.
+    pub fn uses_fabric(&self) -> bool {
+        self.topology == Topology::Fabric
+    }
+
     /// Returns true if members answer ARP and NDP for the VIP.
     pub fn uses_arp(&self) -> bool {
         self.topology == Topology::Arp && !self.direct
@@ -282,12 +317,13 @@ impl LabOptions {
 
     /// Returns the services at the start.
     pub fn services(&self) -> Services {
-        Services::new(self.health_checks || self.uses_bgp())
+        Services::new(self.health_checks || self.uses_bgp() || self.uses_fabric())
     }
 
     /// Returns the extra lines for each `[[service]]` section, including the health check of `services`.
     pub fn service_lines(&self, services: &Services) -> String {
-        let withdraws = (self.uses_bgp() || self.uses_arp()) && services.check().is_some();
+        let withdraws =
+            (self.uses_bgp() || self.uses_fabric() || self.uses_arp()) && services.check().is_some();
         let withdrawn = if withdraws { WITHDRAWN } else { "" };
         let affinity = if self.affinity { AFFINITY } else { "" };
         format!("{}{affinity}{withdrawn}{}", self.service_lines, services.check_lines())

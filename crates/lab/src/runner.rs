@@ -23,7 +23,7 @@ use super::router::Routers;
 use super::services::{Services, nat_port};
 use super::topology::GUE_PORT;
 use super::traffic::{Counts, Traffic};
-use super::{LabOptions, privilege};
+use super::{LabOptions, frr, privilege};
 
 use decapsulator::Decapsulator;
 use run_directory::Directory;
@@ -40,6 +40,7 @@ mod configuration;
 mod decapsulator;
 mod deviating_connections;
 mod environment;
+mod fabric;
 mod mistakes;
 mod progress;
 mod run;
@@ -73,6 +74,8 @@ pub struct Lab {
     decapsulators: Vec<Decapsulator>,
     /// With BGP, BIRD manages the route to the VIP instead of `router`.
     birds: Option<Birds>,
+    /// In the fabric topology, FRR does.
+    frr: Option<frr::Daemons>,
     withdrawals: Vec<bgp::Withdrawal>,
     traffic: Option<Traffic>,
     scraper: Scraper,
@@ -93,6 +96,8 @@ pub struct Lab {
     mistakes: Vec<mistakes::ActiveMistake>,
     /// Active faults that affect whole sites.
     site_faults: Vec<site_faults::ActiveFault>,
+    /// All faults of the fabric so far.
+    fabric_faults: Vec<fabric::Fault>,
     /// Members whose links are restored, with the time at which the router starts to use them again.
     returning: Vec<(Instant, u32)>,
     drained: BTreeSet<u32>,
@@ -180,8 +185,13 @@ impl Lab {
             .uses_bgp()
             .then(|| Birds::start(&world, &directory.path, options.uses_member_bird()))
             .transpose()?;
+        let mut frr =
+            options.uses_fabric().then(|| frr::Daemons::start(&world, &directory.path)).transpose()?;
+        if let Some(frr) = frr.as_mut().filter(|_| options.member_frr) {
+            frr.start_on_members(&world, &directory.path, options.bfd)?;
+        }
         let hops = if options.direct { &world.backends } else { &world.members };
-        for host in hops.iter().filter(|_| birds.is_none() && !options.uses_arp()) {
+        for host in hops.iter().filter(|_| birds.is_none() && frr.is_none() && !options.uses_arp()) {
             router.add(host, host.next_hop(options.ipv6));
         }
         let members: Vec<Member> = world
@@ -199,6 +209,7 @@ impl Lab {
             members,
             decapsulators: Vec::new(),
             birds,
+            frr,
             withdrawals: Vec::new(),
             traffic,
             scraper,
@@ -215,6 +226,7 @@ impl Lab {
             link_faults: Vec::new(),
             mistakes: Vec::new(),
             site_faults: Vec::new(),
+            fabric_faults: Vec::new(),
             returning: Vec::new(),
             drained: BTreeSet::new(),
             failing: BTreeSet::new(),
@@ -282,6 +294,7 @@ impl Lab {
             return self.router.poll(Instant::now());
         }
         self.configure_all()?;
+        self.wait_for_routers()?;
         let count = self.options.members as usize;
         for index in 0..count {
             self.members[index].start()?;
@@ -310,6 +323,7 @@ impl Lab {
                     self.apply_services().context("cannot apply the services")?;
                 }
                 self.wait_until_answered()?;
+                self.wait_until_converged()?;
                 return self.wait_until_advertised();
             }
             self.check_interrupt()?;
@@ -423,6 +437,7 @@ impl Lab {
         self.end_mistakes(now)?;
         self.end_link_faults(now)?;
         self.end_site_faults(now);
+        self.end_fabric_faults(now)?;
         self.poll_withdrawals()?;
         self.poll_environment(now)?;
         self.returning.retain(|(at, _)| *at > now);
@@ -442,6 +457,9 @@ impl Lab {
         if let Some(birds) = &mut self.birds {
             ended.extend(birds.poll_exit()?);
         }
+        if let Some(frr) = &mut self.frr {
+            ended.extend(frr.poll_exit()?);
+        }
         for how in ended {
             self.print_progress(&how);
             self.problems.push(how);
@@ -455,6 +473,11 @@ impl Lab {
             }
         }
         self.router.poll(now)
+    }
+
+    /// Returns true if BIRD or FRR controls the routers' routes to the VIP.
+    const fn is_routed_by_bgp(&self) -> bool {
+        self.birds.is_some() || self.frr.is_some()
     }
 
     fn is_interrupted(&self) -> bool {

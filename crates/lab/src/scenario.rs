@@ -58,6 +58,24 @@ pub fn anycast_scenario(backends: u32) -> Vec<Event> {
     events
 }
 
+/// The default scenario for the fabric topology. A router loses its upstream, an uplink is shut, and a router hangs.
+/// With several sites, one is drained before that.
+pub fn fabric_scenario(sites: u32, backends: u32) -> Vec<Event> {
+    let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
+    let mut events = default_scenario(1, backends);
+    let mut start = 9;
+    if sites > 1 {
+        events.push(at(start, Action::DrainSite(2, 4 * DEFAULT_LENGTH)));
+        start += 25;
+    }
+    events.extend([
+        at(start, Action::CutUpstream(2, DEFAULT_LENGTH)),
+        at(start + 12, Action::ShutUplink(1, DEFAULT_LENGTH)),
+        at(start + 24, Action::HangRouter(1, DEFAULT_LENGTH)),
+    ]);
+    events
+}
+
 /// The default scenario for `--upgrade-from`. It changes the backends, upgrades every member, and then downgrades one.
 pub fn upgrade_scenario(backends: u32) -> Vec<Event> {
     let mut events = default_scenario(1, backends);
@@ -181,12 +199,23 @@ pub struct ScenarioArgs {
     /// Kill all members of a site and take their links down.
     #[arg(long, value_name = "SITE@TIME")]
     pub crash_site: Vec<When>,
-    /// Drain a site for a length of time, as `phalanx drain --site` does. Needs --topology bgp.
+    /// Drain a site for a length of time, as `phalanx drain --site` does. Needs --topology bgp or fabric.
     #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
     pub drain_site: Vec<When>,
     /// Kill BIRD on a site's router, and start it again. Needs --topology bgp.
     #[arg(long, value_name = "SITE@TIME")]
     pub restart_router: Vec<When>,
+    /// Make a rack router drop all packets for a length of time (default: 5 s); its links stay up. Site 1 has routers 1
+    /// and 2, and site 2 has 3 and 4. Needs --topology fabric.
+    #[arg(long, value_name = "ROUTER@TIME[+LENGTH]")]
+    pub hang_router: Vec<When>,
+    /// Cut a rack router off from its upstream router for a length of time. Needs --topology fabric.
+    #[arg(long, value_name = "ROUTER@TIME[+LENGTH]")]
+    pub cut_upstream: Vec<When>,
+    /// Set an uplink down on its member for a length of time. Member 1 has uplinks 1 and 2, and member 2 has 3 and 4.
+    /// Needs --topology fabric.
+    #[arg(long, value_name = "UPLINK@TIME[+LENGTH]")]
+    pub shut_uplink: Vec<When>,
     /// Route the packets of a site's clients to another site for a length of time.
     #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
     pub reroute: Vec<When>,
@@ -304,6 +333,9 @@ impl ScenarioArgs {
             ("crash-site", &self.crash_site),
             ("drain-site", &self.drain_site),
             ("restart-router", &self.restart_router),
+            ("hang-router", &self.hang_router),
+            ("cut-upstream", &self.cut_upstream),
+            ("shut-uplink", &self.shut_uplink),
             ("reroute", &self.reroute),
             ("cut-client-link", &self.cut_client_link),
             ("add-vip", &self.add_vip),
@@ -344,7 +376,7 @@ impl ScenarioArgs {
 }
 
 /// The events that take a length of time.
-const TEMPORARY_EVENTS: [&str; 11] = [
+const TEMPORARY_EVENTS: [&str; 14] = [
     "pause",
     "partition",
     "split",
@@ -352,6 +384,9 @@ const TEMPORARY_EVENTS: [&str; 11] = [
     "cut-sites",
     "mute-site",
     "drain-site",
+    "hang-router",
+    "cut-upstream",
+    "shut-uplink",
     "reroute",
     "cut-client-link",
     "wrong-key",
@@ -417,6 +452,9 @@ fn event(name: &str, when: When) -> Result<Event> {
         "crash-site" => Action::CrashSite(target?),
         "drain-site" => Action::DrainSite(target?, length),
         "restart-router" => Action::RestartRouter(target?),
+        "hang-router" => Action::HangRouter(target?, length),
+        "cut-upstream" => Action::CutUpstream(target?, length),
+        "shut-uplink" => Action::ShutUplink(target?, length),
         "reroute" => Action::Reroute(target?, length),
         "cut-client-link" => Action::CutClientLink(when.target, length),
         "change-catalog" => Action::ChangeCatalog(target?),
@@ -425,7 +463,7 @@ fn event(name: &str, when: When) -> Result<Event> {
              upgrade, downgrade, add-backend, \
              drain-backend, crash-backend, fail-backend, mend-backend, reload, enter, partition, split, loss, drain, undrain, \
              cut-sites, mute-site, crash-site, drain-site, restart-router, reroute, cut-client-link, \
-             add-vip, add-port, remove-services, \
+             hang-router, cut-upstream, shut-uplink, add-vip, add-port, remove-services, \
              rename-service, add-check, add-reset-check, change-check, remove-check, change-catalog, or a fault of the \
              environment such as filter-sources"
         ),

@@ -30,6 +30,8 @@ pub enum Topology {
     Bgp,
     /// Like lan, but members have a second link to a client-side LAN, on which they answer ARP and NDP for the VIP.
     Arp,
+    /// Like routed, but each member has an uplink to each of two routers, which run FRR with BGP and BFD. Needs root.
+    Fabric,
 }
 
 impl Topology {
@@ -40,6 +42,7 @@ impl Topology {
             Self::Routed => "routed",
             Self::Bgp => "bgp",
             Self::Arp => "arp",
+            Self::Fabric => "fabric",
         }
     }
 }

@@ -3,9 +3,10 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Result;
-use phalanx_netlink::{NextHop, Route};
+use phalanx_netlink::{Address, NextHop, Route};
 
-use super::{Host, SiteNamespaces, WorldOptions, clients_of, service_address};
+use super::fabric::inter_site_link;
+use super::{Host, SiteNamespaces, Topology, WorldOptions, clients_of, service_address};
 use crate::wan::{End, QUEUE, Wan};
 
 /// Links the sites' routers and adds routes to the hosts of other sites. Returns the next hop from each site to each
@@ -30,6 +31,9 @@ pub(super) fn connect<'a>(
             netlink.set_mtu(index, options.site_mtu)?;
             netlink.set_queue(index, QUEUE)?;
             netlink.set_up(index)?;
+            if options.topology == Topology::Fabric {
+                netlink.add_address(&Address { index, address: inter_site_link(from, to), prefix: 31 })?;
+            }
             let way = NextHop::direct(index);
             let (v4, v6) = clients_of(to);
             let there = hosts.clone().filter(|host| host.site == to).flat_map(|host| [host.v4, host.v6]);

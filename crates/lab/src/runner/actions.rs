@@ -15,6 +15,9 @@ impl Lab {
     /// Applies a change or fault to the running cluster.
     pub fn carry_out(&mut self, action: Action) -> Result<()> {
         let begun = Instant::now();
+        if let Action::DrainSite(number, _) = action {
+            self.delay_next_update(number)?;
+        }
         self.expect_withdrawal(action)?;
         match action {
             Action::Kill(id) => {
@@ -86,8 +89,8 @@ impl Lab {
             }
             Action::Reload(Some(id)) => self.member(id)?.1.reload()?,
             Action::Reload(None) => self.reload_all()?,
-            Action::Enter(_) if self.birds.is_some() => {
-                bail!("cannot set the entry member: in the bgp topology, BIRD controls the routes");
+            Action::Enter(_) if self.is_routed_by_bgp() => {
+                bail!("cannot set the entry member: in this topology, BGP controls the routes");
             }
             Action::Enter(_) if self.options.uses_arp() => {
                 bail!("cannot set the entry member: in the arp topology, the members elect it");
@@ -130,6 +133,11 @@ impl Lab {
             Action::CrashSite(number) => self.crash_site(number)?,
             Action::DrainSite(number, length) => self.drain_site(number, length)?,
             Action::RestartRouter(number) => self.restart_router(number)?,
+            Action::HangRouter(_, length)
+            | Action::CutUpstream(_, length)
+            | Action::ShutUplink(_, length) => {
+                self.begin_fabric_fault(action, length)?;
+            }
             Action::Reroute(number, length) => self.begin_site_fault(SiteFault::Reroute, number, length)?,
             Action::FailBackend(number) => self.set_failing(number, true)?,
             Action::MendBackend(number) => self.set_failing(number, false)?,

@@ -18,6 +18,7 @@ pub(super) struct Withdrawal {
     /// The index of the event's report.
     window: usize,
     site: usize,
+    /// The addresses of the members, or of the rack routers that lead to them.
     members: Vec<IpAddr>,
 }
 
@@ -32,9 +33,16 @@ impl Lab {
     /// Drains a site as `phalanx drain --site --for` does.
     pub(super) fn drain_site(&mut self, number: u32, length: Duration) -> Result<()> {
         let site = self.site_at(number)?;
-        ensure!(self.birds.is_some(), "only the routers of the bgp topology notice the drain of a site");
+        ensure!(
+            self.is_routed_by_bgp(),
+            "only the routers of the bgp and fabric topologies notice the drain of a site"
+        );
         let member = self.members.iter().find(|member| member.is_running()).context("no member runs")?;
-        admin_socket::drain_site(&member.socket(), &site_name(site), length)
+        admin_socket::drain_site(&member.socket(), &site_name(site), length)?;
+        if self.options.uses_fabric() {
+            self.begin_fabric_fault(Action::DrainSite(number, length), length)?;
+        }
+        Ok(())
     }
 
     /// Starts to time the withdrawal of the members that `action` takes out.
@@ -46,11 +54,15 @@ impl Lab {
             Action::CrashSite(number) | Action::DrainSite(number, _) => host.site as u32 + 1 == number,
             _ => false,
         });
-        let hosts: Vec<_> = hosts.filter(|_| self.birds.is_some()).collect();
+        let hosts: Vec<_> = hosts.filter(|_| self.is_routed_by_bgp()).collect();
         let (Some(first), Some(window)) = (hosts.first(), self.windows.len().checked_sub(1)) else {
             return Ok(());
         };
-        let members = hosts.iter().map(|host| host.address(self.options.ipv6)).collect();
+        let members = if self.options.uses_fabric() && matches!(action, Action::DrainSite(..)) {
+            self.world.rack_routers_of(first.site).map(|router| router.upstream_link().lower).collect()
+        } else {
+            hosts.iter().map(|host| host.address(self.options.ipv6)).collect()
+        };
         let withdrawal = Withdrawal { began: Instant::now(), window, site: first.site, members };
         // The crash of a site is also that of each of its members.
         if self.withdrawals.iter().all(|other| other.window != window) && self.is_routed(&withdrawal)? {

@@ -122,6 +122,7 @@ impl Lab {
             || !self.link_faults.is_empty()
             || !self.mistakes.is_empty()
             || !self.site_faults.is_empty()
+            || self.fabric_faults.iter().any(|fault| fault.is_active)
             || !self.returning.is_empty()
     }
 
@@ -222,7 +223,7 @@ impl Lab {
                 unprotected.get_or_insert_with(|| format!("member {id}: {}", health["reasons"]));
             }
         }
-        unprotected
+        unprotected.or_else(|| self.why_not_converged())
     }
 
     /// Keeps the lab running for `length`, or until it is interrupted.
@@ -298,8 +299,8 @@ impl Lab {
     fn ports(&self, fault: &LinkFault, member: Option<u32>) -> Vec<(&Netns, u32)> {
         let hosts = self.world.members.iter().filter(move |host| member.is_none_or(|id| host.number == id));
         let ports = hosts.flat_map(|host| {
-            let port = (*fault != LinkFault::NoCarrier).then_some(host.port);
-            port.into_iter().chain(host.client_port).map(move |port| (self.world.router_of(host), port))
+            let ports = self.world.ports_of(host).into_iter().filter(|_| *fault != LinkFault::NoCarrier);
+            ports.chain(host.client_port.map(|port| (self.world.router_of(host), port)))
         });
         ports.collect()
     }

@@ -14,6 +14,9 @@ const FAILOVER_WITHIN: Duration = Duration::from_secs(4);
 impl Lab {
     /// Cuts the client-side link of a member, or of the one that answers ARP if `None`.
     pub(super) fn cut_client_link(&mut self, id: Option<u32>, length: Duration) -> Result<()> {
+        if self.options.uses_fabric() {
+            bail!("members of the fabric topology have no client-side link: use --shut-uplink");
+        }
         let vip = self.world.service();
         if !self.options.uses_arp() {
             let Some(id) = id else {

@@ -2,9 +2,8 @@
 
 use anyhow::Result;
 
-use super::super::bird;
 use super::super::member::{self, ClusterFile};
-use super::super::network::{CLIENT_INTERFACE, INTERFACE};
+use super::super::{bird, frr};
 use super::{Lab, WEIGHT, method_name};
 
 impl Lab {
@@ -18,8 +17,13 @@ impl Lab {
         let key = self.directory.path.join(self.key_file_of(member.id));
         let weight = if self.drained.contains(&member.id) { 0 } else { WEIGHT };
         let text = file.settings_toml(member.id, self.world.members[index].v4, weight, &key);
-        let speaks_bgp = self.options.uses_bgp() && !self.options.uses_member_bird();
-        let text = if speaks_bgp { text + &bird::speaker_section(&self.world) } else { text };
+        let text = if self.options.uses_bgp() && !self.options.uses_member_bird() {
+            text + &bird::speaker_section(&self.world)
+        } else if self.options.uses_fabric() && !self.options.member_frr {
+            text + &frr::speaker_section(self.options.bfd)
+        } else {
+            text
+        };
         let text = if self.options.uses_catalog() {
             member.with_state_dir(&text)
         } else if self.options.checks_problems && self.options.upgrade_from.is_none() {
@@ -35,7 +39,13 @@ impl Lab {
     /// Returns the current settings and services of the member at `index`.
     pub(super) fn cluster_file(&self, index: usize) -> ClusterFile {
         let (member, host) = (&self.members[index], &self.world.members[index]);
-        let routes = if self.options.uses_member_bird() { bird::MEMBER_LINES } else { "" };
+        let routes = if self.options.uses_member_bird() {
+            bird::MEMBER_LINES
+        } else if self.options.member_frr {
+            frr::MEMBER_LINES
+        } else {
+            ""
+        };
         let arp = if self.options.uses_arp() || self.options.uses_nat() { member::ANSWER_ARP } else { "" };
         ClusterFile {
             seeds: self
@@ -59,11 +69,7 @@ impl Lab {
             service_lines: self.options.service_lines(&self.services),
             cluster_lines: self.options.cluster_lines(),
             forwarder: self.options.forwarder,
-            interfaces: if host.client_port.is_some() {
-                &[INTERFACE, CLIENT_INTERFACE]
-            } else {
-                &[INTERFACE]
-            },
+            interfaces: host.interfaces(),
             forwarder_lines: self.options.forwarder_lines.clone(),
             pin_dir: self.pins.as_ref().map(|pins| pins.of(member.id)),
             protocol: if self.options.udp { "udp" } else { "tcp" },

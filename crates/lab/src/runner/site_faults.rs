@@ -42,8 +42,8 @@ impl Lab {
     /// Injects a fault at a site for a length of time.
     pub(super) fn begin_site_fault(&mut self, fault: SiteFault, number: u32, length: Duration) -> Result<()> {
         let site = self.site_at(number)?;
-        if self.birds.is_some() && fault == SiteFault::Reroute {
-            bail!("cannot reroute: in the bgp topology, BIRD controls the routes");
+        if self.is_routed_by_bgp() && fault == SiteFault::Reroute {
+            bail!("cannot reroute: in this topology, BGP controls the routes");
         }
         self.site_faults.push(ActiveFault { until: Instant::now() + length, site, fault });
         self.apply_site_faults();

@@ -75,6 +75,7 @@ impl Lab {
         }
         report.affinity = self.options.affinity.then(|| self.backend_changes.check(&ledger.assignments()));
         report.problems.extend(report.affinity.as_ref().and_then(AffinityReport::problem));
+        report.problems.extend(self.long_waits(&ledger.failures()));
         let chaos = self.options.chaos.map(|seed| self.chaos_report(seed, &ledger));
         report.events = std::mem::take(&mut self.windows);
         for (event, window) in report.events.iter_mut().zip(ledger.windows()) {

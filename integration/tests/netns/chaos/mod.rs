@@ -1,6 +1,8 @@
 //! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links, with NAT and with affinity.
 //! XDP needs real root.
 
+mod fabric;
+
 use std::time::Duration;
 
 use phalanx::lab::{LabOptions, Topology};

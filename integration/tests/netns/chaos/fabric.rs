@@ -1,0 +1,92 @@
+//! Members with two routers that run FRR. The lab fails a run in which a client waits longer than 3 s for a fault.
+
+use std::time::Duration;
+
+use phalanx::lab::{Action, Event, LabOptions, Report, Topology};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{at, deviating, lossless, run, site};
+
+/// Longer than a client may wait.
+const FAULT: Duration = Duration::from_secs(5);
+
+fn fabric(then: &[Event]) -> LabOptions {
+    let options = site(100, &deviating(then));
+    LabOptions {
+        topology: Topology::Fabric,
+        advertisement_interval: Duration::from_secs(8),
+        short_rate: 10,
+        forwarder_lines: "max_flows = 65536".to_owned(),
+        duration: options.duration.map(|duration| duration + FAULT),
+        ..options
+    }
+}
+
+fn three_faults() -> LabOptions {
+    fabric(&[
+        at(2.0, Action::CutUpstream(2, FAULT)),
+        at(13.0, Action::ShutUplink(1, FAULT)),
+        at(24.0, Action::HangRouter(1, FAULT)),
+    ])
+}
+
+fn survives_three_faults(options: LabOptions) {
+    let report = lossless(options);
+    for what in ["cut upstream", "hang router"] {
+        assert!(longest_stall(&report, what) >= 200.0, "no packet was lost after {what}");
+    }
+}
+
+/// The routers sent their last update when the members started, so their next is due about 9 s after the drain.
+fn site_drain() -> LabOptions {
+    let length = Duration::from_secs(20);
+    LabOptions {
+        sites: 2,
+        members: 4,
+        advertisement_interval: Duration::from_secs(15),
+        duration: Some(length),
+        ..fabric(&[at(2.0, Action::DrainSite(1, length))])
+    }
+}
+
+/// Returns the longest stall, in milliseconds, after the event that begins with `what`.
+fn longest_stall(report: &Report, what: &str) -> f64 {
+    let event = report.events.iter().find(|event| event.what.starts_with(what)).expect("the event");
+    event.stall_max_ms.expect("connections")
+}
+
+#[test]
+fn traffic_avoids_a_failed_router_or_uplink_with_raw_sockets() {
+    survives_three_faults(three_faults());
+}
+
+#[test]
+fn traffic_avoids_a_failed_router_or_uplink_with_xdp() {
+    survives_three_faults(LabOptions { forwarder: ForwarderKind::Xdp, ..three_faults() });
+}
+
+#[test]
+fn traffic_avoids_a_failed_router_or_uplink_with_frr_on_the_members() {
+    survives_three_faults(LabOptions { member_frr: true, ..three_faults() });
+}
+
+#[test]
+fn hung_router_fails_the_run_without_bfd() {
+    let report = run(LabOptions { bfd: false, ..fabric(&[at(2.0, Action::HangRouter(1, FAULT))]) });
+    let names_the_fault =
+        |problem: &String| problem.contains("after hang router 1 for 5s, and the limit is 3 s");
+    assert!(report.problems.iter().any(names_the_fault), "{:?}", report.problems);
+}
+
+#[test]
+fn site_drain_waits_for_slow_advertisements() {
+    let report = lossless(site_drain());
+    let withdrawn_ms = report.events.iter().find_map(|event| event.withdrawn_ms).expect("the traffic moves");
+    assert!(withdrawn_ms > 3000.0, "the routers were too fast to show anything: {withdrawn_ms} ms");
+}
+
+/// The negative control of the test above: FRR withdraws the routes at once.
+#[test]
+fn site_drain_stalls_clients_with_frr_on_the_members() {
+    let report = run(LabOptions { member_frr: true, ..site_drain() });
+    assert!(longest_stall(&report, "drain site") > 3000.0);
+}

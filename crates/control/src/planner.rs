@@ -1,6 +1,6 @@
 //! Builds the forwarder's [`Plan`] from views, configuration and backend health.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -79,6 +79,8 @@ pub struct Destinations {
     pub backends: Vec<Destination>,
     /// The VIPs, which must not become the source address of a tunnel.
     pub vips: BTreeSet<IpAddr>,
+    /// The interfaces that services name for their VIPs.
+    pub vip_interfaces: BTreeMap<IpAddr, String>,
     /// The addresses of the services' previous load balancers, which are among `backends`.
     pub previous: BTreeSet<IpAddr>,
     /// Whether the forwarding plan translates the replies of any NAT backend.
@@ -486,6 +488,10 @@ impl Planner {
             members: self.rows.destinations(),
             backends: self.backends.destinations(|id| self.services.have(id)),
             vips: self.services().map(|service| service.address).collect(),
+            vip_interfaces: self
+                .services()
+                .filter_map(|service| Some((service.address, service.interface.clone()?)))
+                .collect(),
             previous: self.services().filter_map(|service| Some(service.previous?.ip())).collect(),
             has_nat_replies: !self.nat.table.is_empty(),
             nat_vips: nat_replies::nat_vips(self.services()),

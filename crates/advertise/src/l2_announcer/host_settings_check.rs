@@ -8,7 +8,7 @@ use phalanx_netlink::Netlink;
 use super::vip_interfaces::{self, Segment};
 use crate::advertisements::and_more;
 use crate::evaluator::gateways;
-use phalanx_config::Config;
+use phalanx_config::{Config, Placement};
 
 /// Lists the host settings that currently prevent correct answers. Each message is one sentence without a full stop.
 pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
@@ -24,8 +24,9 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
         return Ok(Vec::new());
     }
     let mut netlink = Netlink::open()?;
-    let found =
-        vip_interfaces::find(&mut netlink, &config.forwarder.interfaces, &addresses, &BTreeMap::new())?;
+    let named = config.services.iter().filter_map(|one| Some((one.address, one.interface.clone()?)));
+    let placements = named.map(|(vip, name)| (vip, Placement::Interfaces(vec![name]))).collect();
+    let found = vip_interfaces::find(&mut netlink, &config.forwarder.interfaces, &addresses, &placements)?;
     let own = netlink.addresses()?;
     let assigned = |is_gateway: bool| {
         // The daemon prepares the interfaces for the VIPs of its own servers.
@@ -91,7 +92,7 @@ pub(super) fn off_link_warning(
     } else {
         (
             "member.answer_arp: VIP",
-            "give an interface an address in the VIP's subnet, or route the VIP to the members",
+            "give an interface an address in the VIP's subnet, set the service's interface, or route the VIP to the members",
         )
     };
     Some(format!(

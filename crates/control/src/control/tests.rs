@@ -78,6 +78,8 @@ fn service() -> Service {
         },
         previous: None,
         gateway: None,
+        interface: None,
+        has_one_active: false,
         backends: vec![backend()],
     }
 }

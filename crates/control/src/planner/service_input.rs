@@ -17,6 +17,10 @@ pub struct Service {
     pub previous: Option<BackendId>,
     /// The floating gateway address of NAT backends.
     pub gateway: Option<IpAddr>,
+    /// The interface that the service names for its VIP.
+    pub interface: Option<String>,
+    /// Only one member's server takes new flows (`active = "one"`).
+    pub has_one_active: bool,
 }
 
 impl Deref for Service {

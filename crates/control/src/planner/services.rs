@@ -266,7 +266,9 @@ impl ServicePlan {
         suspects: &[IpAddr],
     ) -> PlanService {
         let config = &self.config;
-        let last_contact = all.last_contact.map(|(at, _)| at);
+        // An unknown datagram usually starts a flow, which must not reach the server that was active earlier.
+        let starts_on_active = config.has_one_active && config.protocol != TCP;
+        let last_contact = all.last_contact.map(|(at, _)| at).filter(|_| !starts_on_active);
         let earlier = self.takeover.as_ref().or(self.lost_slots.as_ref());
         // The handshakes that the latest missing member could not replicate come first. They used its own table.
         let earlier =

@@ -374,6 +374,8 @@ pub(super) fn service(backends: &[u8]) -> Service {
         },
         previous: None,
         gateway: None,
+        interface: None,
+        has_one_active: false,
         backends: backends
             .iter()
             .map(|last| BackendId::new([10, 0, 1, *last].into(), Method::IpIp, 0))
@@ -491,6 +493,21 @@ fn slots_from_the_last_contact_apply_while_a_member_is_missing() {
         planner.note_missing(after(300_000), true, agreed);
         assert_eq!(earlier(&planner).map(|_| "others"), expected);
         let _ = planner.expire(after(320_000));
+    }
+}
+
+#[test]
+fn unknown_datagram_never_goes_to_the_formerly_active_server() {
+    for (protocol, has_one_active, has_earlier) in [(UDP, true, false), (UDP, false, true), (TCP, true, true)]
+    {
+        let mut planner = of_three();
+        let mut pair = Service { has_one_active, ..service(&[1, 2]) };
+        pair.protocol = protocol;
+        planner.set_services(&[pair]);
+        planner.set_usable(0, &ranked(&service(&[1])), start());
+        planner.note_missing(start() + Duration::from_secs(10), true, None);
+        planner.set_usable(0, &ranked(&service(&[2])), start() + Duration::from_secs(13));
+        assert_eq!(planner.plan().services[0].earlier.is_some(), has_earlier, "{protocol} {has_one_active}");
     }
 }
 

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use anyhow::Context as _;
 use ipnet::IpNet;
 use phalanx_config::{Config, source_address};
-use phalanx_control::Destination;
+use phalanx_control::{Destination, Destinations};
 use phalanx_netlink::{Address, BpfFilter, Link, Lookup, Netlink};
 
 use super::interface_settings::InterfaceSettings;
@@ -57,15 +57,19 @@ impl Host {
         self.links.iter().find(|link| link.index == index)
     }
 
-    /// The interface on which the host must see a VIP's packets: the one in the VIP's subnet. Without one, it is that of
-    /// the forwarder's `interfaces` which has the default route, or else the first that is running.
+    fn link_named(&self, name: &str) -> Option<&Link> {
+        self.links.iter().find(|link| link.name == name)
+    }
+
+    /// The interface of a VIP whose services name none: the one in the VIP's subnet. Without one, it is that of the
+    /// forwarder's `interfaces` which has the default route, or else the first that is running.
     fn interface_of(&self, vip: IpAddr, interfaces: &[String]) -> Option<&Link> {
         let is_forwarders = |link: &&Link| interfaces.contains(&link.name);
         let in_subnet = self.addresses.iter().filter(|own| is_neighbour(own, vip));
         let in_subnet =
             in_subnet.filter_map(|own| self.link(own.index)).filter(|link| link.ethernet && !link.loopback);
         let default = self.defaults[usize::from(vip.is_ipv6())].and_then(|index| self.link(index));
-        let named = interfaces.iter().filter_map(|name| self.links.iter().find(|link| link.name == *name));
+        let named = interfaces.iter().filter_map(|name| self.link_named(name));
         in_subnet
             .min_by_key(|link| !is_forwarders(link))
             .or(default.filter(is_forwarders).filter(|link| link.running))
@@ -90,11 +94,12 @@ impl Host {
     }
 
     /// The redirects for the backends of this host.
-    fn routes(&self, backends: &[Destination], vips: &BTreeSet<IpAddr>, interfaces: &[String]) -> Routes {
+    fn routes(&self, backends: &[Destination], destinations: &Destinations, interfaces: &[String]) -> Routes {
         let mut routes = Routes::new();
         let entrances = self.entrances(backends);
-        for &vip in vips {
-            let Some(to) = self.interface_of(vip, interfaces) else { continue };
+        for &vip in &destinations.vips {
+            let named = destinations.vip_interfaces.get(&vip).and_then(|name| self.link_named(name));
+            let Some(to) = named.or_else(|| self.interface_of(vip, interfaces)) else { continue };
             for &from in entrances.iter().filter(|from| **from != to.index) {
                 routes.entry((from, to.index)).or_default().push(vip);
             }
@@ -102,7 +107,7 @@ impl Host {
         // Only this member sends the outer packets of a tunnel to its own host.
         let own_tunnels: BTreeSet<IpAddr> =
             backends.iter().filter(|backend| !backend.is_on_link()).map(|backend| backend.address).collect();
-        if let Some(from) = self.links.iter().find(|link| link.name == IN)
+        if let Some(from) = self.link_named(IN)
             && let Some(to) = self.links.iter().find(|link| link.loopback)
             && !own_tunnels.is_empty()
         {
@@ -127,15 +132,18 @@ impl Redirects {
         &mut self,
         netlink: &mut Netlink,
         backends: &[Destination],
-        vips: &BTreeSet<IpAddr>,
+        destinations: &Destinations,
     ) -> anyhow::Result<()> {
         // A member that has just started does not know its backends yet, and keeps its predecessor's filters.
         if backends.is_empty() && self.installed.as_ref().is_none_or(Routes::is_empty) {
             return Ok(());
         }
         let host = Host::read(netlink)?;
-        let routes =
-            if backends.is_empty() { Routes::new() } else { host.routes(backends, vips, &self.interfaces) };
+        let routes = if backends.is_empty() {
+            Routes::new()
+        } else {
+            host.routes(backends, destinations, &self.interfaces)
+        };
         let ipv4 = routes.iter().filter(|(_, addresses)| addresses.iter().any(IpAddr::is_ipv4));
         for link in ipv4.filter_map(|((_, to), _)| host.link(*to)) {
             if link.loopback {

@@ -114,7 +114,7 @@ impl LocalBackend {
         let needs_ipv6 = !local.backends.is_empty() && destinations.vips.iter().any(IpAddr::is_ipv6)
             || tunnelled.iter().any(|backend| backend.address.is_ipv6());
         let ipv6_problem = local.ipv6_problem.clone().filter(|_| needs_ipv6);
-        let redirects = self.redirects.update(&mut self.netlink, &local.backends, &destinations.vips);
+        let redirects = self.redirects.update(&mut self.netlink, &local.backends, destinations);
         let redirect_problem = redirects.err().map(|error| {
             format!(
                 "the host's firewall sees some clients' packets on phx-in or a tunnel device instead of the VIP's interface: \

@@ -280,6 +280,8 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             backends: backends(address, protocol),
             previous: None,
             gateway: None,
+            interface: None,
+            has_one_active: false,
         })
         .collect()
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::{Active, Config, ServiceSpec};
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
@@ -64,6 +64,8 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
         backends: service.backends.iter().map(|backend| service.backend_id(backend)).collect(),
         previous: service.previous_id(),
         gateway: service.gateway,
+        interface: service.interface.clone(),
+        has_one_active: service.on_members.as_ref().is_some_and(|own| own.active == Active::One),
     };
     services.iter().map(service).collect()
 }

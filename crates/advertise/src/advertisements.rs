@@ -135,8 +135,8 @@ impl Advertisements {
         member_servers::preference(vip, &self.members)
     }
 
-    /// Returns the silent member that had `vip`, while this member waits for `takeover_delay`.
-    pub fn silent_holder(&self, vip: IpAddr) -> Option<MemberId> {
+    /// Returns the member whose server stays active for `vip`, while this member waits for `takeover_delay`.
+    pub fn presumed_holder(&self, vip: IpAddr) -> Option<MemberId> {
         *self.delayed.get(&vip)?
     }
 

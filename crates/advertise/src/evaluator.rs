@@ -228,6 +228,7 @@ impl Evaluator {
             is_drained: inputs.drained,
             awaits_offers,
             delayed: &delayed,
+            resumable: &self.takeovers.resumable,
             priority_changes: &inputs.priority_changes,
         };
         offer.servers = self.offer.servers.next(&situation, &offer.vips);

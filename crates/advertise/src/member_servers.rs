@@ -4,7 +4,7 @@
 //! files have different priorities thus elect the same member.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -144,6 +144,8 @@ pub(crate) struct Situation<'a> {
     /// A peer's offer is yet to arrive, and may claim a VIP.
     pub(crate) awaits_offers: bool,
     pub(crate) delayed: &'a Delayed,
+    /// See [`crate::takeover_delay::Takeovers::resumable`].
+    pub(crate) resumable: &'a BTreeSet<IpAddr>,
     pub(crate) priority_changes: &'a [PriorityChange],
 }
 
@@ -232,7 +234,9 @@ impl ServerOffer {
                 Some((servers.iter().find_map(|server| peer.claim(server.service.address))?, peer.id))
             });
             let may_hold = situation.is_ready && !is_delayed && (held || !situation.awaits_offers);
-            let best = best_first(of_peers.chain([(claim(held), situation.local)]).collect())[0];
+            // A peer's offer may not show yet that it waits for this member.
+            let ranks_as_holder = held || situation.resumable.contains(&first.service.address);
+            let best = best_first(of_peers.chain([(claim(ranks_as_holder), situation.local)]).collect())[0];
             let claim = claim(may_hold && best == situation.local);
             next.claims.extend(servers.iter().map(|server| (server.service.address, claim)));
         }

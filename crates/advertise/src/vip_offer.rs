@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::Standing;
 use crate::handicap::RouterState;
 use crate::hook_state::HookOffer;
-use crate::member_servers::{Claim, ServerOffer};
+use crate::member_servers::{Claim, ServerOffer, ServerState};
 use crate::router_evidence::{RouterTest, RouterTests};
 
 /// The VIPs that one member can advertise. This is a wire format.
@@ -196,17 +196,31 @@ impl Member {
         self.offer.as_ref()?.servers.claims.get(&address).copied()
     }
 
-    /// Returns true if the member does not have the VIP by its own decision, and not for lack of readiness or information.
+    /// Returns true if the member does not have the VIP by its own decision, and not for lack of readiness, information
+    /// or a link.
     pub(crate) fn has_released(&self, address: IpAddr) -> bool {
         self.offer.as_ref().is_some_and(|offer| {
             self.claim(address).is_none_or(|claim| {
                 !claim.holds
                     && (offer.drained
                         || offer.servers.is_leaving
-                        || claim.has_failures()
-                        || claim.is_available())
+                        || (claim.has_failures() || claim.is_available()) && !self.lacks_link(address))
             })
         })
+    }
+
+    /// Returns true if the member's offer says that its link to the LAN of its server's VIP is down.
+    pub(crate) fn lacks_link(&self, address: IpAddr) -> bool {
+        let mut states = self.offer.iter().flat_map(|offer| &offer.servers.states);
+        !self.vip(address).is_some_and(|vip| vip.l2)
+            && states.any(|(service, state)| {
+                service.address == address && matches!(state, ServerState::Unreachable(_))
+            })
+    }
+
+    /// Returns true if gossip says that the member has withdrawn the VIP since its offer was fetched.
+    pub(crate) fn has_just_withdrawn(&self, address: IpAddr) -> bool {
+        self.vip(address).is_some_and(|vip| vip.l2) && !self.can_answer(address)
     }
 
     /// Returns true if the member knows the VIP's LAN. Version 0.3 offers ARP and NDP only if it does.

@@ -42,6 +42,7 @@ macro_rules! scenarios {
 
 scenarios!(
     only_a_long_silence_promotes_the_standby,
+    flap_of_the_holders_link_moves_the_vip_at_most_once,
     weight_moves_the_vip_only_if_it_outweighs_the_priorities,
     no_server_is_reached_while_the_script_fails_everywhere,
     vip_outside_the_subnet_works,
@@ -105,16 +106,17 @@ impl Machines {
         until_reaches(&self.pair.network.client, self.vip, &[id]);
     }
 
-    /// Returns the machines that new connections reach during `time`.
+    /// Returns the machines that new connections reach during `time`, with an entry for each change.
     fn reached_during(&self, time: Duration) -> Vec<u32> {
         let end = Instant::now() + time;
-        let mut reached = BTreeSet::new();
+        let mut reached = Vec::new();
         while Instant::now() < end {
             let attempt = || served_by(&connect(self.vip, Duration::from_millis(200))?);
             reached.extend(self.pair.network.client.enter(attempt).unwrap().ok());
             std::thread::sleep(Duration::from_millis(20));
         }
-        reached.into_iter().collect()
+        reached.dedup();
+        reached
     }
 
     /// Opens a connection to machine 1, whose replies it awaits for 25 s.
@@ -160,6 +162,31 @@ fn only_a_long_silence_promotes_the_standby(mut machines: Machines) {
     machines.set_port(1, "nomaster");
     machines.until_reaches(2);
     until("the standby is promoted", || machines.path("promoted2").exists());
+}
+
+fn flap_of_the_holders_link_moves_the_vip_at_most_once(mut machines: Machines) {
+    machines.start("", "nopreempt\nnotify_master \"/bin/touch @promoted%\"");
+    std::thread::sleep(2 * SECOND);
+    let mut holder = 1;
+    for milliseconds in [1100, 2000, 400, 1400] {
+        let standby = 3 - holder;
+        let promoted = machines.path(&format!("promoted{standby}"));
+        let _ = std::fs::remove_file(&promoted);
+        machines.set_port(holder, "down");
+        std::thread::sleep(Duration::from_millis(milliseconds));
+        machines.set_port(holder, "up");
+        let reached = machines.reached_during(7 * SECOND);
+        let has_moved = promoted.exists();
+        let allowed =
+            if has_moved { [vec![holder, standby], vec![standby]] } else { [vec![holder], vec![holder]] };
+        assert!(
+            allowed.contains(&reached),
+            "{milliseconds} ms on {holder}: {reached:?}, promoted: {has_moved}"
+        );
+        if has_moved {
+            holder = standby;
+        }
+    }
 }
 
 fn weight_moves_the_vip_only_if_it_outweighs_the_priorities(mut machines: Machines) {

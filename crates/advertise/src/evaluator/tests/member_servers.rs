@@ -215,6 +215,75 @@ fn standby_waits_again_when_its_link_returns() {
     assert_eq!(takers(&mut cluster, DELAY, &[1]), [2]);
 }
 
+fn set_link(cluster: &mut Cluster, id: usize, is_up: bool) {
+    let link = if is_up { heard_except(&[]) } else { Link::Down { interface: "eth0".to_owned() } };
+    cluster.inputs(id).links.insert(address(0), link);
+}
+
+/// Evaluates one member, without a new exchange of offers.
+fn alone(cluster: &mut Cluster, id: usize) -> Advertisements {
+    let (evaluator, inputs) = &mut cluster.0[id - 1];
+    evaluator.evaluate(inputs)
+}
+
+#[test]
+fn standby_waits_for_a_holder_that_has_lost_its_link() {
+    let mut cluster = delayed(&[150, 100], false);
+    set_link(&mut cluster, 1, false);
+    assert_eq!(takers(&mut cluster, Duration::ZERO, &[]), [0; 0]);
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[]), [0; 0]);
+    assert_eq!([1, 2].map(|id| alone(&mut cluster, id).presumed_holder(address(0))), [Some(MemberId(1)); 2]);
+    assert_eq!(takers(&mut cluster, DELAY / 2, &[]), [2]);
+}
+
+#[test]
+fn standby_waits_when_only_gossip_has_reported_the_withdrawal() {
+    let mut cluster = delayed(&[150, 100], false);
+    let holder = &mut cluster.inputs(2).members[0];
+    holder.summary = Some(phalanx_membership::OfferSummary { serial: u32::MAX, answers_any: false });
+    holder.exceptions = None;
+    assert_eq!(alone(&mut cluster, 2).has(address(0)), None);
+}
+
+#[test]
+fn holder_takes_the_vip_back_before_it_learns_that_the_standby_waits() {
+    let mut cluster = delayed(&[150, 100], false);
+    cluster.inputs(2).servers[0].priority = 200;
+    assert_eq!(takers(&mut cluster, Duration::ZERO, &[]), [1]);
+    for is_up in [false, true] {
+        set_link(&mut cluster, 1, is_up);
+        assert_eq!(alone(&mut cluster, 1).offer.servers.holds(address(0)), is_up);
+    }
+}
+
+#[test]
+fn standby_waits_a_little_longer_for_a_holder_that_is_rejoining() {
+    for becomes_ready in [true, false] {
+        let mut cluster = delayed(&[150, 100], false);
+        cluster.inputs(1).ready = false;
+        takers(&mut cluster, Duration::ZERO, &[]);
+        assert_eq!(takers(&mut cluster, DELAY, &[]), [0; 0]);
+        assert_eq!(
+            [1, 2].map(|id| alone(&mut cluster, id).presumed_holder(address(0))),
+            [Some(MemberId(1)); 2]
+        );
+        cluster.inputs(1).ready = becomes_ready;
+        let time = Duration::from_secs(if becomes_ready { 0 } else { 4 });
+        assert_eq!(takers(&mut cluster, time, &[]), [2]);
+    }
+}
+
+#[test]
+fn former_holder_expects_a_successor_after_a_long_outage() {
+    let mut cluster = delayed(&[150, 100], false);
+    set_link(&mut cluster, 1, false);
+    alone(&mut cluster, 1);
+    cluster.inputs(1).now += 2 * DELAY;
+    set_link(&mut cluster, 1, true);
+    cluster.inputs(1).members[1].offer = None;
+    assert_eq!(alone(&mut cluster, 1).presumed_holder(address(0)), Some(MemberId(2)));
+}
+
 #[test]
 fn planned_move_and_failed_check_do_not_wait() {
     let changes: [fn(&mut Inputs); _] = [

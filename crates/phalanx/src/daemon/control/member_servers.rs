@@ -194,10 +194,10 @@ impl MemberServers {
         self.update_peers(now, file.member.id, view, offers);
         let (mut servers, mut reports) = (PeerServers::new(), Vec::new());
         let mut roles = Roles::default();
-        // Until `takeover_delay` has passed, the server of a silent member stays the active one.
+        // Until `takeover_delay` has passed, the server of a holder that is silent or has lost its link stays the active one.
         let exclusive = on_members(services).filter(|(_, settings)| settings.active == Active::One);
-        let silent_holders: BTreeMap<_, _> = exclusive
-            .filter_map(|(service, _)| Some((service.key(), offers.silent_holder(service.address)?)))
+        let presumed_holders: BTreeMap<_, _> = exclusive
+            .filter_map(|(service, _)| Some((service.key(), offers.presumed_holder(service.address)?)))
             .collect();
         for (id, peer) in &self.peers {
             for (service, state) in &peer.offer.states {
@@ -209,13 +209,14 @@ impl MemberServers {
                     is_wavering: peer.presence == Presence::Active && offers.is_wavering(*id, *service),
                     reason,
                 };
+                let is_holder = presumed_holders.get(service) == Some(id);
                 let presence = match peer.presence {
-                    Presence::Suspected | Presence::Down { .. }
-                        if silent_holders.get(service) == Some(id) =>
-                    {
-                        Presence::Active
-                    }
+                    Presence::Suspected | Presence::Down { .. } if is_holder => Presence::Active,
                     presence => presence,
+                };
+                let state = match state {
+                    ServerState::Unreachable(_) if is_holder => &ServerState::Undecided { in_use: true },
+                    state => state,
                 };
                 reports.extend(presence.health(*id, state).map(report));
             }
@@ -223,7 +224,9 @@ impl MemberServers {
         }
         let own = offers.own_servers();
         for (service, state) in &own.states {
-            if let ServerState::Unreachable(reason) = state {
+            if let ServerState::Unreachable(reason) = state
+                && presumed_holders.get(service) != Some(&file.member.id)
+            {
                 reports.push(Report {
                     service: *service,
                     address: file.member.address,
@@ -238,7 +241,7 @@ impl MemberServers {
             let mut members = offers.preference(service.address);
             let state = |id: &MemberId| offers.servers(*id)?.states.get(&service.key());
             members.sort_by_key(|id| !state(id).is_some_and(ServerState::is_usable));
-            members.splice(..0, silent_holders.get(&service.key()).copied());
+            members.splice(..0, presumed_holders.get(&service.key()).copied());
             roles.preference.insert(service.key(), members);
         }
         let before = std::mem::replace(

@@ -68,16 +68,20 @@ impl Evidence<'_> {
         self.health.is_unhealthy(service.key(), service.backend_id(backend))
     }
 
-    /// Returns true if another server has the new connections, and this one may not keep its old ones.
+    /// Returns true if another server is active and usable, and this one may not keep its old ones.
     fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
         let awaits_deadline = |subject: Subject| {
             self.overrides.get(self.now, &subject).and_then(|set| set.resets).is_some_and(|at| self.now < at)
         };
         let of_member = server.member.map(|member| Subject::Member(member.0));
+        let has_taken_over = |other: &BackendSpec| {
+            !other.spare
+                && other.effective_weight() > 0
+                && self.health.is_usable(service.key(), service.backend_id(other))
+        };
         service.resets_on_move()
             && server.spare
-            && service.has_regular_backend()
-            && !self.health.uses_spares(service.key())
+            && service.backends.iter().any(has_taken_over)
             && !of_member
                 .into_iter()
                 .chain([Subject::Backend(service.key(), server.key())])

@@ -560,6 +560,8 @@ fn server_loses_its_connections_only_with_its_machine_or_by_on_move() {
         ("..", OnMove::Reset, &[], &[Ground::Standby]),
         // The standby has the new connections, although the roles have not changed yet.
         ("x.", OnMove::Reset, &[], &[]),
+        // A replica has the VIP while the primary's daemon is down, and takes nothing over.
+        ("xx", OnMove::Reset, &[], &[]),
         (".x", OnMove::Keep, &[], &[]),
         (".x", OnMove::Keep, &[2], &[Ground::Failure]),
         // The server counts as healthy until `takeover_delay` has passed.

@@ -9,6 +9,7 @@
 //! except to a VIP with one active member: that is unreachable, because this host's server may be on standby.
 //!
 //! A standby also routes the packets of its containers and of other networks to the VIP, as a host without the VIP would.
+//! It exempts them and its own from destination NAT, which would lead them to a port that one of its containers publishes.
 
 mod open_sockets;
 
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_config::Config;
 use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
-use phalanx_netlink::{Address, Family, Netlink, Route, RouteKind};
+use phalanx_netlink::{Address, Exemptions, Family, NatExemptions, Netlink, Route, RouteKind};
 use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -99,6 +100,9 @@ struct State {
     guarded: BTreeSet<IpAddr>,
     settings: InterfaceSettings,
     hairpin: Hairpin,
+    nat_exemptions: NatExemptions,
+    /// The last change of `nat_exemptions` has failed.
+    lacks_exemptions: bool,
     tunnel_end: Option<TunnelEnd>,
     /// Why clients' packets do not reach the server, by VIP.
     obstacles: BTreeMap<IpAddr, String>,
@@ -122,6 +126,8 @@ impl OwnServer {
                 SocketAddr::new(config.member.address, config.cluster.handoff_port),
                 tag(config),
             ),
+            nat_exemptions: NatExemptions::new(format!("phalanx-{}", config.cluster.handoff_port)),
+            lacks_exemptions: false,
             tunnel_end: None,
             obstacles: BTreeMap::new(),
         };
@@ -315,6 +321,7 @@ impl State {
         for vip in self.needs.vips.difference(&self.needs.standby) {
             self.netlink.deliver_local_address(*vip)?;
         }
+        let mut exemptions = Exemptions::new();
         for &vip in &self.needs.standby {
             let mut local_on: BTreeSet<String> = DELIVERY_INTERFACES.map(str::to_owned).into();
             local_on.extend(self.interfaces.iter().cloned());
@@ -335,7 +342,16 @@ impl State {
                     .delete_route(&Route { protocol: KERNEL_ROUTE, ..Route::new(vip, 128, Vec::new()) });
             }
             self.netlink.route_local_address(vip, &local_on)?;
+            exemptions.insert(vip, local_on);
         }
+        // Most hosts with NAT publish no port on the VIP, so an old kernel is no problem of the cluster.
+        let result = self.nat_exemptions.set(&exemptions);
+        if let Err(error) = &result
+            && !self.lacks_exemptions
+        {
+            tracing::warn!(%error, "cannot exempt the VIPs of standby servers from destination NAT");
+        }
+        self.lacks_exemptions = result.is_err();
         Ok(())
     }
 

@@ -71,6 +71,34 @@ fn rules_for_the_interface_apply_with_xdp() {
     ["l2", "gue"].into_iter().for_each(|method| rules_for_the_interface_apply(ForwarderKind::Xdp, method));
 }
 
+#[test]
+fn rules_for_the_named_interface_apply_to_a_vip_in_no_subnet() {
+    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
+        let mut pair = Pair::new(forwarder);
+        pair.forwarder_lines = "interfaces = [\"eth0\", \"eth1\"]";
+        let _servers = pair.servers();
+        let mut sections = services("interface = \"eth1\"");
+        let foreign = FAMILIES.map(|family| family.address(9, 100));
+        for (family, vip) in FAMILIES.into_iter().zip(foreign) {
+            sections = sections.replace(&family.vip().to_string(), &vip.to_string());
+            ip(&pair.network.near, &format!("route add {vip} dev eth0"));
+        }
+        for id in MEMBERS {
+            let chain = format!("type filter hook input priority 0; iifname != eth1 tcp dport {PORT} drop;");
+            nft(pair.host(id), &format!("table inet host {{ chain input {{ {chain} }}; }}"));
+        }
+        pair.start(&sections);
+        for vip in foreign {
+            until_reaches(&pair.network.near, SocketAddr::new(vip, PORT), &MEMBERS);
+        }
+        let mut check = Command::new(program());
+        check.args(["check", "--config"]).arg(pair.config_path(1));
+        let output = pair.host(1).enter(|| check.output()).unwrap().unwrap();
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success() && !said.contains("cannot be advertised"), "{said}");
+    }
+}
+
 /// Returns a container on `host`, behind masquerading.
 fn container_on(host: &Netns) -> Netns {
     let container = Netns::new("container").unwrap();
@@ -115,4 +143,41 @@ fn containers_reach_only_the_active_server() {
         pair.stop(1);
         assert!(!ip(pair.host(1), "rule").contains("proto 80"));
     }
+}
+
+#[test]
+fn published_port_leads_only_to_the_active_machines_container() {
+    const PUBLISHED: u16 = 8081;
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let has_table = |pair: &Pair, id| {
+        stdout_of(pair.host(id), Command::new("nft").arg("list tables")).contains("phalanx")
+    };
+    pair.start(&services("active = \"one\"\npriority = { lb1 = 150, lb2 = 100 }"));
+    pair.until_held_by(1);
+    until("member 2 is on standby", || ip(pair.host(2), "rule").contains("proto 80"));
+    assert!(!has_table(&pair, 2), "a host without NAT gets no connection tracking");
+
+    let containers = MEMBERS.map(|id| container_on(pair.host(id)));
+    let _servers = MEMBERS.map(|id| Server::start(&containers[id as usize - 1], move |_| id as u8));
+    let local = format!("fib daddr type local tcp dport {PUBLISHED} dnat");
+    let rules = format!("{local} ip to 172.17.0.2:{PORT}; {local} ip6 to [fd17::2]:{PORT};");
+    for id in MEMBERS {
+        for hook in ["prerouting", "output"] {
+            let chain = format!("chain {hook} {{ type nat hook {hook} priority -100; {rules} }}");
+            nft(pair.host(id), &format!("table inet containers {{ {chain}; }}"));
+        }
+    }
+    let until_active = |pair: &Pair, active: u32, standby: u32| {
+        for from in [&pair.network.client, pair.host(1), pair.host(2), &containers[standby as usize - 1]] {
+            for family in FAMILIES {
+                until_reaches(from, SocketAddr::new(family.vip(), PUBLISHED), &[active]);
+            }
+        }
+    };
+    until_active(&pair, 1, 2);
+    pair.run_ok(1, &["drain", "--member", "lb1"]);
+    until_active(&pair, 2, 1);
+    assert!(has_table(&pair, 1));
+    pair.member_mut(1).kill().unwrap();
+    until("the table has ended with the daemon", || !has_table(&pair, 1));
 }

@@ -39,6 +39,8 @@ const TCP_CHECK: &str = "health = { kind = \"tcp\", port = 80, interval = \"300m
 struct Pair {
     daemons: Daemons,
     forwarder: ForwarderKind,
+    /// Further lines of `[forwarder]`.
+    forwarder_lines: &'static str,
     network: Network,
 }
 
@@ -62,7 +64,7 @@ impl Pair {
         let network = Network::build(MEMBERS.len() as u32, forwarder);
         let daemons =
             Daemons::new(network.members.clone(), &program(), SiteDirectory::temporary().with_pins());
-        Self { daemons, forwarder, network }
+        Self { daemons, forwarder, forwarder_lines: "", network }
     }
 
     fn host(&self, id: u32) -> &Netns {
@@ -75,9 +77,10 @@ impl Pair {
         let text = format!(
             "[member]\nname = \"lb{id}\"\nseeds = [\"1@{one}\", \"2@{two}\"]\nanswer_arp = true\n\
              [cluster]\nname = \"pair\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
-             [forwarder]\nkind = \"{}\"\nmax_flows = 16384\npin_dir = \"{}\"\n[admin]\nlisten = \"{}\"\n{sections}",
+             [forwarder]\nkind = \"{}\"\nmax_flows = 16384\npin_dir = \"{}\"\n{}\n[admin]\nlisten = \"{}\"\n{sections}",
             self.forwarder.as_str(),
             self.directory.pin_dir(id).display(),
+            self.forwarder_lines,
             metrics::ADMIN,
         );
         let member = self.member(id);

@@ -141,6 +141,11 @@ pub(crate) fn import(
     let what = "stop keepalived on a machine before you start its member, which takes the packets for the addresses \
                 even without advertising them";
     notes.review_traffic(file, what);
+    if director.groups.iter().any(Group::has_hooks) {
+        let what = "an address with a notify script gets on_move = \"reset\", so a move ends its connections, as with \
+                    keepalived: for a proxy, remove that line to keep them";
+        notes.review(file, what);
+    }
     if !director.groups.iter().all(Group::has_hooks) {
         let what = "open connections stay on their machine's server when an address without a notify script moves, where \
                     keepalived breaks them: for a database or a broker, set on_move = \"reset\"";

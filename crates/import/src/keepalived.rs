@@ -9,7 +9,7 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use phalanx_config::{Environment, RunAs};
+use phalanx_config::Environment;
 
 use crate::files::Files;
 use crate::ipvs::{self, Director};
@@ -59,7 +59,7 @@ pub(crate) fn read(
         notes,
         passwords,
         sandbox: Sandbox::new(files),
-        default_user: None,
+        default_user: Ok(None),
         is_on_members: false,
         refusal: None,
     };
@@ -84,8 +84,8 @@ struct Reader<'a> {
     notes: &'a mut Notes,
     passwords: Passwords,
     sandbox: Sandbox<'a>,
-    /// The user of the scripts that name none, unless that is root.
-    default_user: Option<RunAs>,
+    /// The user of the scripts that name none.
+    default_user: users::User,
     /// See [`Director::is_on_members`]. It is set after the virtual servers have been read.
     is_on_members: bool,
     /// The first template variable where a value is needed. It ends the import.

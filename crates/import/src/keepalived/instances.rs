@@ -134,10 +134,19 @@ fn note_weights(group: &Group, own: &[At<Tracker>], instance: &Statement, reader
     if weights().next().is_none() {
         return;
     }
-    if !group.preempt {
+    if group.preempt {
+        let what = "a weight moves the address at once, where keepalived waits for three adverts: a script that changes on \
+                    two machines at almost the same time can move it there and back";
+        reader.notes.changed(&instance.location, what);
+    } else {
         let what = "with nopreempt a weight never moves the address, as in keepalived: remove the weight and import again if \
                     a failure should";
         reader.notes.review(&instance.location, what);
+    }
+    if let Some(script) = instance.children().iter().find(|child| child.keyword == "notify") {
+        let what =
+            "the script's fourth argument is the priority as written, while keepalived adds the weights";
+        reader.notes.changed(&script.location, what);
     }
     let [lowest, highest] = [i32::min, i32::max]
         .map(|part| group.priority.cast_signed() + weights().map(|weight| part(weight, 0)).sum::<i32>());

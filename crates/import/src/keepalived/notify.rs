@@ -26,6 +26,7 @@ pub(super) fn read(block: &Statement, kind: &str, priority: u32, reader: &mut Re
                 reader.notes.review(&statement.location, what);
             }
             let run_as = users::of_words(account, &statement.location, reader);
+            let run_as = run_as.inspect_err(|why| reader.leave_out_entry(statement, why)).ok()?;
             Some(statement.location.with(Program { command, run_as }))
         });
     // keepalived goes from FAULT to BACKUP, but a member releases a VIP only once.
@@ -56,6 +57,9 @@ pub(super) fn read(block: &Statement, kind: &str, priority: u32, reader: &mut Re
     for hook in &hooks {
         let what = "a notify script becomes a hook, which is repeated until it exits with status 0, and runs only when \
                     the member starts, takes the VIP or releases it: not when a standby fails, recovers or stops";
+        reader.notes.changed(&hook.location, what);
+        let what = "a starting member runs only the script of its first state: MASTER without BACKUP before it, and BACKUP \
+                    where keepalived runs FAULT; a reload runs a changed script for the present state";
         reader.notes.changed(&hook.location, what);
         let what = "a hook holds up the VIP's next hook until it exits, and its background processes are then killed";
         reader.notes.changed(&hook.location, what);

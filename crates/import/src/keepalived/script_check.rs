@@ -25,7 +25,7 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
         reader.notes.changed(&dynamic.location, what);
         command.splice(..0, DYNAMIC_WRAPPER.map(str::to_owned));
     }
-    Ok(Probe::Script(Program { command, run_as: users::of_block(checker, reader) }))
+    Ok(Probe::Script(Program { command, run_as: users::of_block(checker, reader)? }))
 }
 
 /// Reads the command that is the first argument of `path`.
@@ -66,13 +66,12 @@ pub(super) fn command(path: &Statement, reader: &mut Reader<'_>) -> Result<Vec<S
             reader.notes.review(location, what);
         }
         if !program.starts_with('/') {
-            let what = "the program has no absolute path, so env searches for it: if it is missing, the check fails, \
-                        while keepalived skips the check";
-            if !is_hook {
-                reader.notes.changed(location, what);
-            }
             command.insert(0, PATH_SEARCH.to_owned());
         }
+    }
+    if !is_hook {
+        let what = "if the program is missing or not executable, the script counts as failed, while keepalived ignores it";
+        reader.notes.changed(location, what);
     }
     reader.notes.review(
         location,

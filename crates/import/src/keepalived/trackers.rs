@@ -125,7 +125,7 @@ fn script(block: &Statement, reader: &mut Reader<'_>) -> Result<Tracker, &'stati
         let parse = |word: &str| leading_number(word).filter(|count| (1..=checks::MAX_FALL).contains(count));
         reader.setting(scope, &[keyword], "1 to 100", parse).map_or(1, |at| at.value)
     });
-    let program = Program { command, run_as: users::of_block(block, reader) };
+    let program = Program { command, run_as: users::of_block(block, reader)? };
     Ok(Tracker { program, suits_any_user: false, interval, timeout, rise, fall, weight: 0 })
 }
 

@@ -201,6 +201,25 @@ fn each_notify_script_keeps_its_user() {
 }
 
 #[test]
+fn script_that_keepalived_refuses_to_run_as_root_is_left_out() {
+    let secured = |text: String, line: &str| {
+        accepted(format!("{text}global_defs {{\nenable_script_security\n{line}\n}}"))
+    };
+    secured(tracked("script /bin/check"), "").lacks("/bin/check").notes(7, "does not run it either");
+    secured(instance("notify /bin/log"), "").lacks("/bin/log").notes(5, "does not run it either");
+    secured(tracked("script /bin/check\nuser root"), "").has("/bin/check");
+    secured(instance("notify /bin/log"), "script_user root").has("/bin/log");
+}
+
+#[test]
+fn differences_of_notify_scripts_are_noted() {
+    let plain = accepted(instance("notify /bin/log"));
+    plain.notes(5, "first state").notes(0, "gets on_move").is_silent_on("fourth argument");
+    let weighted = tracked("script /bin/true\nweight -60").replace("track_s", "notify /bin/log\ntrack_s");
+    accepted(weighted).notes(5, "fourth argument").notes(1, "moves the address at once");
+}
+
+#[test]
 fn several_scripts_must_all_pass() {
     let passes = |second: &str| {
         let text =

@@ -43,7 +43,8 @@ fn shell_syntax_cannot_make_a_failing_program_pass() {
     assert!(passes("misc_path \"true a&false\""));
     script("misc_path \"/bin/a | /bin/b\"").notes(6, "plain arguments");
     script("misc_path \"/bin/sh -c '/bin/a | /bin/b'\"").is_silent_on("plain arguments");
-    script("misc_path check").notes(6, "no absolute path");
+    script("misc_path check").notes(6, "is missing");
+    script("misc_path /bin/check").notes(6, "is missing");
 }
 
 #[test]

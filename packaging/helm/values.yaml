@@ -12,7 +12,7 @@
 #     bgp: {communities: ["65000:1"]}
 pools: []
 
-# The section [bgp], with its routers as `peers`. Changes need no restart, unless they name another Secret.
+# The section [bgp], with its routers as `peers`. A change of anything but route attributes starts a rolling update.
 #   asn: 65001
 #   peers:
 #     - address: gateway           # each node's default gateway, or an address

@@ -43,6 +43,9 @@ pub struct BgpPeering {
     /// Why the member sends no packets through this router while it has another, or absent. Since version 0.5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub avoided: Option<String>,
+    /// True while the member waits, because another daemon on its host has the session. Since version 0.5.
+    #[serde(default)]
+    pub yields: bool,
 }
 
 impl BgpPeering {

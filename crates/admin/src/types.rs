@@ -512,6 +512,9 @@ pub struct Health {
     /// True if one of the reasons is that backups have not acknowledged some flows yet.
     #[serde(default)]
     pub awaits_acknowledgements: bool,
+    /// Why the member has no BGP session for a VIP that other members advertise. Otherwise absent. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lacks_peering: Option<String>,
     /// Further information that affects neither `ready` nor `safe_to_lose`.
     #[serde(default)]
     pub notes: Vec<String>,

@@ -195,6 +195,14 @@ impl Advertisements {
         self.vips.values().any(|vip| vip.bgp == Some(Ok(())))
     }
 
+    /// Returns a VIP that other members advertise by routes, and that this member lacks only a BGP session for.
+    pub fn lacks_peering_for(&self) -> Option<IpAddr> {
+        // A member that has just joined is not ready for a moment, which hides the other reasons.
+        let lacks =
+            |vip: &Advertisement| matches!(vip.bgp, Some(Err(Reason::NoPeering(_) | Reason::NotReady)));
+        self.vips.iter().find(|(_, vip)| lacks(vip) && !vip.routed_by.is_empty()).map(|(address, _)| *address)
+    }
+
     /// Returns true if a member other than `local` advertises a route to a VIP.
     pub fn has_other_routes(&self, local: MemberId) -> bool {
         self.vips.values().flat_map(|vip| &vip.routed_by).any(|member| *member != local)
@@ -254,9 +262,9 @@ impl Advertisements {
         let orphans = self.vips.iter().filter(|(_, vip)| vip.elected.is_none() && vip.routed_by.is_empty());
         let describe = |(address, vip): (&IpAddr, &Advertisement)| {
             // A member that is not ready knows too little of the others, and has its own problem.
-            let reason = vip
-                .obstacle()
-                .filter(|why| !matches!(why, Reason::NotReady | Reason::Leaving | Reason::Delayed))?;
+            let reason = vip.obstacle().filter(|why| {
+                !matches!(why, Reason::NotReady | Reason::Leaving | Reason::Delayed | Reason::NoEndpoints)
+            })?;
             Some((*address, format!("no member advertises {}: {reason}", self.name(*address))))
         };
         orphans.filter_map(describe).collect()

@@ -226,9 +226,12 @@ impl Advertiser {
         self.change(|state| replace(&mut state.inputs.disabled, !enabled));
     }
 
-    /// Sets the placements. Call it before a new VIP is passed to [`Self::set_services`].
-    pub fn set_placements(&self, placements: Placements) {
-        self.change(|state| replace(&mut state.inputs.placements, Arc::new(placements)));
+    /// Sets where and how VIPs may be advertised. Call it before a new VIP is passed to [`Self::set_services`].
+    pub fn set_placements(&self, placements: Placements, restrictions: BTreeMap<IpAddr, crate::Restriction>) {
+        self.change(|state| {
+            replace(&mut state.inputs.placements, Arc::new(placements))
+                | replace(&mut state.inputs.restrictions, restrictions)
+        });
     }
 
     /// Sets the standing that peers fetch with this member's offer.

@@ -29,6 +29,7 @@ use crate::vip_state::{Peerings, Reason};
 mod bfd_link;
 mod default_routes;
 mod link_peer;
+mod other_daemon;
 mod peer_problems;
 mod peering;
 mod sessions;
@@ -268,19 +269,22 @@ impl Speaker {
         let now = Instant::now();
         self.update_sessions();
         self.steer();
-        let mut families = Families::default();
+        let configured = self.settings.iter().flat_map(|own| &own.peers);
+        let mut peers: BTreeMap<_, _> =
+            configured.map(|(spec, _)| (spec.router.clone(), Families::default())).collect();
         let mut conditions = Vec::new();
         for peer in &mut self.peers {
             let status = &peer.published.borrow().status;
-            if status.unserved_interface.is_none() {
-                families =
-                    Families { ipv4: families.ipv4 || status.ipv4, ipv6: families.ipv6 || status.ipv6 };
+            if let Some(families) =
+                peers.get_mut(&peer.configured.router).filter(|_| status.unserved_interface.is_none())
+            {
+                families.ipv4 |= status.ipv4;
+                families.ipv6 |= status.ipv6;
             }
             conditions.extend(peer.problems.update(now, status));
         }
         self.peer_reporter.report(now, conditions);
-        self.advertiser
-            .set_peerings(self.settings.as_ref().map(|own| Peerings { count: own.peers.len(), families }));
+        self.advertiser.set_peerings(self.settings.as_ref().map(|_| Peerings { peers }));
         let advertisements = self.advertiser.poll(now);
         let is_new = !Arc::ptr_eq(&self.advertisements, &advertisements);
         let verdicts =
@@ -291,8 +295,11 @@ impl Speaker {
         for peer in &mut self.peers {
             let gets_vips = peer.published.borrow().status.unserved_interface.is_none();
             if peer.has_vips.replace(gets_vips) != Some(gets_vips) || has_changed {
-                let mut routes =
-                    if gets_vips { self.routes.for_peer(&peer.attributes) } else { BTreeMap::new() };
+                let mut routes = if gets_vips {
+                    self.routes.for_peer(&peer.configured.router, &peer.attributes)
+                } else {
+                    BTreeMap::new()
+                };
                 routes.extend(own_address.map(|address| (address, Arc::default())));
                 peer.routes.send_replace(Arc::new(routes));
             }

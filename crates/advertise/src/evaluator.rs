@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_config::{Placement, ServiceSpec};
+use phalanx_config::{Placement, PoolAdvertising, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;
@@ -47,6 +47,7 @@ pub(crate) struct Inputs {
     pub(crate) gateways: Gateways,
     pub(crate) lacks_default_route: bool,
     pub(crate) placements: Arc<Placements>,
+    pub(crate) restrictions: BTreeMap<IpAddr, crate::Restriction>,
     pub(crate) standing: Option<Standing>,
     /// The gossiped digest of the services in `services` and their backends.
     pub(crate) backends_digest: Digest,
@@ -422,14 +423,20 @@ fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Ve
         (Err(Reason::OffSubnet), Some(_)) => Err(Reason::OffPoolSubnet),
         (verdict, _) => verdict,
     };
+    let unrestricted = crate::Restriction::default();
+    let restriction = inputs.restrictions.get(&address).unwrap_or(&unrestricted);
+    let has_routes = inputs.services.contains_key(&address) && restriction.methods != PoolAdvertising::Arp;
     let can_route = || {
         can_advertise(
             &Facts { ready: facts.ready || inputs.can_hand_off && !inputs.ready, ..*facts },
             Method::Route,
         )?;
+        if restriction.lacks_endpoints {
+            return Err(Reason::NoEndpoints);
+        }
         if inputs.site_drained { Err(Reason::SiteDrained) } else { Ok(()) }
     };
-    let bgp = |peerings: Peerings| can_route().and_then(|()| peerings.carry(address));
+    let bgp = |peerings: &Peerings| can_route().and_then(|()| peerings.carry(address, &restriction.peers));
     let route = |refused: &BTreeMap<IpAddr, String>| {
         can_route()?;
         refused.get(&address).map_or(Ok(()), |error| Err(Reason::RouteRefused(error.clone())))
@@ -439,10 +446,12 @@ fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Ve
         if inputs.hook_vips.contains(&address) {
             Some(can_advertise(facts, Method::Route))
         } else {
-            (inputs.answer_arp || inputs.gateways.contains_key(&address)).then(l2)
+            (inputs.answer_arp && restriction.methods != PoolAdvertising::Bgp
+                || inputs.gateways.contains_key(&address))
+            .then(l2)
         },
-        inputs.refused_routes.as_ref().filter(|_| inputs.services.contains_key(&address)).map(route),
-        inputs.peerings.filter(|_| inputs.services.contains_key(&address)).map(bgp),
+        inputs.refused_routes.as_ref().filter(|_| has_routes).map(route),
+        inputs.peerings.as_ref().filter(|_| has_routes).map(bgp),
     ]
 }
 

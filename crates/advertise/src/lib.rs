@@ -43,4 +43,4 @@ pub use routes::{Routes, WITHDRAWN_FOR};
 pub use standing::{Deference, DeferenceCause, Standing};
 pub use trackers::Trackers;
 pub use vip_offer::Offer;
-pub use vip_state::Link;
+pub use vip_state::{Link, Restriction};

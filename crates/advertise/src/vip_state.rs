@@ -11,11 +11,12 @@
 //! ```
 //! All other events leave the state as it is. [`can_advertise`] combines the state with the member's own condition.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
 use phalanx_bgp::Families;
+use phalanx_config::PoolAdvertising;
 use phalanx_flow::MemberId;
 use phalanx_status::named;
 
@@ -86,21 +87,35 @@ pub enum Link {
 }
 
 /// The state of this member's BGP peerings.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Peerings {
-    /// The number of peers that apply to this member.
-    pub(crate) count: usize,
-    /// The families that the established sessions carry.
-    pub(crate) families: Families,
+    /// The peers that apply to this member, each with the families that its established sessions carry.
+    pub(crate) peers: BTreeMap<String, Families>,
+}
+
+/// How a Kubernetes Service's address may be advertised.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Restriction {
+    /// The choice of its pool.
+    pub methods: PoolAdvertising,
+    /// The only BGP peers that get it, unless this is empty.
+    pub peers: Vec<String>,
+    /// None of its Services has a serving endpoint, so routers should use another site.
+    pub lacks_endpoints: bool,
 }
 
 impl Peerings {
-    /// Returns whether a route to `address` reaches a router.
-    pub(crate) fn carry(self, address: IpAddr) -> Result<(), Reason> {
+    /// Returns whether a route to `address` reaches one of `allowed`, or any router if that is empty.
+    pub(crate) fn carry(&self, address: IpAddr, allowed: &[String]) -> Result<(), Reason> {
+        let peers = self.peers.iter().filter(|(name, _)| allowed.is_empty() || allowed.contains(name));
+        let sessions = || peers.clone().map(|(_, families)| *families);
         Err(Reason::NoPeering(match address {
-            _ if self.families.includes(address) => return Ok(()),
-            _ if self.count == 0 => "no bgp.peer applies to this member",
-            _ if self.families == Families::default() => "no BGP peering is established",
+            _ if sessions().any(|families| families.includes(address)) => return Ok(()),
+            _ if self.peers.is_empty() => "no bgp.peer applies to this member",
+            _ if sessions().next().is_none() => "none of its pool's peers applies to this member",
+            _ if sessions().all(|families| families == Families::default()) => {
+                "no BGP peering is established"
+            }
             IpAddr::V4(_) => {
                 "no established BGP peering carries IPv4; add an IPv4 peer, or enable extended next hops on the router"
             }
@@ -162,6 +177,7 @@ pub(crate) enum Reason {
     /// No router would get the route, for this reason.
     NoPeering(&'static str),
     SiteDrained,
+    NoEndpoints,
 }
 
 /// Returns whether this member can advertise a VIP by `method` now.
@@ -221,6 +237,7 @@ impl fmt::Display for Reason {
             Self::Backends(backends) => backends.fmt(f),
             Self::RouteRefused(error) => f.write_str(error),
             Self::NoPeering(why) => f.write_str(why),
+            Self::NoEndpoints => f.write_str("none of its Services has a serving pod"),
             Self::SiteDrained => f.write_str("this member's site is drained"),
         }
     }

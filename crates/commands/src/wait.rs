@@ -34,6 +34,10 @@ pub struct Wait {
     /// can go on then, even if no other member advertises one of its VIPs yet.
     #[arg(long, conflicts_with = "safe")]
     replicated: bool,
+    /// Also wait until the member has a BGP session for each VIP that other members advertise. That stops a rolling
+    /// restart with wrong BGP settings at its first member.
+    #[arg(long)]
+    peered: bool,
     /// Give up after this time, with exit status 1.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -56,6 +60,7 @@ pub(crate) async fn wait(args: &Wait) -> anyhow::Result<ExitCode> {
     let (mut reported, mut reported_at) = (String::new(), started);
     loop {
         let obstacle = match health(&client).await {
+            Ok(Health { lacks_peering: Some(why), .. }) if args.peered => printable(&why),
             Ok(health) if is_reached(&health) => {
                 return Ok(print(&format!("the member is {goal}\n")));
             }

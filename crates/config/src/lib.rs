@@ -58,7 +58,9 @@ pub use model::exchange::{BytePattern, Exchange, ExpectedReply, Payload};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
 pub use model::hook::HookConfig;
-pub use model::kubernetes::{AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole};
+pub use model::kubernetes::{
+    AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole, PoolAdvertising,
+};
 pub use model::old_members::{ignores_blocks, ignores_site_drains, unsupported_setting};
 pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};

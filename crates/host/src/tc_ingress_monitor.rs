@@ -12,7 +12,11 @@ use phalanx_status::{Code, Condition, Problems, Severity, condition};
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Checks at once, and then periodically until the forwarder is dropped.
-pub fn watch(forwarder: &Arc<dyn Forwarder>, problems: &Problems) {
+///
+/// On a Kubernetes node, such a program is the pod network's, which would deliver each packet a second time. Elsewhere it may
+/// well be harmless.
+pub fn watch(forwarder: &Arc<dyn Forwarder>, is_node: bool, problems: &Problems) {
+    let severity = if is_node { Severity::NotReady } else { Severity::Warning };
     let reporter = problems.reporter();
     let forwarder = Arc::downgrade(forwarder);
     tokio::spawn(async move {
@@ -22,23 +26,20 @@ pub fn watch(forwarder: &Arc<dyn Forwarder>, problems: &Problems) {
         })
         .await
         {
-            reporter.report(Instant::now(), (!others.is_empty()).then(|| runs_first(others.join(", "))));
+            reporter.report(
+                Instant::now(),
+                (!others.is_empty()).then(|| runs_first(others.join(", "), severity)),
+            );
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     });
 }
 
-fn runs_first(programs: String) -> Condition {
+fn runs_first(programs: String, severity: Severity) -> Condition {
     let detail = format!(
         "{programs} runs before this member's drop filter, so the kernel also handles the packets that it accepts, which \
-         duplicates them. Remove it or move it after the drop filter; with CAP_BPF and CAP_SYS_ADMIN on Linux 6.6 or \
+         duplicates them. Remove it or move it after the drop filter; with CAP_BPF on Linux 6.6 or \
          later, the member puts its filter first automatically"
     );
-    condition!(
-        Code::HostSetup,
-        Severity::Warning,
-        "another tc program runs before the drop filter",
-        detail,
-        programs
-    )
+    condition!(Code::HostSetup, severity, "another tc program runs before the drop filter", detail, programs)
 }

@@ -8,6 +8,7 @@ use phalanx_flow::Method;
 
 use crate::Observations;
 use crate::cluster::Cluster;
+use crate::node_health::Failing;
 use crate::objects::{Endpoint, EndpointSlice, EndpointState, Family, Key, Node, NodeState};
 
 /// A node, with all that is known of its fitness.
@@ -30,7 +31,9 @@ impl<'a> Target<'a> {
             let is_among =
                 |members: &BTreeSet<IpAddr>| node.addresses.iter().any(|own| members.contains(own));
             let lacks_tunnel_end = observed.tunnel_ends.as_ref().is_some_and(|members| !is_among(members));
-            let checked = node.addresses.first().and_then(|address| cluster.failing.get(address).copied());
+            let checked = node.addresses.first().and_then(|address| {
+                cluster.failing.get(&(*address, config.node_health_port).into()).copied()
+            });
             let impaired =
                 (lacks_tunnel_end || is_among(&observed.stale_members)).then_some(NodeState::Impaired);
             let state = checked.into_iter().chain(impaired).fold(node.state, NodeState::max);
@@ -38,6 +41,17 @@ impl<'a> Target<'a> {
             (name, Self { name, node, state, is_excluded })
         };
         cluster.nodes.objects.iter().map(target).collect()
+    }
+
+    /// Returns the node as one Service sees it, whose health port may say that the node cannot deliver to its pods. That only
+    /// drains the node, because its open connections and flows may well work.
+    pub(crate) fn for_service(self, health_port: Option<u16>, failing: &Failing) -> Self {
+        let target = self.node.addresses.first().copied().zip(health_port);
+        let is_failing = target.is_some_and(|target| failing.contains_key(&target.into()));
+        Self {
+            state: self.state.max(if is_failing { NodeState::Impaired } else { NodeState::Ready }),
+            ..self
+        }
     }
 
     /// Returns the address at which the node receives the packets of a VIP in `family`. Only a tunnel can cross families.

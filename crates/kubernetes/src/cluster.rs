@@ -1,10 +1,10 @@
 //! This member's copy of the cluster's Services, EndpointSlices and Nodes.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use crate::node_health::Failing;
-use crate::objects::{EndpointSlice, Key, Node, Service};
+use crate::objects::{EndpointSlice, EndpointState, Key, Node, Service};
 
 /// A change of the objects of one kind.
 pub(crate) enum Update<T> {
@@ -28,6 +28,8 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Store<Node>,
     /// The result of this member's checks of the nodes.
     pub(crate) failing: Failing,
+    /// The same for the Services' own health ports.
+    pub(crate) failing_for_service: Failing,
     /// This member's term as the allocator when the last list of Services was requested.
     pub(crate) listed_in_term: u64,
 }
@@ -68,7 +70,11 @@ impl Cluster {
 
     pub(crate) fn update_slices(&mut self, update: Update<EndpointSlice>) -> bool {
         let services = &self.services.objects;
-        self.slices.apply(update, |slice| services.get(&slice.service).is_some_and(|service| service.is_ours))
+        self.slices.apply(update, |slice| {
+            services
+                .get(&slice.service)
+                .is_some_and(|service| service.is_ours || !service.external_ips.is_empty())
+        })
     }
 
     pub(crate) fn update_nodes(&mut self, update: Update<Node>) -> bool {
@@ -83,6 +89,19 @@ impl Cluster {
     /// Returns the Services that this controller serves.
     pub(crate) fn own_services(&self) -> impl Iterator<Item = &Service> {
         self.services.objects.values().filter(|service| service.is_ours)
+    }
+
+    /// Returns the health port of each Service with policy `Local`, on each node that has one of its ready pods.
+    pub(crate) fn service_health_ports(&self) -> BTreeSet<SocketAddr> {
+        let mut targets = BTreeSet::new();
+        for slice in self.slices.objects.values() {
+            let service = self.services.objects.get(&slice.service).filter(|service| service.is_ours);
+            let Some(port) = service.and_then(|service| service.health_port) else { continue };
+            let ready = slice.endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready);
+            let nodes = ready.filter_map(|endpoint| self.nodes.objects.get(&Key::of_node(&endpoint.node)));
+            targets.extend(nodes.filter_map(|node| Some(SocketAddr::new(*node.addresses.first()?, port))));
+        }
+        targets
     }
 
     /// Returns the name of the node that has `address`.

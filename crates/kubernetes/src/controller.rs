@@ -35,6 +35,10 @@ pub struct Desired {
     pub nodes: Arc<Vec<NodeAddresses>>,
     /// The labels of this member's node.
     pub labels: Arc<Labels>,
+    /// This member's node has the condition `NetworkUnavailable`.
+    pub is_network_unavailable: bool,
+    /// The addresses of which no Service has a serving endpoint.
+    pub without_endpoints: Arc<BTreeSet<IpAddr>>,
     /// The TCP services that have a terminating or unready pod whose connections may pass through this member's node.
     pub terminating_here: Arc<BTreeSet<SocketAddr>>,
     /// The configuration file in the ConfigMap, once that has been read. It is empty if the ConfigMap lacks the key.
@@ -56,6 +60,10 @@ pub struct NodeAddresses {
     pub name: String,
     /// The internal addresses, followed by the external ones.
     pub addresses: Vec<IpAddr>,
+    /// The zone, which is the site of its member.
+    pub zone: String,
+    /// The labels.
+    pub labels: Labels,
 }
 
 /// The place of the configuration file in a ConfigMap of the controller's namespace.

@@ -1,8 +1,9 @@
-//! Checks kube-proxy's health port on every node. Kubernetes takes most of a minute to notice that a node is gone.
+//! Checks kube-proxy's health ports: that of every node, and those of the Services with policy `Local`. Kubernetes
+//! takes most of a minute to notice that a node is gone.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -18,42 +19,65 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const CHECKS_PER_INTERVAL: usize = 50;
 /// A node is unusable after this many failed checks in a row.
 const FALL: u32 = 3;
+/// For this many checks after it has begun to fail, a port is checked in every interval.
+const WATCHED: u32 = 10;
+/// The kubelet's port, which shows that a node lives where a firewall hides kube-proxy's.
+pub(crate) const KUBELET_PORT: u16 = 10_250;
 
-/// The nodes that fail their checks, by their first address.
-pub(crate) type Failing = BTreeMap<IpAddr, NodeState>;
+/// The ports that fail their checks, each with its node's first address.
+pub(crate) type Failing = BTreeMap<SocketAddr, NodeState>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Healthy,
-    /// kube-proxy reports that its rules are outdated, or that the node is about to be deleted.
+    /// kube-proxy reports that its rules are outdated, that the node is about to be deleted, or that it has no ready pod.
     Unhealthy,
-    /// kube-proxy does not run, but the rules that it has installed still work.
+    /// The node lives. If kube-proxy has answered before, it has stopped, but the rules that it has installed still work.
     Refused,
     Silent,
 }
 
-/// The nodes that have ever answered, each with its number of failures in a row and the last outcome. The others may
-/// run no kube-proxy, or hide its port.
+/// The ports whose nodes have ever answered, if only with a refusal. The others may be behind a firewall.
 #[derive(Debug, Default)]
-struct History(HashMap<IpAddr, (u32, Outcome)>);
+struct History(HashMap<SocketAddr, Record>);
 
-/// Checks the `nodes` for ever, and passes each result to `update`.
-pub(crate) async fn watch(port: u16, nodes: impl Fn() -> Vec<IpAddr>, update: impl Fn(Failing)) {
-    let (mut history, mut turn) = (History::default(), 0);
+#[derive(Clone, Copy, Debug)]
+struct Record {
+    /// The failed checks in a row.
+    failures: u32,
+    last: Outcome,
+    /// kube-proxy itself has answered. Some distributions bind its port to loopback, and some run none.
+    has_proxy: bool,
+}
+
+/// Checks the `targets` for ever, and passes each result to `update`. If kube-proxy has never answered on a node, an answer on
+/// `fallback_port` counts as a refusal.
+pub(crate) async fn watch(
+    targets: impl Fn() -> BTreeSet<SocketAddr>,
+    fallback_port: Option<u16>,
+    update: impl Fn(Failing),
+) {
+    let mut history = History::default();
+    let mut turn = 0;
     loop {
-        let (next, nodes) = (Instant::now() + INTERVAL, nodes());
-        history.0.retain(|address, _| nodes.contains(address));
-        // A node that has begun to fail does not wait for its turn.
-        let batches = nodes.len().div_ceil(CHECKS_PER_INTERVAL).max(1);
+        let next = Instant::now() + INTERVAL;
+        let targets = targets();
+        history.0.retain(|target, _| targets.contains(target));
+        // A port that has begun to fail does not wait for its turn.
+        let batches = targets.len().div_ceil(CHECKS_PER_INTERVAL).max(1);
         turn = (turn + 1) % batches;
-        let due = nodes
+        let due = targets
             .iter()
             .enumerate()
-            .filter(|(index, node)| index % batches == turn || history.is_doubtful(**node));
-        let checks = due.map(|(_, &node)| async move { (node, check(SocketAddr::new(node, port)).await) });
+            .filter(|(index, target)| index % batches == turn || history.is_doubtful(target));
+        let checks = due.map(|(_, &target)| {
+            let fallback_port =
+                fallback_port.filter(|_| history.0.get(&target).is_none_or(|record| !record.has_proxy));
+            async move { (target, check_either(target, fallback_port).await) }
+        });
         let outcomes: Vec<_> = stream::iter(checks).buffer_unordered(2 * CHECKS_PER_INTERVAL).collect().await;
-        for (node, outcome) in outcomes {
-            history.record(node, outcome);
+        for (target, outcome) in outcomes {
+            history.record(target, outcome);
         }
         update(history.failing());
         sleep_until(next).await;
@@ -61,27 +85,48 @@ pub(crate) async fn watch(port: u16, nodes: impl Fn() -> Vec<IpAddr>, update: im
 }
 
 impl History {
-    fn record(&mut self, node: IpAddr, outcome: Outcome) {
-        let failures = match (self.0.get(&node), outcome) {
+    fn record(&mut self, target: SocketAddr, outcome: Outcome) {
+        let before = self.0.get(&target);
+        let has_proxy = matches!(outcome, Outcome::Healthy | Outcome::Unhealthy)
+            || before.is_some_and(|record| record.has_proxy);
+        let failures = match (before, outcome) {
             (_, Outcome::Healthy) => 0,
-            (Some((failures, _)), _) => failures.saturating_add(1),
+            (_, Outcome::Refused) if !has_proxy => 0,
+            (Some(record), _) => record.failures.saturating_add(1),
             // The first result of a starting member counts at once, so that it agrees with the others.
             (None, Outcome::Unhealthy) => FALL,
             (None, Outcome::Refused | Outcome::Silent) => return,
         };
-        self.0.insert(node, (failures, outcome));
+        self.0.insert(target, Record { failures, last: outcome, has_proxy });
     }
 
-    fn is_doubtful(&self, node: IpAddr) -> bool {
-        self.0.get(&node).is_some_and(|(failures, _)| (1..FALL).contains(failures))
+    fn is_doubtful(&self, target: &SocketAddr) -> bool {
+        self.0.get(target).is_some_and(|record| (1..WATCHED).contains(&record.failures))
     }
 
     fn failing(&self) -> Failing {
         let state =
             |outcome| if outcome == Outcome::Silent { NodeState::NotReady } else { NodeState::Impaired };
-        let failing = self.0.iter().filter(|(_, (failures, _))| *failures >= FALL);
-        failing.map(|(node, (_, outcome))| (*node, state(*outcome))).collect()
+        let failing = self.0.iter().filter(|(_, record)| record.failures >= FALL);
+        failing.map(|(target, record)| (*target, state(record.last))).collect()
     }
+}
+
+/// Checks `target`. If that is silent for long, tries another port of its node beside it.
+async fn check_either(target: SocketAddr, fallback_port: Option<u16>) -> Outcome {
+    let Some(port) = fallback_port else { return check(target).await };
+    let first = check(target);
+    tokio::pin!(first);
+    let early = timeout(INTERVAL / 2, &mut first).await.ok();
+    if let Some(outcome) = early.filter(|outcome| *outcome != Outcome::Silent) {
+        return outcome;
+    }
+    let lives = match timeout(INTERVAL / 2, TcpStream::connect((target.ip(), port))).await {
+        Ok(connected) => connected.err().is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused),
+        Err(_) => false,
+    };
+    let outcome = if early.is_some() { Outcome::Silent } else { first.await };
+    if outcome == Outcome::Silent && lives { Outcome::Refused } else { outcome }
 }
 
 async fn check(node: SocketAddr) -> Outcome {
@@ -120,7 +165,10 @@ mod tests {
     #[test]
     fn node_fails_only_if_it_has_ever_answered() {
         for (outcomes, expected) in [
-            (&[Silent, Refused, Silent, Silent][..], None),
+            (&[Silent, Silent, Silent, Silent][..], None),
+            (&[Refused, Refused, Refused, Refused], None),
+            (&[Refused, Silent, Silent, Silent], Some(NodeState::NotReady)),
+            (&[Refused, Silent, Silent, Silent, Refused], None),
             (&[Healthy, Silent, Silent], None),
             (&[Healthy, Silent, Silent, Silent], Some(NodeState::NotReady)),
             (&[Healthy, Refused, Refused, Refused], Some(NodeState::Impaired)),
@@ -129,7 +177,7 @@ mod tests {
         ] {
             let mut history = History::default();
             for outcome in outcomes {
-                history.record(ip("10.0.0.1"), *outcome);
+                history.record((ip("10.0.0.1"), 10_256).into(), *outcome);
             }
             assert_eq!(history.failing().into_values().next(), expected, "{outcomes:?}");
         }
@@ -146,5 +194,10 @@ mod tests {
         }
         let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
         assert_eq!(check(hung.local_addr().unwrap()).await, Silent);
+        let kubelet = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        assert_eq!(
+            check_either(hung.local_addr().unwrap(), Some(kubelet.local_addr().unwrap().port())).await,
+            Refused
+        );
     }
 }

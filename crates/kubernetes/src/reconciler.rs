@@ -1,13 +1,13 @@
 //! Derives the services, the writes and the Events from the cluster. It remembers only what it has already requested.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use phalanx_config::{KubernetesConfig, ServiceSpec};
 
 use crate::allocation::{Pending, allocate};
 use crate::cluster::Cluster;
-use crate::report::Report;
+use crate::report::{Reason, Report};
 use crate::status::{self, StatusWrite};
 use crate::translation::{Translation, translate};
 use crate::{Observations, Reserved};
@@ -33,6 +33,7 @@ pub(crate) struct Reconciler {
 pub(crate) struct Outcome {
     pub(crate) services: Vec<ServiceSpec>,
     pub(crate) terminating_here: BTreeSet<SocketAddr>,
+    pub(crate) without_endpoints: BTreeSet<IpAddr>,
     /// The reports that are warnings.
     pub(crate) problems: Vec<Report>,
     /// The caller repeats each write until it succeeds, its Service changes or the term ends.
@@ -60,7 +61,7 @@ impl Reconciler {
         self.pending.retain(|key, write| cluster.has_version(key, &write.version));
 
         let allocation = allocate(cluster, &config.pools, reserved, &self.pending);
-        let Translation { services, reports, mut port_errors, terminating_here } =
+        let Translation { services, reports, mut port_errors, terminating_here, without_endpoints } =
             translate(cluster, &allocation.vips, config, observed);
         let advertising = allocation.vips.iter().filter_map(|(key, vips)| {
             status::advertising(
@@ -71,13 +72,25 @@ impl Reconciler {
                 config.node.as_deref(),
             )
         });
+        // An address without endpoints is withdrawn on purpose, and `NoEndpoints` says so.
+        let is_idle = |report: &Report| {
+            let mut vips = allocation.vips.get(&report.object).into_iter().flatten();
+            report.reason == Reason::NotAdvertised && vips.any(|vip| without_endpoints.contains(vip))
+        };
+        let advertising = advertising.filter(|report| !is_idle(report));
         let reports: BTreeSet<Report> =
             reports.into_iter().chain(allocation.problems).chain(advertising).collect();
         let problems =
             reports.iter().filter(|report| report.reason.is_warning() && observed.off_segment.is_none());
         let problems = problems.cloned().collect();
-        let mut outcome =
-            Outcome { services, terminating_here, problems, writes: Vec::new(), events: Vec::new() };
+        let mut outcome = Outcome {
+            services,
+            terminating_here,
+            without_endpoints,
+            problems,
+            writes: Vec::new(),
+            events: Vec::new(),
+        };
         if term.is_some() {
             for (service, addresses) in allocation.targets {
                 let errors = port_errors.remove(&service.key).unwrap_or_default();

@@ -11,6 +11,7 @@ use siphasher::sip::SipHasher24;
 use crate::Observations;
 use crate::backends::{self, Candidate, Target};
 use crate::cluster::Cluster;
+use crate::node_health::Failing;
 use crate::objects::{EndpointSlice, EndpointState, Family, Key, NamedPort, PortErrors, Service};
 use crate::report::{Reason, Report};
 
@@ -29,6 +30,8 @@ pub(crate) struct Translation<'a> {
     pub(crate) port_errors: HashMap<&'a Key, PortErrors>,
     /// The TCP services that have a terminating or unready pod whose connections may pass through this member's node.
     pub(crate) terminating_here: BTreeSet<SocketAddr>,
+    /// The addresses of which no Service has a serving endpoint.
+    pub(crate) without_endpoints: BTreeSet<IpAddr>,
 }
 
 pub(crate) fn translate<'a>(
@@ -38,8 +41,15 @@ pub(crate) fn translate<'a>(
     observed: &Observations,
 ) -> Translation<'a> {
     let nodes = Target::all(cluster, config, observed);
-    let mut translator =
-        Translator { config, observed, nodes, slices: HashMap::new(), result: Translation::default() };
+    let mut translator = Translator {
+        config,
+        observed,
+        failing: &cluster.failing_for_service,
+        nodes,
+        slices: HashMap::new(),
+        with_endpoints: BTreeSet::new(),
+        result: Translation::default(),
+    };
     for slice in cluster.slices.objects.values() {
         translator.slices.entry(&slice.service).or_default().push(slice);
     }
@@ -55,13 +65,16 @@ pub(crate) fn translate<'a>(
                 translator.report(service, Reason::UnsupportedProtocol, message);
             }
             for vip in vips.get(&service.key).into_iter().flatten() {
-                if let Some(reason) = translator.add(service, *vip, named) {
+                if let Some(reason) = translator.add(service, &service.key, *vip, named) {
                     let errors = translator.result.port_errors.entry(&service.key).or_default();
                     errors.insert((*vip, named.port.clone()), reason.port_error());
                 }
             }
         }
     }
+    let served: BTreeSet<IpAddr> = vips.values().flatten().copied().collect();
+    translator.add_external_ips(cluster, &served);
+    translator.result.without_endpoints = &served - &translator.with_endpoints;
     translator.result.services.sort_by(|a, b| a.name.cmp(&b.name));
     translator.result
 }
@@ -72,15 +85,46 @@ type Endpoints<'a> = HashMap<&'a str, (EndpointState, u32)>;
 struct Translator<'a, 'b> {
     config: &'b KubernetesConfig,
     observed: &'b Observations,
+    failing: &'a Failing,
     nodes: HashMap<&'a str, Target<'a>>,
+    with_endpoints: BTreeSet<IpAddr>,
     /// The slices of each Service.
     slices: HashMap<&'a Key, Vec<&'a EndpointSlice>>,
     result: Translation<'a>,
 }
 
 impl<'a> Translator<'a, '_> {
-    /// Adds the service of one port on one address. Returns the reason if that answers no client.
-    fn add(&mut self, service: &Service, vip: IpAddr, named: &NamedPort) -> Option<Reason> {
+    /// Adds the free ports of the Services that have a VIP among their external IPs. Members take all packets to a VIP, so
+    /// kube-proxy would get none for those ports otherwise.
+    fn add_external_ips(&mut self, cluster: &Cluster, vips: &BTreeSet<IpAddr>) {
+        let reports = self.result.reports.len();
+        let mut services: Vec<&Service> =
+            cluster.services.objects.values().filter(|service| !service.external_ips.is_empty()).collect();
+        services.sort_by_key(|service| service.seniority());
+        for service in services {
+            for (number, vip) in service.external_ips.iter().enumerate().filter(|(_, vip)| vips.contains(vip))
+            {
+                let key =
+                    Key { name: format!("{}.external{number}", service.key.name), ..service.key.clone() };
+                for named in &service.ports {
+                    let port = (*vip, named.port.number, named.port.supported_protocol());
+                    if self
+                        .result
+                        .services
+                        .iter()
+                        .all(|spec| (spec.address, spec.port, Some(spec.protocol)) != port)
+                    {
+                        self.add(service, &key, *vip, named);
+                    }
+                }
+            }
+        }
+        // Their state is not this load balancer's to report.
+        self.result.reports.truncate(reports);
+    }
+
+    /// Adds the service of one port on one address, named after `key`. Returns the reason if that answers no client.
+    fn add(&mut self, service: &Service, key: &Key, vip: IpAddr, named: &NamedPort) -> Option<Reason> {
         let Some(protocol) = named.port.supported_protocol() else {
             return Some(Reason::UnsupportedProtocol);
         };
@@ -88,6 +132,10 @@ impl<'a> Translator<'a, '_> {
             (SocketAddr::new(vip, named.port.number), Family::of(vip), self.config.method);
         let slices = self.slices.get(&service.key).map_or(&[][..], Vec::as_slice);
         let endpoints = backends::local_endpoints(slices, family, &named.name);
+        let has_endpoints = endpoints.values().any(|(state, _)| *state != EndpointState::NotServing);
+        if has_endpoints {
+            self.with_endpoints.insert(vip);
+        }
         let passes_here =
             |node| self.config.node.as_deref().is_some_and(|own| !service.is_local || own == node);
         if protocol == Protocol::Tcp
@@ -101,7 +149,7 @@ impl<'a> Translator<'a, '_> {
             affinity: service.has_affinity.then(|| IpNet::from(vip).max_prefix_len()),
             allowed_sources: sources.clone().unwrap_or_else(|| vec![nobody(family)]),
             backends: backends::select(&candidates, family, protocol, method),
-            ..ServiceSpec::new(name(&service.key, socket, protocol), socket, protocol, method)
+            ..ServiceSpec::new(name(key, socket, protocol), socket, protocol, method)
         };
         let fault = if let Some(why) = self.observed.left_out.get(&spec.name) {
             Some((Reason::NotInForce, why.clone()))
@@ -114,7 +162,7 @@ impl<'a> Translator<'a, '_> {
                 "{vip} admits no client, because loadBalancerSourceRanges has no {family} range: add one, or {all} to admit all"
             );
             Some((Reason::NoSourceRange, message))
-        } else if endpoints.values().all(|(state, _)| *state == EndpointState::NotServing) {
+        } else if !has_endpoints {
             let message = format!("port {}/{} has no ready pod", named.port.number, named.port.protocol);
             Some((Reason::NoEndpoints, message))
         } else if spec.backends.iter().all(|backend| backend.drain) {
@@ -140,8 +188,13 @@ impl<'a> Translator<'a, '_> {
         endpoints: &Endpoints<'_>,
     ) -> Vec<Candidate<'a>> {
         let mut candidates: Vec<Candidate<'a>> = if service.is_local {
-            let local =
-                |(node, &(state, weight))| Some(Candidate { target: *self.nodes.get(node)?, state, weight });
+            let local = |(node, &(state, weight))| {
+                Some(Candidate {
+                    target: self.nodes.get(node)?.for_service(service.health_port, self.failing),
+                    state,
+                    weight,
+                })
+            };
             endpoints.iter().map(|(node, endpoints)| (*node, endpoints)).filter_map(local).collect()
         } else {
             let is_ready =

@@ -54,7 +54,7 @@ pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use socket::Netlink;
 pub use stacked_interfaces::{nics, stack};
 pub use tc::{BpfFilter, Filter};
-pub use tcx::{AttachedProgram, LoadedProgram, Tcx};
+pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink};
 pub use tun::Tun;
 pub use udp_tunnel_socket::tunnel_socket;
 pub use xdp_features::Netdev;

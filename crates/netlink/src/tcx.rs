@@ -1,6 +1,7 @@
 //! tcx (Linux 6.6 and later): BPF programs that run on a link's ingress before all clsact filters.
 //!
-//! A program stays attached until it is detached, even after the process that attached it has exited.
+//! A program stays attached until it is detached, even after the process that attached it has exited. One that is attached
+//! by a [`TcxLink`] lasts as long as that, and needs no `CAP_SYS_ADMIN`.
 
 mod cbpf_to_ebpf;
 
@@ -23,6 +24,7 @@ const PROG_DETACH: libc::c_int = 9;
 const PROG_GET_FD_BY_ID: libc::c_int = 13;
 const OBJ_GET_INFO_BY_FD: libc::c_int = 15;
 const PROG_QUERY: libc::c_int = 16;
+const LINK_CREATE: libc::c_int = 28;
 /// `BPF_PROG_TYPE_SCHED_CLS`.
 const CLASSIFIER: u32 = 3;
 /// `BPF_TCX_INGRESS`.
@@ -38,6 +40,14 @@ const OWN_NAMESPACE: &str = "/proc/thread-self/ns/net";
 /// A program that the kernel has verified and loaded. The kernel unloads it when the last reference is gone.
 #[derive(Debug)]
 pub struct LoadedProgram(OwnedFd);
+
+/// Keeps a program attached until it is dropped, or the process ends.
+#[derive(Debug)]
+pub struct TcxLink {
+    _link: OwnedFd,
+    /// The kernel's id of the program.
+    pub program: u32,
+}
 
 /// A program that is attached to a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,6 +152,19 @@ impl Tcx {
                 Attachment { link, program, kind: INGRESS, flags: BEFORE, ..Attachment::default() };
             // SAFETY: `attributes` has the layout that the command expects, and contains no pointers.
             unsafe { bpf(PROG_ATTACH, &mut attributes) }.map(drop)
+        })
+    }
+
+    /// Attaches a program before all other programs and filters, for as long as the result lives.
+    pub fn link_first(&self, link: u32, program: &LoadedProgram) -> io::Result<TcxLink> {
+        let id = program.id()?;
+        self.in_namespace(|| {
+            // The program, the interface, the attach type and the flags. No relative program or revision follows.
+            let mut attributes = [program.as_raw_fd() as u32, link, INGRESS, BEFORE];
+            // SAFETY: `attributes` has the layout that the command expects, and contains no pointers.
+            let fd = unsafe { bpf(LINK_CREATE, &mut attributes) }?;
+            // SAFETY: the descriptor was just created and has no other owner.
+            Ok(TcxLink { _link: unsafe { OwnedFd::from_raw_fd(fd) }, program: id })
         })
     }
 

@@ -1,6 +1,6 @@
 //! The catalog's third source: the services that Kubernetes asks for, and what a member stores of them.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -24,6 +24,10 @@ pub struct KubernetesServices {
     pub nodes: Vec<Vec<IpAddr>>,
     /// The labels of this member's node.
     pub labels: Labels,
+    /// This member's node has the condition `NetworkUnavailable`.
+    pub is_network_unavailable: bool,
+    /// The addresses of which no Service has a serving endpoint.
+    pub without_endpoints: Arc<BTreeSet<IpAddr>>,
     /// The API server may have other services, so the member must not join a cluster yet.
     pub is_provisional: bool,
 }
@@ -85,7 +89,7 @@ impl StateDirectory {
             valid.map(|valid| valid.value).map_err(warn).ok()
         };
         let services = Arc::new(services.into_iter().filter_map(parse).collect());
-        Some(KubernetesServices { services, nodes, labels, is_provisional: true })
+        Some(KubernetesServices { services, nodes, labels, is_provisional: true, ..Default::default() })
     }
 
     /// Stores the services from Kubernetes. A failure is also reported as a problem.
@@ -137,7 +141,13 @@ mod tests {
     fn on_two_nodes(services: Vec<ServiceSpec>) -> KubernetesServices {
         let nodes = vec![vec![ip("10.0.1.1"), ip("fd00::1")], vec![ip("10.0.1.2"), ip("fd00::2")]];
         let labels = [("edge".to_owned(), String::new())].into();
-        KubernetesServices { services: Arc::new(services), nodes, labels, is_provisional: true }
+        KubernetesServices {
+            services: Arc::new(services),
+            nodes,
+            labels,
+            is_provisional: true,
+            ..Default::default()
+        }
     }
 
     #[test]

@@ -358,6 +358,7 @@ impl AdminSource for Fake {
             reasons,
             replicated: false,
             awaits_acknowledgements: false,
+            lacks_peering: None,
             notes: Vec::new(),
         }
     }

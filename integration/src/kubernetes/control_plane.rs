@@ -123,6 +123,16 @@ impl ControlPlane {
     }
 }
 
+/// Starts an etcd that other hosts can reach.
+pub(super) fn external_etcd(host: &Host, directory: &Path, scratch: &Path) -> KillOnDrop {
+    let (url, data) = (format!("http://{}:2379", host.v4), scratch.join("etcd"));
+    let line = format!(
+        "etcd --data-dir {} --listen-client-urls {url} --advertise-client-urls {url}",
+        data.display()
+    );
+    run_in(directory, host, &line)
+}
+
 /// Starts a command line on `host`, in `directory`. The output goes to a `.out` file there, because a failing test prints
 /// only the members' `.log` files.
 pub(super) fn run_in(directory: &Path, host: &Host, line: &str) -> KillOnDrop {

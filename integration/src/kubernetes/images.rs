@@ -37,7 +37,7 @@ pub(super) fn build(directory: &Path) {
 }
 
 /// Writes an image in the format of `docker save`, with `source` at the path `program`, and the libraries that it needs.
-fn archive(directory: &Path, name: &str, source: &Path, program: &str) {
+pub(super) fn archive(directory: &Path, name: &str, source: &Path, program: &str) {
     let work = directory.join(Path::new(program).file_name().unwrap());
     let inside = |path: &str| -> PathBuf {
         let path = work.join("root").join(path.trim_start_matches('/'));

@@ -22,7 +22,12 @@ impl Cluster {
             }
         };
         let values = json!({"pools": [{"addresses": advertising.pool()}], "config": {"member": member}, "extraConfig": more});
-        self.apply_chart("install --create-namespace", &values);
+        self.install_with(&values);
+    }
+
+    /// Installs the chart with these values, and waits until all members are available.
+    pub fn install_with(&self, values: &Value) {
+        self.apply_chart("install --create-namespace", values);
     }
 
     /// Changes some of the chart's values, and waits for the rolling update if that starts one.
@@ -30,9 +35,11 @@ impl Cluster {
         self.apply_chart("upgrade --reuse-values", values);
     }
 
-    /// Returns the error of an upgrade that Helm must refuse.
-    pub fn refused_upgrade(&self) -> String {
-        let arguments = format!("upgrade --reuse-values phalanx {} -n {NAMESPACE}", chart());
+    /// Returns the error of an upgrade with these values, which Helm must refuse or report as failed.
+    pub fn refused_upgrade(&self, values: &Value) -> String {
+        fs::write(self.directory.join("values.json"), values.to_string()).unwrap();
+        let options = "--reuse-values --values values.json --wait --timeout 60s";
+        let arguments = format!("upgrade {options} phalanx {} -n {NAMESPACE}", chart());
         let mut command = control_plane::client("helm", &self.directory, &arguments);
         let result = self.network.control.netns.enter(|| command.output()).unwrap().unwrap();
         assert!(!result.status.success(), "Helm has accepted the upgrade");

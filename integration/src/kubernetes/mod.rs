@@ -1,12 +1,14 @@
 //! A Kubernetes cluster in network namespaces, with Phalanx installed from `packaging`.
 //!
 //! The control plane, the kubelets, containerd, kube-proxy, kubectl and Helm are the real programs, and must be on `PATH`.
-//! Only the routing daemons are stand-ins. Every function panics if it fails.
+//! Every function panics if it fails.
 
 mod api;
 mod control_plane;
+mod flavour;
 mod images;
 mod install;
+mod kubeadm;
 mod network;
 mod node;
 mod outside;
@@ -27,7 +29,9 @@ use tempfile::TempDir;
 
 pub use self::api::{Api, items, text};
 pub use self::control_plane::{API_PORT, ControlPlane};
+pub use self::flavour::Flavour;
 pub use self::images::POD_IMAGE;
+pub use self::kubeadm::KubeadmNodes;
 pub use self::network::{Host, Network, REMOTE_NODE};
 use self::node::Node;
 pub use self::node::ProxyMode;
@@ -73,6 +77,7 @@ pub struct Cluster {
     pods: Pods,
     nodes: Vec<Node>,
     proxy_mode: ProxyMode,
+    flavour: Flavour,
     /// The processes of Kubernetes.
     pub control_plane: ControlPlane,
     /// An administrator's client.
@@ -87,6 +92,14 @@ impl Cluster {
     /// Starts a cluster of [`INITIAL_NODES`] nodes, without Phalanx.
     pub fn start(mode: ProxyMode) -> Self {
         Self::with_nodes(mode, 0..INITIAL_NODES)
+    }
+
+    /// Starts a cluster of `count` nodes of a flavour, without Phalanx.
+    pub fn imitating(flavour: Flavour, count: usize) -> Self {
+        let mut cluster = Self::with_nodes(ProxyMode::Iptables, []);
+        cluster.flavour = flavour;
+        cluster.add_nodes(0..count);
+        cluster
     }
 
     /// Starts a cluster without Phalanx, whose nodes have these indexes in [`Network::nodes`].
@@ -107,6 +120,7 @@ impl Cluster {
             pods,
             nodes: Vec::new(),
             proxy_mode,
+            flavour: Flavour::Plain,
             control_plane,
             api,
             network,
@@ -130,10 +144,11 @@ impl Cluster {
     /// Starts the hosts with these indexes in [`Network::nodes`] as nodes, and waits until they are ready.
     pub fn add_nodes(&mut self, indexes: impl IntoIterator<Item = usize>) {
         let start = |index| {
+            self.flavour.prepare(&self.network, index);
             Node::start(
                 &self.network.nodes[index],
                 index,
-                self.proxy_mode,
+                (self.proxy_mode, self.flavour),
                 &self.directory,
                 self.scratch.path(),
             )

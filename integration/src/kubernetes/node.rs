@@ -1,4 +1,4 @@
-//! A node with a real kubelet, containerd, kube-proxy and the bridge CNI plugin. `node.sh` isolates it from the machine.
+//! A node with a real kubelet, containerd, kube-proxy and a CNI plugin. `node.sh` isolates it from the machine.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::images::SANDBOX_IMAGE;
-use super::network::{POD_NETWORKS, pod_subnets};
-use super::{Host, output, spawn};
+use super::network::POD_NETWORKS;
+use super::{Flavour, Host, output, spawn};
 use crate::{KillOnDrop, SOON};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/kubernetes/node.sh");
@@ -37,25 +37,15 @@ impl Node {
     pub(super) fn start(
         host: &Arc<Host>,
         index: usize,
-        mode: ProxyMode,
+        (mode, flavour): (ProxyMode, Flavour),
         directory: &Path,
         scratch: &Path,
     ) -> Self {
         let home = scratch.join(&host.name);
         let manifests = home.join("kubernetes/manifests");
-        for directory in [&home.join("cni"), &manifests] {
-            fs::create_dir_all(directory).unwrap();
-        }
+        fs::create_dir_all(&manifests).unwrap();
         let write = |file: &str, text: String| fs::write(home.join(file), text).unwrap();
-        let ranges = pod_subnets(index).map(|subnet| json!([{"subnet": subnet}]));
-        let ipam = json!({"type": "host-local", "ranges": ranges});
-        let bridge = json!({"type": "bridge", "isDefaultGateway": true, "hairpinMode": true, "ipam": ipam});
-        write(
-            "cni/pods.conflist",
-            json!({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}).to_string(),
-        );
-        write("containerd.toml", containerd_settings(&home));
-        write("kubelet.json", kubelet_settings(&manifests));
+        write("kubelet.json", kubelet_settings(&manifests).to_string());
         let common = format!("--kubeconfig {}", directory.join("admin.kubeconfig").display());
         write(
             "kubelet.arguments",
@@ -66,10 +56,22 @@ impl Node {
         write(
             "kube-proxy.arguments",
             format!(
-                "{common} --proxy-mode {mode} --cluster-cidr {POD_NETWORKS} --oom-score-adj 0 --conntrack-max-per-core 0"
+                "{common} --proxy-mode {mode} --cluster-cidr {POD_NETWORKS} --oom-score-adj 0 --conntrack-max-per-core 0 \
+                 --healthz-bind-address {}",
+                flavour.health_address()
             ),
         );
+        Self::boot(host, &flavour.plugin(index), directory, scratch)
+    }
 
+    /// Starts a node with this CNI plugin. Unless [`Node::start`] has written their arguments, it runs no kube-proxy, and
+    /// leaves the kubelet to kubeadm.
+    pub(super) fn boot(host: &Arc<Host>, plugin: &Value, directory: &Path, scratch: &Path) -> Self {
+        let home = scratch.join(&host.name);
+        fs::create_dir_all(home.join("cni")).unwrap();
+        let plugins = json!({"cniVersion": "1.0.0", "name": "pods", "plugins": [plugin]});
+        fs::write(home.join("cni/pods.conflist"), plugins.to_string()).unwrap();
+        fs::write(home.join("containerd.toml"), containerd_settings(&home)).unwrap();
         let name = format!("{}-{}", scratch.file_name().unwrap().display(), host.name);
         let mut node = Self { host: host.clone(), process: None, cgroups: Vec::new() };
         for parent in own_cgroups() {
@@ -161,7 +163,7 @@ fn containerd_settings(home: &Path) -> String {
 }
 
 /// The kubelet takes the machine as it is: with its swap, its cgroups, its limits and its full disks.
-fn kubelet_settings(manifests: &Path) -> String {
+pub(super) fn kubelet_settings(manifests: &Path) -> Value {
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -181,6 +183,6 @@ fn kubelet_settings(manifests: &Path) -> String {
         // A test may kill a member several times.
         "featureGates": {"KubeletCrashLoopBackOffMax": true},
         "crashLoopBackOff": {"maxContainerRestartPeriod": "5s"},
+        "cgroupDriver": "cgroupfs",
     })
-    .to_string()
 }

@@ -48,6 +48,32 @@ mount --make-rshared /
 containerd --config containerd.toml &>containerd.out &
 until [[ -S /run/containerd/containerd.sock ]]; do sleep 0.2; done
 for image in ../images/*.tar; do ctr --namespace k8s.io images import "$image"; done
-xargs --arg-file kube-proxy.arguments kube-proxy &>kube-proxy.out &
-xargs --arg-file kubelet.arguments kubelet &>kubelet.out &
-wait
+if [[ -e kubelet.arguments ]]; then
+    xargs --arg-file kube-proxy.arguments kube-proxy &>kube-proxy.out &
+    xargs --arg-file kubelet.arguments kubelet &>kubelet.out &
+    wait
+    exit
+fi
+
+# For kubeadm, the node has its own /etc, and a stand-in for systemd that runs the kubelet as kubeadm's unit does.
+mkdir -p etc etc.work bin
+mount --types overlay --options lowerdir=/etc,upperdir=etc,workdir=etc.work overlay /etc
+cat >bin/systemctl <<'END'
+#!/bin/sh
+case $1 in
+    start | restart) touch /run/kubelet.wanted ;;
+    stop) rm -f /run/kubelet.wanted ;;
+    *) exit 0 ;;
+esac
+[ ! -e /run/kubelet.pid ] || kill "$(cat /run/kubelet.pid)" || true
+END
+chmod +x bin/systemctl
+touch booted
+while sleep 1; do
+    [[ -e /run/kubelet.wanted ]] || continue
+    kubelet --bootstrap-kubeconfig /etc/kubernetes/bootstrap-kubelet.conf --kubeconfig /etc/kubernetes/kubelet.conf \
+        --config /var/lib/kubelet/config.yaml &>>kubelet.out &
+    echo $! >/run/kubelet.pid
+    wait $! || true
+    rm /run/kubelet.pid
+done

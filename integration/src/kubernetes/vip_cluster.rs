@@ -13,7 +13,9 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::node::Node;
-use super::{API_PORT, Host, INITIAL_NODES, Network, ProxyMode, control_plane, images, output, spawn};
+use super::{
+    API_PORT, Flavour, Host, INITIAL_NODES, Network, ProxyMode, control_plane, images, output, spawn,
+};
 use crate::{KillOnDrop, PrintLogsOnPanic, ip, kept_directory, program, within};
 
 const TOKEN: &str = "administrator";
@@ -102,7 +104,8 @@ impl VipCluster {
     /// Starts a node's container runtime, kubelet and kube-proxy.
     pub fn start_kubelet(&mut self, index: usize) {
         let (host, scratch) = (&self.network.nodes[index], self.scratch.path());
-        self.nodes[index] = Some(Node::start(host, index, ProxyMode::Nftables, &self.directory, scratch));
+        self.nodes[index] =
+            Some(Node::start(host, index, (ProxyMode::Nftables, Flavour::Plain), &self.directory, scratch));
     }
 
     /// Starts a node's API server.
@@ -255,12 +258,7 @@ impl VipCluster {
                 router.netns.enter(|| prepare_xdp_peer(&host.name)).unwrap().unwrap();
             }
         }
-        let (url, data) = (format!("http://{}:2379", control.v4), self.scratch.path().join("etcd"));
-        let line = format!(
-            "etcd --data-dir {} --listen-client-urls {url} --advertise-client-urls {url}",
-            data.display()
-        );
-        self.others.push(self.run(control, &line));
+        self.others.push(control_plane::external_etcd(control, &self.directory, self.scratch.path()));
     }
 
     fn run(&self, host: &Host, line: &str) -> KillOnDrop {

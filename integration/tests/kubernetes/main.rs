@@ -3,10 +3,13 @@
 //! `.ci/full kubernetes` installs their programs, builds the release, and runs these tests with its image and chart.
 
 mod addresses;
+mod bgp;
 mod client;
 mod configuration;
 mod control_plane_vip;
 mod disruption;
+mod distributions;
+mod kubeadm;
 mod members;
 mod networks;
 mod outside;

@@ -66,7 +66,7 @@ fn mistakes_of_an_operator_leave_the_services_working() {
     });
 
     cluster.kubectl(&format!("-n {NAMESPACE} delete secret phalanx"));
-    assert!(cluster.refused_upgrade().contains("the Secret phalanx is missing"));
+    assert!(cluster.refused_upgrade(&json!({})).contains("the Secret phalanx is missing"));
     cluster.restore_release();
 
     // The member of node 1 returns with another key.

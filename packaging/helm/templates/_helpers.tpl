@@ -72,6 +72,13 @@ password_file = "/etc/phalanx-bgp/{{ . }}"
 {{- $_ := set $sections "member" (omit $sections.member "weight" "advertise") }}
 {{- $_ := set $sections "forwarder" (omit ($sections.forwarder | default dict) "syn_flood_rate") }}
 {{- $_ := set $sections "kubernetes" (omit $sections.kubernetes "ignore_exclusion_label") }}
+{{- with .Values.bgp }}
+{{- $peers := list }}
+{{- range .peers }}
+{{- $peers = append $peers (omit . "communities" "local_pref" "med" "prepend") }}
+{{- end }}
+{{- $_ := set $sections "bgp" (set (omit . "communities" "local_pref" "med" "prepend") "peers" $peers) }}
+{{- end }}
 {{- toJson $sections | sha256sum }}
 {{- end }}
 

@@ -50,11 +50,11 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
-          # A rolling update goes on only when the new member has joined, and flows have backups. This must not be the
-          # readiness probe: each leave interrupts that, and a DaemonSet replaces all unready pods at once.
+          # A rolling update goes on only when the new member has joined and has its BGP sessions, and flows have backups.
+          # This must not be the readiness probe: each leave interrupts that, and a DaemonSet replaces all unready pods at once.
           startupProbe:
             exec:
-              command: [phalanx, wait, --replicated, --timeout, 4s]
+              command: [phalanx, wait, --replicated, --peered, --timeout, 4s]
             periodSeconds: 1
             timeoutSeconds: 10
             failureThreshold: 600

@@ -18,7 +18,7 @@ use tokio::time::{sleep_until, timeout};
 use super::bfd_link::{BfdLink, Distance};
 use super::sockets::SharedLink;
 use super::way_out::Router;
-use super::{link_peer, sockets};
+use super::{link_peer, other_daemon, sockets};
 
 /// Long enough for three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -51,6 +51,8 @@ pub(super) struct Spec {
     pub(super) target: Target,
     /// The peer's name in the API, the metrics and the log.
     pub(super) name: String,
+    /// The `address` or `interface` by which pools name the peer.
+    pub(super) router: String,
     pub(super) port: u16,
     source: Option<IpAddr>,
     password: Option<Password>,
@@ -79,6 +81,7 @@ impl Spec {
             } else {
                 format!("{} port {}", peer.name(), peer.port)
             },
+            router: peer.name(),
             port: peer.port,
             source: peer.source,
             password: peer.password.clone(),
@@ -227,6 +230,7 @@ impl Peering {
             Ok(router) => router,
             Err(reason) => return Some(Failure::Transport(reason)),
         };
+        self.yield_to_other_daemon(router).await?;
         let link = self.with_bfd(sockets::shared_link(router)).await?;
         self.set_router(router, link);
         let connect =
@@ -257,6 +261,28 @@ impl Peering {
             Err(error) => format!("cannot connect: {error}"),
         };
         Some(Failure::Transport(reason))
+    }
+
+    /// Waits, without BGP or BFD, while another daemon on this host has the session.
+    async fn yield_to_other_daemon(&mut self, router: SocketAddr) -> Option<()> {
+        let source = self.spec.source;
+        // The first finding may be the session of the task that this one replaces.
+        let mut is_confirmed = false;
+        while let Some(local) = self.with_bfd(other_daemon::occupied_source(router, source)).await? {
+            self.bfd = None;
+            if is_confirmed {
+                let reason = format!(
+                    "another daemon on this host peers with the router from {local}; this member waits until it stops"
+                );
+                self.set_state(Families::default(), Some(reason));
+                self.set_status(|status| status.yields = true);
+            }
+            self.with_bfd(tokio::time::sleep(if is_confirmed { PROMPT_RETRY } else { PROMPT_RETRY / 10 }))
+                .await?;
+            is_confirmed = true;
+        }
+        self.set_status(|status| status.yields = false);
+        Some(())
     }
 
     async fn speak(&mut self, stream: &TcpStream, local: IpAddr) -> Option<Failure> {

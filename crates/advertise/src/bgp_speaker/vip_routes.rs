@@ -17,17 +17,23 @@ pub(super) struct VipRoutes {
     /// The attributes that each VIP has from its services and its pool. The evaluation may still or already have other
     /// VIPs, which must not be advertised without their communities.
     attributes: BTreeMap<IpAddr, RouteAttributes>,
+    /// The VIPs whose pool names the peers that get them.
+    peers: BTreeMap<IpAddr, Vec<String>>,
 }
 
 impl VipRoutes {
     pub(super) fn set_attributes(&mut self, config: &Config, services: &[ServiceSpec]) {
         self.attributes.clear();
+        self.peers.clear();
         for service in services.iter().filter(|_| config.bgp.is_some()) {
             self.attributes.entry(service.address).or_default().merge(&service.bgp);
         }
         for (vip, attributes) in &mut self.attributes {
             if let Some(pool) = config.kubernetes.as_ref().and_then(|kubernetes| kubernetes.pool_of(*vip)) {
                 *attributes = pool.bgp.refined_by(attributes);
+                if !pool.peers.is_empty() {
+                    self.peers.insert(*vip, pool.peers.clone());
+                }
             }
         }
     }
@@ -52,14 +58,18 @@ impl VipRoutes {
         std::mem::replace(&mut self.vips, vips) != self.vips
     }
 
-    /// Returns the routes of a peer that has these attributes.
-    pub(super) fn for_peer(&self, common: &RouteAttributes) -> Routes {
+    /// Returns the routes of the peer with this name and these attributes.
+    pub(super) fn for_peer(&self, name: &str, common: &RouteAttributes) -> Routes {
         let shared = Arc::new(convert(common, None));
         let route = |(vip, shutdown): (&IpAddr, &Option<Shutdown>)| match self.attributes.get(vip)? {
             own if own.is_empty() && shutdown.is_none() => Some((*vip, Arc::clone(&shared))),
             own => Some((*vip, Arc::new(convert(&common.refined_by(own), *shutdown)))),
         };
-        self.vips.iter().filter_map(route).collect()
+        self.vips
+            .iter()
+            .filter(|(vip, _)| self.peers.get(vip).is_none_or(|peers| peers.iter().any(|peer| peer == name)))
+            .filter_map(route)
+            .collect()
     }
 }
 
@@ -102,7 +112,7 @@ mod tests {
             (Err(Reason::Leaving), first, None),
         ] {
             routes.update([(vip, &verdict)].into_iter(), shutdown);
-            let route = routes.for_peer(&RouteAttributes::default()).remove(&vip);
+            let route = routes.for_peer("gateway", &RouteAttributes::default()).remove(&vip);
             assert_eq!(route.map(|route| route.shutdown), expected, "{verdict:?}");
         }
     }
@@ -119,8 +129,12 @@ mod tests {
         let (service, mut routes) = (config.services.remove(0), VipRoutes::default());
         let vip = service.address;
         let addresses = vec![AddressRange::Prefix(vip.into())];
-        let pools =
-            vec![AddressPool { addresses, bgp: with(2, Some(20), Some(20)), ..AddressPool::default() }];
+        let pools = vec![AddressPool {
+            addresses,
+            peers: vec!["gateway".to_owned()],
+            bgp: with(2, Some(20), Some(20)),
+            ..AddressPool::default()
+        }];
         config.kubernetes = Some(KubernetesConfig { pools, ..KubernetesConfig::default() });
         config.bgp = Some(phalanx_config::BgpConfig {
             asn: 1,
@@ -141,8 +155,17 @@ mod tests {
             prepend: 3,
             ..Attributes::default()
         };
-        assert_eq!(*routes.for_peer(&with(1, Some(10), Some(10)))[&vip], expected);
+        assert_eq!(*routes.for_peer("gateway", &with(1, Some(10), Some(10)))[&vip], expected);
+        assert_eq!(
+            routes.for_peer("10.0.1.2", &RouteAttributes::default()).len(),
+            0,
+            "the pool names another peer"
+        );
         routes.set_attributes(&config, &[]);
-        assert_eq!(routes.for_peer(&RouteAttributes::default()).len(), 0, "no route without its attributes");
+        assert_eq!(
+            routes.for_peer("gateway", &RouteAttributes::default()).len(),
+            0,
+            "no route without its attributes"
+        );
     }
 }

@@ -5,6 +5,7 @@ mod member_servers;
 use super::*;
 use crate::handicap::RouterState;
 use crate::router_evidence::{RouterTest, VipPings};
+use crate::Restriction;
 use crate::vip_offer::tests::{address, member};
 
 /// Members 1 to `count`, which start with VIP 0 and can advertise by both methods.
@@ -337,13 +338,37 @@ fn barred_member_advertises_by_no_method() {
     );
 }
 
+fn one_peer(ipv4: bool, ipv6: bool) -> Peerings {
+    Peerings { peers: [("gateway".to_owned(), phalanx_bgp::Families { ipv4, ipv6 })].into() }
+}
+
+#[test]
+fn restriction_limits_how_an_address_is_advertised() {
+    let only = |methods| Restriction { methods, ..Restriction::default() };
+    let through = |peer: &str| Restriction { peers: vec![peer.to_owned()], ..Restriction::default() };
+    for (restriction, expected) in [
+        (Restriction::default(), (1, 1)),
+        (only(PoolAdvertising::Arp), (1, 0)),
+        (only(PoolAdvertising::Bgp), (0, 1)),
+        (through("gateway"), (1, 1)),
+        (through("10.0.0.254"), (1, 0)),
+        (Restriction { lacks_endpoints: true, ..Restriction::default() }, (1, 0)),
+    ] {
+        let mut cluster = Cluster::new(1);
+        let inputs = cluster.inputs(1);
+        (inputs.refused_routes, inputs.peerings) = (None, Some(one_peer(true, false)));
+        inputs.restrictions = [(address(0), restriction.clone())].into();
+        assert_eq!(cluster.advertisers(0), expected, "{restriction:?}");
+    }
+}
+
 #[test]
 fn route_counts_only_over_an_established_peering_of_its_family() {
     let mut cluster = Cluster::new(2);
     let peer = |cluster: &mut Cluster, id, ipv4, ipv6| {
         let inputs = cluster.inputs(id);
         (inputs.answer_arp, inputs.refused_routes) = (false, None);
-        inputs.peerings = Some(Peerings { count: 1, families: phalanx_bgp::Families { ipv4, ipv6 } });
+        inputs.peerings = Some(one_peer(ipv4, ipv6));
     };
     peer(&mut cluster, 1, true, false);
     peer(&mut cluster, 2, true, false);
@@ -359,8 +384,7 @@ fn route_counts_only_over_an_established_peering_of_its_family() {
 #[test]
 fn drained_site_withdraws_routes_but_still_answers_on_its_lan() {
     let mut cluster = Cluster::new(1);
-    cluster.inputs(1).peerings =
-        Some(Peerings { count: 1, families: phalanx_bgp::Families { ipv4: true, ipv6: false } });
+    cluster.inputs(1).peerings = Some(one_peer(true, false));
     cluster.inputs(1).site_drained = true;
     assert_eq!(cluster.advertisers(0), (1, 0));
 }

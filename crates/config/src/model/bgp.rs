@@ -111,6 +111,12 @@ pub struct BgpPeer {
 }
 
 impl BgpPeer {
+    /// Returns true if a member at `site`, whose Node has these labels, connects to the router.
+    pub fn applies_to(&self, site: &str, labels: &Labels) -> bool {
+        Self::serves(&self.sites, site)
+            && self.node_selector.iter().all(|requirement| requirement.matches(labels))
+    }
+
     /// Names the peer as the file does.
     pub fn name(&self) -> String {
         self.address.map(|address| address.to_string()).or_else(|| self.interface.clone()).unwrap_or_default()
@@ -185,6 +191,18 @@ impl BgpConfig {
     /// Returns true if the sessions with `peer` are iBGP.
     pub fn is_internal(&self, peer: &BgpPeer) -> bool {
         peer.asn == PeerAsn::Number(peer.local_asn.unwrap_or(self.asn))
+    }
+
+    /// Returns true if the two differ at most in their routes' attributes.
+    pub(crate) fn has_same_sessions(&self, other: &Self) -> bool {
+        let sessions = |config: &Self| {
+            let peers = config
+                .peers
+                .iter()
+                .map(|peer| BgpPeer { attributes: RouteAttributes::default(), ..peer.clone() });
+            Self { attributes: RouteAttributes::default(), peers: peers.collect(), ..*config }
+        };
+        sessions(self) == sessions(other)
     }
 
     /// Returns the attribute that no peer would get if all routes had `attributes`, and why.
@@ -325,8 +343,7 @@ impl Config {
     pub fn bgp_peers(&self, labels: &Labels) -> Vec<&BgpPeer> {
         let mut selected: Vec<&BgpPeer> = Vec::new();
         for peer in self.bgp.iter().flat_map(|bgp| &bgp.peers) {
-            if BgpPeer::serves(&peer.sites, &self.member.site)
-                && peer.node_selector.iter().all(|requirement| requirement.matches(labels))
+            if peer.applies_to(&self.member.site, labels)
                 && selected.iter().all(|first| !first.is_same_router(peer))
             {
                 selected.push(peer);

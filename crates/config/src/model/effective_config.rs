@@ -277,6 +277,9 @@ struct Pool<'a> {
     node_selector: Vec<String>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     interfaces: &'a [String],
+    advertise: crate::PoolAdvertising,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    peers: &'a [String],
     #[serde(skip_serializing_if = "RouteAttributes::is_empty")]
     bgp: &'a RouteAttributes,
 }
@@ -291,6 +294,8 @@ impl<'a> Kubernetes<'a> {
             nodes: &pool.nodes,
             node_selector: pool.node_selector.iter().map(ToString::to_string).collect(),
             interfaces: &pool.interfaces,
+            advertise: pool.advertise,
+            peers: &pool.peers,
             bgp: &pool.bgp,
         });
         Self {

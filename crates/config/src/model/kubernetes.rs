@@ -152,8 +152,29 @@ pub struct AddressPool {
     /// Value: a list of interface names. Default: the interface on the address's subnet, or all of
     /// `forwarder.interfaces` if no member has one.
     pub interfaces: Vec<String>,
+    /// How the addresses are advertised: by ARP and NDP, by routes, or in each way that the members are configured for.
+    ///
+    /// Default: `"all"`.
+    pub advertise: PoolAdvertising,
+    /// The BGP peers that get the addresses, each by its `address` or `interface`.
+    ///
+    /// Value: a list of peers. Default: all.
+    pub peers: Vec<String>,
     /// The attributes of the routes to the pool's addresses.
     pub bgp: RouteAttributes,
+}
+
+/// The values of `kubernetes.pool.advertise`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PoolAdvertising {
+    /// In each way that the member is configured for.
+    #[default]
+    All,
+    /// By ARP and NDP only.
+    Arp,
+    /// By BGP or `member.route_table` only.
+    Bgp,
 }
 
 impl AddressPool {

@@ -18,7 +18,16 @@ const RELOADABLE: [(&str, CopySetting); 9] = [
         to.cluster.keys.clone_from(&from.cluster.keys);
     }),
     ("forwarder.syn_flood_rate", |to, from| to.forwarder.syn_flood_rate = from.forwarder.syn_flood_rate),
-    ("bgp", |to, from| to.bgp.clone_from(&from.bgp)),
+    ("bgp", |to, from| {
+        // All members on nodes reload at once, and would lose their sessions together.
+        let resets = to
+            .bgp
+            .as_ref()
+            .is_some_and(|old| from.bgp.as_ref().is_none_or(|new| !old.has_same_sessions(new)));
+        if !resets || to.node_name().is_none() {
+            to.bgp.clone_from(&from.bgp);
+        }
+    }),
     ("kubernetes.ignore_exclusion_label", |to, from| {
         if let Some((to, from)) = to.kubernetes.as_mut().zip(from.kubernetes.as_ref()) {
             to.ignore_exclusion_label = from.ignore_exclusion_label;
@@ -58,6 +67,7 @@ impl Config {
             (reloaded.forwarder == new.forwarder, "[forwarder]"),
             (reloaded.admin == new.admin, "[admin]"),
             (reloaded.log == new.log, "[log]"),
+            (reloaded.bgp == new.bgp, "[bgp]"),
             (reloaded.kubernetes == new.kubernetes, "[kubernetes]"),
         ];
         sections.into_iter().filter_map(|(is_applied, section)| (!is_applied).then_some(section)).collect()

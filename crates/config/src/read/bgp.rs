@@ -10,12 +10,13 @@ use crate::lookalike_characters::shown;
 use crate::read::kubernetes::{label_requirement, values_of};
 use crate::read::vip_interface;
 use crate::syntax::file;
-use crate::syntax::toml_reader::Section;
+use crate::syntax::toml_reader::{Section, Source};
 use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MS, Read, SECOND};
 use crate::{
     BGP_PORT, BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
     ServiceSpec,
 };
+use crate::{Config, PoolAdvertising};
 
 /// The most peers in a file: two routers for each of many racks.
 const MAX_PEERS: usize = 1024;
@@ -104,6 +105,42 @@ fn check_peer(entry: &Section<'_, '_>, config: &BgpConfig, peer: &BgpPeer) {
     }
     if let Some((key, message)) = config.unused_attribute(&peer.attributes, std::slice::from_ref(peer)) {
         entry.warn(entry.line(), key, message);
+    }
+}
+
+/// Rejects the pools that would not be advertised as they ask.
+pub(crate) fn check_pools(source: &Source<'_>, config: &Config) {
+    let known: Vec<String> = config.bgp.iter().flat_map(|bgp| &bgp.peers).map(BgpPeer::name).collect();
+    for pool in config.kubernetes.iter().flat_map(|kubernetes| &kubernetes.pools) {
+        let fail = |key: &str, message: &str| {
+            source.fail(
+                0,
+                &format!("kubernetes.pool.{key}"),
+                Kind::Conflict,
+                format!("pool {} {message}", pool.name),
+            );
+        };
+        match pool.advertise {
+            PoolAdvertising::Arp if !config.member.answer_arp => {
+                fail("advertise", "needs member.answer_arp = true")
+            }
+            PoolAdvertising::Arp if !pool.peers.is_empty() => {
+                fail("peers", "is not advertised by BGP: remove its peers")
+            }
+            PoolAdvertising::Bgp if !config.advertises_routes() => {
+                fail("advertise", "needs [bgp] or member.route_table")
+            }
+            PoolAdvertising::All | PoolAdvertising::Arp | PoolAdvertising::Bgp => {}
+        }
+        if let Some(peer) = pool.peers.iter().find(|peer| !known.contains(peer)) {
+            fail(
+                "peers",
+                &format!(
+                    "names {}, which is neither the address nor the interface of a [[bgp.peer]]",
+                    shown(peer)
+                ),
+            );
+        }
     }
 }
 

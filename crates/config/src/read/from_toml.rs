@@ -148,6 +148,7 @@ fn config(
         trackers,
         warnings: Vec::new(),
     };
+    bgp::check_pools(source, &config);
     let ClusterConfig { owner_site, sites, .. } = &config.cluster;
     let has_site = config.node != NodeRole::Awaited;
     if *owner_site == OwnerSite::Entry

@@ -17,7 +17,8 @@ fn errors(text: &str) -> String {
         &crate::host::environment::EmptyEnvironment,
         crate::read::purpose::Purpose::Start,
     );
-    let errors = findings.errors.iter().filter(|error| error.field.contains("bgp"));
+    let errors =
+        findings.errors.iter().filter(|error| error.field.contains("bgp") || error.field.contains("pool"));
     errors.map(|error| format!("{error}\n")).collect()
 }
 
@@ -143,4 +144,36 @@ fn peer_by_interface_is_printed_as_it_was_written() {
     let printed = config.to_toml().unwrap();
     let section = printed.split_once("[bgp]").unwrap().1.split("[[service]]").next().unwrap();
     assert_eq!(good(&format!("{SMALL}[bgp]{section}")).bgp.unwrap().peers, config.bgp.unwrap().peers);
+}
+
+#[test]
+fn node_keeps_its_sessions_until_a_restart_but_takes_new_attributes() {
+    let with = |node: Option<&str>, text: &str| {
+        let kubernetes = crate::KubernetesConfig { node: node.map(str::to_owned), ..Default::default() };
+        Config { kubernetes: Some(kubernetes), ..good(&format!("{SMALL}{text}")) }
+    };
+    for (node, before, after, is_applied) in [
+        (Some("node1"), PEER, format!("{PEER}med = 5"), true),
+        (Some("node1"), "", PEER.to_owned(), true),
+        (Some("node1"), PEER, format!("{PEER}hold_time = \"9s\""), false),
+        (Some("node1"), PEER, String::new(), false),
+        (None, PEER, format!("{PEER}hold_time = \"9s\""), true),
+    ] {
+        let old = with(node, before);
+        let new = with(node, &after);
+        assert_eq!(old.settings_that_need_restart(&new).is_empty(), is_applied, "{after}");
+        assert_eq!(old.reloaded(new.clone()).bgp == new.bgp, is_applied, "{after}");
+    }
+}
+
+#[test]
+fn pool_must_ask_for_what_the_members_have() {
+    for (lines, bgp, words) in [
+        ("advertise = \"arp\"", PEER, "answer_arp"),
+        ("advertise = \"bgp\"", "", "[bgp]"),
+        ("peers = [\"10.0.1.2\"]", PEER, "10.0.1.2"),
+    ] {
+        let pool = "[kubernetes]\n[[kubernetes.pool]]\nname = \"a\"\naddresses = [\"203.0.113.0/28\"]";
+        assert!(errors(&format!("{pool}\n{lines}\n{bgp}")).contains(words), "{lines}");
+    }
 }

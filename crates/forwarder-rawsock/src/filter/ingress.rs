@@ -4,17 +4,23 @@
 //! on it is a tcx program, which runs before all filters and can be attached before all other programs. On older
 //! kernels, or without `CAP_BPF`, it is a chain of classic clsact filters at the lowest free priority number.
 //!
+//! Only `CAP_SYS_ADMIN` lets a later process find a tcx program again. Without it the program is tied to this process, and the
+//! clsact filters are installed too, so that a killed member still leaves a filter behind.
+//!
 //! ```text
 //!  frame ─► packet sockets ─► tcx: [ours, others'] ─► clsact: [priority 1, …] ─► netfilter ─► the host
 //! ```
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_flow::key::octets;
 use phalanx_forwarder::{NextHops, Plan};
-use phalanx_netlink::{BpfFilter, BpfInstruction, Error, Filter, LoadedProgram, Netlink, Result, Tcx};
+use phalanx_netlink::{
+    BpfFilter, BpfInstruction, Error, Filter, LoadedProgram, Netlink, Result, Tcx, TcxLink,
+};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{NatReplies, RET, Selection, TC_NEXT, ins};
@@ -74,6 +80,8 @@ const ALL_KINDS: [DropKind; 3] = [DropKind::Member, DropKind::Left, DropKind::Le
 pub(crate) struct Ingress {
     netlink: Netlink,
     tcx: Option<Tcx>,
+    /// The programs that are tied to this process, by interface.
+    links: HashMap<u32, TcxLink>,
     /// The member's hand-off address, which distinguishes several members on one host.
     hand_off: (IpAddr, u16),
 }
@@ -81,7 +89,7 @@ pub(crate) struct Ingress {
 impl Ingress {
     /// Opens netlink and tcx in the calling thread's network namespace.
     pub(crate) fn open(hand_off: (IpAddr, u16)) -> Result<Self> {
-        Ok(Self { netlink: Netlink::open()?, tcx: Tcx::open().ok(), hand_off })
+        Ok(Self { netlink: Netlink::open()?, tcx: Tcx::open().ok(), links: HashMap::new(), hand_off })
     }
 
     /// The netlink socket of that namespace.
@@ -103,9 +111,23 @@ impl Ingress {
                 self.install_filters(index, selection.drop_filters())?;
                 // A program from an earlier call would go on dropping VIPs that have been removed.
                 self.detach_programs(index, &[DropKind::Member]);
+                self.link_program(index, &program);
                 Ok(())
             }
         }
+    }
+
+    /// Attaches a program first on tcx, tied to this process, in place of the previous one. Returns false if it cannot.
+    fn link_program(&mut self, index: u32, program: &[BpfInstruction]) -> bool {
+        let link = self.tcx.as_ref().and_then(|tcx| {
+            tcx.link_first(index, &LoadedProgram::load(&self.name(DropKind::Member), program, None).ok()?)
+                .ok()
+        });
+        match link {
+            Some(link) => self.links.insert(index, link),
+            None => self.links.remove(&index),
+        };
+        self.links.contains_key(&index)
     }
 
     /// Reinstalls the drop filter if it is missing or no longer first. Returns the programs that still run before it.
@@ -115,7 +137,10 @@ impl Ingress {
             return Ok(Vec::new());
         }
         let is_gone = before.is_none();
-        self.install(index, selection)?;
+        if is_gone || !self.links.contains_key(&index) || !self.link_program(index, &selection.drop_program())
+        {
+            self.install(index, selection)?;
+        }
         let now = self.predecessors(index)?.unwrap_or_default();
         if is_gone {
             tracing::warn!(index, "tc ingress drop filter was removed by another program; reinstalled it");
@@ -125,6 +150,7 @@ impl Ingress {
 
     /// Removes the filter that [`Ingress::install`] installed.
     pub(crate) fn remove(&mut self, index: u32) -> Result<()> {
+        self.links.remove(&index);
         self.detach_programs(index, &[DropKind::Member]);
         self.delete_filters(index, is_member_handle)
     }
@@ -136,6 +162,13 @@ impl Ingress {
         let mut before = Vec::new();
         // The filters of another member on this host accept no packet, so their order does not matter.
         for program in programs {
+            if self.links.get(&index).is_some_and(|link| link.program == program.id) {
+                let has_filter = self
+                    .filters(index)?
+                    .iter()
+                    .any(|filter| is_member_handle(filter.handle.wrapping_sub(self.offset())));
+                return Ok(has_filter.then_some(before));
+            }
             if program.name == name {
                 return Ok(Some(before));
             }

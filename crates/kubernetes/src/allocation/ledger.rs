@@ -9,6 +9,8 @@ use crate::objects::{Key, Service};
 
 pub(super) struct Ledger<'a> {
     users: BTreeMap<IpAddr, Vec<&'a Service>>,
+    /// The Services that list each address in `externalIPs`.
+    external: HashMap<IpAddr, Vec<&'a Service>>,
     nodes: HashMap<IpAddr, &'a Key>,
     reserved: &'a Reserved,
 }
@@ -17,7 +19,14 @@ impl<'a> Ledger<'a> {
     pub(super) fn new(cluster: &'a Cluster, reserved: &'a Reserved) -> Self {
         let nodes = cluster.nodes.objects.iter();
         let nodes = nodes.flat_map(|(key, node)| node.addresses.iter().map(move |address| (*address, key)));
-        Self { users: BTreeMap::new(), nodes: nodes.collect(), reserved }
+        let mut external = HashMap::<_, Vec<_>>::new();
+        for service in cluster.services.objects.values() {
+            service
+                .external_ips
+                .iter()
+                .for_each(|address| external.entry(*address).or_default().push(service));
+        }
+        Self { users: BTreeMap::new(), external, nodes: nodes.collect(), reserved }
     }
 
     pub(super) fn insert(&mut self, address: IpAddr, service: &'a Service) {
@@ -29,6 +38,7 @@ impl<'a> Ledger<'a> {
 
     pub(super) fn is_unused(&self, address: IpAddr) -> bool {
         !self.users.contains_key(&address)
+            && !self.external.contains_key(&address)
             && !self.nodes.contains_key(&address)
             && !self.reserved.is_host(address)
             && !self.reserved.is_vip(address)
@@ -70,6 +80,18 @@ impl<'a> Ledger<'a> {
             self.others(address, service).find(|other| other.sharing_key != service.sharing_key)
         {
             return Some(format!("Service {} has it under another sharing key", other.key));
+        }
+        for other in
+            self.external.get(&address).into_iter().flatten().filter(|other| other.key != service.key)
+        {
+            if let Some(port) =
+                service.port_numbers().find(|port| other.port_numbers().any(|theirs| theirs == *port))
+            {
+                return Some(format!(
+                    "Service {} has it in externalIPs, with its port {}/{}",
+                    other.key, port.number, port.protocol
+                ));
+            }
         }
         if self.reserved.is_host(address) {
             return Some(

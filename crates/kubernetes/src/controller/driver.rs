@@ -180,21 +180,34 @@ impl Driver {
     async fn check_nodes(&self) {
         let nodes = || {
             let cluster = self.cluster.borrow();
-            cluster.nodes.objects.values().filter_map(|node| node.addresses.first().copied()).collect()
+            cluster
+                .nodes
+                .objects
+                .values()
+                .filter_map(|node| Some((*node.addresses.first()?, self.config.node_health_port).into()))
+                .collect()
         };
         let update = |failing| {
             self.cluster.send_if_modified(|cluster| {
                 let is_changed = replace_if_changed(&mut cluster.failing, failing);
                 if is_changed {
                     let failing: Vec<&str> =
-                        cluster.failing.keys().filter_map(|node| cluster.node_with(*node)).collect();
+                        cluster.failing.keys().filter_map(|node| cluster.node_with(node.ip())).collect();
                     tracing::info!(failing = failing.join(", "), "health of Kubernetes nodes changed");
                 }
                 is_changed
             });
         };
+        let service_ports = || self.cluster.borrow().service_health_ports();
+        let update_services = |failing| {
+            self.cluster
+                .send_if_modified(|cluster| replace_if_changed(&mut cluster.failing_for_service, failing));
+        };
         if self.config.node_health_port != 0 {
-            node_health::watch(self.config.node_health_port, nodes, update).await;
+            tokio::join!(
+                node_health::watch(nodes, Some(node_health::KUBELET_PORT), update),
+                node_health::watch(service_ports, None, update_services),
+            );
         }
     }
 
@@ -346,14 +359,22 @@ impl Driver {
         let identity = self.config.node.as_deref().and_then(|name| discovery::identity(nodes, name));
         let own = self.config.node.as_deref().and_then(|name| nodes.get(&Key::of_node(name)));
         let labels = own.map(|own| own.labels.clone()).unwrap_or_default();
-        let nodes = nodes
-            .iter()
-            .map(|(key, node)| NodeAddresses { name: key.name.clone(), addresses: node.addresses.clone() });
+        let nodes = nodes.iter().map(|(key, node)| NodeAddresses {
+            name: key.name.clone(),
+            addresses: node.addresses.clone(),
+            zone: node.zone.clone(),
+            labels: node.labels.clone(),
+        });
         self.publish(|desired| {
             replace_if_changed(&mut desired.is_synced, true)
                 | replace_if_changed(&mut desired.services, Arc::new(outcome.services))
                 | replace_if_changed(&mut desired.is_current, self.is_current())
                 | replace_if_changed(&mut desired.labels, Arc::new(labels))
+                | replace_if_changed(
+                    &mut desired.is_network_unavailable,
+                    own.is_some_and(|own| own.is_network_unavailable),
+                )
+                | replace_if_changed(&mut desired.without_endpoints, Arc::new(outcome.without_endpoints))
                 | replace_if_changed(&mut desired.terminating_here, Arc::new(outcome.terminating_here))
                 | replace_if_changed(&mut desired.nodes, Arc::new(nodes.collect()))
                 | replace_if_changed(&mut desired.seeds, identity.map(|own| own.seeds).unwrap_or_default())

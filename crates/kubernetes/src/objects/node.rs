@@ -17,6 +17,7 @@ pub(crate) struct Node {
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) zone: String,
     pub(crate) state: NodeState,
+    pub(crate) is_network_unavailable: bool,
     pub(crate) labels: Labels,
     pub(crate) created: i64,
 }
@@ -54,6 +55,7 @@ impl Node {
         Self {
             addresses: of_type("InternalIP").chain(of_type("ExternalIP")).collect(),
             zone: labels.get(ZONE_LABEL).cloned().unwrap_or_default(),
+            is_network_unavailable: holds("NetworkUnavailable"),
             labels,
             state,
             created,

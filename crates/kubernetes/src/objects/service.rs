@@ -1,4 +1,4 @@
-//! A Service of type LoadBalancer.
+//! A Service of type LoadBalancer, or one with external IPs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,6 +33,10 @@ pub(crate) struct Service {
     pub(crate) ports: Vec<NamedPort>,
     /// True with `externalTrafficPolicy: Local`.
     pub(crate) is_local: bool,
+    /// The port on which each node's kube-proxy says whether it has a ready pod. Only policy `Local` has one.
+    pub(crate) health_port: Option<u16>,
+    /// `spec.externalIPs`, which kube-proxy serves without any load balancer.
+    pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) has_affinity: bool,
     /// `None` admits all clients, and an empty list admits none.
     pub(crate) source_ranges: Option<Vec<IpNet>>,
@@ -79,11 +83,14 @@ pub(crate) struct Condition {
 }
 
 impl Service {
-    /// Returns `None` if the Service is of another type, unless it still has our condition.
+    /// Returns `None` if the Service is of another type, unless it has external IPs or still has our condition.
     pub(crate) fn read(service: api::Service, config: &KubernetesConfig) -> Option<Self> {
         let (spec, status) = (service.spec?, Status::read(service.status.unwrap_or_default()));
-        let is_former = spec.type_.as_deref() != Some("LoadBalancer");
-        if is_former && status.condition.is_none() {
+        let is_balanced = spec.type_.as_deref() == Some("LoadBalancer");
+        let is_former = !is_balanced && status.condition.is_some();
+        let external_ips: Vec<IpAddr> =
+            spec.external_ips.iter().flatten().filter_map(|text| parse_address(text)).collect();
+        if !is_balanced && !is_former && external_ips.is_empty() {
             return None;
         }
         let (key, created) = (Key::of(&service.metadata), created(&service.metadata));
@@ -103,12 +110,17 @@ impl Service {
             uid: service.metadata.uid.unwrap_or_default(),
             version: service.metadata.resource_version.unwrap_or_default(),
             created,
-            is_ours: !is_former
+            is_ours: is_balanced
                 && spec.load_balancer_class.map_or(config.default_class, |class| class == config.class),
             is_former,
             is_one_family_enough: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
             ports: ports.collect(),
             is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+            health_port: spec
+                .health_check_node_port
+                .and_then(|port| u16::try_from(port).ok())
+                .filter(|port| *port != 0),
+            external_ips,
             has_affinity: spec.session_affinity.as_deref() == Some("ClientIP"),
             source_ranges,
             source_range_error,

@@ -186,7 +186,15 @@ fn cluster_policy_uses_other_nodes_only_if_none_with_a_ready_pod_is_fit() {
             |site| _ = site.put(slice("web", "a", &[(1, 1, "terminating")])),
             "10.0.0.1=100 10.0.0.2=100 10.0.0.3=100",
         ),
-        (|site| _ = site.cluster.failing.insert(ip("10.0.0.1"), NodeState::Impaired), OTHERS),
+        (
+            |site| {
+                _ = site
+                    .cluster
+                    .failing
+                    .insert((ip("10.0.0.1"), site.config.node_health_port).into(), NodeState::Impaired)
+            },
+            OTHERS,
+        ),
         (|site| _ = site.observed.stale_members.insert(ip("fd00::1")), OTHERS),
         (|site| site.observed.tunnel_ends = Some([ip("10.0.0.2"), ip("10.0.0.3")].into()), OTHERS),
         (|site| _ = site.observed.behind_router.insert(ip("10.0.0.1")), "10.0.0.2=100 10.0.0.3=100"),
@@ -275,4 +283,42 @@ fn long_names_are_cut_and_stay_distinct() {
     assert_ne!(of('a'), of('b'));
     assert_eq!(of('a').len(), MAX_NAME);
     assert!(of('a').ends_with(".65535.udp.v6"));
+}
+
+#[test]
+fn services_health_port_drains_a_node_for_that_service_only() {
+    let checked = with(local("web"), json!({"spec": {"healthCheckNodePort": 30_000}}));
+    let pods = [(1, 1, "ready"), (2, 2, "ready"), (3, 3, "terminating")];
+    let mut site =
+        site_with([checked, slice("web", "a", &pods[..]), local("api"), slice("api", "a", &pods[..2])]);
+    let ports = Vec::from_iter(site.cluster.service_health_ports());
+    assert_eq!(ports, ["10.0.0.1:30000", "10.0.0.2:30000"].map(|port| port.parse().unwrap()));
+    site.cluster.failing_for_service.insert(ports[0], NodeState::NotReady);
+    assert_eq!(backends(&mut site), ["10.0.0.1=1 10.0.0.2=1", "10.0.0.1=drain 10.0.0.2=1 10.0.0.3=drain"]);
+}
+
+#[test]
+fn address_lacks_endpoints_once_no_pod_serves() {
+    let mut site = site_with([service("web")]);
+    for (state, lacks) in [("ready", false), ("terminating", false), ("stopping", true), ("unready", true)] {
+        site.put(slice("web", "a", &[(1, 1, state)]));
+        assert_eq!(!site.settle().without_endpoints.is_empty(), lacks, "{state}");
+    }
+}
+
+#[test]
+fn external_ip_is_not_allocated_and_its_free_ports_on_a_vip_are_served() {
+    let external = |address: &str| {
+        let spec =
+            json!({"spec": {"type": "ClusterIP", "loadBalancerClass": null, "externalIPs": [address]}});
+        with(with(service("old"), spec), ports(&[("http", 80, "TCP"), ("ssh", 22, "TCP")]))
+    };
+    let mut site = site_with([external("192.0.2.1"), service("web")]);
+    assert_eq!(sockets(&mut site), ["shop.web.80 192.0.2.2:80 tcp"]);
+    site.put(external("192.0.2.2"));
+    assert_eq!(
+        sockets(&mut site),
+        ["shop.old.external0.22 192.0.2.2:22 tcp", "shop.web.80 192.0.2.2:80 tcp"]
+    );
+    assert!(problems(&site.settle()).contains(&("web", Reason::AddressConflict)));
 }

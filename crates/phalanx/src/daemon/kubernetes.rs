@@ -269,8 +269,15 @@ impl Driver {
             is_api_up: desired.is_synced && desired.api_error.is_none(),
             is_allocator: desired.is_allocator,
             problems: desired.problems.len() as u64,
+            selects_no_node: desired.is_synced && selects_no_node(&self.reloader.in_force(), desired),
         })));
     }
+}
+
+/// Returns true if no BGP peer applies to any node.
+fn selects_no_node(file: &Config, desired: &Desired) -> bool {
+    let mut peers = file.bgp.iter().flat_map(|bgp| &bgp.peers);
+    !peers.any(|peer| desired.nodes.iter().any(|node| peer.applies_to(&node.zone, &node.labels)))
 }
 
 /// Returns the Kubernetes services that conflict with others or exceed a limit, each with the reason.
@@ -325,6 +332,8 @@ fn next_services(
     let is_same = !in_force.is_provisional
         && (Arc::ptr_eq(&in_force.services, &desired.services) || in_force.services == desired.services)
         && *desired.labels == in_force.labels
+        && desired.is_network_unavailable == in_force.is_network_unavailable
+        && desired.without_endpoints == in_force.without_endpoints
         && desired.nodes.iter().map(|node| &node.addresses).eq(&in_force.nodes);
     (!is_same).then(|| services_of(desired))
 }
@@ -335,6 +344,8 @@ fn services_of(desired: &Desired) -> KubernetesServices {
         services: Arc::clone(&desired.services),
         nodes,
         labels: (*desired.labels).clone(),
+        is_network_unavailable: desired.is_network_unavailable,
+        without_endpoints: Arc::clone(&desired.without_endpoints),
         is_provisional: false,
     }
 }
@@ -381,7 +392,12 @@ mod tests {
         let same = Desired { services: Arc::new(small("").services), ..empty };
         assert_eq!(next_services(&stored, &same, false).as_ref(), Some(&confirmed));
         assert_eq!(next_services(&confirmed, &same, false), None);
-        let node = NodeAddresses { name: "node1".to_owned(), addresses: vec![[10, 0, 1, 1].into()] };
+        let node = NodeAddresses {
+            name: "node1".to_owned(),
+            addresses: vec![[10, 0, 1, 1].into()],
+            zone: String::new(),
+            labels: BTreeMap::new(),
+        };
         let grown = Desired { nodes: Arc::new(vec![node]), ..same };
         assert_eq!(next_services(&confirmed, &grown, false).map(|next| next.nodes.len()), Some(1));
     }

@@ -85,7 +85,7 @@ impl Member {
         } = stored;
         let blackhole = PoolBlackhole::install(file, &problems);
         let routes = Routes::open(file, problems.clone()).context("member.route_table")?;
-        tc_ingress_monitor::watch(forwarder, &problems);
+        tc_ingress_monitor::watch(forwarder, file.node_name().is_some(), &problems);
         let _interfaces = InterfaceDriver::start(Arc::clone(forwarder), file, &problems)?;
         forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
         let path_mtus = Arc::default();

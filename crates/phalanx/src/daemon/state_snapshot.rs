@@ -185,6 +185,8 @@ pub struct KubernetesStatus {
     pub is_allocator: bool,
     /// The number of problems that keep Services from being served as written.
     pub problems: u64,
+    /// No BGP peer applies to any node.
+    pub selects_no_node: bool,
 }
 
 /// Lists the reasons why connections could break if the member died now.

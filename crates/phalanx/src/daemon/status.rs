@@ -38,6 +38,7 @@ mod members;
 mod metrics;
 mod overrides;
 mod overview;
+mod peering;
 mod problems;
 mod services;
 mod shared_query;
@@ -212,6 +213,7 @@ impl AdminSource for Source {
             replicated: condition.active
                 && super::state_snapshot::is_replicated(&self.shared.status.load(), self.local),
             reasons: condition.obstacles.iter().chain(&condition.loss_risks).cloned().collect(),
+            lacks_peering: self.lacks_peering(),
             awaits_acknowledgements: self.shared.status.load().lacks_backups,
             notes: notes(&self.shared.status.load())
                 .into_iter()

@@ -67,8 +67,28 @@ fn third_party_accept_programs_cause_no_duplicates() {
     assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
 }
 
-/// Permanently drops the capabilities that tcx needs from the calling thread.
-fn drop_bpf_capabilities() {
+/// The capabilities are those of the chart and of the systemd unit.
+#[test]
+fn member_without_sys_admin_runs_before_tcx_programs() {
+    let wire = Wire::new();
+    add_program(&wire);
+    let run =
+        |body: &(dyn Fn() + Sync)| wire.host().enter(|| (drop_capabilities(false), body())).expect("enter");
+    let forwarder = wire.host().enter(|| (drop_capabilities(false), start()).1).expect("enter");
+    assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
+    add_program(&wire);
+    assert_eq!(copies(&wire, &forwarder), (FRAMES, FRAMES as u64), "negative control");
+    run(&|| assert_eq!(forwarder.repair_ingress_filters(), [""; 0]));
+    assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
+    let count =
+        || wire.host().enter(|| Tcx::open()?.programs(wire.index())).expect("enter").expect("programs").len();
+    assert_eq!(count(), 3);
+    drop(forwarder);
+    assert_eq!(count(), 2);
+}
+
+/// Permanently drops `CAP_SYS_ADMIN` from the calling thread, and on request `CAP_BPF`, without which it cannot use tcx.
+fn drop_capabilities(drops_bpf: bool) {
     /// The capability numbers are from include/uapi/linux/capability.h.
     const SYS_ADMIN: u32 = 21;
     const BPF: u32 = 39;
@@ -80,7 +100,7 @@ fn drop_bpf_capabilities() {
     let results = unsafe {
         let read = libc::syscall(libc::SYS_capget, header.as_mut_ptr(), data.as_mut_ptr());
         data[0] &= !(1 << SYS_ADMIN);
-        data[3] &= !(1 << (BPF - 32));
+        data[3] &= !(u32::from(drops_bpf) << (BPF - 32));
         (read, libc::syscall(libc::SYS_capset, header.as_mut_ptr(), data.as_ptr()))
     };
     assert_eq!(results, (0, 0), "{}", std::io::Error::last_os_error());
@@ -91,7 +111,7 @@ fn without_tcx_the_drop_filter_comes_first_and_is_restored() {
     let wire = Wire::new();
     add_filter(&wire);
     let body = || {
-        drop_bpf_capabilities();
+        drop_capabilities(true);
         let forwarder = start();
         let mut netlink = phalanx_netlink::Netlink::open().expect("netlink");
         let filters = netlink.filters(wire.index()).expect("filters");
@@ -117,7 +137,7 @@ fn program_that_cannot_be_preceded_is_reported() {
     let wire = Wire::new();
     add_program(&wire);
     let body = || {
-        drop_bpf_capabilities();
+        drop_capabilities(true);
         start().repair_ingress_filters()
     };
     let named = wire.host().enter(body).expect("enter");

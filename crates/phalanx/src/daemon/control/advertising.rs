@@ -1,12 +1,13 @@
 //! Connects the [`Advertiser`] to the services, gossip and the peers.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
-    Advertisements, Advertiser, BetterServed, BgpSpeaker, Hooks, L2Announcer, Placements, Routes, Trackers,
-    without_local_backends,
+    Advertisements, Advertiser, BetterServed, BgpSpeaker, Hooks, L2Announcer, Placements, Restriction,
+    Routes, Trackers, without_local_backends,
 };
 use phalanx_config::{Config, OwnerSite, Placement, ServiceSpec};
 use phalanx_control::overrides::Overrides;
@@ -65,8 +66,8 @@ impl Advertising {
         view: &Arc<View>,
     ) {
         if self.placed.as_ref().is_none_or(|placed| !Arc::ptr_eq(placed, &effective.configured)) {
-            self.advertiser
-                .set_placements(placements(file, self.placed.insert(Arc::clone(&effective.configured))));
+            let configured = self.placed.insert(Arc::clone(&effective.configured));
+            self.advertiser.set_placements(placements(file, configured), restrictions(file, configured));
             self.bgp.configure(file, &effective.configured.kubernetes.labels, &effective.services);
         }
         self.advertiser.set_services(
@@ -194,8 +195,14 @@ impl Advertising {
 
 fn placements(file: &Config, configured: &Configured) -> Placements {
     let vips = configured.kubernetes_services().iter().map(|service| service.address);
-    let mut placements: Placements =
-        vips.map(|vip| (vip, file.placement(vip, &configured.kubernetes.labels))).collect();
+    let placement = |vip| {
+        if configured.kubernetes.is_network_unavailable {
+            Placement::Barred("the node has the condition NetworkUnavailable".to_owned())
+        } else {
+            file.placement(vip, &configured.kubernetes.labels)
+        }
+    };
+    let mut placements: Placements = vips.map(|vip| (vip, placement(vip))).collect();
     for service in configured.outside_kubernetes() {
         placements.remove(&service.address);
     }
@@ -214,4 +221,20 @@ fn placements(file: &Config, configured: &Configured) -> Placements {
         placements.insert(service.address, Placement::Barred(why));
     }
     placements
+}
+
+fn restrictions(file: &Config, configured: &Configured) -> BTreeMap<IpAddr, Restriction> {
+    let mut restrictions = BTreeMap::new();
+    for vip in configured.kubernetes_services().iter().map(|service| service.address) {
+        let pool = file.kubernetes.as_ref().and_then(|kubernetes| kubernetes.pool_of(vip));
+        restrictions.entry(vip).or_insert_with(|| Restriction {
+            methods: pool.map(|pool| pool.advertise).unwrap_or_default(),
+            peers: pool.map(|pool| pool.peers.clone()).unwrap_or_default(),
+            lacks_endpoints: configured.kubernetes.without_endpoints.contains(&vip),
+        });
+    }
+    for service in configured.outside_kubernetes() {
+        restrictions.entry(service.address).and_modify(|restriction| restriction.lacks_endpoints = false);
+    }
+    restrictions
 }

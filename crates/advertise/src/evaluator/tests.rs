@@ -3,9 +3,9 @@
 mod member_servers;
 
 use super::*;
+use crate::Restriction;
 use crate::handicap::RouterState;
 use crate::router_evidence::{RouterTest, VipPings};
-use crate::Restriction;
 use crate::vip_offer::tests::{address, member};
 
 /// Members 1 to `count`, which start with VIP 0 and can advertise by both methods.

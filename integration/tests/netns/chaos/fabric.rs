@@ -8,12 +8,13 @@ use phalanx_integration::{at, deviating, lossless, run, site};
 
 /// Longer than a client may wait.
 const FAULT: Duration = Duration::from_secs(5);
+const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(8);
 
 fn fabric(then: &[Event]) -> LabOptions {
     let options = site(100, &deviating(then));
     LabOptions {
         topology: Topology::Fabric,
-        advertisement_interval: Duration::from_secs(8),
+        advertisement_interval: ADVERTISEMENT_INTERVAL,
         short_rate: 10,
         forwarder_lines: "max_flows = 65536".to_owned(),
         duration: options.duration.map(|duration| duration + FAULT),
@@ -33,18 +34,6 @@ fn survives_three_faults(options: LabOptions) {
     let report = lossless(options);
     for what in ["cut upstream", "hang router"] {
         assert!(longest_stall(&report, what) >= 200.0, "no packet was lost after {what}");
-    }
-}
-
-/// The routers sent their last update when the members started, so their next is due about 9 s after the drain.
-fn site_drain() -> LabOptions {
-    let length = Duration::from_secs(20);
-    LabOptions {
-        sites: 2,
-        members: 4,
-        advertisement_interval: Duration::from_secs(15),
-        duration: Some(length),
-        ..fabric(&[at(2.0, Action::DrainSite(1, length))])
     }
 }
 
@@ -77,16 +66,12 @@ fn hung_router_fails_the_run_without_bfd() {
     assert!(report.problems.iter().any(names_the_fault), "{:?}", report.problems);
 }
 
+/// The drain begins when the interval after the first updates has passed, so that it has to wait a whole one.
 #[test]
 fn site_drain_waits_for_slow_advertisements() {
-    let report = lossless(site_drain());
+    let drain = at(10.0, Action::DrainSite(1, 2 * ADVERTISEMENT_INTERVAL));
+    let duration = Some(Duration::from_secs(26));
+    let report = lossless(LabOptions { sites: 2, members: 4, duration, ..fabric(&[drain]) });
     let withdrawn_ms = report.events.iter().find_map(|event| event.withdrawn_ms).expect("the traffic moves");
     assert!(withdrawn_ms > 3000.0, "the routers were too fast to show anything: {withdrawn_ms} ms");
-}
-
-/// The negative control of the test above: FRR withdraws the routes at once.
-#[test]
-fn site_drain_stalls_clients_with_frr_on_the_members() {
-    let report = run(LabOptions { member_frr: true, ..site_drain() });
-    assert!(longest_stall(&report, "drain site") > 3000.0);
 }

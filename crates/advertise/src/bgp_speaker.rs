@@ -69,6 +69,7 @@ struct Speaker {
     routers: Routers,
     /// Runs while a peer is a `gateway`, or the default route is to be installed.
     default_routes: Option<DefaultRouteDriver>,
+    last_hops: [way_out::LastHops; 2],
     routes: VipRoutes,
     /// The evaluation from which `routes` was computed.
     advertisements: Arc<Advertisements>,
@@ -121,6 +122,7 @@ impl BgpSpeaker {
             peers: Vec::new(),
             routers,
             default_routes: None,
+            last_hops: Default::default(),
             routes: VipRoutes::default(),
             advertisements: Arc::default(),
             logged: BTreeSet::new(),
@@ -268,7 +270,7 @@ impl Speaker {
     fn update(&mut self) {
         let now = Instant::now();
         self.update_sessions();
-        self.steer();
+        self.steer(now);
         let configured = self.settings.iter().flat_map(|own| &own.peers);
         let mut peers: BTreeMap<_, _> =
             configured.map(|(spec, _)| (spec.router.clone(), Families::default())).collect();
@@ -311,16 +313,16 @@ impl Speaker {
     }
 
     /// Passes the state of the routers to the forwarder's next hops, and to the kernel's default routes.
-    fn steer(&self) {
+    fn steer(&mut self, now: Instant) {
         let routers = self.adjacent_routers();
         let state =
             |router: &Router| ((router.interface, router.address), router.why_avoided(&routers).is_none());
         self.routers.set(routers.iter().map(state).collect());
         if let Some(default_routes) = &self.default_routes {
+            let shown = |family: usize| way_out::next_hops(&routers, way_out::DEFAULTS[family]);
+            let next_hops = [0, 1].map(|family| self.last_hops[family].bridge(now, shown(family)));
             let wanted = self.settings.as_ref().filter(|own| own.installs_default_route).map(|own| Wanted {
-                next_hops: Some(
-                    way_out::DEFAULTS.map(|destination| way_out::next_hops(&routers, destination)),
-                ),
+                next_hops: Some(next_hops),
                 source: Some(own.member_address),
                 has_session: self.peers.iter().any(|peer| peer.published.borrow().status.established),
             });
@@ -331,7 +333,10 @@ impl Speaker {
     fn log_changes(&mut self, verdicts: &BTreeMap<IpAddr, &Result<(), Reason>>) {
         let (member, history) = (self.member, self.problems.history());
         let record = |text: String| history.add(EventKind::Vip, ChangeLevel::Info, Subject::default(), &text);
-        for vip in self.logged.extract_if(.., |vip| !matches!(verdicts.get(vip), Some(Ok(())))) {
+        let routes = &self.routes;
+        let is_withdrawn =
+            |vip: &IpAddr| !matches!(verdicts.get(vip), Some(Ok(()))) && !routes.is_shutting_down(*vip);
+        for vip in self.logged.extract_if(.., is_withdrawn) {
             let reason = match verdicts.get(&vip) {
                 Some(Err(reason)) => reason.to_string(),
                 _ if self.settings.is_none() => "the file has no [bgp] any more".to_owned(),

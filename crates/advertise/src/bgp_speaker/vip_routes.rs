@@ -58,6 +58,11 @@ impl VipRoutes {
         std::mem::replace(&mut self.vips, vips) != self.vips
     }
 
+    /// Returns true while the VIP's route stays for a planned withdrawal.
+    pub(super) fn is_shutting_down(&self, vip: IpAddr) -> bool {
+        self.vips.get(&vip).is_some_and(Option::is_some)
+    }
+
     /// Returns the routes of the peer with this name and these attributes.
     pub(super) fn for_peer(&self, name: &str, common: &RouteAttributes) -> Routes {
         let shared = Arc::new(convert(common, None));

@@ -1,6 +1,7 @@
 //! Decides through which routers this member sends, from what their BGP sessions show (sans-io).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
 
 use phalanx_bgp::{DefaultRoute, DefaultRoutes};
 use phalanx_netlink::NextHop;
@@ -50,11 +51,46 @@ fn best(all: &[Router], destination: IpAddr) -> Option<DefaultRoute> {
     all.iter().filter_map(|router| router.default_routes?.to(destination)).max()
 }
 
+/// The last next hops of a default route. They outlast a reset of all sessions, after which a router may need more than a
+/// second to send its default route again.
+#[derive(Debug, Default)]
+pub(super) struct LastHops(Option<(Vec<NextHop>, Instant)>);
+
+impl LastHops {
+    const KEPT_FOR: Duration = Duration::from_secs(3);
+
+    /// Returns the next hops to install, given those that the sessions show now.
+    pub(super) fn bridge(&mut self, now: Instant, hops: Vec<NextHop>) -> Vec<NextHop> {
+        if !hops.is_empty() {
+            self.0 = Some((hops, now));
+        }
+        self.0.take_if(|(_, seen)| now >= *seen + Self::KEPT_FOR);
+        self.0.as_ref().map(|(hops, _)| hops.clone()).unwrap_or_default()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use DefaultRoute::{Absent, Present, ShuttingDown};
 
     use super::*;
+
+    #[test]
+    fn only_the_last_next_hops_outlast_their_sessions() {
+        let (mut last, start) = (LastHops::default(), Instant::now());
+        let hops = |routers: &[u8]| {
+            routers.iter().map(|last| NextHop::via(2, [10, 0, 0, *last].into())).collect::<Vec<_>>()
+        };
+        for (second, shown, installed) in
+            [(0, &[][..], &[][..]), (1, &[1, 2], &[1, 2]), (2, &[2], &[2]), (4, &[], &[2]), (5, &[], &[])]
+        {
+            assert_eq!(
+                last.bridge(start + Duration::from_secs(second), hops(shown)),
+                hops(installed),
+                "{second}"
+            );
+        }
+    }
 
     #[test]
     fn router_is_avoided_while_its_session_is_down_or_another_has_the_better_default_route() {

@@ -44,10 +44,14 @@ pub(super) fn archive(directory: &Path, name: &str, source: &Path, program: &str
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         path
     };
-    output(Command::new("strip").arg("-o").arg(inside(program)).arg(source));
-    for library in
-        output(Command::new("ldd").arg(source)).split_whitespace().filter(|word| word.starts_with('/'))
-    {
+    // Stripping only saves time, and fails on some programs of Kubernetes.
+    if !Command::new("strip").arg("-o").arg(inside(program)).arg(source).output().unwrap().status.success() {
+        fs::copy(source, inside(program)).unwrap();
+    }
+    // For a program without libraries, `ldd` omits the loader, which it still needs.
+    let libraries =
+        [source, Path::new("/bin/true")].map(|path| output(Command::new("ldd").arg(path))).join(" ");
+    for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
         fs::copy(library, inside(library)).unwrap();
     }
     let run = |line: &str| output(Command::new("sh").args(["-c", line]).current_dir(&work));

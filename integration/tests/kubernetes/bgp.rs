@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use phalanx::lab::metrics;
 use phalanx_integration::bgp_router::{BgpRouter, Neighbour, ROUTER_ASN};
 use phalanx_integration::ip;
-use phalanx_integration::kubernetes::{Cluster, Host, NAMESPACE, ProxyMode, eventually};
+use phalanx_integration::kubernetes::{Cluster, Host, ProxyMode, eventually};
 use serde_json::{Value, json};
 
 use crate::client::{await_tcp, spread};
@@ -74,10 +75,12 @@ fn switch_from_metallb(cluster: &Cluster, router: &BgpRouter) {
         "bgp": bgp(ROUTER_ASN, "1s"),
     }));
     await_condition(cluster, "web", "NotAdvertised", "peering");
-    let problems = format!("-n {NAMESPACE} logs daemonset/phalanx");
-    eventually("a member says why it waits", || {
-        cluster.kubectl(&problems).contains("another daemon on this host")
-    });
+    for node in &cluster.network.nodes[..NODES] {
+        eventually("the member says why it waits", || {
+            metrics::get(&node.netns, "/v1/status")
+                .is_ok_and(|(_, body)| body.contains("another daemon on this host"))
+        });
+    }
     assert_eq!((sessions(), from_speakers()), (before, NODES), "the speakers have kept their sessions");
 
     spread(&cluster.network.client, VIP, 10);

@@ -382,6 +382,8 @@ export interface Health {
   reasons: string[];
   /** True if one of the reasons is that backups have not acknowledged some flows yet. */
   awaits_acknowledgements: boolean;
+  /** Why the member has no BGP session for a VIP that other members advertise. Otherwise absent. Since version 0.5. */
+  lacks_peering?: string;
   /** Further information that affects neither `ready` nor `safe_to_lose`. */
   notes: string[];
 }
@@ -1007,6 +1009,8 @@ export interface BgpPeering {
   unserved_interface?: string;
   /** Why the member sends no packets through this router while it has another, or absent. Since version 0.5. */
   avoided?: string;
+  /** True while the member waits, because another daemon on its host has the session. Since version 0.5. */
+  yields: boolean;
 }
 
 /** A member that is about to withdraw its routes, and waits for the routers to stop sending to it. */

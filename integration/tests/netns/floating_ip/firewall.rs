@@ -159,8 +159,11 @@ fn published_port_leads_only_to_the_active_machines_container() {
 
     let containers = MEMBERS.map(|id| container_on(pair.host(id)));
     let _servers = MEMBERS.map(|id| Server::start(&containers[id as usize - 1], move |_| id as u8));
-    let local = format!("fib daddr type local tcp dport {PUBLISHED} dnat");
-    let rules = format!("{local} ip to 172.17.0.2:{PORT}; {local} ip6 to [fd17::2]:{PORT};");
+    let rules = format!(
+        "fib daddr type local tcp dport {PUBLISHED} dnat ip to 172.17.0.2:{PORT}; \
+         ip6 daddr {} tcp dport {PUBLISHED} dnat ip6 to [fd17::2]:{PORT};",
+        Family::V6.vip()
+    );
     for id in MEMBERS {
         for hook in ["prerouting", "output"] {
             let chain = format!("chain {hook} {{ type nat hook {hook} priority -100; {rules} }}");

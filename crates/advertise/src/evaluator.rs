@@ -242,7 +242,13 @@ impl Evaluator {
         let is_expected = |peer: &Member, address| {
             inputs.services.contains_key(&address) || peer.backends == inputs.backends_digest
         };
-        self.first_elections.update(inputs.now, is_active, addresses().collect(), &members, is_expected);
+        self.first_elections.update(
+            inputs.now,
+            is_active.then_some(self.local),
+            addresses().collect(),
+            &members,
+            is_expected,
+        );
         let groups = Groups::new(&members);
         let combine =
             |(address, verdicts)| (address, self.combine(inputs, &members, &groups, address, verdicts));

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use phalanx_flow::MemberId;
+
 use crate::vip_offer::Member;
 
 /// The longest wait from the first offer of a VIP. It covers the first health checks, which start within a second.
@@ -20,19 +22,24 @@ pub(crate) struct FirstElections {
 }
 
 impl FirstElections {
-    /// Takes the current addresses, and ends the waits that are over. `members` has this member's current offer.
+    /// Takes the current addresses, and ends the waits that are over. `members` has this member's current offer,
+    /// and `active_as` is its ID while it is ready and active.
     /// `is_expected` tells whether a member that lacks an address is about to have it.
     pub(crate) fn update(
         &mut self,
         now: Duration,
-        is_active: bool,
+        active_as: Option<MemberId>,
         addresses: BTreeSet<IpAddr>,
         members: &[Member],
         is_expected: impl Fn(&Member, IpAddr) -> bool,
     ) {
-        // A joining member's VIPs have a holder already.
-        if is_active {
-            self.pending.extend(addresses.difference(&self.known).map(|address| (*address, None)));
+        // A joining member's VIPs have a holder already, and so has one that a peer offers.
+        if let Some(local) = active_as {
+            let is_new = |address: &&IpAddr| {
+                !members.iter().any(|peer| peer.id != local && peer.can_answer(**address))
+            };
+            self.pending
+                .extend(addresses.difference(&self.known).filter(is_new).map(|address| (*address, None)));
         }
         self.known = addresses;
         let eligible = || members.iter().filter(|member| member.eligible);

@@ -38,7 +38,6 @@ direct_clients = ["10.0.9.9", "10.8.0.0/16"]
 all_down = "refuse"
 eject_for = "45s"
 bgp = { med = 5 }
-sites = ["a"]
 affinity = "client"
 affinity_prefix = 24
 allowed_sources = ["192.0.2.7", "10.0.0.0/8"]
@@ -65,6 +64,7 @@ health = { kind = "tcp", port = 21 }
 [[service]]
 name = "exchanges"
 address = "192.0.2.3"
+sites = ["a"]
 port = 123
 protocol = "udp"
 method = "l2"

@@ -568,7 +568,7 @@ test("an older revision can be restored, after a preview that changes nothing", 
 
 test("members show their site's drain, and the responding one its BGP peerings", () => {
   const now = snapshot({ members: { members: [member(1, { site: "oslo" }), member(2, { site: "paris" })] } });
-  const up = { peer: "gateway", address: "10.0.1.1", asn: 1, established: true, since_ms: 0, reason: null, ipv4: true, ipv6: false, routes: 2, drops: 0, bfd: true, bfd_reason: null };
+  const up = { peer: "gateway", address: "10.0.1.1", asn: 1, established: true, since_ms: 0, reason: null, ipv4: true, ipv6: false, routes: 2, drops: 0, yields: false, bfd: true, bfd_reason: null };
   const overridden = { says: "drain", file: null, author: "alice", member: 1, at_ms: 0, ends_in_ms: null, resets_in_ms: null };
   const peerings = [up, { ...up, address: "10.0.1.2", established: false, reason: "BFD went down" }];
   const shown = text(memberTable({ ...now, status: { ...now.status, peerings, drained_sites: [{ site: "paris", overridden }] } }, ALL));

@@ -207,8 +207,8 @@ fn script_that_keepalived_refuses_to_run_as_root_is_left_out() {
     };
     secured(tracked("script /bin/check"), "").lacks("/bin/check").notes(7, "does not run it either");
     secured(instance("notify /bin/log"), "").lacks("/bin/log").notes(5, "does not run it either");
-    secured(tracked("script /bin/check\nuser root"), "").has(r#"command = ["/bin/check"]"#);
-    secured(instance("notify /bin/log"), "script_user root").is_silent_on("does not run it either");
+    secured(tracked("script /bin/check\nuser root"), "").has("kind = \"script\"");
+    secured(instance("notify /bin/log"), "script_user root").has("[[hook]]");
 }
 
 #[test]

@@ -199,8 +199,20 @@ impl Advertisements {
     pub fn lacks_peering_for(&self) -> Option<IpAddr> {
         // A member that has just joined is not ready for a moment, which hides the other reasons.
         let lacks =
-            |vip: &Advertisement| matches!(vip.bgp, Some(Err(Reason::NoPeering(_) | Reason::NotReady)));
+            |vip: &Advertisement| matches!(vip.bgp, Some(Err(Reason::NoPeering(_) | Reason::OtherDaemon | Reason::NotReady)));
         self.vips.iter().find(|(_, vip)| lacks(vip) && !vip.routed_by.is_empty()).map(|(address, _)| *address)
+    }
+
+    /// Returns a VIP that other members advertise by routes, and that this member is configured to advertise neither
+    /// by a route nor on the VIP's own subnet.
+    pub fn lacks_method_for(&self) -> Option<IpAddr> {
+        let lacks = |address: &IpAddr, vip: &Advertisement| {
+            let is_barred = matches!(self.placements.get(address), Some(Placement::Barred(_)));
+            let is_guessed = self.placements.contains_key(address) && !self.offer.on_link.contains(address);
+            !is_barred && !vip.is_by_hook && vip.routed().is_none() && (vip.l2.is_none() || is_guessed)
+        };
+        let mut routed = self.vips.iter().filter(|(_, vip)| !vip.routed_by.is_empty());
+        routed.find(|(address, vip)| lacks(address, vip)).map(|(address, _)| *address)
     }
 
     /// Returns true if a member other than `local` advertises a route to a VIP.
@@ -263,7 +275,7 @@ impl Advertisements {
         let describe = |(address, vip): (&IpAddr, &Advertisement)| {
             // A member that is not ready knows too little of the others, and has its own problem.
             let reason = vip.obstacle().filter(|why| {
-                !matches!(why, Reason::NotReady | Reason::Leaving | Reason::Delayed | Reason::NoEndpoints)
+                !matches!(why, Reason::NotReady | Reason::Leaving | Reason::Delayed | Reason::NoEndpoints | Reason::OtherDaemon)
             })?;
             Some((*address, format!("no member advertises {}: {reason}", self.name(*address))))
         };

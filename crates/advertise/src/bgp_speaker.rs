@@ -286,7 +286,8 @@ impl Speaker {
             conditions.extend(peer.problems.update(now, status));
         }
         self.peer_reporter.report(now, conditions);
-        self.advertiser.set_peerings(self.settings.as_ref().map(|_| Peerings { peers }));
+        let yields = self.peers.iter().any(|peer| peer.published.borrow().status.yields);
+        self.advertiser.set_peerings(self.settings.as_ref().map(|_| Peerings { peers, yields }));
         let advertisements = self.advertiser.poll(now);
         let is_new = !Arc::ptr_eq(&self.advertisements, &advertisements);
         let verdicts =

@@ -91,6 +91,8 @@ pub enum Link {
 pub(crate) struct Peerings {
     /// The peers that apply to this member, each with the families that its established sessions carry.
     pub(crate) peers: BTreeMap<String, Families>,
+    /// This member leaves a session to another daemon on its host.
+    pub(crate) yields: bool,
 }
 
 /// How a Kubernetes Service's address may be advertised.
@@ -111,6 +113,7 @@ impl Peerings {
         let sessions = || peers.clone().map(|(_, families)| *families);
         Err(Reason::NoPeering(match address {
             _ if sessions().any(|families| families.includes(address)) => return Ok(()),
+            _ if self.yields => return Err(Reason::OtherDaemon),
             _ if self.peers.is_empty() => "no bgp.peer applies to this member",
             _ if sessions().next().is_none() => "none of its pool's peers applies to this member",
             _ if sessions().all(|families| families == Families::default()) => {
@@ -176,6 +179,8 @@ pub(crate) enum Reason {
     RouteRefused(String),
     /// No router would get the route, for this reason.
     NoPeering(&'static str),
+    /// Another daemon on this host has the BGP session, and presumably advertises the VIP.
+    OtherDaemon,
     SiteDrained,
     NoEndpoints,
 }
@@ -237,6 +242,9 @@ impl fmt::Display for Reason {
             Self::Backends(backends) => backends.fmt(f),
             Self::RouteRefused(error) => f.write_str(error),
             Self::NoPeering(why) => f.write_str(why),
+            Self::OtherDaemon => {
+                f.write_str("another daemon on this host has the BGP peering; this member waits until it stops")
+            }
             Self::NoEndpoints => f.write_str("none of its Services has a serving pod"),
             Self::SiteDrained => f.write_str("this member's site is drained"),
         }

@@ -30,6 +30,7 @@ fn routes_survive_the_switch_from_metallb_and_changes_of_the_peer() {
     peer_changes_one_member_at_a_time(&cluster);
     pool_chooses_arp(&cluster);
     routes_follow_nodes_and_pods(&cluster);
+    removal_of_bgp_stops_at_the_first_member(&cluster);
 }
 
 /// Returns the chart's `bgp`. BFD is slow enough for a busy machine.
@@ -74,7 +75,7 @@ fn switch_from_metallb(cluster: &Cluster, router: &BgpRouter) {
         ],
         "bgp": bgp(ROUTER_ASN, "1s"),
     }));
-    await_condition(cluster, "web", "NotAdvertised", "peering");
+    await_condition(cluster, "web", "NotAdvertised", "another daemon");
     for node in &cluster.network.nodes[..NODES] {
         eventually("the member says why it waits", || {
             metrics::get(&node.netns, "/v1/status")
@@ -129,5 +130,14 @@ fn routes_follow_nodes_and_pods(cluster: &Cluster) {
         cluster.kubectl(&format!("scale deployment/web --replicas {replicas}"));
         await_next_hops(cluster, count);
     }
+    await_tcp(&cluster.network.client, VIP, ECHO);
+}
+
+/// The pool is in no subnet of the nodes, so ARP cannot replace its routes.
+fn removal_of_bgp_stops_at_the_first_member(cluster: &Cluster) {
+    let pools = json!([{"name": "routed", "addresses": ["198.51.100.0/28"]}]);
+    let error = cluster.refused_upgrade(&json!({"bgp": null, "pools": pools}));
+    assert!(error.contains("UPGRADE FAILED"), "{error}");
+    assert_eq!(next_hops(cluster, VIP), NODES - 1);
     await_tcp(&cluster.network.client, VIP, ECHO);
 }

@@ -339,7 +339,7 @@ fn barred_member_advertises_by_no_method() {
 }
 
 fn one_peer(ipv4: bool, ipv6: bool) -> Peerings {
-    Peerings { peers: [("gateway".to_owned(), phalanx_bgp::Families { ipv4, ipv6 })].into() }
+    Peerings { peers: [("gateway".to_owned(), phalanx_bgp::Families { ipv4, ipv6 })].into(), yields: false }
 }
 
 #[test]
@@ -379,6 +379,30 @@ fn route_counts_only_over_an_established_peering_of_its_family() {
     peer(&mut cluster, 1, false, false);
     let unadvertised = cluster.settle()[0].unadvertised();
     assert!(unadvertised[0].1.ends_with("no BGP peering is established"), "{unadvertised:?}");
+    cluster.inputs(1).peerings = Some(Peerings { yields: true, ..one_peer(false, false) });
+    assert_eq!(cluster.settle()[0].unadvertised(), []);
+    assert!(cluster.settle()[0].note().is_some_and(|note| note.contains("another daemon")));
+}
+
+#[test]
+fn member_without_routes_must_reach_a_routed_vips_subnet() {
+    let guessed = Link::Guessed { unheard: BTreeSet::new() };
+    let up = Link::Up { unheard: BTreeSet::new() };
+    for (has_bgp, answer_arp, link, lacks) in [
+        (true, false, &guessed, false),
+        (false, false, &up, true),
+        (false, true, &guessed, true),
+        (false, true, &up, false),
+    ] {
+        let mut cluster = Cluster::new(2);
+        let inputs = cluster.inputs(2);
+        inputs.placements = Arc::new([(address(0), Placement::Anywhere)].into());
+        inputs.links = [(address(0), link.clone())].into();
+        inputs.refused_routes = None;
+        inputs.answer_arp = answer_arp;
+        inputs.peerings = has_bgp.then(|| one_peer(true, false));
+        assert_eq!(cluster.settle()[1].lacks_method_for().is_some(), lacks, "{has_bgp} {answer_arp} {link:?}");
+    }
 }
 
 #[test]

@@ -8,7 +8,8 @@ use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 
-use crate::{LabelRequirement, Labels, RouteAttributes};
+use crate::lookalike_characters::shown;
+use crate::{Config, LabelRequirement, Labels, RouteAttributes};
 
 /// `[kubernetes]`: serves Services of type LoadBalancer. Its presence switches the controller on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,6 +179,26 @@ pub enum PoolAdvertising {
 }
 
 impl AddressPool {
+    /// Returns the key and the reason if a member with these settings cannot advertise the pool as it asks.
+    pub(crate) fn conflict_with(&self, config: &Config) -> Option<(&'static str, String)> {
+        let is_known = |name: &String| config.bgp.iter().flat_map(|bgp| &bgp.peers).any(|peer| peer.name() == *name);
+        match self.advertise {
+            PoolAdvertising::Arp if !config.member.answer_arp => {
+                Some(("advertise", "needs member.answer_arp = true".to_owned()))
+            }
+            PoolAdvertising::Arp if !self.peers.is_empty() => {
+                Some(("peers", "is not advertised by BGP: remove its peers".to_owned()))
+            }
+            PoolAdvertising::Bgp if !config.advertises_routes() => {
+                Some(("advertise", "needs [bgp] or member.route_table".to_owned()))
+            }
+            PoolAdvertising::All | PoolAdvertising::Arp | PoolAdvertising::Bgp => {
+                let peer = shown(self.peers.iter().find(|peer| !is_known(peer))?);
+                Some(("peers", format!("names {peer}, which is neither the address nor the interface of a [[bgp.peer]]")))
+            }
+        }
+    }
+
     /// Returns true if the pool has `address`.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.addresses.iter().any(|range| range.contains(address))

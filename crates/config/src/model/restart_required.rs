@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::Config;
+use crate::{Config, KubernetesConfig};
 
 /// Copies a setting into the running configuration from the reloaded file.
 type CopySetting = fn(&mut Config, &Config);
@@ -34,7 +34,10 @@ const RELOADABLE: [(&str, CopySetting); 9] = [
         }
     }),
     ("kubernetes.pool", |to, from| {
-        if let Some((to, from)) = to.kubernetes.as_mut().zip(from.kubernetes.as_ref()) {
+        // A pool that depends on a setting that awaits a restart would lose its advertisement on all members at once.
+        let fits = |new: &&KubernetesConfig| new.pools.iter().all(|pool| pool.conflict_with(to).is_none());
+        let new = from.kubernetes.as_ref().filter(fits);
+        if let Some((to, from)) = to.kubernetes.as_mut().zip(new) {
             to.pools.clone_from(&from.pools);
         }
     }),

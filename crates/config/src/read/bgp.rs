@@ -110,36 +110,10 @@ fn check_peer(entry: &Section<'_, '_>, config: &BgpConfig, peer: &BgpPeer) {
 
 /// Rejects the pools that would not be advertised as they ask.
 pub(crate) fn check_pools(source: &Source<'_>, config: &Config) {
-    let known: Vec<String> = config.bgp.iter().flat_map(|bgp| &bgp.peers).map(BgpPeer::name).collect();
     for pool in config.kubernetes.iter().flat_map(|kubernetes| &kubernetes.pools) {
-        let fail = |key: &str, message: &str| {
-            source.fail(
-                0,
-                &format!("kubernetes.pool.{key}"),
-                Kind::Conflict,
-                format!("pool {} {message}", pool.name),
-            );
-        };
-        match pool.advertise {
-            PoolAdvertising::Arp if !config.member.answer_arp => {
-                fail("advertise", "needs member.answer_arp = true")
-            }
-            PoolAdvertising::Arp if !pool.peers.is_empty() => {
-                fail("peers", "is not advertised by BGP: remove its peers")
-            }
-            PoolAdvertising::Bgp if !config.advertises_routes() => {
-                fail("advertise", "needs [bgp] or member.route_table")
-            }
-            PoolAdvertising::All | PoolAdvertising::Arp | PoolAdvertising::Bgp => {}
-        }
-        if let Some(peer) = pool.peers.iter().find(|peer| !known.contains(peer)) {
-            fail(
-                "peers",
-                &format!(
-                    "names {}, which is neither the address nor the interface of a [[bgp.peer]]",
-                    shown(peer)
-                ),
-            );
+        if let Some((key, message)) = pool.conflict_with(config) {
+            let message = format!("pool {} {message}", pool.name);
+            source.fail(0, &format!("kubernetes.pool.{key}"), Kind::Conflict, message);
         }
     }
 }

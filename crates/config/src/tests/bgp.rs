@@ -177,3 +177,29 @@ fn pool_must_ask_for_what_the_members_have() {
         assert!(errors(&format!("{pool}\n{lines}\n{bgp}")).contains(words), "{lines}");
     }
 }
+
+#[test]
+fn pool_waits_for_the_restart_that_it_depends_on() {
+    let with = |answer_arp: bool, peer: &str, restriction: &str| {
+        let pool = "[kubernetes]\n[[kubernetes.pool]]\nname = \"a\"\naddresses = [\"203.0.113.0/28\"]";
+        let mut config = good(&format!("{SMALL}{pool}\n{}", PEER.replace("10.0.1.1", peer)));
+        config.member.answer_arp = answer_arp;
+        let kubernetes = config.kubernetes.as_mut().unwrap();
+        kubernetes.node = Some("node1".to_owned());
+        match restriction {
+            "arp" => kubernetes.pools[0].advertise = crate::PoolAdvertising::Arp,
+            "peers" => kubernetes.pools[0].peers = vec![peer.to_owned()],
+            _ => {}
+        }
+        config
+    };
+    for (old, new, is_applied) in [
+        (with(true, "10.0.1.1", ""), with(true, "10.0.1.1", "arp"), true),
+        (with(false, "10.0.1.1", ""), with(true, "10.0.1.1", "arp"), false),
+        (with(false, "10.0.1.1", ""), with(false, "10.0.1.1", "peers"), true),
+        (with(false, "10.0.1.1", "peers"), with(false, "10.0.1.2", "peers"), false),
+    ] {
+        assert_eq!(old.needs_restart(&new).is_empty(), is_applied);
+        assert_eq!(old.reloaded(new.clone()).kubernetes == new.kubernetes, is_applied);
+    }
+}

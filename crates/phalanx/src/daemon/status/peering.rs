@@ -7,7 +7,14 @@ use super::Source;
 impl Source {
     /// See [`phalanx_admin::Health::lacks_peering`].
     pub(super) fn lacks_peering(&self) -> Option<String> {
-        let vip = self.shared.advertiser.current().lacks_peering_for()?;
+        let advertisements = self.shared.advertiser.current();
+        if let Some(vip) = advertisements.lacks_method_for() {
+            return Some(format!(
+                "other members advertise VIP {vip} by a route, but this member's settings give it neither a route nor \
+                 ARP or NDP on its subnet"
+            ));
+        }
+        let vip = advertisements.lacks_peering_for()?;
         let selects_no_node =
             self.shared.kubernetes.load().as_ref().is_some_and(|status| status.selects_no_node);
         let why = obstacle(&self.shared.bgp.peerings()?, selects_no_node)?;

@@ -89,8 +89,8 @@ fn dashboard_has_data_and_faults_raise_their_alerts() {
     assert!(queries.len() >= 9, "{queries:?}");
     // Prometheus needs two scrapes to compute a rate.
     until("the dashboard has data", || queries.iter().all(|expression| query(&site, expression).is_ok()));
-    // Only members with `[kubernetes]` export those metrics.
-    let conditional = ["phalanx_kubernetes_", "phalanx_admin_certificate_"];
+    // Only members with `[bgp]`, `[kubernetes]` or TLS export those metrics.
+    let conditional = ["phalanx_bgp_", "phalanx_kubernetes_", "phalanx_admin_certificate_"];
     for name in metrics(ALERTS).filter(|name| !conditional.iter().any(|prefix| name.starts_with(prefix))) {
         query(&site, name).expect("a metric that an alert is about");
     }

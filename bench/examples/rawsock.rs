@@ -348,6 +348,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
                 reset_linger: life,
                 half_open: life,
                 is_stateless: false,
+                has_picks: false,
                 replicate_syn: false,
                 fragment: false,
             },

@@ -5,7 +5,7 @@ import { backendKey } from "./model.js";
 import { counted } from "./units.js";
 
 /**
- * @typedef {"drain" | "undrain" | "weight" | "leave" | "add" | "remove"} Verb
+ * @typedef {"drain" | "undrain" | "weight" | "leave" | "add" | "remove" | "rebalance"} Verb
  * @typedef {import('./api').Order} Order
  * @typedef {import('./api').LeaveOrder} LeaveOrder
  * @typedef {import('./model.js').Snapshot} Snapshot
@@ -119,6 +119,7 @@ function confirmMember({ members, status, services, label }, verb, id) {
       };
     case "add":
     case "remove":
+    case "rebalance":
       return null;
   }
 }
@@ -136,6 +137,11 @@ function confirmBackend({ services }, { verb, service, backend }) {
       effects: ["All members give it a share of the new connections. Existing connections are not affected."],
     };
   }
+  if (found && verb === "rebalance") {
+    const effect = found.protocol === "tcp" ? "Members reset just enough connections for the backends to be even. Their clients must reconnect."
+      : "Members move the flows that are not on their hashed backend.";
+    return { title: `Rebalance ${service}?`, button: "Rebalance", fields: ["author"], weight: 0, effects: [effect] };
+  }
   const status = found?.backends.find((one) => backendKey(one) === backend);
   if (!found || !status) return null;
   const { weight } = status;
@@ -145,7 +151,7 @@ function confirmBackend({ services }, { verb, service, backend }) {
     case "drain":
       return {
         title: `Drain ${name}?`, button: "Drain", fields: ["deadline", "lasts", "author"], weight,
-        effects: ["All members stop sending it new connections.", ...connections],
+        effects: [`All members stop sending it new connections${found.affinity_timeout_ms === undefined ? "" : ", except those of its clients within affinity_timeout"}.`, ...connections],
       };
     case "remove":
       return {
@@ -156,6 +162,7 @@ function confirmBackend({ services }, { verb, service, backend }) {
       return { title: `Undrain ${name}?`, button: "Undrain", fields: ["author"], weight, effects: [undrainEffect(status.overridden)] };
     case "add":
     case "leave":
+    case "rebalance":
       return null;
     case "weight":
       return {
@@ -197,6 +204,7 @@ export function request(target, choice, force) {
     return target.verb === "add" ? { method: "PUT", path, body: { weight: Number(choice.weight) } } : { method: "DELETE", path };
   }
   const path = `v1/${target.verb}`;
+  if ("service" in target && target.verb === "rebalance") return { method: "POST", path, body: { service: target.service, author: choice.author.trim() } };
   if (target.verb === "leave") return { method: "POST", path, body: /** @type {LeaveOrder} */ ({ wait: true, force }) };
   /** @type {Order} */
   const order = { force, author: choice.author.trim() };
@@ -235,6 +243,16 @@ export async function perform(call, send) {
 export async function preview(call, send) {
   const trial = await send({ ...call, ifMatch: "", path: `${call.path}&dry_run=true` });
   return { sentences: outcome(trial, true).sentences, etag: trial.etag };
+}
+
+/**
+ * Describes what a rebalance would do, by a dry run.
+ * @param {string} service
+ * @param {Send} send
+ */
+export async function previewRebalance(service, send) {
+  const { sentences } = outcome(await send({ method: "POST", path: "v1/rebalance", body: { service, dry_run: true } }));
+  return sentences.map((sentence) => `Dry run: ${sentence}.`);
 }
 
 /**

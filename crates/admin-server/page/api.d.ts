@@ -172,6 +172,10 @@ export interface ServiceStatus {
   gateway?: string;
   /** The length of the client's prefix that selects the backend. Present only with client affinity. */
   affinity_prefix?: number;
+  /** The service's `affinity_timeout`, if it has one. Since version 0.5. */
+  affinity_timeout_ms?: number;
+  /** True with `balance = "least_connections"`. Otherwise absent. Since version 0.5. */
+  least_connections?: boolean;
   /** The prefixes from which packets are accepted. Absent if they are accepted from all. */
   allowed_sources?: string[];
   /** The prefixes from which packets are dropped, apart from the blocks in `/v1/status`. Absent if there are none. */
@@ -246,6 +250,10 @@ export interface BackendStatus {
   check_ms?: number;
   /** True if the backend is drained for a while because its handshakes fail (`eject_for`). */
   ejected: boolean;
+  /** The percentage of its weight that the backend has on this member. Present only during its slow start. Since version 0.5. */
+  slow_start_percent?: number;
+  /** The clients that keep the backend for their new connections. Present only with `affinity_timeout`. Since version 0.5. */
+  pinned_clients?: number;
   /** The number of flows to the backend in this member's flow table. */
   flows: number;
   /** The connections and rates of the backend in the whole cluster. */
@@ -508,6 +516,8 @@ export interface Done {
   broken?: number;
   /** After a dry run: what the action would do. */
   forecast?: Forecast;
+  /** After `/v1/rebalance`: the spread of the connections. Since version 0.5. */
+  rebalance?: Rebalance;
 }
 
 /** What a drain or a leave would do to the connections that are active now. */
@@ -1051,4 +1061,40 @@ export interface BlockStatus {
   service: string | null;
   /** Who set the block, and when it expires. */
   overridden: Override;
+}
+
+/** The request for `/v1/rebalance`. */
+export interface RebalanceOrder {
+  /** The service's name. */
+  service: string;
+  /** The most connections that the whole cluster ends or moves per second: 1 to 5,000, default 20. */
+  rate?: number;
+  /** Change nothing, and only report the spread of the connections and what is under way. */
+  dry_run: boolean;
+  /** Stop the rebalance that is under way. */
+  stop: boolean;
+  /** The operator's name, for the event. */
+  author: string;
+}
+
+/** The spread of a service's connections, and what a rebalance does about it. */
+export interface Rebalance {
+  /** The backends that take new connections. */
+  backends: BackendShare[];
+  /** The connections that the members have yet to end or move, for this request or an earlier one. */
+  remaining: number;
+  /** The IDs of the members that have counted. One that fails or leaves takes its part of `remaining` with it. */
+  members: number[];
+}
+
+/** One backend in a [`Rebalance`]. */
+export interface BackendShare {
+  /** The backend's address, with its port if it has one. */
+  backend: string;
+  /** Its active connections in the whole cluster. */
+  active: number;
+  /** The connections that it would have if they were spread by weight. */
+  share: number;
+  /** The connections that a rebalance ends or moves. */
+  evicted: number;
 }

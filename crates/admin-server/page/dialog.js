@@ -68,8 +68,19 @@ export function open(snapshot, about) {
   stage("confirm");
   dialog().showModal();
   // Focus Cancel, so that an accidental Enter does not stop a member or remove a backend.
-  if (about.verb === "leave" || about.verb === "remove" || about.verb === "rollback") byId("close").focus();
+  if (about.verb === "leave" || about.verb === "remove" || about.verb === "rollback" || about.verb === "rebalance") byId("close").focus();
   if ("revision" in about) void showPreview(about, confirmation.effects);
+  if ("backend" in about && about.verb === "rebalance") void showRebalance(about, confirmation.effects);
+}
+
+/**
+ * Adds the number of connections that a rebalance would end to its effects.
+ * @param {Target & { service: string }} about
+ * @param {string[]} effects
+ */
+async function showRebalance(about, effects) {
+  const sentences = await actions.previewRebalance(about.service, (each) => request(each, TIMEOUT_MS)).catch(() => []);
+  if (target === about) render(byId("effects"), [...effects, ...sentences].map((sentence) => element("p", {}, sentence)));
 }
 
 /**

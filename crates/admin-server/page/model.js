@@ -118,10 +118,29 @@ export function settings(service) {
     `${endpoint(service)} via ${service.method}`,
     service.gateway !== undefined && `gateway ${service.gateway}`,
     service.affinity_prefix !== undefined && `client affinity by /${service.affinity_prefix}`,
+    service.affinity_timeout_ms !== undefined && `clients keep their backend for ${Math.round(service.affinity_timeout_ms / 1000)} s`,
+    service.least_connections === true && "least connections",
     service.stateless === true && "stateless",
     service.allowed_sources !== undefined && `allowed sources ${service.allowed_sources.join(", ")}`,
     service.denied_sources !== undefined && `denied sources ${abbreviate(service.denied_sources)}`,
   ].filter(Boolean).join("; ");
+}
+
+/**
+ * Describes how far the fullest backend is above its share, or returns `null` if that is less than a tenth or two connections.
+ * @param {ServiceStatus} service
+ * @returns {{ tone: Tone, text: string } | null}
+ */
+export function imbalance({ backends, uses_spares }) {
+  const usable = backends.filter((one) => !one.drain && one.weight > 0 && one.health !== "unhealthy" && one.spare === uses_spares);
+  const active = usable.reduce((sum, one) => sum + (one.usage?.active ?? 0), 0);
+  const weight = usable.reduce((sum, one) => sum + one.weight, 0);
+  const excesses = usable.flatMap((one) => {
+    const share = (active * one.weight) / weight;
+    const surplus = (one.usage?.active ?? 0) - share;
+    return surplus >= Math.max(2, share / 10) ? [surplus / share] : [];
+  });
+  return excesses.length === 0 ? null : { tone: "idle", text: `the fullest has ${Math.round(100 * Math.max(...excesses))} % more than its share` };
 }
 
 /**

@@ -3,7 +3,7 @@
 import * as model from "./model.js";
 import { actionButton, badge, cell, controls, hasProblem, heads, notes, rateCell, verbs } from "./table.js";
 import { element } from "./dom.js";
-import { number } from "./units.js";
+import { counted, number } from "./units.js";
 
 /**
  * @typedef {import('./dom.js').Tree} Tree
@@ -43,9 +43,13 @@ export function backendList(snapshot, service) {
   const folded = rows.slice(BACKENDS_SHOWN);
   const troubled = folded.filter(({ state }) => hasProblem(state.tone)).length;
   const mayAdd = snapshot.actions.taken && service.source === "api" && service.active_members === undefined;
+  const imbalance = model.imbalance(service);
+  const mayRebalance = snapshot.actions.taken && imbalance !== null && service.affinity_timeout_ms === undefined;
   return [
-    element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(model.usableBackends(service)),
-      mayAdd && element("span", { class: "controls" }, actionButton(`to ${service.name}`, { "data-service": service.name }, "add"))),
+    element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(model.usableBackends(service)), imbalance !== null && badge(imbalance),
+      (mayAdd || mayRebalance) && element("span", { class: "controls" },
+        mayRebalance && actionButton(service.name, { "data-service": service.name }, "rebalance"),
+        mayAdd && actionButton(`to ${service.name}`, { "data-service": service.name }, "add"))),
     rows.length > 0 && backendTable(snapshot, service, rows.slice(0, BACKENDS_SHOWN), service.usage),
     folded.length > 0 && element("details", {}, element("summary", {}, `${number(folded.length)} more${troubled > 0 ? `, ${number(troubled)} with problems` : ""}`),
       backendTable(snapshot, service, folded, undefined)),
@@ -105,12 +109,18 @@ function backendTable({ actions, label }, service, rows, totals) {
           ...usageCells(backend.usage),
           actions.taken && controls(`${backend.name ?? key} of ${service.name}`, { "data-service": service.name, "data-backend": key }, backendVerbs(service, backend)),
         ),
-        ...notes(key, head.length, remark, model.overridden(backend.overridden, label, service.source)),
+        ...notes(key, head.length, remark || balanceRemark(backend), model.overridden(backend.overridden, label, service.source)),
       ];
     })),
     totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: "3" }),
       ...usageCells(totals), actions.taken && element("td", {}))),
   );
+}
+
+/** @param {model.BackendStatus} backend */
+function balanceRemark({ slow_start_percent, drain, pinned_clients = 0 }) {
+  if (slow_start_percent !== undefined) return `slow start, at ${slow_start_percent} % of its weight`;
+  return drain && pinned_clients > 0 ? `${counted(pinned_clients, "client")} within affinity_timeout` : "";
 }
 
 /** @param {number | undefined} ms */

@@ -96,7 +96,7 @@ export function actionButton(name, target, verb) {
 }
 
 /** @type {Record<Verb | BlockVerb, string>} */
-const TITLES = { drain: "Drain", undrain: "Undrain", weight: "Weight", leave: "Leave", add: "Add backend", remove: "Remove", block: "Block", unblock: "Unblock" };
+const TITLES = { drain: "Drain", undrain: "Undrain", weight: "Weight", leave: "Leave", add: "Add backend", remove: "Remove", rebalance: "Rebalance", block: "Block", unblock: "Unblock" };
 
 /**
  * Returns the actions that apply to a member or backend in its current state.

@@ -1,4 +1,4 @@
-//! The routes for operator actions: drain, undrain, weight, block, unblock, leave, forget and reload.
+//! The routes for operator actions: drain, undrain, weight, block, unblock, leave, forget, rebalance and reload.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use axum::http::StatusCode;
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json, Router, middleware};
 use phalanx_admin::{
-    Action, Actions, AdminSource, BlockOrder, Done, ForgetOrder, LeaveOrder, Order, Problem, Reload,
+    Action, Actions, AdminSource, BlockOrder, Done, ForgetOrder, LeaveOrder, Order, Problem, RebalanceOrder,
+    Reload,
 };
 use serde::de::DeserializeOwned;
 
@@ -27,6 +28,7 @@ pub(crate) fn routes<S: AdminSource>() -> Router<Arc<S>> {
         ("/v1/unblock", post(unblock::<S>)),
         ("/v1/leave", post(leave::<S>)),
         ("/v1/forget", post(forget::<S>)),
+        ("/v1/rebalance", post(rebalance::<S>)),
         ("/v1/reload", post(reload::<S>)),
     ];
     actions.into_iter().fold(Router::new().route("/v1/actions", get(taken)), |router, (path, action)| {
@@ -252,6 +254,39 @@ pub(crate) async fn forget<S: AdminSource>(
 ) -> Result<Json<Done>, ApiError> {
     let outcome = source.act(Action::Forget(read(body).await?));
     caller.logged("forget", &caller.author(""), outcome).await.map(Json)
+}
+
+/// Ends just enough of a service's TCP connections for its backends to be even, or moves its UDP flows. Since version 0.5.
+///
+/// The response comes when the members have begun. A dry run then shows the progress. `phalanx rebalance` sends this request.
+#[utoipa::path(
+    post,
+    tag = "actions",
+    path = "/v1/rebalance",
+    request_body = RebalanceOrder,
+    responses(
+        (status = 200, description = "Begun on all members, except those listed in `warnings`", body = Done),
+        (status = 400, description = "The request is malformed or invalid", body = Problem),
+        (status = 403, description = "The listener or the token is read-only, or the request is cross-origin", body = Problem),
+        (status = 404, description = "There is no such service", body = Problem),
+        (status = 409, description = "The service cannot be rebalanced, or not now; nothing was changed", body = Problem),
+    )
+)]
+pub(crate) async fn rebalance<S: AdminSource>(
+    State(source): State<Arc<S>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<Done>, ApiError> {
+    let order: RebalanceOrder = read(body).await?;
+    let author = caller.author(&order.author);
+    let is_dry_run = order.dry_run;
+    let outcome = source.act(Action::Rebalance(RebalanceOrder { author: author.clone(), ..order }));
+    // Clients poll the progress by dry runs, which would fill the log.
+    if is_dry_run {
+        Ok(Json(outcome.await?))
+    } else {
+        caller.logged("rebalance", &author, outcome).await.map(Json)
+    }
 }
 
 /// Makes the member read its configuration file again, as SIGHUP does, and reports the result.

@@ -42,6 +42,7 @@ use crate::{actions, catalog_routes, connection_route, history_routes, on_call_r
         actions::unblock,
         actions::leave,
         actions::forget,
+        actions::rebalance,
         actions::reload,
         catalog_routes::apply,
         catalog_routes::export,
@@ -178,6 +179,7 @@ mod tests {
         ("/v1/block", "{\"prefix\": \"198.51.100.0/24\"}"),
         ("/v1/unblock", "{\"prefix\": 1}"),
         ("/v1/forget", "{\"member\": 3}"),
+        ("/v1/rebalance", "{\"service\": \"web\"}"),
         ("/v1/reload", ""),
     ];
 

@@ -73,7 +73,7 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/top, /v1/problems, /v1/events, /v1/doctor, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/block, /v1/unblock, /v1/leave, /v1/forget or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name}, /v1/services/{name}/backends/{address}, /v1/history, /v1/history/{revision}/rollback or /v1/conflicts";
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/top, /v1/problems, /v1/events, /v1/doctor, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/block, /v1/unblock, /v1/leave, /v1/forget, /v1/rebalance or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name}, /v1/services/{name}/backends/{address}, /v1/history, /v1/history/{revision}/rollback or /v1/conflicts";
     ApiError::new(StatusCode::NOT_FOUND, error)
 }
 

@@ -32,6 +32,8 @@ pub enum Action {
     Leave(LeaveOrder),
     /// Stop listing a member that has failed.
     Forget(ForgetOrder),
+    /// End or move enough of a service's connections for its backends to be even.
+    Rebalance(crate::RebalanceOrder),
 }
 
 /// The reason why an action was refused. Nothing has changed.

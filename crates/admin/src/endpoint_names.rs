@@ -55,6 +55,8 @@ impl BackendStatus {
             down_since_ms: None,
             check_ms: None,
             ejected: false,
+            slow_start_percent: None,
+            pinned_clients: None,
             flows: 0,
             usage: None,
             traffic: None,

@@ -18,7 +18,7 @@
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
 //! | `GET /metrics` | the [`metrics`], for Prometheus |
 //! | `GET /v1/actions` | [`Actions`]: whether this listener accepts the POST routes |
-//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/block`, `/v1/unblock`, `/v1/leave` | [`Done`] |
+//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/block`, `/v1/unblock`, `/v1/leave`, `/v1/forget`, `/v1/rebalance` | [`Done`] |
 //! | `POST /v1/reload` | [`Reload`]; status 422 if refused |
 //! | `GET /v1/services/-/export`, `/v1/services/{name}` | the definitions of services |
 //! | `POST /v1/services`; `PUT`, `DELETE /v1/services/{name}[/backends/{address}]` | [`EditResult`] |
@@ -45,6 +45,7 @@ mod overview;
 mod problem;
 mod problem_codes;
 mod problem_types;
+mod rebalance_types;
 mod takeover_types;
 mod top_types;
 pub mod types;
@@ -74,6 +75,7 @@ pub use phalanx_forwarder::BackendKey;
 pub use problem::Problem;
 pub use problem_codes::{Code, CodeDefinition};
 pub use problem_types::{ClusterProblem, ClusterProblems, ProblemSeverity, Subject};
+pub use rebalance_types::{BackendShare, Rebalance, RebalanceOrder};
 pub use takeover_types::{Takeover, TakeoverState};
 pub use top_types::{TopClient, TopClients, TopQuery};
 pub use types::{Announcement, VipStatus};

@@ -90,6 +90,9 @@ pub struct Done {
     /// After a dry run: what the action would do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<Forecast>,
+    /// After `/v1/rebalance`: the spread of the connections. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance: Option<crate::Rebalance>,
 }
 
 /// What a drain or a leave would do to the connections that are active now.

@@ -104,6 +104,10 @@ codes! {
     ServiceOnSpares = "service_on_spares" Warning
         "No regular backend of a service is usable, so new connections go to its spares"
         "Repair or undrain the regular backends";
+    /// See [client affinity](../operate/balance.md#keep-clients-on-their-backend).
+    MostSlotsPinned = "most_slots_pinned" Warning
+        "Most hash slots of a service are pinned by affinity_timeout, so a new backend gets few clients, and a drain may never finish"
+        "Shorten or remove affinity_timeout, or shorten affinity_prefix; give drains a deadline";
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";

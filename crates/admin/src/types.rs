@@ -220,6 +220,12 @@ pub struct ServiceStatus {
     /// The length of the client's prefix that selects the backend. Present only with client affinity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_prefix: Option<u8>,
+    /// The service's `affinity_timeout`, if it has one. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity_timeout_ms: Option<u64>,
+    /// True with `balance = "least_connections"`. Otherwise absent. Since version 0.5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub least_connections: bool,
     /// The prefixes from which packets are accepted. Absent if they are accepted from all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
@@ -323,6 +329,12 @@ pub struct BackendStatus {
     /// True if the backend is drained for a while because its handshakes fail (`eject_for`).
     #[serde(default)]
     pub ejected: bool,
+    /// The percentage of its weight that the backend has on this member. Present only during its slow start. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow_start_percent: Option<u32>,
+    /// The clients that keep the backend for their new connections. Present only with `affinity_timeout`. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_clients: Option<u64>,
     /// The number of flows to the backend in this member's flow table.
     pub flows: u64,
     /// The connections and rates of the backend in the whole cluster.

@@ -198,8 +198,9 @@ impl Advertisements {
     /// Returns a VIP that other members advertise by routes, and that this member lacks only a BGP session for.
     pub fn lacks_peering_for(&self) -> Option<IpAddr> {
         // A member that has just joined is not ready for a moment, which hides the other reasons.
-        let lacks =
-            |vip: &Advertisement| matches!(vip.bgp, Some(Err(Reason::NoPeering(_) | Reason::OtherDaemon | Reason::NotReady)));
+        let lacks = |vip: &Advertisement| {
+            matches!(vip.bgp, Some(Err(Reason::NoPeering(_) | Reason::OtherDaemon | Reason::NotReady)))
+        };
         self.vips.iter().find(|(_, vip)| lacks(vip) && !vip.routed_by.is_empty()).map(|(address, _)| *address)
     }
 
@@ -275,7 +276,14 @@ impl Advertisements {
         let describe = |(address, vip): (&IpAddr, &Advertisement)| {
             // A member that is not ready knows too little of the others, and has its own problem.
             let reason = vip.obstacle().filter(|why| {
-                !matches!(why, Reason::NotReady | Reason::Leaving | Reason::Delayed | Reason::NoEndpoints | Reason::OtherDaemon)
+                !matches!(
+                    why,
+                    Reason::NotReady
+                        | Reason::Leaving
+                        | Reason::Delayed
+                        | Reason::NoEndpoints
+                        | Reason::OtherDaemon
+                )
             })?;
             Some((*address, format!("no member advertises {}: {reason}", self.name(*address))))
         };

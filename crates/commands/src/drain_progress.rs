@@ -86,6 +86,7 @@ impl DrainedBackend {
             ));
         }
         let (mut active, mut half_open, mut closing, mut before_deadline) = (0, 0, 0, 0);
+        let clients: u64 = backends.iter().filter_map(|backend| backend.pinned_clients).sum();
         for backend in backends {
             let usage = backend.usage.unwrap_or_default();
             active += usage.active;
@@ -96,7 +97,11 @@ impl DrainedBackend {
             }
         }
         let opening = if half_open > 0 { format!(", {half_open} half-open") } else { String::new() };
-        let counts = format!("{name}: {active} active, {closing} closing{opening}");
+        let pinned = match clients {
+            0 => String::new(),
+            _ => format!(", {} within affinity_timeout", counted(clients as usize, "client", "clients")),
+        };
+        let counts = format!("{name}: {active} active, {closing} closing{opening}{pinned}");
         if active > 0 && before_deadline == 0 {
             let otherwise = format!(
                 "{name} has reached its drain deadline; its remaining connections ({active}) end with their next packet"
@@ -109,7 +114,7 @@ impl DrainedBackend {
             } else {
                 DrainProgress::Done(otherwise)
             }
-        } else if before_deadline > 0 || coverage.age_ms > elapsed_ms {
+        } else if before_deadline > 0 || clients > 0 || coverage.age_ms > elapsed_ms {
             DrainProgress::Waiting(counts)
         } else if coverage.complete {
             DrainProgress::Done(format!("{name} has no active connections ({closing} closing)"))
@@ -226,6 +231,9 @@ impl DrainProgress {
         for (service, backend) in served() {
             match DrainedBackend::of(service, backend.key()).progress(services, elapsed_ms) {
                 Self::Done(_) => {}
+                waiting @ Self::Waiting(_) if backend.pinned_clients.is_some_and(|clients| clients > 0) => {
+                    return waiting;
+                }
                 Self::Waiting(_) => {
                     return Self::Waiting(format!("the server of member {name} has {connections}"));
                 }

@@ -24,6 +24,7 @@ mod names;
 mod on_call;
 pub mod output;
 mod query;
+mod rebalance;
 mod text;
 mod wait;
 mod wait_for_exit;
@@ -90,6 +91,11 @@ pub enum Command {
     Undrain(actions::Undrain),
     /// Override the weight of a backend or a member across the cluster.
     Weight(actions::Weight),
+    /// End just enough connections of a service for its backends to be even, or move its UDP flows.
+    ///
+    /// Both ends of a TCP connection get a reset, and the client's next connection goes to the emptiest backend. The command
+    /// shows the progress. The members continue if you interrupt it.
+    Rebalance(rebalance::Rebalance),
     /// Drop the packets of a client or prefix across the cluster, also those of its open connections.
     ///
     /// `phalanx top` finds the prefix, and `phalanx status` lists the blocks. They survive restarts.
@@ -136,6 +142,7 @@ impl Command {
             Self::Drain(args) => actions::drain(args).await,
             Self::Undrain(args) => actions::undrain(args).await,
             Self::Weight(args) => actions::weight(args).await,
+            Self::Rebalance(args) => rebalance::rebalance(args).await,
             Self::Block(args) => block::block(args).await,
             Self::Unblock(args) => block::unblock(args).await,
             Self::Forget(args) => forget::forget(&args).await,

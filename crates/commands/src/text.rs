@@ -221,6 +221,14 @@ pub(crate) fn services(answer: &Services, names: &MemberNames) -> String {
                 let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms());
                 let _ = writeln!(out, "{} {}: {down}", service.name, backend.key());
             }
+            if let Some(percent) = backend.slow_start_percent {
+                let _ = writeln!(
+                    out,
+                    "{} {}: slow start, at {percent} % of its weight",
+                    service.name,
+                    backend.key()
+                );
+            }
             if let Some(set) = &backend.overridden {
                 let _ =
                     writeln!(out, "{} {}: {}", service.name, backend.key(), overridden(set, now_ms(), names));
@@ -260,6 +268,18 @@ fn settings(service: &ServiceStatus) -> Vec<String> {
             .map(|active| format!("on the members, {active} active; priorities: {}", priorities.join(", "))),
         service.gateway.map(|gateway| format!("gateway {gateway}")),
         service.affinity_prefix.map(|length| format!("client affinity by /{length}")),
+        service.affinity_timeout_ms.map(|ms| {
+            let pinned = service
+                .backends
+                .iter()
+                .filter_map(|one| Some(format!("{} {}", one.key(), one.pinned_clients?)));
+            let timeout = humantime::format_duration(Duration::from_millis(ms));
+            format!(
+                "clients keep their backend for {timeout}; clients: {}",
+                pinned.collect::<Vec<_>>().join(", ")
+            )
+        }),
+        service.least_connections.then(|| "least connections".to_owned()),
         service.stateless.then(|| "stateless".to_owned()),
         (!sources.is_empty()).then(|| format!("allowed sources {}", sources.join(", "))),
         (!denied.is_empty()).then(|| format!("denied sources {}", denied.join(", "))),
@@ -301,7 +321,7 @@ fn dash(text: &str) -> String {
 }
 
 /// Formats rows as left-aligned columns, separated by two spaces.
-fn columns(rows: &[Vec<String>]) -> String {
+pub(crate) fn columns(rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
     };
@@ -396,6 +416,8 @@ mod tests {
             active_members: None,
             gateway: None,
             affinity_prefix: None,
+            affinity_timeout_ms: None,
+            least_connections: false,
             allowed_sources: Vec::new(),
             denied_sources: Vec::new(),
             stateless: false,

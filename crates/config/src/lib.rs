@@ -44,6 +44,7 @@ pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
+pub use model::balance::{Balance, conflict_with_entry_sites};
 pub use model::bgp::{
     BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
 };
@@ -105,6 +106,9 @@ pub const CONFIG_FILE: &str = "/etc/phalanx/phalanx.toml";
 pub const DEFAULT_WEIGHT: u32 = 100;
 /// Maximum weight of a member or backend: 16 bits, so that a score multiplied by a weight cannot overflow.
 pub const MAX_WEIGHT: u32 = 65_535;
+
+/// The longest `affinity_timeout`, which is also the limit of Kubernetes.
+pub const MAX_AFFINITY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(24 * 3_600);
 
 /// Maximum number of seeds. A few are enough to join a cluster.
 pub const MAX_SEEDS: usize = 256;

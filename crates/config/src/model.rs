@@ -1,5 +1,6 @@
 //! What a configuration is: its types, the rules that hold between them, their digests and their written form.
 
+pub(crate) mod balance;
 pub(crate) mod bgp;
 pub(crate) mod check_load;
 pub(crate) mod claims;

@@ -1,6 +1,7 @@
 //! Builds the model from a document's fields, with one reader for each section, and reports all errors at once.
 
 pub(crate) mod admin;
+mod balance;
 pub(crate) mod bgp;
 pub(crate) mod client_settings;
 pub(crate) mod dns_check;

@@ -25,6 +25,7 @@ mod completed_handshakes;
 mod dormant_flows;
 mod ended_flows;
 mod flow_events;
+mod flow_eviction;
 mod flow_table_access;
 mod flow_table_preallocation;
 mod flush_pacing;
@@ -32,7 +33,10 @@ mod graceful_leave;
 mod handover;
 mod interval_timer;
 mod lasting_guesses;
+mod load_scan;
 mod nat_retention;
+mod pick_lists;
+mod pinned_slots;
 mod removed_backends;
 mod reset_probes;
 mod row_summary;
@@ -52,13 +56,18 @@ pub use completed_handshakes::CompletedHandshakes;
 pub use dormant_flows::DORMANT_FOR;
 use dormant_flows::DormantFlows;
 use ended_flows::EndedFlows;
+use flow_eviction::Evictions;
 use flow_table_preallocation::Preallocation;
 use flush_pacing::FlushPacer;
 use graceful_leave::Leave;
 use handover::HandoverTimers;
 use interval_timer::Interval;
 use lasting_guesses::LastingGuesses;
+use load_scan::LoadScan;
 use nat_retention::NatRetention;
+use pick_lists::PickLists;
+pub use pinned_slots::PinCounts;
+use pinned_slots::PinnedSlots;
 use removed_backends::RemovedBackends;
 pub use reset_probes::ProbeCounters;
 use reset_probes::ResetProbes;
@@ -195,6 +204,10 @@ pub struct Control {
     removed: RemovedBackends,
     probes: ResetProbes,
     dormant: DormantFlows,
+    load: LoadScan,
+    picks: PickLists,
+    pinned: PinnedSlots,
+    evictions: Evictions,
     forget_backends: Interval,
     nat: NatRetention,
     terminated: TerminatedBackends,
@@ -249,6 +262,10 @@ impl Control {
             removed: RemovedBackends::default(),
             probes: ResetProbes::default(),
             dormant: DormantFlows::default(),
+            load: LoadScan::default(),
+            picks: PickLists::default(),
+            pinned: PinnedSlots::default(),
+            evictions: Evictions::default(),
             forget_backends: Interval::default(),
             nat: NatRetention::default(),
             terminated: TerminatedBackends::default(),
@@ -329,7 +346,8 @@ impl Control {
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         self.restart_idle_timers_if_unranked(&before);
         self.note_backend_lists(now, &before);
-        self.follow_support_for_dormancy();
+        self.follow_oldest_member();
+        self.share_pins(now);
         let suspected = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
@@ -385,6 +403,7 @@ impl Control {
             self.events.push_back(Event::ViewChanged);
         }
         self.install();
+        self.apply_pins(now);
         let slots =
             view.members.iter().map(|member| (member.id, self.planner.rows.slot_of(member.id))).collect();
         self.events.push_back(Event::Slots(slots));
@@ -424,6 +443,7 @@ impl Control {
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
         self.replicator.send_clock(peer, self.forwarder.timestamp());
+        self.send_pins_to_new_stream(now, peer);
     }
 
     /// Handles the loss of the stream to `peer`.
@@ -511,6 +531,7 @@ impl Control {
         self.plan_usable(now, usable);
         if let Err(error) = self.forwarder.install(self.planner.plan()) {
             self.planner.roll_back(checkpoint);
+            self.pinned.are_outdated = true;
             return Err(error);
         }
         self.note_new_services();
@@ -522,6 +543,7 @@ impl Control {
         self.forget_returned_backends();
         self.linger = longest_linger(&self.planner);
         self.removed.scan_at(self.last_run);
+        self.load.hurry();
     }
 
     /// Handles a step of the system clock: see [`Replicator::raise_clock`].
@@ -544,6 +566,10 @@ impl Control {
     }
 
     fn plan_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
+        self.pinned.are_outdated = true;
+        self.pass_pins_to_planner();
+        // The counts of pins depend on the backends too.
+        self.pinned.are_outdated = true;
         let changed = self.planner.slots_that_would_change(usable);
         if !changed.is_empty() {
             // From here on no flow becomes young, so the scans miss none.
@@ -577,13 +603,16 @@ impl Control {
     }
 
     /// Sets the failed backends of each service, in configuration order.
-    pub fn set_failed(&mut self, failed: &[FailedBackends]) {
+    pub fn set_failed(&mut self, now: Instant, failed: &[FailedBackends]) {
         let mut changed = false;
+        let timestamp = self.forwarder.timestamp();
         for (index, backends) in failed.iter().enumerate() {
-            changed |= self.planner.set_failed(index, backends);
+            changed |= self.planner.set_failed(index, backends, timestamp);
         }
         if changed {
             self.install();
+            self.pinned.are_outdated = true;
+            self.apply_pins(now);
         }
         self.note_reset_backends();
     }
@@ -640,6 +669,7 @@ impl Control {
     /// Installs the planner's forwarding plan in the forwarder.
     fn install(&mut self) {
         flow_table_access::install(&*self.forwarder, &self.planner, &mut self.events);
+        self.load.hurry();
     }
 
     /// Passes the current membership view and row tables to the replicator.

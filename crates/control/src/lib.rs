@@ -9,6 +9,7 @@
 //! - [`nat_reply_exchange`] collects the NAT backends that only other members know.
 //! - [`overrides`] merges the drains and weights that operators set at runtime.
 //! - [`reset_agreement`] decides when the members agree that a backend has failed.
+//! - [`pins`], [`slow_start`] and [`rebalance`] decide where load goes, other than by the hash alone.
 //! - [`leave_sequence`] orders the steps of a graceful leave.
 //! - [`self_demotion`] decides when a member that cannot reach the backends gives up its flows.
 //!
@@ -23,20 +24,24 @@
 
 mod compat_v0_1;
 pub mod control;
+mod least_connections;
 pub mod leave_sequence;
 pub mod nat_reply_exchange;
 pub mod overrides;
 mod partition_guard;
 pub mod peer_replies;
+pub mod pins;
 pub mod planned_change;
 pub mod planner;
+pub mod rebalance;
 pub mod reset_agreement;
 pub mod row_table_cache;
 pub mod self_demotion;
+pub mod slow_start;
 
 pub use control::{
-    CompletedHandshakes, Control, DORMANT_FOR, Event, HALF_OPEN_PER_YOUNG_FLOW, ProbeCounters, REPAIR_EVERY,
-    RepairCounters, SCAN_SLICE, Settings, forget_flows, mark_all_stale,
+    CompletedHandshakes, Control, DORMANT_FOR, Event, HALF_OPEN_PER_YOUNG_FLOW, PinCounts, ProbeCounters,
+    REPAIR_EVERY, RepairCounters, SCAN_SLICE, Settings, forget_flows, mark_all_stale,
 };
 pub use planner::{
     Destination, Destinations, FailedBackends, Planner, PlannerSettings, Service, Snapshot, TableRanking,

@@ -10,7 +10,7 @@ use phalanx_flow::key::TCP;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
-use phalanx_flow::{BackendId, FlowKey, FlowSeed, MemberId, Method, Record, flow_hash};
+use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowSeed, MemberId, Method, Record, flow_hash};
 use phalanx_forwarder::plan::Rankings;
 use phalanx_forwarder::{Block, Draft, Handoff, NatReply, Plan, ServiceKey, SlotSet};
 use phalanx_membership::{KeyRing, MemberView, View};
@@ -18,6 +18,7 @@ use phalanx_membership::{KeyRing, MemberView, View};
 use crate::row_table_cache::SharedTables;
 
 mod backend_indexes;
+mod balance;
 pub(crate) mod nat_replies;
 mod replicator_adapter;
 mod row_counts;
@@ -34,7 +35,7 @@ pub use row_counts::RowCounts;
 pub use row_tables::{Rows, Snapshot, are_different_sites};
 pub use service_input::{FailedBackends, Service};
 pub use service_ranking::{affinity_key, service_key};
-use services::Services;
+use services::{ServicePlan, Services};
 
 /// SYNs in remapped hash slots (those whose backend has just changed) are replicated immediately for this long, about
 /// as long as a client retransmits a SYN before it reports a failure to the application.
@@ -246,21 +247,21 @@ impl Planner {
         }
     }
 
-    /// Sets a service's failed backends. Returns whether the forwarding plan changed.
-    pub fn set_failed(&mut self, service: usize, failed: &FailedBackends) -> bool {
+    /// Sets a service's failed backends, at the forwarder's `timestamp`. Returns whether the forwarding plan changed.
+    pub fn set_failed(&mut self, service: usize, failed: &FailedBackends, timestamp: u64) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
         let changes = plan.failed != *failed;
+        plan.note_recoveries(failed, timestamp);
         plan.failed.clone_from(failed);
         changes
     }
 
-    /// Whether the record is of a TCP connection whose backend's connections are reset.
+    /// Whether the record is of a TCP connection that is reset, by itself or with all those of its backend.
     pub(crate) fn is_reset(&self, record: &Record) -> bool {
-        record.key.protocol == TCP
-            && self
-                .services
-                .of(&record.key)
-                .is_some_and(|(_, plan)| plan.failed.evicted.contains(&record.backend))
+        let is_evicted = |(_, plan): (usize, &ServicePlan)| {
+            record.flags.has(FlowFlags::EVICTED) || plan.failed.evicted.contains(&record.backend)
+        };
+        record.key.protocol == TCP && self.services.of(&record.key).is_some_and(is_evicted)
     }
 
     /// The backends whose TCP connections are reset, each with its service.
@@ -274,9 +275,9 @@ impl Planner {
         self.service_of(key).map_or(Duration::ZERO, |service| self.services.dormancy(service))
     }
 
-    /// Sets whether some member is too old to keep dormant records, so that none does.
-    pub(crate) const fn suspend_dormancy(&mut self, is_suspended: bool) {
-        self.services.is_dormancy_suspended = is_suspended;
+    /// Sets whether some member is too old for dormant records, picks and pins. Returns whether that has changed.
+    pub(crate) const fn set_has_older_member(&mut self, has_older_member: bool) -> bool {
+        std::mem::replace(&mut self.services.has_older_member, has_older_member) != has_older_member
     }
 
     /// Sets whether a service refuses new flows while it has no backend. Returns whether the forwarding plan changed.

@@ -75,6 +75,9 @@ impl FlowFlags {
     /// The established connection has been idle for its service's idle timeout. It no longer counts as active, and its
     /// record is the first to be evicted. Its next packet clears the flag. Versions before 0.5 ignore it.
     pub const DORMANT: u8 = 64;
+    /// `phalanx rebalance` has evicted the flow: a TCP connection is reset, and a UDP flow moves to its hashed backend.
+    /// Versions before 0.5 ignore it.
+    pub const EVICTED: u8 = 128;
     /// The flags that describe one member's entry and not the flow. They are never sent, and are ignored when received.
     pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::PRESUMED | Self::YOUNG;
 

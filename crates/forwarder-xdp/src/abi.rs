@@ -294,8 +294,8 @@ pub struct ServiceValue {
     pub linger_ms: u32,
     /// The service's position in the forwarding plan.
     pub index: u32,
-    /// 1 if flows are replicated at their first packet.
-    pub replicate_syn: u8,
+    /// [`REPLICATES_SYN`] and [`HAS_PICKS`]. Releases before 0.5 take any bit for the first, which is harmless.
+    pub syn_flags: u8,
     /// An `Affinity` as a number.
     pub affinity: u8,
     /// 1 if `SOURCES` decides which clients are allowed.
@@ -310,6 +310,32 @@ pub struct ServiceValue {
     pub port_be: [u8; 2],
 }
 
+/// A bit of [`ServiceValue::syn_flags`]: flows are replicated at their first packet.
+pub const REPLICATES_SYN: u8 = 1;
+/// A bit of [`ServiceValue::syn_flags`]: new connections take their backend from `PICKS`.
+pub const HAS_PICKS: u8 = 2;
+
+/// The capacity of [`Picks`].
+pub const PICKS_PER_LIST: usize = 256;
+
+/// The backends of a service's next new connections: the value of `PICKS`.
+#[derive(Clone, Copy, Debug)]
+#[repr(C)]
+pub struct Picks {
+    /// The number of SYNs that have asked for a pick. It may exceed `count`.
+    pub taken: u64,
+    /// The number of valid elements in `backends`.
+    pub count: u64,
+    /// Indexes of `BACKENDS`.
+    pub backends: [u16; PICKS_PER_LIST],
+}
+
+/// Returns the key in `PICKS` of the service at this position of a forwarding plan.
+#[inline(always)]
+pub const fn picks_key(plan: u32, service: u32) -> u32 {
+    service << 1 | plan
+}
+
 impl ServiceValue {
     /// The value for the key of a VIP.
     pub const ADDRESS_ONLY: Self = Self {
@@ -318,7 +344,7 @@ impl ServiceValue {
         idle_ms: 0,
         linger_ms: 0,
         index: 0,
-        replicate_syn: 0,
+        syn_flags: 0,
         affinity: 0,
         filters_sources: 0,
         refuses: 0,

@@ -130,6 +130,16 @@ impl Forwarder for XdpForwarder {
         }
     }
 
+    fn set_picks(&self, service: u32, picks: &[BackendId]) {
+        if let Err(error) = self.write_picks(service, picks) {
+            tracing::debug!(%error, "cannot write a service's picks; its new connections are hashed");
+        }
+    }
+
+    fn picks_left(&self, service: u32) -> Option<usize> {
+        self.read_picks(service).map(|picks| picks.len())
+    }
+
     fn save_checkpoint(&self, checkpoint: &[u8]) {
         if let Some(kept) = &self.checkpoint
             && let Err(error) = kept.write(checkpoint)

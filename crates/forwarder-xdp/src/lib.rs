@@ -41,6 +41,7 @@ mod mirror;
 mod nat_replies;
 pub mod object;
 mod pass_all_program;
+mod pick_lists;
 mod pins;
 mod port_ranges;
 mod prefixes;

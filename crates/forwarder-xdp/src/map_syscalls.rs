@@ -14,7 +14,8 @@ use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
     Backend, BackendName, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header, HeaderExtension,
-    Hop, Key4, Member, MemberKey, NamedKey, Ports, Prefix, ReplySource, ServiceKey, ServiceValue, Written,
+    Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey, ServiceValue,
+    Written,
 };
 use crate::backend_stats::{BackendStats, Pair, RowStarts};
 
@@ -64,7 +65,7 @@ macro_rules! plain {
     };
 }
 plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats Pair);
-plain!(FrontReply HeaderExtension Hop Prefix ReplySource);
+plain!(FrontReply HeaderExtension Hop Picks Prefix ReplySource);
 
 #[repr(C)]
 #[derive(Default)]

@@ -11,7 +11,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::abi::{
     Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
-    HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Ports, Prefix, ReplySource, ServiceKey,
+    HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey,
     ServiceValue, change, written,
 };
 use crate::apply::Apply;
@@ -88,6 +88,7 @@ pub(crate) struct Maps {
     pub(crate) front_replies: Map<u32, FrontReply>,
     pub(crate) own_addresses: Map<Prefix, u32>,
     pub(crate) failed: Map<FailedKey, u32>,
+    pub(crate) picks: Map<u32, Picks>,
     pub(crate) rows: Map<u32, Row>,
     flows4: Flows<Map<Key4, FlowEntry>>,
     flows6: Flows<Map<FlowKey, FlowEntry>>,
@@ -146,6 +147,7 @@ impl Maps {
             front_replies: Map::new(map("FRONT_REPLIES")?)?,
             own_addresses: Map::new(map("OWN_ADDRESSES")?)?,
             failed: Map::new(map("FAILED")?)?,
+            picks: Map::new(map("PICKS")?)?,
             rows: Map::new(map("ROW_TABLE")?)?,
             flows4: Flows::new(Map::new(map("FLOWS4")?)?, &writes, written::FLOWS4),
             flows6: Flows::new(Map::new(map("FLOWS6")?)?, &writes, written::FLOWS6),

@@ -30,12 +30,13 @@ impl XdpForwarder {
     /// decision without a packet. See [`phalanx_forwarder::Forwarder::read`].
     pub(crate) fn snapshot(&self, key: &FlowKey) -> FlowSnapshot {
         let plan = self.engine.plan();
+        let pick = plan.service_index(key).and_then(|service| self.read_picks(service)?.first().copied());
         let names = read(&self.names);
         // The kernel's backend indexes differ from the forwarding plan's.
-        let by_plan = |entry: FlowEntry| {
-            let index = names.name(entry.backend).and_then(|name| plan.backend_index(&name));
-            FlowEntry { backend: index.unwrap_or(BackendIndex::NONE), ..entry }
+        let index_in_plan = |number: BackendIndex| {
+            names.name(number).and_then(|name| plan.backend_index(&name)).unwrap_or(BackendIndex::NONE)
         };
+        let by_plan = |entry: FlowEntry| FlowEntry { backend: index_in_plan(entry.backend), ..entry };
         let now_ms = now_ms();
         let lasts =
             |term: &Map<u32, u64>| term.get(&0).ok().flatten().is_some_and(|until_ms| now_ms < until_ms);
@@ -45,6 +46,7 @@ impl XdpForwarder {
             now_ms,
             flow: self.maps.entry(key).map(|(entry, _)| by_plan(entry)),
             cached: self.maps.cache.get(key).ok().flatten().map(by_plan),
+            pick: pick.map_or(BackendIndex::NONE, index_in_plan),
             plan,
         }
     }

@@ -18,9 +18,9 @@ use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
 
 use crate::abi::{
     BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_BLOCKS,
-    HAS_NAT_REPLIES, HAS_PORT_RANGES, Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS,
-    Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, ROW_BLOCKS, ROWS, SITE_MASK_SHIFT,
-    SITE_SHIFT, ServiceKey, ServiceValue, backend_key, ecmp_key, front_index,
+    HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS,
+    MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS,
+    ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, backend_key, ecmp_key, front_index,
 };
 use crate::attach::Egresses;
 use crate::failed_backends;
@@ -32,7 +32,7 @@ use crate::prefixes::words;
 use crate::slot_table::{Inventory, SlotMap, SlotTable, Wanted, replicates_every_syn};
 use crate::source_filter::{self, SourceFilter};
 use crate::traffic_stats::ServiceId;
-use crate::{lock, port_ranges, slot_preparation};
+use crate::{lock, pick_lists, port_ranges, slot_preparation};
 
 /// The mapping between backends and their indexes in the kernel's `BACKENDS` map.
 #[derive(Clone, Debug, Default)]
@@ -218,7 +218,7 @@ impl Writer {
     }
 
     /// Returns the active forwarding plan: 0 or 1.
-    const fn active(&self) -> u32 {
+    pub(crate) const fn active(&self) -> u32 {
         self.plans & 1
     }
 
@@ -290,6 +290,7 @@ impl Writer {
         self.write_names(maps, names, next).map_err(refused("BACKEND_NAMES"))?;
         self.write_members(maps, plan, next_hops, next, host)?;
         self.write_services(maps, plan, &numbers, next)?;
+        pick_lists::discard(maps, next).map_err(refused("PICKS"))?;
         self.source_filter.write(maps, plan, next).map_err(refused("SOURCES"))?;
         self.nat_replies
             .write(maps, plan, next_hops, next, host.keep_hops)
@@ -598,7 +599,8 @@ impl Writer {
                 idle_ms: u32::try_from(service.idle.as_millis()).unwrap_or(u32::MAX),
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 index,
-                replicate_syn: replicates_every_syn(service).into(),
+                syn_flags: if replicates_every_syn(service) { REPLICATES_SYN } else { 0 }
+                    | if service.has_picks { HAS_PICKS } else { 0 },
                 affinity: service.slot_affinity().0,
                 filters_sources: source_filter::has_own_list(plan, service).into(),
                 refuses: service.refuses.into(),

@@ -54,6 +54,9 @@ pub use traffic::{Route, Totals, Traffic};
 /// queued packets, because a queued SYN or first datagram would start its flow a second time, with a later timestamp.
 pub const STALE_AFTER: Duration = Duration::from_millis(800);
 
+/// The most picks in a service's list. It bounds the connections that a SYN flood can take off their hashed backend.
+pub const MAX_PICKS: usize = 256;
+
 /// The reason why a forwarding plan was refused. The previous plan stays in force.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
@@ -97,7 +100,7 @@ pub enum SendError {
 ///
 /// - Commands: [`install`](Self::install), [`set_next_hops`](Self::set_next_hops), [`follow_interfaces`](Self::follow_interfaces),
 ///   [`renew_lease`](Self::renew_lease), [`set_lease_grace`](Self::set_lease_grace), [`save_checkpoint`](Self::save_checkpoint),
-///   [`set_syn_flood_rate`](Self::set_syn_flood_rate).
+///   [`set_syn_flood_rate`](Self::set_syn_flood_rate), [`set_picks`](Self::set_picks).
 /// - Queries: [`read`](Self::read), [`counters`](Self::counters), [`traffic`](Self::traffic).
 /// - Outputs: [`poll_events`](Self::poll_events), [`poll_echoes`](Self::poll_echoes).
 ///
@@ -142,6 +145,13 @@ pub trait Forwarder: FlowTable {
     /// Sets the age up to which connections may stay [young](phalanx_flow::FlowFlags::YOUNG). A forwarder starts with
     /// zero, which lets none.
     fn set_replicate_after(&self, age: Duration);
+
+    /// Replaces the backends of the next new connections to the service at this position of the installed forwarding plan.
+    /// There are at most [`MAX_PICKS`]. Each is used once, and the next plan discards the rest.
+    fn set_picks(&self, service: u32, picks: &[BackendId]);
+
+    /// The number of the service's picks that are unused, or `None` if the list was discarded.
+    fn picks_left(&self, service: u32) -> Option<usize>;
 
     /// Stores the daemon's opaque checkpoint for as long as the flow table exists, replacing the previous one. Does
     /// nothing if the table ends with the process.

@@ -146,7 +146,8 @@ impl<'a> Translator<'a, '_> {
         let candidates = self.candidates(service, family, &endpoints);
         let sources = allowed_sources(service, family);
         let spec = ServiceSpec {
-            affinity: service.has_affinity.then(|| IpNet::from(vip).max_prefix_len()),
+            affinity: service.affinity.map(|_| IpNet::from(vip).max_prefix_len()),
+            affinity_timeout: service.affinity,
             allowed_sources: sources.clone().unwrap_or_else(|| vec![nobody(family)]),
             backends: backends::select(&candidates, family, protocol, method),
             ..ServiceSpec::new(name(key, socket, protocol), socket, protocol, method)

@@ -66,6 +66,9 @@ pub struct LabArgs {
     /// backends are unchanged.
     #[arg(long)]
     affinity: bool,
+    /// Add this line to the service's section, such as 'balance = "least_connections"'. May be repeated.
+    #[arg(long, value_name = "LINE")]
+    service_setting: Vec<String>,
     /// Initial number of members; default: 3 per site, and at least 4 with --chaos.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     members: Option<u32>,
@@ -279,7 +282,13 @@ impl LabArgs {
             server_mss: self.server_mss,
             scoring: self.scoring.clone(),
             cache: self.cache.clone(),
-            service_lines: if fragment { "fragment = true".to_owned() } else { String::new() },
+            service_lines: self
+                .service_setting
+                .iter()
+                .map(String::as_str)
+                .chain(fragment.then_some("fragment = true"))
+                .collect::<Vec<_>>()
+                .join("\n"),
             cluster_lines: self.cluster_lines(),
             forwarder_lines: String::new(),
             udp: false,

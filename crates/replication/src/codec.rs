@@ -6,6 +6,8 @@
 //!
 //! Invariant: any input decodes to a frame or to a [`CodecError`], and no allocation exceeds [`MAX_BODY`].
 
+use std::net::IpAddr;
+
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use phalanx_flow::{FlowKey, Record};
 use serde::{Deserialize, Serialize};
@@ -41,6 +43,9 @@ const MAX_CONTROL: usize = 64 * 1024;
 /// Maximum number of rows in one [`Signal::Digests`] or [`Signal::Differing`]. A row takes at most 16
 /// bytes.
 pub const MAX_ROWS: usize = 3072;
+
+/// Maximum number of hash slots in one [`PinList`]. A slot takes at most 16 bytes.
+pub const MAX_PINS: usize = MAX_ROWS;
 
 const _: () = assert!(MAX_ROWS * 16 + 64 <= MAX_CONTROL);
 const _: () = assert!(MAX_ITEMS < NO_BACKEND as usize);
@@ -179,6 +184,21 @@ pub enum Signal {
         /// Rows whose digests differ. The receiver of this reply sends its records of those rows.
         rows: Vec<u32>,
     },
+    /// Pinned hash slots of one service. Versions before 0.5 close the connection if they receive it.
+    Pins(PinList),
+}
+
+/// Hash slots of a service with `affinity_timeout` that are pinned to one backend.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinList {
+    /// The service's VIP, first port and protocol.
+    pub service: (IpAddr, u16, u8),
+    /// The length of the client's prefix that selects the hash slot.
+    pub prefix: u8,
+    /// The fields of the backend's [`BackendId`](phalanx_flow::BackendId): address, port, method and family.
+    pub backend: ([u8; 16], [u8; 2], u8, u8),
+    /// Each slot with the timestamp at which it was pinned, and the milliseconds for which it stays so. At most [`MAX_PINS`].
+    pub slots: Vec<(u16, u64, u32)>,
 }
 
 /// One member's digests for a range of rows.

@@ -442,6 +442,13 @@ impl Replicator {
         }
     }
 
+    /// Sends pinned hash slots to a connected peer, whose version must know them. A disconnect discards them.
+    pub fn send_pins(&mut self, peer: MemberId, pins: codec::PinList) {
+        if let Some(peer) = self.peers.get_mut(&peer).filter(|peer| peer.connected) {
+            peer.controls.push_back(Signal::Pins(pins));
+        }
+    }
+
     // Outputs.
 
     /// The next frame and its recipient. Send it over the peer's reliable, ordered stream.

@@ -29,7 +29,7 @@ pub struct Configured {
     /// The member's site.
     pub(crate) site: String,
     /// Flows are owned at the site where they enter.
-    owns_at_entry: bool,
+    pub(crate) owns_at_entry: bool,
     /// All applied services, including those that are not in force here.
     pub applied: Arc<Vec<ServiceSpec>>,
     /// All services from Kubernetes, including those that are not in force here.

@@ -98,6 +98,8 @@ pub enum Fault {
     NatListsNotPulled,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
     AffinityIgnored,
+    /// Members ignore their pins when the backends change. Only the aimed trials notice.
+    PinsIgnored,
     /// Members guess by their current slot table, and not by a lost member's. Only the aimed trials notice.
     EarlierSlotsIgnored,
     /// Members ignore the overrides that their peers send.
@@ -213,6 +215,7 @@ impl Fault {
             Self::NatReplyDropped => "nat-reply-dropped",
             Self::NatListsNotPulled => "nat-lists-not-pulled",
             Self::AffinityIgnored => "affinity-ignored",
+            Self::PinsIgnored => "pins-ignored",
             Self::EarlierSlotsIgnored => "earlier-slots-ignored",
             Self::OverridesIgnored => "overrides-ignored",
             Self::FailureIgnored => "failure-ignored",
@@ -230,7 +233,12 @@ impl Fault {
             .chain(Self::CATALOG)
             .chain(Self::NAT)
             .chain(Self::COORDINATION)
-            .chain([Self::AbsenceIgnored, Self::AffinityIgnored, Self::EarlierSlotsIgnored])
+            .chain([
+                Self::AbsenceIgnored,
+                Self::AffinityIgnored,
+                Self::PinsIgnored,
+                Self::EarlierSlotsIgnored,
+            ])
             .find(|fault| fault.name() == name)
     }
 

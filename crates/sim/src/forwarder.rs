@@ -356,6 +356,14 @@ impl Forwarder for SimForwarder {
         self.engine.set_replicate_after(age);
     }
 
+    fn set_picks(&self, service: u32, picks: &[BackendId]) {
+        self.engine.set_picks(service, picks);
+    }
+
+    fn picks_left(&self, service: u32) -> Option<usize> {
+        self.engine.picks_left(service)
+    }
+
     fn read(&self, key: &FlowKey) -> FlowSnapshot {
         self.engine.snapshot(key)
     }

@@ -55,6 +55,15 @@ struct Cli {
     /// Use client affinity: by address in even seeds, and by prefix in odd ones.
     #[arg(long, conflicts_with_all = ["consistency", "losses", "incidents"])]
     affinity: bool,
+    /// Use client affinity with this `affinity_timeout`, in seconds.
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["consistency", "losses", "incidents"])]
+    affinity_timeout: Option<u64>,
+    /// Balance the TCP services by least connections.
+    #[arg(long, conflicts_with_all = ["consistency", "losses", "incidents", "affinity", "affinity_timeout", "sites"])]
+    least_connections: bool,
+    /// The services' `slow_start`, in seconds.
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["consistency", "losses", "incidents", "affinity"], value_parser = clap::value_parser!(u64).range(1..))]
+    slow_start: Option<u64>,
     /// Add IPv6 and ICMP errors, and in half of the seeds a member with an outdated backend list.
     #[arg(long)]
     mixed: bool,
@@ -139,6 +148,11 @@ fn main() -> ExitCode {
         coordination: cli.coordination,
         nat: cli.method == "nat",
         affinity: cli.affinity,
+        balance: phalanx_sim::settings::Balance {
+            least_connections: cli.least_connections,
+            slow_start: cli.slow_start.map(Duration::from_secs),
+            affinity_timeout: cli.affinity_timeout.map(Duration::from_secs),
+        },
         mixed: cli.mixed,
         harsh: cli.harsh,
         sprays: cli.sprays,
@@ -305,6 +319,13 @@ fn replay_arguments(options: &Options) -> String {
     if !options.replicate_after.is_zero() {
         words += &format!(" --replicate-after {}", options.replicate_after.as_millis());
     }
+    for (time, flag) in
+        [(options.balance.slow_start, "slow-start"), (options.balance.affinity_timeout, "affinity-timeout")]
+    {
+        if let Some(time) = time {
+            words += &format!(" --{flag} {}", time.as_secs());
+        }
+    }
     if options.mixed {
         words += " --mixed";
     }
@@ -313,6 +334,7 @@ fn replay_arguments(options: &Options) -> String {
         (options.coordination, " --coordination"),
         (options.nat, " --method nat"),
         (options.affinity, " --affinity"),
+        (options.balance.least_connections, " --least-connections"),
         (options.harsh, " --harsh"),
         (options.sprays, " --sprays"),
         (options.wraps, " --wraps"),

@@ -44,6 +44,8 @@ pub struct Options {
     pub nat: bool,
     /// Use client affinity.
     pub affinity: bool,
+    /// The settings that spread the load.
+    pub balance: crate::settings::Balance,
     /// Add IPv6, ICMP errors and a member with an outdated backend list.
     pub mixed: bool,
     /// Reuse most tuples repeatedly, and apply more changes.
@@ -121,7 +123,8 @@ impl Options {
             fault: self.fault,
             coordination: self.coordination,
             nat: self.nat,
-            affinity: self.affinity,
+            affinity: self.affinity || self.balance.affinity_timeout.is_some(),
+            balance: self.balance,
             sprays: self.sprays || settings.sprays,
             wraps: self.wraps,
             pauses: self.pauses,

@@ -170,6 +170,19 @@ pub struct Settings {
     pub nat: bool,
     /// The services have client affinity, and the connections come from a few clients.
     pub affinity: bool,
+    /// The settings that spread the load.
+    pub balance: Balance,
+}
+
+/// The services' settings that spread the load.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Balance {
+    /// The TCP services balance by least connections.
+    pub least_connections: bool,
+    /// The services' `slow_start`.
+    pub slow_start: Option<Duration>,
+    /// The services' `affinity_timeout`.
+    pub affinity_timeout: Option<Duration>,
 }
 
 impl Settings {
@@ -249,6 +262,7 @@ impl Settings {
             coordination: false,
             nat: false,
             affinity: false,
+            balance: Balance::default(),
         }
     }
 

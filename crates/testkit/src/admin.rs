@@ -259,6 +259,8 @@ impl AdminSource for Fake {
                 last_port: None,
                 gateway: None,
                 affinity_prefix: None,
+                affinity_timeout_ms: None,
+                least_connections: false,
                 allowed_sources: Vec::new(),
                 denied_sources: Vec::new(),
                 stateless: false,
@@ -286,6 +288,8 @@ impl AdminSource for Fake {
                     down_since_ms: Some(1_700_000_000_000),
                     check_ms: Some(1.5),
                     ejected: false,
+                    slow_start_percent: None,
+                    pinned_clients: None,
                     flows: 7,
                     usage: Some(usage()),
                     traffic: Some(Traffic {
@@ -371,6 +375,7 @@ impl AdminSource for Fake {
             Action::Drain(_) | Action::Undrain(_) | Action::Weight(_) | Action::Forget(_) => {
                 Err(Refusal::Unknown("member", "no such member: the only member is 1".into()))
             }
+            Action::Rebalance(_) => Err(Refusal::Unknown("service", "no such service".into())),
             Action::Block(order) | Action::Unblock(order) => {
                 Ok(Done { done: order.prefix, ..Done::default() })
             }
@@ -381,7 +386,7 @@ impl AdminSource for Fake {
                 done: "this member is leaving".into(),
                 warnings: vec!["done".into()],
                 broken: order.wait.then_some(7),
-                forecast: None,
+                ..Done::default()
             }),
         }
     }

@@ -227,6 +227,16 @@ test("a service's usable backends are counted, and each backend shows why it is 
   assert.match(text(pages(snapshot({ services }))), /down since [0-9:]+ .* status 503 instead of 200 .* no check has passed yet .* ejected: handshakes fail .* spare, healthy/);
 });
 
+test("an imbalance is shown by weight, among the backends that take connections", () => {
+  /** @param {[number, Partial<model.BackendStatus>?][]} backends */
+  const of = (...backends) => model.imbalance(service("web", backends.map(([active, other], at) => backend(`10.0.2.${at}`, { usage: usage(active), ...other }))))?.text;
+  assert.equal(of([30], [30], [0]), "the fullest has 50 % more than its share");
+  assert.equal(of([30], [30], [0, { drain: true }]), undefined);
+  assert.equal(of([30], [90, { weight: 300 }]), undefined);
+  assert.equal(of([2], [0]), undefined);
+  assert.equal(of([105], [95]), undefined);
+});
+
 test("backends with problems stay visible when the others are collapsed", () => {
   const backends = Array.from({ length: 100 }, (_, at) => backend(`10.0.2.${at}`, at === 70 ? { health: "unhealthy" } : {}));
   const page = pages(snapshot({ services: [service("web", backends)], problems: [problem("backend_handshakes_fail", { service: "web", backend: "10.0.2.80" })] }));

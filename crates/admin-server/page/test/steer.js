@@ -35,6 +35,7 @@ export async function run(site) {
   await perform(browser, "undrain", first);
   await browser.until("#backends", /^(?!.*drained)/);
   await checkCrossOriginRefused(browser, third);
+  await rebalance(site, third);
   await block(site);
   await browser.click("nav a[href='#members']");
   await setWeight(browser);
@@ -66,6 +67,23 @@ async function navigateByKeyboard(browser) {
   await browser.call("Input.insertText", { text: "nobody" });
   await browser.press("Enter", "\r");
   await browser.until("#connection-list", /^Not available: .*expected an address/);
+}
+
+/**
+ * Raises a backend's weight, and ends the connections that the others then have too many.
+ * @param {Site} site
+ * @param {string} backend
+ */
+async function rebalance({ browser, screenshot, phalanx }, backend) {
+  phalanx("weight", "200", "web", backend);
+  await browser.until("main", /the fullest has \d+ % more than its share/);
+  await screenshot("uneven-light", DESKTOP, "light");
+  await browser.click("[data-verb=rebalance]");
+  await browser.until("#effects", /Dry run: .*[1-9]\d* of \d+ connections/);
+  await screenshot("rebalance-light", DESKTOP, "light");
+  await browser.click("#do");
+  await browser.until("#outcome.good, #outcome.warn", /resetting [1-9]/);
+  await browser.click("#close");
 }
 
 /**

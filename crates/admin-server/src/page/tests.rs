@@ -114,7 +114,8 @@ fn typescript_types_match_rust_types() {
         include_str!("../../../admin/src/connection_types.rs"),
         include_str!("../../../admin/src/top_types.rs"),
         include_str!("../../../admin/src/bgp_types.rs"),
-        include_str!("../../../admin/src/block_types.rs")
+        include_str!("../../../admin/src/block_types.rs"),
+        include_str!("../../../admin/src/rebalance_types.rs")
     ));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/page/api.d.ts");
     if std::env::var_os("UPDATE_EXPECT").is_some() {

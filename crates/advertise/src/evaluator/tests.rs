@@ -401,7 +401,11 @@ fn member_without_routes_must_reach_a_routed_vips_subnet() {
         inputs.refused_routes = None;
         inputs.answer_arp = answer_arp;
         inputs.peerings = has_bgp.then(|| one_peer(true, false));
-        assert_eq!(cluster.settle()[1].lacks_method_for().is_some(), lacks, "{has_bgp} {answer_arp} {link:?}");
+        assert_eq!(
+            cluster.settle()[1].lacks_method_for().is_some(),
+            lacks,
+            "{has_bgp} {answer_arp} {link:?}"
+        );
     }
 }
 

@@ -141,6 +141,23 @@ pub struct ServiceDefinition {
     /// Value: 1 to 32, or to 128 for IPv6. Default: `32`, or `128` for IPv6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity_prefix: Option<u8>,
+    /// With `affinity = "client"`: a client keeps its backend while it is connected and for this time afterwards, also
+    /// when backends are added, drained or reweighted.
+    ///
+    /// Default: clients follow a change of the backends at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub affinity_timeout: Option<String>,
+    /// What chooses the backend of a new connection. `least_connections` takes the one with the fewest connections for
+    /// its weight. It needs TCP, and works with neither `affinity`, `previous` nor `owner_site = "entry"`.
+    ///
+    /// Default: `"hash"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub balance: Option<crate::Balance>,
+    /// A backend that is added, recovers or is undrained reaches its weight in five steps over this time.
+    ///
+    /// Default: it has its weight at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slow_start: Option<String>,
     /// Packets from other sources are dropped and counted as `source_not_allowed`, also on open connections. An empty
     /// list is an error, and so is a prefix with host bits.
     ///

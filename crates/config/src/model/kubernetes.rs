@@ -181,7 +181,8 @@ pub enum PoolAdvertising {
 impl AddressPool {
     /// Returns the key and the reason if a member with these settings cannot advertise the pool as it asks.
     pub(crate) fn conflict_with(&self, config: &Config) -> Option<(&'static str, String)> {
-        let is_known = |name: &String| config.bgp.iter().flat_map(|bgp| &bgp.peers).any(|peer| peer.name() == *name);
+        let is_known =
+            |name: &String| config.bgp.iter().flat_map(|bgp| &bgp.peers).any(|peer| peer.name() == *name);
         match self.advertise {
             PoolAdvertising::Arp if !config.member.answer_arp => {
                 Some(("advertise", "needs member.answer_arp = true".to_owned()))
@@ -194,7 +195,10 @@ impl AddressPool {
             }
             PoolAdvertising::All | PoolAdvertising::Arp | PoolAdvertising::Bgp => {
                 let peer = shown(self.peers.iter().find(|peer| !is_known(peer))?);
-                Some(("peers", format!("names {peer}, which is neither the address nor the interface of a [[bgp.peer]]")))
+                Some((
+                    "peers",
+                    format!("names {peer}, which is neither the address nor the interface of a [[bgp.peer]]"),
+                ))
             }
         }
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use phalanx_flow::Method;
 
-use crate::{AllDown, HealthKind, ServiceSpec};
+use crate::{AllDown, Balance, HealthKind, ServiceSpec};
 
 /// The major and minor number of a version.
 type Release = (u32, u32);
@@ -31,6 +31,9 @@ impl ServiceSpec {
             gateway: _,
             direct_clients: _,
             affinity: _,
+            affinity_timeout: _,
+            balance: _,
+            slow_start: _,
             allowed_sources: _,
             denied_sources: _,
             previous: _,
@@ -69,6 +72,9 @@ impl ServiceSpec {
             ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
             ((0, 5), self.is_primary_only(), "primary_only"),
             ((0, 5), self.resets_on_move(), "on_move = \"reset\""),
+            ((0, 5), self.affinity_timeout.is_some(), "affinity_timeout"),
+            ((0, 5), self.balance == Balance::LeastConnections, "balance = \"least_connections\""),
+            ((0, 5), self.slow_start.is_some(), "slow_start"),
             ((0, 5), self.interface.is_some(), "interface"),
             ((0, 5), !self.sites.is_empty(), "sites"),
             (

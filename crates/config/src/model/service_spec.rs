@@ -10,6 +10,7 @@ use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::Balance;
 use crate::model::notation::ports_text;
 use crate::{DnsQuery, Exchange, ExpectedResponse, OnMembers, RouteAttributes, RunAs};
 
@@ -82,6 +83,12 @@ pub struct ServiceSpec {
     pub direct_clients: Vec<IpNet>,
     /// With `affinity = "client"`, the length of the client's prefix that chooses the backend: default 32 or 128.
     pub affinity: Option<u8>,
+    /// With affinity, the time for which a client keeps its backend after its last flow: 1 s to 1 day, default none.
+    pub affinity_timeout: Option<Duration>,
+    /// What chooses the backend of a new connection, default the hash.
+    pub balance: Balance,
+    /// The time in which a backend that has become usable reaches its weight: 1 s to 1 h, default none.
+    pub slow_start: Option<Duration>,
     /// The clients whose packets are forwarded, in the order of their definition. If empty (the default), all are.
     pub allowed_sources: Vec<IpNet>,
     /// The clients whose packets are dropped even if `allowed_sources` covers them, default none.
@@ -413,6 +420,9 @@ impl ServiceSpec {
             local_percent: defaults::LOCAL_PERCENT,
             all_down: AllDown::Use,
             eject_for: None,
+            affinity_timeout: None,
+            balance: Balance::Hash,
+            slow_start: None,
             bgp: RouteAttributes::default(),
             health: None,
             on_members: None,

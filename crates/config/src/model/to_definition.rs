@@ -97,6 +97,9 @@ impl Defaults {
             affinity_prefix: service
                 .affinity
                 .and_then(|prefix| self.field(prefix, defaults::affinity_prefix(service.address))),
+            affinity_timeout: service.affinity_timeout.map(duration_text),
+            balance: self.field(service.balance, crate::Balance::Hash),
+            slow_start: service.slow_start.map(duration_text),
             allowed_sources: prefix_list(&service.allowed_sources),
             denied_sources: prefix_list(&service.denied_sources),
             stateless: self.field(service.is_stateless, false).filter(|_| service.protocol == Protocol::Udp),

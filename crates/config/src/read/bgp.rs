@@ -5,6 +5,7 @@ use std::path::Path;
 
 use toml::de::DeValue;
 
+use crate::Config;
 use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
 use crate::read::kubernetes::{label_requirement, values_of};
@@ -16,7 +17,6 @@ use crate::{
     BGP_PORT, BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
     ServiceSpec,
 };
-use crate::{Config, PoolAdvertising};
 
 /// The most peers in a file: two routers for each of many racks.
 const MAX_PEERS: usize = 1024;

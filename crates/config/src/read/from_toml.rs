@@ -150,6 +150,11 @@ fn config(
     };
     bgp::check_pools(source, &config);
     let ClusterConfig { owner_site, sites, .. } = &config.cluster;
+    if *owner_site == OwnerSite::Entry
+        && let Some(message) = crate::conflict_with_entry_sites(&config.services)
+    {
+        source.fail(0, "service.balance", Kind::Conflict, message);
+    }
     let has_site = config.node != NodeRole::Awaited;
     if *owner_site == OwnerSite::Entry
         && has_site

@@ -20,7 +20,7 @@ use crate::read::service_fields::{DSR_METHODS, INVALID_PORTS, Parent};
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use crate::{
-    AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, MAX_SERVICES, MAX_WEIGHT, Protocol, ServiceSpec,
+    AllDown, BackendSpec, Balance, DEFAULT_WEIGHT, GUE_PORT, MAX_SERVICES, MAX_WEIGHT, Protocol, ServiceSpec,
     method_name,
 };
 
@@ -109,7 +109,7 @@ pub(crate) fn service(
     };
     let health = health_check::read(section, &parent, host);
     let backends = backends(section, &parent, host, lines);
-    let service = ServiceSpec {
+    let mut service = ServiceSpec {
         name,
         address,
         port: *ports.start(),
@@ -122,6 +122,9 @@ pub(crate) fn service(
         gateway,
         direct_clients: client_settings::direct_clients(section, address, method),
         affinity: client_settings::affinity(section, address),
+        affinity_timeout: None,
+        balance: Balance::Hash,
+        slow_start: None,
         allowed_sources: client_settings::allowed_sources(section, address),
         denied_sources: client_settings::denied_sources(section, address),
         previous,
@@ -139,6 +142,7 @@ pub(crate) fn service(
         on_members,
         backends,
     };
+    super::balance::read(section, &mut service);
     if service.on_members.is_some() && method.is_some() {
         on_members::check(section, &service);
     }

@@ -15,6 +15,7 @@ const KEYWORDS: &[(&str, &[&str])] = &[
         "client",
         &["client_ip", "clientip", "source", "source_ip", "src", "sh", "ip_hash", "persistent", "sticky"],
     ),
+    ("least_connections", &["lc", "wlc", "leastconn", "least_conn"]),
     ("tcp", &["tcp_check", "connect"]),
     ("udp", &["udp_check"]),
     ("http", &["http_get", "httpchk"]),
@@ -64,9 +65,10 @@ const FIELDS: &[(&[&str], &str)] = &[
     (&["unicast_peer", "peers"], "write seeds, in [member]"),
     (&["router_id"], "write id, in [member]"),
     (
-        &["lb_algo", "lvs_sched", "scheduler", "balance", "algorithm"],
-        "remove it: backends are always chosen by a consistent hash, in proportion to their weight",
+        &["lb_algo", "lvs_sched", "scheduler", "algorithm"],
+        "write balance = \"least_connections\" in [[service]], or remove it for a consistent hash by weight",
     ),
+    (&["slowstart"], "write slow_start, in [[service]]"),
     (
         &[
             "persistence_timeout",
@@ -76,7 +78,7 @@ const FIELDS: &[(&[&str], &str)] = &[
             "session_affinity",
             "sessionaffinity",
         ],
-        "write affinity = \"client\", which needs no timeout, in [[service]]",
+        "write affinity = \"client\" and affinity_timeout, in [[service]]",
     ),
     (&["persistence_granularity", "netmask"], "write affinity_prefix, as a prefix length, in [[service]]"),
     (

@@ -90,6 +90,20 @@ interface = "eth1"
 primary_only = true
 on_move = "reset"
 health = { kind = "tcp" }
+[[service]]
+name = "pool"
+address = "192.0.2.4"
+port = 5432
+method = "l2"
+balance = "least_connections"
+slow_start = "1m"
+[[service]]
+name = "sessions"
+address = "192.0.2.4"
+port = 21
+method = "l2"
+affinity = "client"
+affinity_timeout = "10m"
 "#;
 
 fn web() -> Value {

@@ -351,3 +351,25 @@ fn only_udp_can_be_stateless() {
     assert!(!service("stateless = false").is_stateless);
     assert_refused(&["stateless = true"], "stateless", "applies only with protocol = \"udp\"");
 }
+
+#[test]
+fn settings_that_spread_load_are_refused_where_they_cannot_work() {
+    const LEAST: &str = "balance = \"least_connections\"";
+    const CLIENT: &str = "affinity = \"client\"";
+    const STATELESS: &str = "protocol = \"udp\"\nstateless = true";
+    const RAMP: &str = "slow_start = \"30s\"";
+    const TIMEOUT: &str = "affinity_timeout = \"3h\"";
+    assert_eq!(service(&format!("{LEAST}\n{RAMP}")).balance, crate::Balance::LeastConnections);
+    assert!(service(&format!("{CLIENT}\n{TIMEOUT}\n{RAMP}")).affinity_timeout.is_some());
+    for (lines, field, words) in [
+        (&[LEAST, "protocol = \"udp\""][..], "balance", "needs protocol"),
+        (&[LEAST, CLIENT], "balance", "affinity"),
+        (&[LEAST, "previous = \"10.0.1.5\""], "balance", "takeover"),
+        (&[RAMP, STATELESS], "slow_start", "stateless"),
+        (&[RAMP, CLIENT], "slow_start", "add affinity_timeout"),
+        (&[TIMEOUT], "affinity_timeout", "applies only with affinity"),
+        (&[TIMEOUT, CLIENT, STATELESS], "affinity_timeout", "stateless"),
+    ] {
+        assert_refused(&[&lines.join("\n")], field, words);
+    }
+}

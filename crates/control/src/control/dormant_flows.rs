@@ -11,6 +11,7 @@
 use std::time::{Duration, Instant};
 
 use phalanx_flow::Record;
+use phalanx_membership::MemberView;
 
 use super::Control;
 use super::table_scan::TableScan;
@@ -18,8 +19,8 @@ use super::table_scan::TableScan;
 /// How long a dormant record is kept. Linux sends its first keep-alive after two hours.
 pub const DORMANT_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// The version prefixes of the releases that take a dormant record for an expired one.
-const WITHOUT_DORMANCY: [&str; 4] = ["0.1.", "0.2.", "0.3.", "0.4."];
+/// The version prefixes of the releases without dormant records, picks and pins.
+const OLDER_RELEASES: [&str; 4] = ["0.1.", "0.2.", "0.3.", "0.4."];
 
 /// The most slices of the flow table that one turn searches for dormant flows.
 const SLICES_PER_TURN: usize = 8;
@@ -41,11 +42,9 @@ impl Control {
         self.dormant.evicted
     }
 
-    /// Keeps no dormant records beside a member that would remove them again after each repair.
-    pub(super) fn follow_support_for_dormancy(&mut self) {
-        let is_older = |version: &str| WITHOUT_DORMANCY.iter().any(|prefix| version.starts_with(prefix));
-        self.planner
-            .suspend_dormancy(self.view.members.iter().any(|member| is_older(&member.metadata.version)));
+    /// Suspends what an older member would undo or contradict: dormant records, picks and pins.
+    pub(super) fn follow_oldest_member(&mut self) {
+        self.pinned.are_outdated |= self.planner.set_has_older_member(self.view.members.iter().any(is_older));
     }
 
     /// Removes dormant flows, and then ended ones, until the flow table is no longer nearly full.
@@ -98,4 +97,9 @@ impl Control {
         candidates.sort_by_cached_key(|record| (is_hashed(record), record.idle_ms, record.key));
         true
     }
+}
+
+/// Whether the member runs a release before 0.5.
+pub(super) fn is_older(member: &MemberView) -> bool {
+    OLDER_RELEASES.iter().any(|prefix| member.metadata.version.starts_with(prefix))
 }

@@ -29,6 +29,7 @@ impl Control {
         }
         self.last_activity = Some(now);
         self.completed.count(&self.planner, &events);
+        self.pin_slots_of(now, events.iter().map(|event| &event.record));
         for mut event in events {
             if event.kind == FlowEventKind::Changed && event.record.flags.has(FlowFlags::YOUNG) {
                 self.hold_young_flow(now, &event.record);
@@ -176,6 +177,7 @@ impl Control {
             ReplicationEvent::Differing { from, round, rows } => {
                 return self.handle_differing(now, from, round, rows);
             }
+            ReplicationEvent::Pins(list) => return self.handle_pins(now, list),
             ReplicationEvent::Overflow { peer } => self.catch_up.note_overflow(peer),
             _ => {}
         }

@@ -13,7 +13,7 @@ use super::Control;
 
 /// The most guesses per second that become established. An ACK flood can thus add less than a tenth of the default
 /// `max_flows` after one loss.
-const GUESSES_PER_SECOND: u32 = 1_024;
+pub(super) const GUESSES_PER_SECOND: u32 = 1_024;
 
 /// A flood counts as over once no half-open record was evicted for this long.
 const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(1);

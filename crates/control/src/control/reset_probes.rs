@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{BackendId, FlowKey, FlowState, Record};
 use phalanx_forwarder::ServiceKey;
-use phalanx_replication::Ranking as _;
 
 use super::Control;
+use super::pick_lists::owner;
 use super::table_scan::TableScan;
 
 /// The number of probes for one connection.
@@ -76,6 +76,11 @@ impl ResetProbes {
         }
     }
 
+    /// Probes one more connection.
+    pub(super) fn add(&mut self, record: Record) {
+        self.waiting.push(record);
+    }
+
     /// Takes the connection whose turn it is, with the number of its probes so far.
     fn next_due(&mut self, now: Instant) -> Option<(Record, u8)> {
         match self.probed.pop_front_if(|first| first.next <= now) {
@@ -119,8 +124,7 @@ impl Control {
         {
             return false;
         }
-        let table = self.planner.rows.current();
-        table.holders(table.row_of(&record.key, record.created_at))[0] == Some(self.settings.local)
+        owner(&*self.planner.rows.current(), record) == Some(self.settings.local)
     }
 
     fn find_connections_to_reset(&mut self) {

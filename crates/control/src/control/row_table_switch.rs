@@ -73,6 +73,10 @@ impl Control {
         if table_change.departed && (self.settings.cache || self.planner.uses_cache_fill()) {
             self.offer_cached(now, &table_change.old, &change);
         }
+        if loses_members(table_change) {
+            self.establish_carried_records(now, change.old, |owner| !change.survivors.keeps_state(owner));
+        }
+        self.load.restart();
         self.table_changed(now);
         self.handover.begin(now, self.planner.rows.previous().next().is_some());
     }

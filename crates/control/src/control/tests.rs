@@ -26,6 +26,7 @@ use super::handover::{ORPHAN_GRACE, SWEEP_AFTER};
 use super::*;
 use crate::planner::PlannerSettings;
 
+mod balance;
 mod cache_recovery;
 mod clock_skew;
 mod dormant_flows;
@@ -74,12 +75,14 @@ fn service() -> Service {
             half_open: Duration::from_secs(10),
             fragment: false,
             is_stateless: false,
+            has_picks: false,
             replicate_syn: false,
         },
         previous: None,
         gateway: None,
         interface: None,
         has_one_active: false,
+        affinity_timeout: None,
         backends: vec![backend()],
     }
 }

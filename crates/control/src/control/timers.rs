@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::Control;
 
-const TASKS: [fn(&mut Control, Instant); 14] = [
+const TASKS: [fn(&mut Control, Instant); 16] = [
     Control::report_if_due,
     |control, _| control.report_if_preallocated(),
     Control::read_counters_if_due,
@@ -26,6 +26,8 @@ const TASKS: [fn(&mut Control, Instant); 14] = [
         control.forget_backends_if_due(now);
     },
     Control::leave_if_due,
+    Control::scan_load_if_due,
+    Control::evict_flows_if_due,
 ];
 
 impl Control {

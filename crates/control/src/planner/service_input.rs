@@ -2,9 +2,12 @@
 
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceSettings;
+
+use crate::pins::SlotSpace;
 
 /// A configured service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +24,8 @@ pub struct Service {
     pub interface: Option<String>,
     /// Only one member's server takes new flows (`active = "one"`).
     pub has_one_active: bool,
+    /// The time for which a client's hash slot stays pinned after its last flow.
+    pub affinity_timeout: Option<Duration>,
 }
 
 impl Deref for Service {
@@ -43,6 +48,11 @@ impl Service {
         self.settings.replicate_syn || self.previous.is_some()
     }
 
+    /// What the service's pins refer to, if it has any.
+    pub(crate) fn slot_space(&self) -> Option<SlotSpace> {
+        self.affinity_timeout.and(Some((self.key(), self.affinity?)))
+    }
+
     /// The backends, followed by the previous load balancer.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = BackendId> {
         self.backends.iter().copied().chain(self.previous)
@@ -56,4 +66,6 @@ pub struct FailedBackends {
     pub unhealthy: Vec<BackendId>,
     /// Those whose TCP connections are reset, or whose UDP flows move.
     pub evicted: Vec<BackendId>,
+    /// Further ones that keep no pinned clients unless they are usable, such as spares.
+    pub unpinned: Vec<BackendId>,
 }

@@ -1,6 +1,6 @@
 //! The services of a forwarding plan, with their current and previous slot tables (hash slot to backend).
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use phalanx_forwarder::plan::{BackendRanking, Rankings};
 use phalanx_forwarder::{PlanService, ServiceKey, ServiceLookup, ServiceSettings, SlotSet, Slots};
 
 use super::backend_indexes::Backends;
+use super::balance::Balance;
 use super::service_ranking::Candidates;
 use super::site_backend_history::Preferences;
 use super::{FailedBackends, REMAPPED, Service};
@@ -25,9 +26,9 @@ const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of previous slot tables (hash slot to backend) per service.
 const MAX_PREVIOUS_SLOTS: usize = 8;
 
-/// The least time for which a half-open flow is kept during a takeover. Without its record, the client's ACK would go to
-/// the previous load balancer. Linux retransmits a SYN-ACK for 63 s (`tcp_synack_retries`).
-const TAKEOVER_HALF_OPEN: Duration = Duration::from_secs(64);
+/// The least time for which a half-open flow is kept if the hash would not find its backend again: during a takeover, and
+/// with picks. Linux retransmits a SYN-ACK for 63 s (`tcp_synack_retries`).
+const UNHASHED_HALF_OPEN: Duration = Duration::from_secs(64);
 
 /// The planner's state for one service.
 #[derive(Clone)]
@@ -37,8 +38,11 @@ pub(super) struct ServicePlan {
     /// For a service of all ports, the first and last ports of the other services of its VIP and protocol.
     excluded: Vec<(u16, u16)>,
     /// The backends that `slots` was built from.
-    usable: Vec<RankedBackend>,
+    pub(super) usable: Vec<RankedBackend>,
     pub(super) slots: Arc<Slots>,
+    /// `slots` without its pins.
+    pub(super) unpinned_slots: Arc<Slots>,
+    pub(super) balance: Balance,
     outdated: Outdated,
     /// During a takeover, the slot table in which every hash slot has the previous load balancer.
     takeover: Option<Arc<Slots>>,
@@ -60,7 +64,7 @@ pub(super) struct ServicePlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outdated {
     Nothing,
-    /// The ranking of a service with affinity, which depends on its unusable backends too.
+    /// The slot table of a service with affinity, which depends on its unusable backends and its pins too.
     Ranking,
     /// The guess for an open connection in any hash slot: the service may have gained ports from another one, or a
     /// takeover has begun.
@@ -103,6 +107,8 @@ impl ServicePlan {
             excluded,
             usable: Vec::new(),
             slots: no_slots(),
+            unpinned_slots: no_slots(),
+            balance: Balance::default(),
             outdated: Outdated::Nothing,
             previous_slots: VecDeque::new(),
             preferences: Preferences::default(),
@@ -153,6 +159,11 @@ impl ServicePlan {
         });
     }
 
+    /// Has the next [`Self::set_usable`] rebuild the slot table, because its pins have changed.
+    pub(super) fn outdate_slots(&mut self) {
+        self.outdated = self.outdated.max(Outdated::Ranking);
+    }
+
     pub(super) fn is_built_from(&self, usable: &[RankedBackend]) -> bool {
         self.outdated == Outdated::Nothing && self.usable == usable
     }
@@ -166,6 +177,7 @@ impl ServicePlan {
     ) -> Option<SlotSet> {
         (!self.is_built_from(usable)).then(|| {
             let slots = Candidates::new(self.seed, &self.config, usable).preview(rankings).slots(backends);
+            let slots = self.with_pins(&slots, usable, backends);
             SlotSet::differing([Arc::clone(&self.slots), slots].into_iter().chain(self.outdated.remaps_all()))
         })
     }
@@ -179,7 +191,8 @@ impl ServicePlan {
     ) {
         self.usable = usable.to_vec();
         let outdated = std::mem::replace(&mut self.outdated, Outdated::Nothing);
-        let slots = Candidates::new(self.seed, &self.config, usable).rank(rankings).slots(backends);
+        self.unpinned_slots = Candidates::new(self.seed, &self.config, usable).rank(rankings).slots(backends);
+        let slots = self.with_pins(&self.unpinned_slots, usable, backends);
         let previous = std::mem::replace(&mut self.slots, Arc::clone(&slots));
         let mut between = match self.remapped.take() {
             Some(still) if still.until > now => still.between,
@@ -191,7 +204,8 @@ impl ServicePlan {
             between.pop_front();
         }
         let frozen = self.frozen.iter().map(|frozen| &frozen.slots);
-        let set = Arc::new(SlotSet::differing(between.iter().chain(frozen).cloned()));
+        let unpinned = Some(&self.unpinned_slots).filter(|_| !self.slots.pins().is_empty());
+        let set = Arc::new(SlotSet::differing(between.iter().chain(frozen).chain(unpinned).cloned()));
         self.remapped = Some(Remapped { between, set, until: now + REMAPPED });
         // A slot table without backends forwarded no flow.
         if !previous.is_empty() && outdated != Outdated::Hash {
@@ -273,7 +287,14 @@ impl ServicePlan {
         // The handshakes that the latest missing member could not replicate come first. They used its own table.
         let earlier =
             earlier.or_else(|| self.frozen_slots().filter(|_| !all.is_flooded && last_contact.is_none()));
-        let least_half_open = if self.takeover.is_some() { TAKEOVER_HALF_OPEN } else { Duration::ZERO };
+        let has_picks = all.has_picks(self);
+        let least_half_open =
+            if self.takeover.is_some() || has_picks { UNHASHED_HALF_OPEN } else { Duration::ZERO };
+        // A member that lacks a pin would guess another backend.
+        let pinned = || {
+            let versions = [&self.slots, &self.unpinned_slots].map(Arc::clone);
+            (!self.slots.pins().is_empty()).then(|| Arc::new(SlotSet::differing(versions)))
+        };
         let closed = self.closed(suspects).into_iter();
         PlanService {
             settings: ServiceSettings {
@@ -282,11 +303,12 @@ impl ServicePlan {
                 dormant: all.dormancy(config),
                 half_open: config.half_open.max(least_half_open),
                 replicate_syn: replicate_syn || config.needs_every_record(),
+                has_picks,
                 ..config.settings.clone()
             },
             slots: Arc::clone(&self.slots),
             earlier: earlier.or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
-            remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)),
+            remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)).or_else(pinned),
             evicted: self.evicted().filter_map(|id| backends.index(&id)).collect(),
             closed: closed.filter_map(|(id, admission)| Some((backends.index(&id)?, admission))).collect(),
             refuses: self.refuses,
@@ -326,9 +348,13 @@ pub(super) struct Services {
     /// The time when the latest suspected or lost member was last reachable, and the time when that expires.
     last_contact: Option<(Instant, Instant)>,
     /// The forwarder evicts half-open records.
-    is_flooded: bool,
-    /// Some member is too old to keep dormant records.
-    pub(super) is_dormancy_suspended: bool,
+    pub(super) is_flooded: bool,
+    /// Some member is too old for dormant records, picks and pins.
+    pub(super) has_older_member: bool,
+    /// The position of each service.
+    pub(super) positions: Arc<HashMap<ServiceKey, usize>>,
+    /// The positions of the services with `affinity_timeout`, by their VIP and the length of the client's prefix.
+    pub(super) pinning: Arc<BTreeMap<(IpAddr, u8), Vec<usize>>>,
 }
 
 impl Services {
@@ -348,6 +374,22 @@ impl Services {
         }
         self.indexes = configs.iter().map(|config| (config.key(), config.last_port)).collect();
         self.backends = Arc::new(configs.iter().flat_map(Service::destinations).collect());
+        self.positions = Arc::new(configs.iter().map(|config| config.key()).zip(0..).collect());
+        let mut pinning = BTreeMap::<_, Vec<usize>>::new();
+        for (index, config) in configs.iter().enumerate() {
+            if let Some((key, prefix)) = config.slot_space() {
+                pinning.entry((key.address, prefix)).or_default().push(index);
+            }
+        }
+        self.pinning = Arc::new(pinning);
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ServicePlan> {
+        self.plans.iter_mut()
+    }
+
+    pub(super) fn get(&self, index: usize) -> Option<&ServicePlan> {
+        self.plans.get(index)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ServicePlan> {
@@ -471,7 +513,7 @@ impl Services {
 
     /// How long the service's dormant records are kept. A UDP flow has no connection that could outlast its timeout.
     pub(super) fn dormancy(&self, service: &Service) -> Duration {
-        if service.protocol == TCP && !self.is_dormancy_suspended { service.dormant } else { Duration::ZERO }
+        if service.protocol == TCP && !self.has_older_member { service.dormant } else { Duration::ZERO }
     }
 
     /// The services in the forwarder's format. `suspects` has the addresses of the suspected members.

@@ -370,12 +370,14 @@ pub(super) fn service(backends: &[u8]) -> Service {
             half_open: Duration::from_secs(10),
             fragment: false,
             is_stateless: false,
+            has_picks: false,
             replicate_syn: false,
         },
         previous: None,
         gateway: None,
         interface: None,
         has_one_active: false,
+        affinity_timeout: None,
         backends: backends
             .iter()
             .map(|last| BackendId::new([10, 0, 1, *last].into(), Method::IpIp, 0))

@@ -199,11 +199,12 @@ impl Decision {
     }
 
     /// Whether `packet`, for which this decision was made, starts a connection. UDP has no handshake, so every datagram
-    /// of an unknown flow counts.
+    /// of an unknown flow counts. So does a SYN that has brought its record from the other holder (rule 6).
     #[inline(always)]
     pub const fn begins_connection(&self, packet: &Packet) -> bool {
         matches!(self.outcome, Outcome::New)
             || matches!(self.outcome, Outcome::Recovered) && matches!(packet.kind, PacketKind::Datagram)
+            || matches!(self.action, Action::Insert) && matches!(packet.kind, PacketKind::TcpSyn)
     }
 
     #[inline(always)]

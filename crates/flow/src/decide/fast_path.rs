@@ -83,6 +83,9 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
         return None;
     }
     let ServiceMatch::Service(service) = tables.service(&packet.key) else { return None };
+    if service.has_picks {
+        return None;
+    }
     let local = tables.local();
     let hash = flow_hash(local.seed, &packet.key);
     let row = tables.row(tables.row_of(&packet.key, hash, local.site));

@@ -5,8 +5,8 @@ use core::cmp::Ordering;
 use crate::entry::low;
 use crate::member::Liveness;
 use crate::{
-    Affinity, BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Requester, Row, WireVersion,
-    flow_hash,
+    Affinity, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, MemberId, MemberSlot, Requester, Row,
+    WireVersion, flow_hash,
 };
 
 /// The way a packet reached this member: from the wire, or in a hand-off with these header fields.
@@ -91,6 +91,8 @@ pub struct Service {
     pub evicts: bool,
     /// Each datagram goes to its hashed backend from the member where it enters, and no record is kept.
     pub is_stateless: bool,
+    /// New connections take their backend from [`Tables::take_pick`].
+    pub has_picks: bool,
     /// The part of a flow that selects its hash slot.
     pub affinity: Affinity,
 }
@@ -176,6 +178,9 @@ pub trait Tables {
     fn admission(&self, service: u32, backend: BackendIndex) -> Admission;
     /// The hashed backend: the entry for `slot` in the service's consistent-hashing table.
     fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice;
+    /// Takes the next backend from the service's list of picks, or returns [`BackendIndex::NONE`] if that is empty. Tables
+    /// that only predict a decision leave the list as it is.
+    fn take_pick(&self, service: u32) -> BackendIndex;
     /// The ports of a fragmented packet, by [`Packet::fragment_key`](crate::packet::Packet::fragment_key).
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]>;
     /// Whether a handover (the period after a membership change) is in progress.
@@ -200,8 +205,8 @@ pub(crate) const fn is_unreported(entry: &FlowEntry, service: &Service, now_ms: 
     low(now_ms).wrapping_sub(entry.last_reported_ms) > life_ms >> 2
 }
 
-/// Whether the service evicts the flows of this flow's backend.
+/// Whether the flow is evicted, by itself or with all flows of its backend.
 #[inline(always)]
 pub(crate) fn must_evict<T: Tables>(entry: &FlowEntry, tables: &T, service: &Service) -> bool {
-    service.evicts && tables.is_evicted(service.index, entry.backend)
+    entry.flags.has(FlowFlags::EVICTED) || service.evicts && tables.is_evicted(service.index, entry.backend)
 }

@@ -221,7 +221,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         self.pick(decision, Began::Now);
         let site = origin_site(&self.facts.env, failed.created_at);
         decision.entry.created_at = earlier_timestamp(failed.created_at) | u64::from(site);
-        decision.entry.flags = failed.flags.with(FlowFlags::LOCAL, false);
+        decision.entry.flags = failed.flags.with(FlowFlags::LOCAL | FlowFlags::EVICTED, false);
         decision.urgent = true;
     }
 
@@ -231,7 +231,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let Facts { env, records, holders } = &self.facts;
         let (newest, now_ms) = (&records.newest, env.input.local.now_ms);
         let choice = self.hashed_backend(Began::Now);
-        let backend = if records.binds_syn { newest.entry.backend } else { choice.backend };
+        let backend = if records.binds_syn { newest.entry.backend } else { self.new_backend(choice) };
         if backend == BackendIndex::NONE {
             return decision.refuse(DropReason::NoBackend);
         }
@@ -253,13 +253,34 @@ impl<'a, T: Tables> Resolution<'a, T> {
             choice.remapped || may_have_copies || !holders.is_holder || env.input.service.replicate_syn;
 
         // A site standby is not a holder, so it always sends its record on: the client's next packet goes to the backup.
-        let other_needs_record = may_have_copies || env.is_local(holders.site_standby);
+        // Without the record, the other holder would send the client's ACK to the hashed backend.
+        let other_needs_record =
+            may_have_copies || env.is_local(holders.site_standby) || backend != choice.backend;
         let [first, second] = holders.pair;
         let other = if env.is_local(first) || !env.is_alive(first) { second } else { first };
         if other_needs_record && !env.is_local(other) && env.is_alive(other) && env.has_hops_left() {
             self.hand_off(decision, other, Outcome::New);
         } else {
             decision.end(Verdict::Forward(backend), Outcome::New);
+        }
+    }
+
+    /// Rule 5: the service's next pick, or else the hashed backend. A reused tuple gets no pick, because it would usually
+    /// move, and nor does a SYN that cannot carry its record on.
+    #[inline(always)]
+    fn new_backend(&self, hashed: Choice) -> BackendIndex {
+        let Facts { env, records, .. } = &self.facts;
+        let takes_pick = env.input.service.has_picks
+            && !records.newest.is_some()
+            && env.input.local.leased
+            && self.facts.is_acting_owner()
+            && env.has_hops_left();
+        if !takes_pick {
+            return hashed.backend;
+        }
+        match env.tables.take_pick(env.input.service.index) {
+            BackendIndex::NONE => hashed.backend,
+            pick => pick,
         }
     }
 

@@ -49,6 +49,7 @@ impl Input {
             replicate_syn: false,
             evicts: false,
             is_stateless: false,
+            has_picks: false,
             affinity: Affinity::NONE,
         },
         meta_in: HandOffMeta::EMPTY,

@@ -30,7 +30,7 @@ pub(super) struct Records {
     pub(super) sees_all_sites: bool,
     /// The hand-off's record is newer than `own`, but the local forwarding plan lacks its backend.
     pub(super) backend_unknown: bool,
-    /// The service evicts the flows of the backend of `newest`.
+    /// The flow of `newest` is evicted, by itself or with all flows of its backend.
     pub(super) backend_evicted: bool,
     /// Rule 5: the packet is a SYN, and keeps the backend of `newest`.
     pub(super) binds_syn: bool,

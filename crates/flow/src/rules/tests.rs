@@ -95,6 +95,7 @@ impl Tables for World {
             linger_ms: 6_000,
             replicate_syn: false,
             is_stateless: false,
+            has_picks: false,
             evicts: self.failed.is_some(),
         })
     }
@@ -141,6 +142,10 @@ impl Tables for World {
     fn hashed_choice(&self, _: u32, _: u16, _: Began) -> Choice {
         Choice { backend: HASHED, remapped: false }
     }
+    fn take_pick(&self, _: u32) -> BackendIndex {
+        BackendIndex::NONE
+    }
+
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         None
     }

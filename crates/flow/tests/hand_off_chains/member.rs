@@ -112,6 +112,10 @@ impl Tables for Member {
         let earlier = self.earlier.filter(|_| began == Began::Earlier);
         Choice { backend: earlier.unwrap_or(self.hashed_choice), remapped: false }
     }
+    fn take_pick(&self, _: u32) -> BackendIndex {
+        BackendIndex::NONE
+    }
+
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         self.ports
     }
@@ -190,6 +194,7 @@ pub(crate) const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
     linger_ms: 6_000,
     replicate_syn: false,
     is_stateless: false,
+    has_picks: false,
     evicts: true,
 });
 

@@ -1,5 +1,6 @@
 //! The [`Tables`] implementation over the BPF maps, through which the packet decision reads them.
 
+use core::arch::asm;
 use core::cell::Cell;
 use core::cmp::Ordering;
 
@@ -14,17 +15,17 @@ use phalanx_flow::{
 };
 
 use crate::abi::{
-    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FailedKey, Header, MAX_BACKENDS,
-    MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, ROWS, SITE_MASK_SHIFT, SITE_SHIFT,
-    SLOTS_PER_WORD, ServiceValue, backend_key,
+    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS, Header, MAX_BACKENDS,
+    MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, PICKS_PER_LIST, REPLICATES_SYN, ROWS,
+    SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue, backend_key, picks_key,
 };
 use crate::flow_keys::{Aligned, in_map, of_words, opaque};
 use crate::flow_tables;
 use crate::half_open_table;
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::{
-    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, REPLICATE_AFTER, ROW_TABLE, SLOT_BLOCKS,
-    STANDS_IN,
+    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, PICKS, REPLICATE_AFTER, ROW_TABLE,
+    SLOT_BLOCKS, STANDS_IN,
 };
 use crate::services::{self, is_service_address};
 use crate::tuple_filter;
@@ -114,7 +115,8 @@ impl<'a, const FAST: bool> View<'a, FAST> {
             index: value.index,
             idle_ms: value.idle_ms,
             linger_ms: value.linger_ms,
-            replicate_syn: value.replicate_syn != 0,
+            replicate_syn: value.syn_flags & REPLICATES_SYN != 0,
+            has_picks: value.syn_flags & HAS_PICKS != 0,
             evicts: value.resets != 0,
             is_stateless: value.is_stateless != 0,
             affinity: Affinity(value.affinity),
@@ -335,6 +337,20 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
                 Choice { backend: BackendIndex((value & NO_BACKEND).into()), remapped: value > NO_BACKEND }
             }
             _ => Choice { backend: BackendIndex::NONE, remapped: false },
+        }
+    }
+
+    #[inline(always)]
+    fn take_pick(&self, service: u32) -> BackendIndex {
+        let Some(list) = PICKS.get_ptr_mut(&picks_key(self.plan, service)) else { return BackendIndex::NONE };
+        let mut position = 1_u64;
+        // SAFETY: the pointer comes from a map lookup, and only `taken` changes while the list is in the map.
+        unsafe {
+            asm!("{0} = atomic_fetch_add((u64 *)({1} + 0), {0})", inout(reg) position, in(reg) &raw mut (*list).taken, options(nostack));
+            if position >= (*list).count {
+                return BackendIndex::NONE;
+            }
+            BackendIndex((*list).backends[position as usize % PICKS_PER_LIST].into())
         }
     }
 

@@ -12,7 +12,7 @@ use phalanx_flow::{FlowEntry, FlowKey, Row};
 use crate::abi::{
     BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT, FRONT_REPLY_ENTRIES,
     FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4, MAX_MEMBERS, MAX_PREFIXES, Member,
-    MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, Written,
+    MemberKey, NamedKey, PLANS, Picks, Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, Written,
     stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
@@ -87,6 +87,9 @@ pub(crate) static ECMP_GROUPS: Array<Hop> = Array::with_max_entries(PLANS * ECMP
 /// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
+/// The picks of the services that balance by load: see [`crate::abi::picks_key`]. Not pinned.
+#[map]
+pub(crate) static PICKS: HashMap<u32, Picks> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
 /// The row tables, by block and row.
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);

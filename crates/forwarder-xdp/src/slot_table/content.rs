@@ -1,5 +1,7 @@
 //! Describes what a block of the slot table holds, so that equal blocks are recognised without computing them.
 
+use std::sync::Arc;
+
 use phalanx_flow::BackendIndex;
 use phalanx_forwarder::{PlanService, SlotSet, Slots};
 
@@ -17,8 +19,8 @@ pub(super) struct Content {
 enum Source {
     /// Every hash slot has this backend. Services with the same single backend share such a block.
     Uniform(u32),
-    /// The id of a ranking, and the kernel's index of each of its backends.
-    Ranked(u64, Vec<u32>),
+    /// The id of a ranking, the kernel's index of each of the backends, and the [pins](Slots::pins).
+    Ranked(u64, Vec<u32>, Arc<[(u16, u16)]>),
 }
 
 impl Content {
@@ -43,7 +45,7 @@ impl<'a> Wanted<'a> {
             Some(backend) => Source::Uniform(number(numbers, backend)),
             None => {
                 let backends = slots.backends().iter().map(|backend| number(numbers, *backend));
-                Source::Ranked(slots.ranking().id(), backends.collect())
+                Source::Ranked(slots.ranking().id(), backends.collect(), Arc::clone(slots.pins()))
             }
         };
         let remapped = remapped.filter(|set| set.uniform().is_none());

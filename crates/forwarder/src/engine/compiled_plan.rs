@@ -9,6 +9,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowKey, FlowState, MemberId, MemberSlot, Row};
 
 use super::entry::{FLOW_STATES, shortest_lifetimes};
+use super::pick_lists::PickLists;
 use super::reply_table::ReplyTable;
 use super::source_filter::SourceFilter;
 use crate::plan::{Plan, PlanBackend, PlanMember, PlanService};
@@ -28,6 +29,8 @@ pub struct CompiledPlan {
     /// The VIPs and gateways.
     addresses: HashSet<[u8; 16]>,
     pub(super) replies: ReplyTable,
+    /// They belong to the plan, so that a new plan starts without any.
+    pub(super) picks: PickLists,
     local_address: ([u8; 16], u8),
     slots: HashMap<MemberId, MemberSlot>,
     backends: HashMap<BackendId, BackendIndex>,
@@ -65,6 +68,7 @@ impl CompiledPlan {
                 replicate_syn: service.replicate_syn,
                 evicts: !service.evicted.is_empty(),
                 is_stateless: service.is_stateless,
+                has_picks: service.has_picks,
                 affinity: service.slot_affinity(),
             };
             services.push((read, filter_of(service)));
@@ -82,6 +86,7 @@ impl CompiledPlan {
             services,
             addresses,
             replies,
+            picks: PickLists::default(),
             local_address,
             slots,
             backends,
@@ -157,6 +162,11 @@ impl CompiledPlan {
     /// The service of a flow.
     pub fn service_of(&self, key: &FlowKey) -> Option<&PlanService> {
         self.plan.services.get(self.lookup.of_flow(key)?)
+    }
+
+    /// The index of a flow's service in the forwarding plan.
+    pub fn service_index(&self, key: &FlowKey) -> Option<u32> {
+        Some(self.services.get(self.lookup.of_flow(key)?)?.0.index)
     }
 
     /// The NAT service whose backend is the source of `key`, unless the destination is one of its direct clients. This

@@ -25,6 +25,8 @@ pub struct FlowSnapshot {
     pub flow: Option<FlowEntry>,
     /// The flow's entry in the flow cache.
     pub cached: Option<FlowEntry>,
+    /// The next pick of the flow's service, or [`BackendIndex::NONE`].
+    pub pick: BackendIndex,
 }
 
 impl Tables for FlowSnapshot {
@@ -92,6 +94,10 @@ impl Tables for FlowSnapshot {
         self.plan.hashed_choice(service, slot, began)
     }
 
+    fn take_pick(&self, _: u32) -> BackendIndex {
+        self.pick
+    }
+
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         None
     }
@@ -120,8 +126,10 @@ impl Engine {
     pub fn snapshot(&self, key: &FlowKey) -> FlowSnapshot {
         let hash = self.hash(key);
         let shard = self.table.shard(hash);
+        let plan = self.plan();
         FlowSnapshot {
-            plan: self.plan(),
+            pick: plan.service_index(key).map_or(BackendIndex::NONE, |service| plan.picks.peek(service)),
+            plan,
             leased: self.is_leased(),
             in_lease_grace: self.in_lease_grace(),
             now_ms: self.now_ms(),

@@ -20,6 +20,14 @@ macro_rules! delegate_forwarder {
             self.$engine.set_replicate_after(age);
         }
 
+        fn set_picks(&self, service: u32, picks: &[phalanx_flow::BackendId]) {
+            self.$engine.set_picks(service, picks);
+        }
+
+        fn picks_left(&self, service: u32) -> Option<usize> {
+            self.$engine.picks_left(service)
+        }
+
         fn read(&self, key: &phalanx_flow::FlowKey) -> $crate::engine::FlowSnapshot {
             self.$engine.snapshot(key)
         }

@@ -65,7 +65,9 @@ pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Recor
 /// longer established.
 pub fn invalidates_microflow(before: &FlowEntry, after: &FlowEntry) -> bool {
     let is_established = |entry: &FlowEntry| entry.flow_state() == FlowState::Established;
-    before.is_other_than(after.backend) || is_established(before) && !is_established(after)
+    before.is_other_than(after.backend)
+        || after.flags.has(FlowFlags::EVICTED)
+        || is_established(before) && !is_established(after)
 }
 
 /// The number of flow states.

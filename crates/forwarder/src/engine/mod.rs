@@ -17,6 +17,7 @@ mod fragment_queue;
 mod huge_pages;
 mod miss_rate_limit;
 mod packet_batch;
+mod pick_lists;
 mod prefetch;
 mod prefix_set;
 mod rate_limiter;

@@ -225,6 +225,10 @@ impl Tables for View<'_, '_> {
         self.plan().hashed_choice(service, slot, began)
     }
 
+    fn take_pick(&self, service: u32) -> BackendIndex {
+        self.plan().picks.take(service)
+    }
+
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]> {
         self.batch.fragment_ports(key)
     }

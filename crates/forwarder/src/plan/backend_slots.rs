@@ -1,5 +1,6 @@
 //! Maps a new flow's [hash slot](phalanx_flow::Affinity::slot) to its backend.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use phalanx_flow::{BackendId, BackendIndex, BackendList, Method, RankedBackend};
@@ -13,8 +14,10 @@ pub const SLOTS: usize = 1 << 16;
 #[derive(Debug)]
 pub struct Slots {
     ranking: Arc<BackendRanking>,
-    /// The forwarding plan's index of each backend of `ranking`.
+    /// The forwarding plan's index of each backend of `ranking`, followed by the backends that only `pins` has.
     indexes: Box<[BackendIndex]>,
+    /// The hash slots that have another backend than the ranking's, in order, each with its position in `indexes`.
+    pins: Arc<[(u16, u16)]>,
 }
 
 impl Slots {
@@ -26,7 +29,26 @@ impl Slots {
 
     /// [`Self::new`] for a ranking that exists already.
     pub fn of(ranking: Arc<BackendRanking>, index_of: impl Fn(&BackendId) -> BackendIndex) -> Self {
-        Self { indexes: ranking.backends().iter().map(index_of).collect(), ranking }
+        Self { indexes: ranking.backends().iter().map(index_of).collect(), ranking, pins: Arc::default() }
+    }
+
+    /// These hash slots, except that those in `pins` have the given backends.
+    #[must_use]
+    pub fn pinned(&self, pins: &BTreeMap<u16, BackendIndex>) -> Self {
+        let mut indexes = self.indexes.to_vec();
+        let mut position_of = |backend: BackendIndex| {
+            indexes.iter().position(|known| *known == backend).unwrap_or_else(|| {
+                indexes.push(backend);
+                indexes.len() - 1
+            }) as u16
+        };
+        let pins = pins.iter().map(|(slot, backend)| (*slot, position_of(*backend))).collect();
+        Self { ranking: Arc::clone(&self.ranking), indexes: indexes.into(), pins }
+    }
+
+    /// The pinned hash slots, each with its position in [`Self::backends`].
+    pub const fn pins(&self) -> &Arc<[(u16, u16)]> {
+        &self.pins
     }
 
     /// Creates hash slots that all map to `backend`.
@@ -38,7 +60,10 @@ impl Slots {
     /// The hash slot's backend, or [`BackendIndex::NONE`] if the service has none.
     #[inline]
     pub fn get(&self, slot: u16) -> BackendIndex {
-        let position = self.ranking.position(slot);
+        let position = match self.pins.binary_search_by_key(&slot, |(pinned, _)| *pinned) {
+            Ok(at) => Some(self.pins[at].1.into()),
+            Err(_) => self.ranking.position(slot),
+        };
         position.and_then(|position| self.indexes.get(position)).copied().unwrap_or(BackendIndex::NONE)
     }
 
@@ -55,7 +80,11 @@ impl Slots {
         self.ranking.compute();
         let Some(table) = self.ranking.table() else { return self.iter().map(value_of).collect() };
         let values: Vec<u32> = self.indexes.iter().copied().map(value_of).collect();
-        table.iter().map(|position| values[usize::from(position)]).collect()
+        let mut expanded: Vec<u32> = table.iter().map(|position| values[usize::from(position)]).collect();
+        for (slot, position) in self.pins.iter() {
+            expanded[usize::from(*slot)] = values[usize::from(*position)];
+        }
+        expanded
     }
 
     /// The backends of all hash slots, in slot order.
@@ -70,7 +99,7 @@ impl Slots {
 
     /// The backend that all hash slots share, if the service has at most one.
     pub fn uniform(&self) -> Option<BackendIndex> {
-        (self.indexes.len() <= 1).then(|| self.get(0))
+        (self.indexes.len() <= 1 && self.pins.is_empty()).then(|| self.get(0))
     }
 
     /// Whether no hash slot has a backend.

@@ -42,6 +42,8 @@ pub struct ServiceSettings {
     pub half_open: Duration,
     /// Forward each datagram to its hashed backend, without a record or a hand-off.
     pub is_stateless: bool,
+    /// New connections take their backend from the list of [picks](crate::Forwarder::set_picks), while it has any.
+    pub has_picks: bool,
     /// Replicate a connection at its first packet. This is needed if members pick different backends, because the
     /// backup would pick another one if the owner were lost before the second packet.
     pub replicate_syn: bool,

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as api;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use phalanx_config::{KubernetesConfig, Protocol};
+use phalanx_config::{KubernetesConfig, MAX_AFFINITY_TIMEOUT, Protocol};
 
 use super::{Family, Key, Request, annotations, created, parse_address};
 
 /// The type of the condition that says whether a Service is served as written.
 pub(crate) const CONDITION: &str = "LoadBalancerReady";
+
+/// Kubernetes' default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
+const AFFINITY_SECONDS: i32 = 10_800;
 
 /// The `error` of each port that is not served on an address.
 pub(crate) type PortErrors = BTreeMap<(IpAddr, Port), String>;
@@ -37,7 +41,8 @@ pub(crate) struct Service {
     pub(crate) health_port: Option<u16>,
     /// `spec.externalIPs`, which kube-proxy serves without any load balancer.
     pub(crate) external_ips: Vec<IpAddr>,
-    pub(crate) has_affinity: bool,
+    /// The timeout of `sessionAffinity: ClientIP`.
+    pub(crate) affinity: Option<Duration>,
     /// `None` admits all clients, and an empty list admits none.
     pub(crate) source_ranges: Option<Vec<IpNet>>,
     pub(crate) source_range_error: Option<String>,
@@ -94,6 +99,7 @@ impl Service {
             return None;
         }
         let (key, created) = (Key::of(&service.metadata), created(&service.metadata));
+        let affinity = affinity_timeout(&spec);
         let annotations = service.metadata.annotations.unwrap_or_default();
         let families: Vec<Family> =
             spec.ip_families.iter().flatten().filter_map(|family| Family::parse(family)).collect();
@@ -121,7 +127,7 @@ impl Service {
                 .and_then(|port| u16::try_from(port).ok())
                 .filter(|port| *port != 0),
             external_ips,
-            has_affinity: spec.session_affinity.as_deref() == Some("ClientIP"),
+            affinity,
             source_ranges,
             source_range_error,
             request: annotations::request(&annotations, spec.load_balancer_ip.as_deref(), &families),
@@ -192,4 +198,11 @@ impl Status {
             }),
         }
     }
+}
+
+fn affinity_timeout(spec: &api::ServiceSpec) -> Option<Duration> {
+    let seconds =
+        spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
+    let timeout = Duration::from_secs(seconds.unwrap_or(AFFINITY_SECONDS).max(1).unsigned_abs().into());
+    (spec.session_affinity.as_deref() == Some("ClientIP")).then_some(timeout.min(MAX_AFFINITY_TIMEOUT))
 }

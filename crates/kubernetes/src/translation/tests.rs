@@ -257,6 +257,17 @@ fn session_affinity_hashes_the_whole_client_address() {
 }
 
 #[test]
+fn session_affinity_lasts_for_the_services_timeout() {
+    let sticky = |name, config| {
+        with(service(name), json!({"spec": {"sessionAffinity": "ClientIP", "sessionAffinityConfig": config}}))
+    };
+    let mut site =
+        site_with([sticky("a", json!({"clientIP": {"timeoutSeconds": 600}})), sticky("b", json!({}))]);
+    let timeouts = site.settle().services.iter().map(|spec| spec.affinity_timeout).collect::<Vec<_>>();
+    assert_eq!(timeouts, [600, 10_800].map(|seconds| Some(std::time::Duration::from_secs(seconds))));
+}
+
+#[test]
 fn family_without_a_source_range_is_open_only_if_the_other_is() {
     let mut site = site_with([with(service("web"), dual_stack("RequireDualStack"))]);
     for (ranges, expected, problem) in [

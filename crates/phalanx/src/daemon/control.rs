@@ -180,7 +180,8 @@ impl ControlDriver {
             }
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
-                if self.backends.has_deferred_changes() {
+                let is_step_due = self.backends.slow_start.poll_timeout().is_some_and(|due| due <= now);
+                if self.backends.has_deferred_changes() || is_step_due {
                     self.update_backends();
                 }
                 self.backends.handle_timeout(now);
@@ -199,6 +200,7 @@ impl ControlDriver {
                 self.publish_metadata();
                 self.core.set_site_delay(self.links.site_delay(self.core.view(), &self.file.member.site));
                 self.monitors.check_paths(now, &self.file, self.core.view(), &self.links);
+                self.monitors.check_pins(now, &self.effective.services, self.core.pin_counts());
                 self.monitors.check_view(
                     now,
                     self.core.view(),
@@ -221,7 +223,7 @@ impl ControlDriver {
         self.overrides.name_services(&self.effective.services);
         self.advertising.follow_drains(now, &self.file, self.overrides.current());
         self.follow_servers();
-        let selection = self.backends.select(&self.file, &self.effective.services);
+        let selection = self.backends.select(&self.file, &self.effective.services, true);
         self.core.set_usable(now, &selection.usable);
         self.apply_backends(selection);
         // This prepares the tables of the other sites.
@@ -370,6 +372,7 @@ impl ControlDriver {
             overrides: Arc::clone(self.overrides.current()),
             health: Arc::clone(self.backends.health()),
             unresolved: self.next_hops.unresolved(),
+            slow_start: self.backends.slow_start.percents().clone(),
             ..Status::of(now, &self.core, &self.effective)
         };
         self.update_advertising(now);

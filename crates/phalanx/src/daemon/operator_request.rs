@@ -31,6 +31,15 @@ pub enum Request {
     Act(Action, Reply),
     /// Eject these backends of a service, whose handshakes fail.
     Eject(ServiceKey, BTreeSet<BackendKey>),
+    /// Evict flows of a service: see [`phalanx_control::Control::evict`].
+    Evict {
+        service: ServiceKey,
+        flows: Vec<phalanx_flow::Record>,
+        length: std::time::Duration,
+        needs_picks: bool,
+        /// Is told when the member's status shows the flows as waiting.
+        queued: oneshot::Sender<()>,
+    },
     /// Look up a flow's owner, backups and hashed backend, for `phalanx explain`.
     Explain(FlowKey, oneshot::Sender<FlowFacts>),
     /// Test gossip and hand-offs with every peer, for `phalanx doctor`.
@@ -51,6 +60,8 @@ pub struct FlowFacts {
     pub(super) slot: Option<u32>,
     pub(super) consistent: Option<BackendKey>,
     pub(super) previous_owner: Option<MemberId>,
+    /// The least time for which the flow's hash slot stays pinned.
+    pub(super) pinned_for: Option<std::time::Duration>,
 }
 
 /// The name of a liveness state in the admin API.

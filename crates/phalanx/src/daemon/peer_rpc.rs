@@ -103,6 +103,10 @@ requests! {
     WatchProbes(phalanx_doctor::Watch) -> Option<[bool; 2]>;
     /// Has the receiver forget the failed member with this ID, and asks whether it was listed. Since version 0.5.
     Forget(u32) -> bool;
+    /// Asks for the flows of this service that the receiver owns, by backend. Since version 0.5.
+    CountFlows(ServiceKey) -> super::status::FlowCount;
+    /// Has the receiver evict some of its flows. Since version 0.5.
+    Evict(super::status::EvictionOrder) -> bool;
 }
 
 /// A request to another member.

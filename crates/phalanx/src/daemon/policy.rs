@@ -10,7 +10,9 @@ pub(super) mod leave;
 pub(super) mod lost_members;
 pub(super) mod manual_recovery;
 pub(super) mod name_lookup;
+pub(super) mod pins;
 pub(super) mod planned_withdrawal;
+pub(super) mod rebalance;
 mod site_drain;
 pub(super) mod status_problems;
 

@@ -1,6 +1,6 @@
 //! The snapshots of the daemon's state that the control task publishes for the admin API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,8 @@ use phalanx_config::{BackendSpec, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{CompletedHandshakes, Control, TableRanking};
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{MemberId, Record};
+use phalanx_flow::{BackendId, MemberId, Record};
+use phalanx_forwarder::ServiceKey;
 use phalanx_health::{HealthStatusHandle, HealthTable};
 use phalanx_membership::View;
 use phalanx_replication::{Ranking as _, TransferProgress};
@@ -64,6 +65,12 @@ pub struct Status {
     pub health: Arc<HealthTable>,
     /// The members and backends that have no next hop.
     pub unresolved: Vec<IpAddr>,
+    /// The percentage of its weight that each backend in slow start has.
+    pub slow_start: HashMap<(ServiceKey, BackendId), u32>,
+    /// The number of hash slots that are pinned to each backend.
+    pub pins: Arc<phalanx_control::PinCounts>,
+    /// The number of flows that wait for their eviction by a rebalance, by service.
+    pub evictions: BTreeMap<ServiceKey, u64>,
     /// The current row table, which gives the owner and backups of each hash bucket of flows.
     pub table: Arc<TableRanking>,
     /// The number of flows whose records their backup has not acknowledged.
@@ -98,6 +105,9 @@ impl Status {
             overrides: Arc::default(),
             health: Arc::default(),
             unresolved: Vec::new(),
+            slow_start: HashMap::new(),
+            pins: Arc::clone(core.pin_counts()),
+            evictions: core.evictions_left(),
             table: core.planner().rows.current(),
             unprotected: replicator.unprotected() as u64,
             lacks_backups: replicator.lacks_backups(now),

@@ -40,6 +40,7 @@ mod overrides;
 mod overview;
 mod peering;
 mod problems;
+mod rebalance;
 mod services;
 mod shared_query;
 mod sites;
@@ -47,6 +48,7 @@ mod takeover;
 mod traffic;
 
 pub(super) use forecast::Rehearsal;
+pub(super) use rebalance::{EvictionOrder, FlowCount, RebalanceTarget};
 
 /// The daemon's implementation of [`AdminSource`].
 pub struct Source {

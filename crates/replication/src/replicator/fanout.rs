@@ -40,8 +40,8 @@ impl Replicator {
     }
 
     /// Rule 9: invalidates the tuple's earlier connections on all members that do not receive this record. No member
-    /// tracks which caches have them.
-    pub(super) fn invalidate_reused_tuple(&mut self, record: &Record) {
+    /// tracks which caches have them. Those members also remove the connection itself from their caches.
+    pub fn invalidate_reused_tuple(&mut self, record: &Record) {
         if !self.passes_rate_limit(record) {
             return;
         }

@@ -21,7 +21,8 @@ pub(super) fn version(record: &Record) -> FlowVersion {
 
 impl Replicator {
     pub(super) fn handle_frame(&mut self, flows: &mut dyn Flows, from: MemberId, frame: Frame) {
-        if !self.is_enabled() {
+        // Pins are no records, and a joining member needs them before it has a view.
+        if !self.is_enabled() && !matches!(frame, Frame::Signal(Signal::Pins(_))) {
             self.counters.ignored += 1;
             return;
         }
@@ -46,6 +47,7 @@ impl Replicator {
             Frame::Signal(Signal::Differing { round, rows }) => {
                 self.events.push_back(Event::Differing { from, round, rows });
             }
+            Frame::Signal(Signal::Pins(pins)) => self.events.push_back(Event::Pins(pins)),
         }
     }
 

@@ -92,6 +92,8 @@ pub enum Event {
         /// The rows whose digests differ.
         rows: Vec<u32>,
     },
+    /// A peer sent pinned hash slots.
+    Pins(crate::codec::PinList),
     /// This member has acknowledged its whole transfer table.
     TransferDone {
         /// The receiver.

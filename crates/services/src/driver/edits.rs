@@ -69,6 +69,9 @@ impl<D: Daemon> Replica<D> {
 
         let mut obstacles = self.obstacles(coordinator, &view);
         obstacles.extend(self.unsupported_setting(&view, &applied.services));
+        if self.daemon.configured().owns_at_entry {
+            obstacles.extend(phalanx_config::conflict_with_entry_sites(&applied.services));
+        }
         obstacles.extend(self.objections(&view, &applied.catalog, &changes).await);
         let is_forcible = obstacles.is_empty();
         let risks =

@@ -398,6 +398,9 @@ impl World {
         process.tick = None;
         process.control.set_site_delay(self.settings.site_delay);
         process.control.handle_timeout(clock);
+        if process.slow_start.poll_timeout().is_some_and(|due| due <= clock) {
+            self.select_backends(at, false);
+        }
         self.answer_probes(at);
         self.exchange_nat_replies(at);
         self.after_control(at);
@@ -508,16 +511,22 @@ impl World {
         let entry = &mut self.nodes[at];
         let clock = entry.clock(self.epoch, self.now);
         let reloaded = reloads.then(|| node::services(&self.settings, entry));
-        let lists = node::usable_lists(&self.settings, entry);
+        let mut lists = node::usable_lists(&self.settings, entry);
+        let id = entry.id;
         let elsewhere = node::usable_elsewhere(&self.settings, entry);
         let failed = node::failed_lists(&self.settings, entry);
         let Some(process) = entry.process.as_mut() else { return };
         if let Some(services) = reloaded {
             process.control.set_services(&services);
         }
+        let services = process.control.planner().services().zip(&mut lists);
+        let ramps = services
+            .map(|(service, usable)| (service.key(), self.settings.balance.slow_start, &mut usable[..]));
+        let is_active = process.last_view.get(id).is_some_and(phalanx_membership::MemberView::is_in_force);
+        process.slow_start.apply(clock, is_active, ramps);
         process.control.set_usable(clock, &lists);
         process.control.set_usable_by_site(clock, &elsewhere);
-        process.control.set_failed(&failed);
+        process.control.set_failed(clock, &failed);
         self.exchange_nat_replies(at);
         self.after_control(at);
     }

@@ -75,6 +75,7 @@ pub struct Process {
     /// What the member decides together with its peers.
     pub coordination: Coordination,
     pub(super) nat_exchange: NatReplyExchange,
+    pub(super) slow_start: phalanx_control::slow_start::SlowStart,
 }
 
 /// A member's host.
@@ -108,7 +109,7 @@ pub struct Node {
     /// For each backend, whether this member currently sends new flows to it.
     pub(super) usable: Vec<bool>,
     /// For each backend, whether this member knows that it is dead.
-    pub(super) dead: Vec<bool>,
+    pub(crate) dead: Vec<bool>,
     /// The backends to which this member's path is broken.
     pub(super) unreachable: BTreeSet<usize>,
     /// The backends that overrides drain on this member.
@@ -275,6 +276,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
                 half_open: settings.half_open,
                 fragment: false,
                 is_stateless: false,
+                has_picks: settings.balance.least_connections && protocol == phalanx_flow::key::TCP,
                 replicate_syn: settings.near,
             },
             backends: backends(address, protocol),
@@ -282,6 +284,10 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             gateway: None,
             interface: None,
             has_one_active: false,
+            affinity_timeout: settings
+                .balance
+                .affinity_timeout
+                .filter(|_| settings.fault != Some(crate::faults::Fault::PinsIgnored)),
         })
         .collect()
 }
@@ -323,7 +329,11 @@ pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<FailedBacken
         let unhealthy: Vec<BackendId> = known().filter(is_unhealthy).map(id).collect();
         let reset = node.reset.iter().copied().map(id).collect();
         let dead = known().filter(|backend| !open && node.dead[*backend]).map(id).collect();
-        [reset, dead].map(|evicted| FailedBackends { unhealthy: unhealthy.clone(), evicted })
+        [reset, dead].map(|evicted| FailedBackends {
+            unhealthy: unhealthy.clone(),
+            evicted,
+            unpinned: Vec::new(),
+        })
     };
     addresses(settings).into_iter().flat_map(of_vip).collect()
 }
@@ -380,7 +390,7 @@ pub(super) fn start(
     }
     planner.set_usable_by_site(&usable_elsewhere(settings, node), clock);
     for (service, failed) in failed_lists(settings, node).iter().enumerate() {
-        planner.set_failed(service, failed);
+        planner.set_failed(service, failed, 0);
     }
     planner.expire(clock + REMAPPED);
     let resumed = match (&node.forwarder, &node.checkpoint) {
@@ -464,6 +474,7 @@ pub(super) fn start(
             None => control,
         },
         last_view: Arc::default(),
+        slow_start: Default::default(),
         slots: BTreeMap::new(),
         echoes: Echoes::new(node.id, settings.timing.probe_period, clock),
         links: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! The simulator's tests. One binary links faster than several, and runs all tests in parallel.
 
 mod aimed_trials;
+mod balance;
 mod catalog;
 mod chaos;
 mod coordination;

@@ -15,6 +15,7 @@ use super::frames::{self, frame};
 use super::world::{World, backends, ip, key};
 use super::{Emitted, Harness, Start};
 
+mod balance;
 mod batches;
 mod cache_fill;
 mod nat;
@@ -54,6 +55,10 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("an unknown datagram goes to a suspected member while the suspicion is new", unknown_flows::datagrams),
     ("the second backup is asked instead of a suspected holder", unknown_flows::second_backup),
     ("creation times follow a peer's clock that is ahead", unknown_flows::creation_times),
+    ("SYNs take the picks once each, and then the hashed backend", balance::picks),
+    ("a picked SYN carries its record to the backup", balance::carried_syn),
+    ("a pinned hash slot has its own backend", balance::pins),
+    ("an evicted connection is reset, and an evicted UDP flow moves", balance::evicted_flows),
     ("SYNs go unrecorded only above the flood rate", syn_flood::only_above_the_rate),
     (
         "a connection whose SYN was not recorded is recorded at its ACK",

@@ -22,6 +22,8 @@ macro_rules! test_variants {
 
 mod affinity;
 mod allowed_sources;
+mod balance;
+mod beside_haproxy;
 mod denied_sources;
 mod ftp;
 mod port_ranges;

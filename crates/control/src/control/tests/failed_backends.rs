@@ -34,8 +34,9 @@ fn with_connections(count: u16, listed: Vec<BackendId>) -> Cluster {
 }
 
 fn fail(cluster: &mut Cluster, evicted: Vec<BackendId>) {
-    let failed = [FailedBackends { unhealthy: vec![backend()], evicted }];
-    (1..=3).for_each(|id| cluster.control(id).set_failed(&failed));
+    let failed = [FailedBackends { unhealthy: vec![backend()], evicted, unpinned: Vec::new() }];
+    let now = cluster.now;
+    (1..=3).for_each(|id| cluster.control(id).set_failed(now, &failed));
 }
 
 /// Takes the probes that all members have sent, as the keys of their flows.
@@ -74,7 +75,10 @@ fn syn_leaves_a_failed_or_removed_backend_but_not_a_draining_one() {
 fn server_of_a_suspected_member_has_not_failed() {
     let server = BackendId::new([10, 0, 0, 3].into(), Method::IpIp, 0);
     let mut cluster = with_connections(0, vec![server, other()]);
-    cluster.control(1).set_failed(&[FailedBackends { unhealthy: vec![server], evicted: Vec::new() }]);
+    let now = cluster.now;
+    cluster
+        .control(1)
+        .set_failed(now, &[FailedBackends { unhealthy: vec![server], ..FailedBackends::default() }]);
     for (is_suspected, expected) in [(true, Admission::Draining), (false, Admission::Failed)] {
         cluster.suspect(3, is_suspected);
         assert_eq!(cluster.control(1).planner().plan().services[0].closed[0].1, expected);

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_config::{Active, Config, ServiceSpec};
+use phalanx_config::{Active, Balance, Config, OwnerSite, ServiceSpec};
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
+use phalanx_control::slow_start::SlowStart;
 use phalanx_control::{Control, Service};
 use phalanx_flow::BackendId;
 use phalanx_flow::backend_slots::RankedBackend;
@@ -15,10 +16,12 @@ use phalanx_forwarder::{BackendKey, ServiceKey, ServiceSettings};
 use phalanx_health::{
     BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
 };
+use phalanx_services::Effective;
 use phalanx_status::Problems;
 
 use super::peer_results::PeerResults;
 use super::resets::Resets;
+use crate::daemon::policy::pins::unpinned;
 use crate::daemon::policy::status_problems::shared_hosts;
 
 mod report;
@@ -53,6 +56,8 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
             denied_sources: service.denied_sources.as_slice().into(),
             direct_clients: service.direct_clients.as_slice().into(),
             is_stateless: service.is_stateless,
+            has_picks: service.balance == Balance::LeastConnections
+                && config.cluster.owner_site != OwnerSite::Entry,
             idle: service.idle_timeout,
             dormant: phalanx_control::DORMANT_FOR,
             linger: service.linger,
@@ -66,6 +71,7 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
         gateway: service.gateway,
         interface: service.interface.clone(),
         has_one_active: service.on_members.as_ref().is_some_and(|own| own.active == Active::One),
+        affinity_timeout: service.affinity_timeout,
     };
     services.iter().map(service).collect()
 }
@@ -74,6 +80,7 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
 pub(crate) struct Backends {
     pub(super) resets: Resets,
     pub(super) peer_results: PeerResults,
+    pub(super) slow_start: SlowStart,
     checks: HealthDriver,
     health: Arc<HealthTable>,
     /// A backend in use has passed its first check, which `health` does not show yet.
@@ -89,6 +96,7 @@ impl Backends {
         Self {
             resets,
             peer_results,
+            slow_start: SlowStart::default(),
             checks,
             health,
             has_deferred_changes: false,
@@ -183,12 +191,28 @@ impl Backends {
     }
 
     /// Selects the backends by the latest results.
-    pub(super) fn select(&self, file: &Config, services: &[ServiceSpec]) -> Selection {
-        Selection::new(
-            file,
-            services,
-            self.health.next(services, self.checks.health()).with_wavering(&self.checks),
-        )
+    pub(super) fn select(&mut self, file: &Config, services: &[ServiceSpec], is_joining: bool) -> Selection {
+        let health = self.health.next(services, self.checks.health());
+        self.select_by(health, file, services, is_joining)
+    }
+
+    fn select_by(
+        &mut self,
+        health: HealthTable,
+        file: &Config,
+        services: &[ServiceSpec],
+        is_joining: bool,
+    ) -> Selection {
+        let mut selection = Selection::new(file, services, health.with_wavering(&self.checks));
+        let lists = services.iter().zip(&mut selection.usable);
+        let lists = lists.map(|(service, usable)| {
+            // The backends to which a service fails open are as cold as any when they return.
+            let fails_open =
+                service.slow_start.is_some() && selection.health.usable(service).fallback.fail_open;
+            (service.key(), service.slow_start, if fails_open { &mut [] } else { &mut usable[..] })
+        });
+        self.slow_start.apply(Instant::now(), !is_joining, lists);
+        selection
     }
 
     /// Selects the backends that `services` will have after [`Self::reload_checks`]. It changes no check.
@@ -200,11 +224,8 @@ impl Backends {
     ) -> Result<Selection, HealthError> {
         self.checks.prepare(services)?;
         self.checks.set_joining(is_joining);
-        Ok(Selection::new(
-            file,
-            services,
-            self.health.next(services, self.checks.health_after_reload(services)).with_wavering(&self.checks),
-        ))
+        let health = self.health.next(services, self.checks.health_after_reload(services));
+        Ok(self.select_by(health, file, services, is_joining))
     }
 
     pub(super) fn reload_checks(&mut self, services: &[ServiceSpec]) {
@@ -218,10 +239,11 @@ impl Backends {
         &mut self,
         now: Instant,
         selection: Selection,
-        services: &[ServiceSpec],
+        effective: &Effective,
         overrides: &Overrides,
         core: &mut Control,
     ) {
+        let services = &effective.services[..];
         let Selection { health, usable, by_site } = selection;
         let before = std::mem::replace(&mut self.health, Arc::new(health));
         self.peer_results.set_health(&self.health);
@@ -229,7 +251,11 @@ impl Backends {
             core.set_usable(now, &usable);
         }
         core.set_usable_by_site(now, &by_site);
-        core.set_failed(&self.resets.update(now, services, &before, &self.health, overrides));
+        let mut failed = self.resets.update(now, services, &before, &self.health, overrides);
+        for (index, (service, failed)) in services.iter().zip(&mut failed).enumerate() {
+            failed.unpinned = unpinned(now, service, effective.configured.source(index), overrides);
+        }
+        core.set_failed(now, &failed);
         core.set_refusing(services.iter().map(|service| self.health.refuses(service.key())));
         self.report.services(now, services, &before, &self.health, overrides);
     }

@@ -439,6 +439,7 @@ impl EventLog {
             // `Resynchronised` already reports a replication overflow, and `phalanx_control` handles digests itself.
             ReplicationEvent::Overflow { .. }
             | ReplicationEvent::Digests { .. }
+            | ReplicationEvent::Pins(_)
             | ReplicationEvent::Time(_)
             | ReplicationEvent::Differing { .. } => {}
         }

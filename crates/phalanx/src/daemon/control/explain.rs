@@ -54,6 +54,9 @@ impl FlowFacts {
             slot: consistent.as_ref().map(|_| u32::from(planner.slot(key))),
             service: consistent.map(|(service, _)| services[service].name.clone()),
             consistent: consistent.and_then(|(_, backend)| backend).map(|backend| BackendKey::of(&backend)),
+            pinned_for: core
+                .pin_of(key)
+                .map(|pin| pin.until.saturating_duration_since(std::time::Instant::now())),
             previous_owner: planner.rows.asked().and_then(|table| table.holders(row)[0]),
         }
     }

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::Advertisements;
-use phalanx_config::Config;
+use phalanx_config::{Config, ServiceSpec};
+use phalanx_control::PinCounts;
 use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -22,6 +23,7 @@ pub(crate) struct Monitors {
     local: MemberId,
     view_reporter: Reporter,
     path_reporter: Reporter,
+    pin_reporter: Reporter,
     /// When the services from Kubernetes last changed.
     kubernetes_changed_at: Option<Instant>,
     table_full: TableFullMonitor,
@@ -36,6 +38,7 @@ impl Monitors {
             local,
             view_reporter: problems.reporter(),
             path_reporter: problems.reporter(),
+            pin_reporter: problems.reporter(),
             kubernetes_changed_at: None,
             table_full: TableFullMonitor::new(problems),
             syn_flood: SynFloodMonitor::new(problems),
@@ -62,6 +65,11 @@ impl Monitors {
         links: &Links,
     ) -> bool {
         self.overload.update(now, core.is_behind(now), links.is_any_silent(now, core))
+    }
+
+    /// Reports the services whose hash slots are mostly pinned.
+    pub(super) fn check_pins(&self, now: Instant, services: &[ServiceSpec], counts: &PinCounts) {
+        self.pin_reporter.report(now, crate::daemon::policy::pins::conditions(services, counts));
     }
 
     /// Reports each peer that QUIC does not reach, or whose path MTU is too small for hand-offs of full-size

@@ -104,6 +104,7 @@ impl Resets {
             FailedBackends {
                 unhealthy: ids.filter(|id| health.is_unhealthy(service.key(), *id)).collect(),
                 evicted,
+                unpinned: Vec::new(),
             }
         };
         evictable.into_iter().map(failed).collect()

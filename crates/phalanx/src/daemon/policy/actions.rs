@@ -22,6 +22,14 @@ use crate::daemon::control::member_servers::served_only_by;
 /// Ends a refusal that `force` overrides.
 pub(super) const FORCE_HINT: &str = "; use --force to proceed anyway";
 
+/// Returns the words for the new connections that a drained backend of these services still gets.
+pub(in crate::daemon) fn drain_exception<'a>(
+    services: impl IntoIterator<Item = &'a ServiceSpec>,
+) -> &'static str {
+    let keeps_clients = services.into_iter().any(|service| service.affinity_timeout.is_some());
+    if keeps_clients { ", except those of its clients within affinity_timeout" } else { "" }
+}
+
 /// What a request names.
 enum Target<'a> {
     /// One backend of a service, or all of its backends on one address.
@@ -119,8 +127,12 @@ impl Actions<'_> {
                     let until = deadline
                         .map(|time| format!(" for {}", humantime::format_duration(time)))
                         .unwrap_or_default();
+                    let except = drain_exception(targets.iter().filter_map(|target| match target {
+                        Target::Backends(service, _) => Some(*service),
+                        Target::Member(_) => None,
+                    }));
                     format!(
-                        "host {host} is draining in {services} services: no member sends it new connections; existing ones continue{until}"
+                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones continue{until}"
                     )
                 }
             };
@@ -164,7 +176,13 @@ impl Actions<'_> {
                         let until = deadline.map(|time| format!(" for {}", humantime::format_duration(time)));
                         format!(
                             "{name} is draining: its VIPs are moving to other members, and its server gets no new \
-                             connections; existing ones continue{}",
+                             connections{}; existing ones continue{}",
+                            drain_exception(
+                                self.effective
+                                    .services
+                                    .iter()
+                                    .filter(|service| service.server_of(*id).is_some())
+                            ),
                             until.unwrap_or_default()
                         )
                     }
@@ -209,7 +227,8 @@ impl Actions<'_> {
                             format!(" for {}, and then {deadline_effect}", humantime::format_duration(time))
                         });
                         format!(
-                            "{name} is draining: no member sends it new connections; existing ones continue{}",
+                            "{name} is draining: no member sends it new connections{}; existing ones continue{}",
+                            drain_exception([*service]),
                             then.unwrap_or_default()
                         )
                     }

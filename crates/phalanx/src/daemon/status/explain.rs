@@ -124,6 +124,11 @@ impl Source {
                  packet wakes it",
             );
         }
+        if let Some(service) = service {
+            for remark in balance_remarks(&status, service, &facts, held.is_empty()) {
+                explain.verdict.push_str(&format!("; {remark}"));
+            }
+        }
         explain.service = facts.service;
         explain.hash = format!("{:016x}", facts.hash);
         explain.row = facts.row;
@@ -180,6 +185,36 @@ fn denial(overrides: &Overrides, service: &ServiceSpec, client: IpAddr) -> Optio
     let until =
         left.map(|left| format!(", for another {}", humantime::format_duration(left))).unwrap_or_default();
     Some(format!("{} has blocked {}{until}", set.author, overrides.describe(&Subject::Block(block))))
+}
+
+/// Describes what else than the hash chooses the backend. `is_new`: no member has a record of the flow.
+fn balance_remarks(
+    status: &super::Status,
+    service: &ServiceSpec,
+    facts: &crate::daemon::operator_request::FlowFacts,
+    is_new: bool,
+) -> Vec<String> {
+    let mut remarks = Vec::new();
+    if service.balance == phalanx_config::Balance::LeastConnections {
+        remarks.push(if is_new {
+            "the service balances by least connections, so the backend is provisional: the owner picks it when the SYN arrives"
+        } else {
+            "the service balances by least connections, so the backend need not be the hashed one"
+        }
+        .to_owned());
+    }
+    if let Some((left, backend)) = facts.pinned_for.zip(facts.consistent) {
+        let left = phalanx_admin::rough_duration(left.as_millis() as u64);
+        remarks.push(format!(
+            "affinity_timeout keeps the client on {backend} for another {left}, or while it is connected"
+        ));
+    }
+    for backend in service.backends.iter().filter(|_| is_new) {
+        if let Some(percent) = status.slow_start.get(&(service.key(), service.backend_id(backend))) {
+            remarks.push(format!("{} is in slow start, at {percent} % of its weight", backend.key()));
+        }
+    }
+    remarks
 }
 
 /// Adds the effects that the optional settings of the flow's service have on it.

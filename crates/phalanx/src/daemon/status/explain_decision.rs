@@ -141,6 +141,11 @@ fn describe_action(
             "this member would send its packets to {}, the flow's hashed backend",
             backend(to)
         ),
+        (Verdict::HandOff(hand_off), Outcome::New) => format!(
+            "this member is the owner and would send a new connection to {}, through member {}, which stores its record too",
+            backend(decision.entry.backend),
+            member(hand_off.to)
+        ),
         (Verdict::HandOff(hand_off), Outcome::Asked) => {
             let role = hop_reason.map_or("which may have the flow's record", role);
             format!("this member hands off to member {}, {role}", member(hand_off.to))
@@ -168,7 +173,9 @@ fn describe_action(
         }
         .to_owned(),
         (Verdict::Reset(_), _) => {
-            "the flow's backend has failed or reached its drain deadline: this member sends both ends a TCP reset".to_owned()
+            "the flow's backend has failed or reached its drain deadline, or a rebalance has evicted the flow: this member \
+             sends both ends a TCP reset"
+                .to_owned()
         }
         (Verdict::Pass, _) => "the destination is not a VIP: packets are passed to the kernel".to_owned(),
         // These verdicts cannot occur, because the synthetic packet is never a ping or a fragment.
@@ -192,6 +199,7 @@ mod tests {
     fn reading(world: &World) -> FlowSnapshot {
         let plan = CompiledPlan::new(world.plan()).expect("a plan");
         FlowSnapshot {
+            pick: BackendIndex::NONE,
             plan: Arc::new(plan),
             leased: true,
             in_lease_grace: false,

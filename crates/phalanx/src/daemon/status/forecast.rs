@@ -10,6 +10,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_status::named;
 
 use super::Source;
+use crate::daemon::policy::actions::drain_exception;
 
 /// An action that was validated and not performed.
 pub(in crate::daemon) struct Rehearsal {
@@ -70,7 +71,13 @@ impl Source {
                 vips.map(|vips| format!("it would stop advertising {vips}")),
                 on_server.map(|count| {
                     format!(
-                        "its own server would get no new connections, and keep {}{then}",
+                        "its own server would get no new connections{}, and keep {}{then}",
+                        drain_exception(
+                            status
+                                .services
+                                .iter()
+                                .filter(|service| service.server_of(MemberId(id)).is_some())
+                        ),
                         connections(count)
                     )
                 }),
@@ -99,13 +106,21 @@ impl Source {
             } else {
                 (0, "none would break")
             };
-            let text =
-                format!("{backends} would get no new connections; {} would stay; {then}", connections(count));
+            let except = drain_exception(status.services.iter().filter(|service| {
+                subjects
+                    .iter()
+                    .any(|subject| matches!(subject, Subject::Backend(key, _) if *key == service.key()))
+            }));
+            let text = format!(
+                "{backends} would get no new connections{except}; {} would stay; {then}",
+                connections(count)
+            );
             (Forecast { stay: count, broken, ..Forecast::default() }, text)
         };
         Done {
             done: format!("dry run, nothing was changed: {text}"),
             warnings,
+            rebalance: None,
             forecast: Some(forecast),
             broken: None,
         }

@@ -66,6 +66,10 @@ impl Source {
                         .get(&(key, id))
                         .and_then(|check| Some(check.last_duration?.as_micros() as f64 / 1000.0)),
                     ejected: status.is_ejected(service, backend),
+                    slow_start_percent: status.slow_start.get(&(key, id)).copied(),
+                    pinned_clients: service
+                        .affinity_timeout
+                        .map(|_| status.pins.get(&(key, id)).copied().unwrap_or(0)),
                     flows: flows_to(&id),
                     usage: None,
                     traffic: Some(traffic.to(key, id)),
@@ -100,6 +104,8 @@ impl Source {
             active_members: service.on_members.as_ref().map(|settings| settings.active.as_str().to_owned()),
             gateway: service.gateway,
             affinity_prefix: service.affinity,
+            affinity_timeout_ms: service.affinity_timeout.map(|timeout| timeout.as_millis() as u64),
+            least_connections: service.balance == phalanx_config::Balance::LeastConnections,
             allowed_sources: service.allowed_sources.clone(),
             denied_sources: service.denied_sources.clone(),
             stateless: service.is_stateless,

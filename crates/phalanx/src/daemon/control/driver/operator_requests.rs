@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
+use phalanx_admin::{Action, BackendKey, Done, LeaveOrder, RebalanceOrder, Refusal};
 use phalanx_control::overrides::{OverrideRequest, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
@@ -16,8 +16,8 @@ use crate::daemon::membership::Command;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
 use crate::daemon::policy::actions::Actions;
-use crate::daemon::policy::{ejection, lost_members};
-use crate::daemon::status::Rehearsal;
+use crate::daemon::policy::{ejection, lost_members, rebalance};
+use crate::daemon::status::{RebalanceTarget, Rehearsal};
 
 impl ControlDriver {
     pub(in crate::daemon::control) fn handle_request(&mut self, request: Request) {
@@ -40,6 +40,11 @@ impl ControlDriver {
                     let drains = ejection::eject(now, service, &failing, health, self.overrides.current());
                     self.overrides.exchange.set_yielding(now, self.file.member.id, drains);
                 }
+            }
+            Request::Evict { service, flows, length, needs_picks, queued } => {
+                self.core.evict(Instant::now(), service, flows, length, needs_picks);
+                self.publish_status(Instant::now());
+                let _ = queued.send(());
             }
             Request::TestPaths(request) => self.membership.command(Command::TestPaths(request)),
             Request::Explain(key, reply) => {
@@ -81,6 +86,7 @@ impl ControlDriver {
                 prepared => prepared,
             },
             Action::Forget(order) => return self.forget_everywhere(MemberId(order.member), reply),
+            Action::Rebalance(order) => return self.rebalance(order, reply),
             Action::Undrain(order) => actions.prepare_undrain(&order),
             Action::Weight(order) => actions.prepare_weight(&order),
             Action::Block(order) => actions.prepare_block(&order),
@@ -113,6 +119,20 @@ impl ControlDriver {
             let was_lost = was_lost || replies.iter().any(|(_, was_lost)| *was_lost);
             let _ = reply.send(lost_members::outcome_of_forgetting(&name, was_lost, is_seed, &missing));
         });
+    }
+
+    fn rebalance(&self, order: RebalanceOrder, reply: Reply) {
+        let (service, victims) =
+            match rebalance::target(&order, &self.effective.services, self.file.cluster.owner_site) {
+                Ok(target) => target,
+                Err(refusal) => return drop(reply.send(Err(refusal))),
+            };
+        let usable =
+            self.core.planner().usable_of(&service.key()).iter().filter(|backend| backend.weight > 0);
+        let weights = usable.map(|backend| (BackendKey::of(&backend.id), backend.weight)).collect();
+        let target = RebalanceTarget { service: service.key(), protocol: service.protocol, victims, weights };
+        let result = Arc::clone(&self.source).rebalance(order, target);
+        tokio::spawn(async move { drop(reply.send(result.await)) });
     }
 
     fn actions(&self) -> Actions<'_> {

@@ -95,6 +95,8 @@ impl ControlDriver {
             }
             Incoming::Handshakes(request, reply) => self.source.handshakes.answer(request.0, reply),
             Incoming::Forget(request, reply) => reply.send(&self.forget(MemberId(request.0))),
+            Incoming::CountFlows(request, reply) => self.source.answer_count_flows(request.0, reply),
+            Incoming::Evict(request, reply) => self.source.answer_evict(request.0, reply),
             Incoming::Problems(_, reply) => self.source.answer_problems(reply),
             Incoming::Events(request, reply) => self.source.answer_events(request.0.0, reply),
             Incoming::Failover(request, reply) => {

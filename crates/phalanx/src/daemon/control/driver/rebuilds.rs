@@ -24,7 +24,10 @@ impl ControlDriver {
     pub(super) fn begin_rebuild(&mut self) {
         while let Some(job) = self.rebuilds.poll_job() {
             let (selection, reload) = match job {
-                rebuild::Job::Backends => (self.backends.select(&self.file, &self.effective.services), None),
+                rebuild::Job::Backends => {
+                    let is_joining = self.is_joining();
+                    (self.backends.select(&self.file, &self.effective.services, is_joining), None)
+                }
                 rebuild::Job::Reload(new, reply) => {
                     let is_of_file = matches!(new, NewSource::File(_));
                     match self.begin_reload(new) {
@@ -47,6 +50,10 @@ impl ControlDriver {
         }
     }
 
+    fn is_joining(&self) -> bool {
+        self.core.view().get(self.file.member.id).is_none_or(|own| own.state == MemberState::Joining)
+    }
+
     /// Runs the steps of a reload that can fail before its tables are built, and selects its backends.
     fn begin_reload(&mut self, new: NewSource) -> anyhow::Result<(Reload, Selection)> {
         let (now, local, view) = (Instant::now(), self.file.member.id, self.core.view());
@@ -60,7 +67,7 @@ impl ControlDriver {
             now,
             &lost,
         ));
-        let is_joining = view.get(local).is_none_or(|own| own.state == MemberState::Joining);
+        let is_joining = self.is_joining();
         let selection = self.backends.select_for_reload(&reload.file, &effective.services, is_joining)?;
         Ok((reload, selection))
     }
@@ -140,13 +147,7 @@ impl ControlDriver {
 
     pub(in crate::daemon::control) fn apply_backends(&mut self, selection: Selection) {
         let now = Instant::now();
-        self.backends.apply(
-            now,
-            selection,
-            &self.effective.services,
-            self.overrides.current(),
-            &mut self.core,
-        );
+        self.backends.apply(now, selection, &self.effective, self.overrides.current(), &mut self.core);
         let outside_kubernetes =
             &self.effective.services[..self.effective.configured.outside_kubernetes().len()];
         self.servers.bypass_failed_server(outside_kubernetes, self.backends.health());

@@ -1,0 +1,104 @@
+//! Evicts single flows at a bounded rate, for `phalanx rebalance`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use phalanx_flow::key::TCP;
+use phalanx_flow::{FlowFlags, Record, Upserted};
+use phalanx_forwarder::ServiceKey;
+use phalanx_replication::Flows as _;
+
+use super::Control;
+use super::pick_lists::owner;
+
+/// The time in which the other members get their picks ready, before the first client reconnects.
+const FIRST_AFTER: Duration = Duration::from_millis(500);
+
+/// The time for which a service has picks after its last eviction. A silent client is reset within 3 s, and may then
+/// wait before it reconnects.
+const RECONNECT_WITHIN: Duration = Duration::from_secs(30);
+
+/// After a pause, a member catches up by no more than this.
+const MAX_BACKLOG: Duration = Duration::from_millis(100);
+
+/// The flows that wait for their eviction, by service.
+#[derive(Debug, Default)]
+pub(super) struct Evictions(BTreeMap<ServiceKey, Queue>);
+
+#[derive(Debug)]
+struct Queue {
+    flows: VecDeque<Record>,
+    interval: Duration,
+    next: Instant,
+}
+
+impl Control {
+    /// Evicts `flows` in their order, evenly over `length`, in place of the service's that still wait.
+    ///
+    /// With `needs_picks`, the service balances by least connections meanwhile. The hash would send most clients back to
+    /// a full backend.
+    pub fn evict(
+        &mut self,
+        now: Instant,
+        service: ServiceKey,
+        flows: Vec<Record>,
+        length: Duration,
+        needs_picks: bool,
+    ) {
+        let interval = length / u32::try_from(flows.len()).unwrap_or(u32::MAX).max(1);
+        self.evictions.0.insert(service, Queue { flows: flows.into(), interval, next: now + FIRST_AFTER });
+        if needs_picks && self.planner.lend_picks(&service, now + FIRST_AFTER + length + RECONNECT_WITHIN) {
+            self.load.restart();
+            self.install();
+        }
+    }
+
+    /// The number of flows that wait for their eviction, by service.
+    pub fn evictions_left(&self) -> BTreeMap<ServiceKey, u64> {
+        self.evictions.0.iter().map(|(service, queue)| (*service, queue.flows.len() as u64)).collect()
+    }
+
+    pub(super) fn end_temporary_picks(&mut self, now: Instant) {
+        if self.planner.end_lent_picks(now) {
+            self.install();
+        }
+    }
+
+    pub(super) fn evict_flows_if_due(&mut self, now: Instant) {
+        let mut due = Vec::new();
+        self.evictions.0.retain(|_, queue| {
+            queue.next = queue.next.max(now.checked_sub(MAX_BACKLOG).unwrap_or(now));
+            while queue.next <= now
+                && let Some(flow) = queue.flows.pop_front()
+            {
+                queue.next += queue.interval;
+                due.push(flow);
+            }
+            !queue.flows.is_empty()
+        });
+        for flow in due {
+            self.evict_flow(now, &flow);
+        }
+    }
+
+    /// Marks the flow, unless it has ended or moved since it was selected.
+    fn evict_flow(&mut self, now: Instant, selected: &Record) {
+        let is_same = |current: &Record| {
+            current.is_active()
+                && (current.created_at, current.backend) == (selected.created_at, selected.backend)
+        };
+        let Some(current) = self.forwarder.get(&selected.key).filter(is_same) else { return };
+        let flags = current.flags.with(FlowFlags::LOCAL, false).with(FlowFlags::EVICTED, true);
+        let evicted = Record { flags, update: current.update.wrapping_add(1), ..current };
+        if owner(&*self.planner.rows.current(), &current) != Some(self.settings.local)
+            || self.with_flows(now).1.upsert(&[evicted]) != [Upserted::Applied]
+        {
+            return;
+        }
+        self.replay(now, evicted);
+        self.replicator.invalidate_reused_tuple(&evicted);
+        if evicted.key.protocol == TCP {
+            self.probes.add(evicted);
+        }
+    }
+}

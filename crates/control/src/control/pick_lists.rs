@@ -1,0 +1,142 @@
+//! Counts this member's connections by backend, and keeps the forwarder's lists of picks filled
+//! (docs/contributing/design/balance.md).
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Instant;
+
+use phalanx_flow::{BackendId, FlowFlags, FlowState, MemberId, Record, Upserted};
+use phalanx_forwarder::{MAX_PICKS, ServiceKey};
+use phalanx_replication::{Flows as _, Ranking};
+
+use super::Control;
+use crate::least_connections::{first_backend, next_picks};
+
+type Counts = BTreeMap<BackendId, u64>;
+
+/// The state of all services that have picks.
+#[derive(Debug, Default)]
+pub(super) struct PickLists {
+    services: HashMap<ServiceKey, ServicePicks>,
+}
+
+#[derive(Debug, Default)]
+struct ServicePicks {
+    /// The result of the last scan, and the picks that were taken since it began.
+    counts: Counts,
+    /// The same for the scan in progress.
+    next_counts: Counts,
+    /// The picks that the forwarder had left when it was last asked, or `None` if it has no list.
+    list: Option<Vec<BackendId>>,
+    /// The counts from which `list` was computed.
+    listed_for: Counts,
+}
+
+impl PickLists {
+    pub(super) fn begin_scan(&mut self) {
+        self.services.values_mut().for_each(|service| service.next_counts.clear());
+    }
+
+    pub(super) fn finish_scan(&mut self) {
+        self.services.values_mut().for_each(|service| service.counts.clone_from(&service.next_counts));
+    }
+}
+
+impl Control {
+    /// Adds the picks that SYNs have taken since the last call to the counts.
+    pub(super) fn count_taken_picks(&mut self) {
+        let mut before = std::mem::take(&mut self.picks.services);
+        for (index, key, _) in self.planner.services_with_picks() {
+            let mut service = before.remove(&key).unwrap_or_default();
+            let left = self.forwarder.picks_left(index);
+            service.list = service.list.take().zip(left).map(|(mut list, left)| {
+                for backend in list.drain(..list.len().saturating_sub(left)) {
+                    *service.counts.entry(backend).or_default() += 1;
+                    *service.next_counts.entry(backend).or_default() += 1;
+                }
+                list
+            });
+            self.picks.services.insert(key, service);
+        }
+    }
+
+    /// Counts those of the scanned records that are open connections of this member's rows.
+    pub(super) fn count_connections(&mut self, records: &[Record]) {
+        if self.picks.services.is_empty() {
+            return;
+        }
+        let table = self.planner.rows.current();
+        for record in records {
+            let is_open =
+                record.state.is_live() && !record.is_dormant() && !record.flags.has(FlowFlags::EVICTED);
+            if is_open
+                && let Some(service) = self.planner.service_of(&record.key)
+                && let Some(picks) = self.picks.services.get_mut(&service.key())
+                && owner(&*table, record) == Some(self.settings.local)
+                && !self.planner.predates_recovery(record)
+            {
+                *picks.next_counts.entry(record.backend).or_default() += 1;
+            }
+        }
+    }
+
+    /// Replaces each list that is outdated.
+    pub(super) fn write_picks(&mut self) {
+        if self.picks.services.is_empty() {
+            return;
+        }
+        // A connection off its hashed backend depends on its record, so every member must find that, and keep it.
+        let is_safe = self.all_switched() && !self.planner.is_flooded() && self.forwarder.excess() == 0;
+        let owners: Vec<MemberId> = self.view.ranked().map(|(member, _)| member.id).collect();
+        let rank = owners.iter().filter(|owner| **owner < self.settings.local).count();
+        for (index, key, usable) in self.planner.services_with_picks() {
+            let Some(service) = self.picks.services.get_mut(&key) else { continue };
+            let length = if is_safe { MAX_PICKS } else { 0 };
+            if service.list.as_ref().is_some_and(|list| list.len() == length)
+                && service.listed_for == service.counts
+            {
+                continue;
+            }
+            let mut usable = usable.to_vec();
+            usable.sort_unstable_by_key(|backend| backend.id);
+            // Otherwise the only connection of each of many services would go to the same backend.
+            let of_service =
+                usize::from(key.port) + usize::from(phalanx_flow::key::octets(key.address).0[15]);
+            let first = of_service + first_backend(rank, owners.len().max(1), usable.len());
+            let list = next_picks(&usable, |id| service.counts.get(id).copied().unwrap_or(0), first, length);
+            self.forwarder.set_picks(index, &list);
+            service.list = Some(list);
+            service.listed_for.clone_from(&service.counts);
+        }
+    }
+
+    /// Establishes the half-open records that the SYNs of a lost owner's connections have left here. That owner may have seen
+    /// the handshake complete, and the client may now be silent for longer than a half-open record lasts.
+    pub(super) fn establish_carried_records(
+        &mut self,
+        now: Instant,
+        old: &dyn Ranking,
+        is_lost: impl Fn(MemberId) -> bool,
+    ) {
+        if self.planner.services_with_picks().next().is_none() {
+            return;
+        }
+        let mut records = self.forwarder.half_open();
+        records
+            .retain(|record| self.planner.has_picks(&record.key) && owner(old, record).is_some_and(&is_lost));
+        // The newest are the likeliest to be real connections.
+        records.sort_unstable_by_key(|record| (record.idle_ms, record.key));
+        for record in records.into_iter().take(super::lasting_guesses::GUESSES_PER_SECOND as usize) {
+            let flags = record.flags.with(FlowFlags::LOCAL, false);
+            let established =
+                Record { state: FlowState::Established, update: record.update + 1, flags, ..record };
+            if self.with_flows(now).1.upsert(&[established]) == [Upserted::Applied] {
+                self.replay(now, established);
+            }
+        }
+    }
+}
+
+/// Returns the owner of the record's row in `table`.
+pub(super) fn owner(table: &dyn Ranking, record: &Record) -> Option<MemberId> {
+    table.holders(table.row_of(&record.key, record.created_at))[0]
+}

@@ -1,0 +1,234 @@
+//! Tests of least connections, pins and evictions on several members.
+
+use phalanx_forwarder::BackendKey;
+
+use super::*;
+use crate::rebalance::{OwnedFlows, Plan, Victims};
+
+const TURN: Duration = Duration::from_millis(300);
+
+fn server(number: u8) -> BackendId {
+    BackendId::new([10, 0, 1, number].into(), Method::IpIp, 0)
+}
+
+fn hashed(backends: u8) -> Service {
+    Service { backends: (1..=backends).map(server).collect(), ..service() }
+}
+
+fn least(backends: u8) -> Service {
+    Service { settings: ServiceSettings { has_picks: true, ..service().settings }, ..hashed(backends) }
+}
+
+fn sticky(backends: u8) -> Service {
+    let settings = ServiceSettings { affinity: Some(32), ..service().settings };
+    Service { settings, affinity_timeout: Some(Duration::from_secs(30)), ..hashed(backends) }
+}
+
+impl Cluster {
+    fn reload_all(&mut self, services: &[Service]) {
+        for id in self.members.keys().copied().collect::<Vec<_>>() {
+            self.reload(id, services);
+        }
+        self.set_next_hops();
+        self.step(TURN);
+    }
+
+    fn use_only(&mut self, numbers: &[u8], unhealthy: &[u8]) {
+        let usable =
+            [numbers.iter().map(|number| RankedBackend { id: server(*number), weight: 1 }).collect()];
+        let unhealthy = unhealthy.iter().copied().map(server).collect();
+        let failed = [FailedBackends { unhealthy, ..FailedBackends::default() }];
+        for (control, _) in self.members.values_mut() {
+            control.set_usable(self.now, &usable);
+            control.set_failed(self.now, &failed);
+        }
+        self.step(TURN);
+    }
+
+    /// Opens these connections at once, and returns how many each of four backends has got.
+    fn connect(&mut self, flows: std::ops::Range<u16>) -> [usize; 4] {
+        assert!(flows.clone().all(|n| self.send(1, n, "S") && self.send(1, n, "A")));
+        self.step(TURN);
+        [1, 2, 3, 4]
+            .map(|number| flows.clone().filter(|n| self.recorded(*n)[0] == Some(server(number))).count())
+    }
+
+    /// The backend that each member would give the client's next connection.
+    fn next_backends(&self) -> BTreeSet<u8> {
+        let of =
+            |(control, _): &(Control, _)| Some(control.planner().hashed_backend(&key(999))?.1?.address[15]);
+        self.members.values().filter_map(of).collect()
+    }
+
+    fn lose(&mut self, lost: u32) {
+        self.members.remove(&lost);
+        self.cut.extend((1..=3).map(|id| (id, lost)));
+        self.see(&self.members.keys().copied().collect::<Vec<_>>(), &[], 2, None);
+    }
+}
+
+fn gap(counts: &[usize]) -> usize {
+    counts.iter().max().zip(counts.iter().min()).map_or(0, |(most, least)| most - least)
+}
+
+#[test]
+fn arrivals_fill_an_empty_backend_without_herding() {
+    let mut cluster = Cluster::of_three(&[least(3)]);
+    cluster.use_only(&[1, 2], &[]);
+    let before = cluster.connect(0..198);
+    cluster.use_only(&[1, 2, 3], &[]);
+    let added = cluster.connect(198..498);
+    let total = [0, 1, 2].map(|backend| before[backend] + added[backend]);
+    assert!(gap(&total) <= 3, "{total:?}");
+}
+
+#[test]
+fn restarted_backend_is_refilled_although_its_records_remain() {
+    let mut cluster = Cluster::of_three(&[least(2)]);
+    cluster.connect(0..60);
+    cluster.use_only(&[1], &[2]);
+    cluster.use_only(&[1, 2], &[]);
+    cluster.pass(TICK);
+    let [first, second, ..] = cluster.connect(60..84);
+    assert!(first <= 4 && second >= 20, "{first} and {second}");
+}
+
+#[test]
+fn new_plan_discards_the_picks() {
+    let mut cluster = Cluster::of_three(&[least(3)]);
+    let usable = [vec![RankedBackend { id: server(1), weight: 1 }]];
+    let now = cluster.now;
+    (1..=3).for_each(|id| cluster.control(id).set_usable(now, &usable));
+    assert_eq!(cluster.connect(0..30), [30, 0, 0, 0]);
+}
+
+#[test]
+fn evictions_of_half_open_records_empty_the_lists() {
+    let mut cluster = Cluster::of_three(&[least(3)]);
+    assert_eq!(cluster.forwarder(1).picks_left(0), Some(phalanx_forwarder::MAX_PICKS));
+    for _ in 0..4 {
+        cluster.forwarder(1).engine().counters.half_open_evicted.fetch_add(1, Ordering::Relaxed);
+        cluster.step(TICK);
+    }
+    assert_eq!(cluster.forwarder(1).picks_left(0), Some(0));
+}
+
+#[test]
+fn silent_connection_outlives_an_owner_that_never_replicated_it() {
+    let mut cluster = Cluster::of_three(&[least(4)]);
+    let flows: Vec<u16> = (0..FLOWS).filter(|n| cluster.holders(*n)[0] == 3).collect();
+    assert!(flows.iter().all(|n| cluster.send(3, *n, "S") && cluster.send(3, *n, "A")));
+    let backends: Vec<_> = flows.iter().map(|n| cluster.recorded(*n)[0]).collect();
+    cluster.lose(3);
+    cluster.pass(Duration::from_secs(120));
+    let planner = cluster.members[&1].0.planner();
+    let hashed = |n: u16| planner.hashed_backend(&key(n)).and_then(|(_, backend)| backend);
+    let picked: Vec<_> = flows.iter().zip(backends).filter(|(n, backend)| hashed(**n) != *backend).collect();
+    assert!(!picked.is_empty());
+    for (n, backend) in picked {
+        assert_eq!(cluster.recorded(*n), [backend; 2], "flow {n}");
+    }
+}
+
+#[test]
+fn pin_outlasts_a_drain_and_a_crash_until_its_timeout() {
+    let mut cluster = Cluster::of_three(&[sticky(2)]);
+    cluster.use_only(&[1], &[]);
+    cluster.connect(0..1);
+    cluster.use_only(&[2], &[]);
+    cluster.lose(3);
+    cluster.pass(Duration::from_secs(90));
+    assert_eq!(cluster.next_backends(), [1].into(), "the client is connected");
+    assert_eq!(cluster.control(1).pin_counts().get(&(service().key(), server(1))), Some(&1));
+    assert!(cluster.send(1, 0, "FA"));
+    cluster.pass(Duration::from_secs(29));
+    assert_eq!(cluster.next_backends(), [1].into());
+    cluster.pass(Duration::from_secs(12));
+    assert_eq!(cluster.next_backends(), [2].into());
+    assert!(cluster.control(1).pin_counts().is_empty());
+}
+
+#[test]
+fn lone_syn_pins_nothing_and_a_failure_ends_a_pin() {
+    let mut cluster = Cluster::of_three(&[sticky(2)]);
+    cluster.use_only(&[1], &[]);
+    assert!(cluster.send(1, 0, "S"));
+    cluster.pass(4 * TICK);
+    assert!(cluster.control(1).pin_counts().is_empty());
+    cluster.connect(1..2);
+    cluster.use_only(&[2], &[1]);
+    assert_eq!(cluster.connect(2..3), [0, 1, 0, 0]);
+    cluster.use_only(&[1], &[]);
+    cluster.pass(4 * TICK);
+    assert_eq!(cluster.next_backends(), [2].into(), "the older connection does not take the client back");
+}
+
+#[test]
+fn connection_pins_its_client_in_the_other_services_of_the_vip() {
+    let data = |backends| {
+        let control: Service = sticky(backends);
+        Service {
+            settings: ServiceSettings { port: 20_000, last_port: 20_100, ..control.settings.clone() },
+            ..control
+        }
+    };
+    let mut cluster = Cluster::of_three(&[sticky(1), data(1)]);
+    cluster.connect(0..1);
+    cluster.reload_all(&[sticky(40), data(40)]);
+    let passive = FlowKey { destination_port: 20_050_u16.to_be_bytes(), ..key(7) };
+    for (control, _) in cluster.members.values() {
+        assert_eq!(control.planner().hashed_backend(&passive), Some((1, Some(server(1)))));
+    }
+}
+
+#[test]
+fn older_member_suspends_picks_and_pins() {
+    let mut cluster = Cluster::of_three(&[sticky(2)]);
+    cluster.use_only(&[1], &[]);
+    cluster.connect(0..1);
+    cluster.use_only(&[2], &[]);
+    let mut view = View::clone(cluster.members[&1].0.view());
+    view.members[2].metadata =
+        Arc::new(Metadata { weight: 100, version: "0.4.0".to_owned(), ..Metadata::default() });
+    cluster.show(view);
+    assert_eq!(cluster.next_backends(), [2].into());
+    cluster.reload_all(&[least(2)]);
+    assert_eq!(cluster.forwarder(1).picks_left(0), None);
+}
+
+#[test]
+fn rebalance_of_a_hashed_service_resets_its_surplus_at_the_rate_and_refills_evenly() {
+    let mut cluster = Cluster::of_three(&[hashed(4)]);
+    cluster.use_only(&[1, 2], &[]);
+    cluster.connect(0..200);
+    cluster.use_only(&[1, 2, 3, 4], &[]);
+    let scan = |cluster: &Cluster, id| {
+        let table = cluster.members[&id].0.planner().rows.current();
+        OwnedFlows::scan(cluster.forwarder(id), &table, MemberId(id), service().key())
+    };
+    let weights = [1, 2, 3, 4].map(|number| (BackendKey::of(&server(number)), 1));
+    let plan = |cluster: &Cluster| {
+        Plan::new(Victims::Surplus, &weights, &[1, 2, 3].map(|id| scan(cluster, id).loads()))
+    };
+    let now = cluster.now;
+    for (id, quotas) in (1..).zip(plan(&cluster).quotas) {
+        let flows = scan(&cluster, id).select(Victims::Surplus, quotas);
+        cluster.control(id).evict(now, service().key(), flows, Duration::from_secs(4), true);
+    }
+    let evicted = |cluster: &mut Cluster, tenths| {
+        (0..tenths).for_each(|_| cluster.step(Duration::from_millis(100)));
+        let is_marked = |n: u16, id| {
+            cluster.forwarder(id).get(&key(n)).is_some_and(|one| one.flags.has(FlowFlags::EVICTED))
+        };
+        (0..200).filter(|n| cluster.holders(*n).iter().all(|id| is_marked(*n, *id))).collect::<Vec<u16>>()
+    };
+    assert!((45..=55).contains(&evicted(&mut cluster, 25).len()));
+    let evicted = evicted(&mut cluster, 25);
+    assert_eq!(evicted.len(), 100);
+    assert!((1..=3).all(|id| cluster.control(id).probe_counters().sent > 0));
+    cluster.connect(200..300);
+    let after = plan(&cluster).backends;
+    assert!(after.iter().all(|backend| backend.active.abs_diff(50) <= 5), "{after:?}");
+    cluster.pass(Duration::from_secs(40));
+    assert_eq!(cluster.forwarder(1).picks_left(0), None, "the service is hashed again");
+}

@@ -1,0 +1,187 @@
+//! The planner's part in balancing by other means than the hash: picks and pins.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use phalanx_flow::{BackendId, BackendIndex, FlowKey, RankedBackend, Record};
+use phalanx_forwarder::{ServiceKey, Slots};
+
+use super::backend_indexes::Backends;
+use super::services::{ServicePlan, Services};
+use super::{FailedBackends, Planner, Service};
+use crate::PinCounts;
+use crate::pins::SlotSpace;
+
+/// What one service has beside its hash.
+#[derive(Clone, Default)]
+pub(super) struct Balance {
+    /// The backend of each pinned hash slot, whether or not that backend can have pins now.
+    pins: Arc<BTreeMap<u16, BackendId>>,
+    /// The timestamp at which each backend last recovered from a failed check.
+    recovered_at: BTreeMap<BackendId, u64>,
+    /// The service has picks until this time, for a rebalance.
+    picks_until: Option<Instant>,
+}
+
+impl ServicePlan {
+    /// Notes the backends that are about to stop being unhealthy.
+    pub(super) fn note_recoveries(&mut self, failed: &FailedBackends, timestamp: u64) {
+        let recovered = self.failed.unhealthy.iter().filter(|id| !failed.unhealthy.contains(id));
+        self.balance.recovered_at.extend(recovered.map(|id| (*id, timestamp)));
+        self.balance.recovered_at.retain(|id, _| self.config.backends.contains(id));
+    }
+
+    /// Whether the backend keeps its pinned clients: it takes new flows, or is only drained.
+    fn is_pinnable(&self, backend: &BackendId, usable: &[RankedBackend]) -> bool {
+        let FailedBackends { unhealthy, evicted, unpinned } = &self.failed;
+        usable.iter().any(|one| one.id == *backend)
+            || self.config.backends.contains(backend)
+                && ![unhealthy, evicted, unpinned].iter().any(|list| list.contains(backend))
+    }
+
+    /// The pins that are in force.
+    fn pins<'a>(&'a self, usable: &'a [RankedBackend]) -> impl Iterator<Item = (u16, BackendId)> + 'a {
+        let mut verdicts = BTreeMap::new();
+        let pins = self.balance.pins.iter().map(|(slot, backend)| (*slot, *backend));
+        pins.filter(move |(_, backend)| {
+            *verdicts.entry(*backend).or_insert_with(|| self.is_pinnable(backend, usable))
+        })
+    }
+
+    /// Returns `slots` with the pins that differ from it.
+    pub(super) fn with_pins(
+        &self,
+        slots: &Arc<Slots>,
+        usable: &[RankedBackend],
+        backends: &Backends,
+    ) -> Arc<Slots> {
+        let indexes = self.pins(usable).filter_map(|(slot, backend)| Some((slot, backends.index(&backend)?)));
+        let differing: BTreeMap<u16, BackendIndex> =
+            indexes.filter(|(slot, index)| slots.get(*slot) != *index).collect();
+        if differing.is_empty() { Arc::clone(slots) } else { Arc::new(slots.pinned(&differing)) }
+    }
+}
+
+impl Services {
+    pub(super) const fn has_picks(&self, plan: &ServicePlan) -> bool {
+        (plan.config.settings.has_picks || plan.balance.picks_until.is_some()) && !self.has_older_member
+    }
+
+    fn find(&self, service: &ServiceKey) -> Option<&ServicePlan> {
+        self.get(*self.positions.get(service)?)
+    }
+}
+
+impl Planner {
+    /// The service at this position.
+    pub(crate) fn service(&self, index: usize) -> Option<&Service> {
+        Some(&self.services.get(index)?.config)
+    }
+
+    /// The service with this key.
+    pub(crate) fn find(&self, service: &ServiceKey) -> Option<&Service> {
+        Some(&self.services.find(service)?.config)
+    }
+
+    /// Each service's backends for new flows.
+    pub(crate) fn usable(&self) -> Vec<Vec<RankedBackend>> {
+        self.services.iter().map(|plan| plan.usable.clone()).collect()
+    }
+
+    /// One service's backends for new flows.
+    pub fn usable_of(&self, service: &ServiceKey) -> &[RankedBackend] {
+        self.services.find(service).map_or(&[], |plan| &plan.usable)
+    }
+
+    /// Whether any service has picks or pins.
+    pub(crate) fn needs_load_scan(&self) -> bool {
+        !self.services.pinning.is_empty() || self.services_with_picks().next().is_some()
+    }
+
+    /// Whether the forwarder evicts half-open records.
+    pub(crate) const fn is_flooded(&self) -> bool {
+        self.services.is_flooded
+    }
+
+    /// The services that have picks, each with its position and its backends for new flows.
+    pub(crate) fn services_with_picks(&self) -> impl Iterator<Item = (u32, ServiceKey, &[RankedBackend])> {
+        let plans = (0..).zip(self.services.iter()).filter(|(_, plan)| self.services.has_picks(plan));
+        plans.map(|(index, plan)| (index, plan.config.key(), &plan.usable[..]))
+    }
+
+    /// Whether the flow's service has picks.
+    pub(crate) fn has_picks(&self, key: &FlowKey) -> bool {
+        self.services.of(key).is_some_and(|(_, plan)| self.services.has_picks(plan))
+    }
+
+    /// Gives a service picks until this time. Returns whether the forwarding plan changed.
+    pub(crate) fn lend_picks(&mut self, service: &ServiceKey, until: Instant) -> bool {
+        let index = self.services.positions.get(service).copied();
+        let plan = index.and_then(|index| self.services.get_mut(index)).filter(|plan| !plan.config.has_picks);
+        plan.is_some_and(|plan| plan.balance.picks_until.replace(until).is_none())
+    }
+
+    /// Returns whether the forwarding plan changed.
+    pub(crate) fn end_lent_picks(&mut self, now: Instant) -> bool {
+        let ended = self
+            .services
+            .iter_mut()
+            .filter_map(|plan| plan.balance.picks_until.take_if(|until| *until <= now));
+        ended.count() > 0
+    }
+
+    /// Whether the record is older than its backend's last recovery. That backend has probably restarted, and no member
+    /// sees the RSTs with which it ends such connections.
+    pub(crate) fn predates_recovery(&self, record: &Record) -> bool {
+        let plan = self.services.of(&record.key).map(|(_, plan)| plan);
+        plan.and_then(|plan| plan.balance.recovered_at.get(&record.backend))
+            .is_some_and(|at| record.created_at < *at)
+    }
+
+    /// The positions of the services with `affinity_timeout`, by their VIP and the length of the client's prefix.
+    pub(crate) fn pinning_services(&self) -> &BTreeMap<(IpAddr, u8), Vec<usize>> {
+        &self.services.pinning
+    }
+
+    /// Whether the backend keeps the clients of the service that are pinned to it.
+    pub(crate) fn is_pinnable(&self, service: &ServiceKey, backend: &BackendId) -> bool {
+        self.services.find(service).is_some_and(|plan| plan.is_pinnable(backend, &plan.usable))
+    }
+
+    /// Replaces the pins of each service for which `pins_of` returns any. Returns whether [`Self::set_usable`] must rebuild a
+    /// slot table.
+    pub(crate) fn set_pins(
+        &mut self,
+        pins_of: impl Fn(&SlotSpace) -> Option<BTreeMap<u16, BackendId>>,
+    ) -> bool {
+        let is_suspended = self.services.has_older_member;
+        let mut needs_rebuild = false;
+        for plan in self.services.iter_mut() {
+            let pins = match plan.config.slot_space().filter(|_| !is_suspended) {
+                Some(space) => pins_of(&space),
+                None => (!plan.balance.pins.is_empty()).then(BTreeMap::new),
+            };
+            let Some(pins) = pins else { continue };
+            plan.balance.pins = Arc::new(pins);
+            let wanted = plan.with_pins(&plan.unpinned_slots, &plan.usable, &self.backends);
+            if (wanted.pins(), wanted.backends()) != (plan.slots.pins(), plan.slots.backends()) {
+                plan.outdate_slots();
+                needs_rebuild = true;
+            }
+        }
+        needs_rebuild
+    }
+
+    /// Counts the pins that are in force.
+    pub(crate) fn pin_counts(&self) -> PinCounts {
+        let mut counts = PinCounts::new();
+        for plan in self.services.iter() {
+            for (_, backend) in plan.pins(&plan.usable) {
+                *counts.entry((plan.config.key(), backend)).or_default() += 1;
+            }
+        }
+        counts
+    }
+}

@@ -1,0 +1,167 @@
+//! Least connections, slow start, `affinity_timeout` and `phalanx rebalance`.
+
+use std::net::TcpStream;
+use std::process::Stdio;
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{Site, answers, udp_answers, until};
+
+use super::{SILENCE, Source, UDP, Variant, backends_of, kill_third_member};
+
+const PORT: u16 = 80;
+const PLAIN: Variant = Variant { forwarder: ForwarderKind::Rawsock, ipv6: false, source: Source::Applied };
+const LEAST: &str = "balance = \"least_connections\"";
+const STICKY: &str = "affinity = \"client\"\naffinity_timeout = \"10m\"";
+
+mod least_connections {
+    use super::load_is_even_and_survives_a_crash;
+    test_variants!(load_is_even_and_survives_a_crash);
+}
+
+mod affinity_timeout {
+    use super::clients_keep_their_backend;
+    test_variants!(clients_keep_their_backend);
+}
+
+fn counts(backends: &[u8]) -> [usize; 4] {
+    [0, 1, 2, 3].map(|backend| backends.iter().filter(|reached| **reached == backend).count())
+}
+
+/// Waits for the members' next turn, in which they fill their lists of picks. No interface shows that.
+fn until_picking(site: &Site) {
+    site.until_settled();
+    std::thread::sleep(SILENCE);
+}
+
+fn load_is_even_and_survives_a_crash(variant: Variant) {
+    let mut site = variant.site(3, 4, &[PORT]);
+    let clients = site.add_clients(10, 10);
+    let services = |site: &Site, backends| {
+        let service = |name, lines| site.service_on(0..backends, name, PORT, lines);
+        service("pool", LEAST) + &service("datagrams", UDP)
+    };
+    variant.deploy(&site, &services(&site, 2));
+    until_picking(&site);
+    let mut pool = site.connect_from(&clients, PORT);
+    let senders = site.udp_flows_from(&clients, PORT, SILENCE);
+    (0..2).for_each(|_| drop(udp_answers(&senders)));
+    let [first, second, ..] = counts(&backends_of(&pool));
+    assert!(first.abs_diff(second) <= 3, "{first} and {second}");
+
+    variant.deploy(&site, &services(&site, 4));
+    until_picking(&site);
+    let planned = site.run_ok(2, &["rebalance", "pool", "--dry-run"]);
+    assert!(planned.contains("would reset 50 of 100 connections"), "{planned}");
+    assert_eq!(counts(&backends_of(&pool))[2..], [0, 0], "a dry run changes nothing");
+    site.run_ok(2, &["rebalance", "pool", "--rate", "100"]);
+    // The clients are silent, so only a probe can have told them.
+    let mut reset = vec![false; pool.len()];
+    until("the surplus is reset", || {
+        let has_error = |stream: &TcpStream| stream.take_error().is_ok_and(|error| error.is_some());
+        reset.iter_mut().zip(&pool).for_each(|(is_reset, stream)| *is_reset |= has_error(stream));
+        reset.iter().filter(|is_reset| **is_reset).count() == 50
+    });
+    let mut reset = reset.into_iter();
+    pool.retain(|_| reset.next() == Some(false));
+    pool.extend(site.connect_from(&clients[..50], PORT));
+    let before = backends_of(&pool);
+    assert!(counts(&before).iter().all(|count| count.abs_diff(25) <= 5), "{:?}", counts(&before));
+
+    assert_eq!(counts(&udp_answers(&senders))[2..], [0, 0]);
+    site.run_ok(1, &["rebalance", "datagrams", "--rate", "100"]);
+    until("the UDP flows have moved", || counts(&udp_answers(&senders)).iter().all(|count| *count >= 10));
+    assert!(site.run_ok(3, &["events"]).contains("resetting 50 of 100 connections of service pool"));
+
+    kill_third_member(&mut site);
+    assert_eq!(answers(&pool), before.into_iter().map(Some).collect::<Vec<_>>());
+}
+
+fn clients_keep_their_backend(variant: Variant) {
+    let mut site = variant.site(3, 4, &[PORT, PORT + 1]);
+    let clients = site.add_clients(10, 8);
+    let (early, late) = clients.split_at(40);
+    let services = |site: &Site, backends| {
+        [("control", PORT), ("data", PORT + 1)]
+            .map(|(name, port)| site.service_on(0..backends, name, port, STICKY))
+            .concat()
+    };
+    let pinned = |site: &Site, member| {
+        let backends = site.ask(member, "/v1/services")["services"][0]["backends"].clone();
+        backends
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|one| one["pinned_clients"].as_u64())
+            .collect::<Vec<_>>()
+    };
+    variant.deploy(&site, &services(&site, 2));
+    let before = backends_of(&site.connect_from(early, PORT));
+    // Two clients may share a hash slot.
+    until("all members have the pins", || {
+        (1..=3).all(|member| pinned(&site, member).iter().sum::<u64>() >= 38)
+    });
+
+    variant.deploy(&site, &services(&site, 4));
+    let first =
+        site.ask(1, "/v1/services")["services"][0]["backends"][0]["address"].as_str().map(str::to_owned);
+    let first = first.expect("an address");
+    for command in [&["drain", "--host", &first, "--dry-run"][..], &["drain", "--host", &first]] {
+        assert!(site.run_ok(1, command).contains("except those of its clients"));
+    }
+    kill_third_member(&mut site);
+    assert_eq!(backends_of(&site.connect_from(early, PORT + 1)), before);
+    let [drained, _, third, fourth] = counts(&backends_of(&site.connect_from(late, PORT)));
+    assert!(drained <= 1 && third > 0 && fourth > 0, "new clients follow the change");
+
+    site.run_ok(1, &["drain", "--host", &first, "--deadline", "1s", "--wait"]);
+    until("the deadline has ended the pins", || (1..=2).all(|member| pinned(&site, member)[0] == 0));
+    assert_eq!(counts(&backends_of(&site.connect_from(early, PORT)))[0], 0);
+}
+
+#[test]
+fn rebalance_fails_if_a_member_is_lost_meanwhile() {
+    let mut site = PLAIN.site(3, 2, &[PORT]);
+    let clients = site.add_clients(4, 10);
+    PLAIN.deploy(&site, &site.service_on(0..1, "pool", PORT, LEAST));
+    let pool = site.connect_from(&clients, PORT);
+    backends_of(&pool);
+    PLAIN.deploy(&site, &site.service_on(0..2, "pool", PORT, LEAST));
+    let mut command = site.command(1, &["rebalance", "pool", "--rate", "2"]);
+    let command = command.stderr(Stdio::piped()).spawn().expect("the program");
+    until("the rebalance has begun", || site.run_ok(1, &["events"]).contains("resetting 20 of 40"));
+    kill_third_member(&mut site);
+    let output = command.wait_with_output().expect("its output");
+    assert!(
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("run the command again"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn backends_of_a_new_service_ramp_together() {
+    let site = PLAIN.site(2, 4, &[PORT]);
+    let lines = "slow_start = \"1h\"\nhealth = { kind = \"tcp\", interval = \"500ms\" }";
+    PLAIN.deploy(&site, &site.service_on(0..4, "web", PORT, lines));
+    until("all backends are in the first step", || {
+        (1..=2).all(|member| site.run_ok(member, &["services"]).matches("slow start, at 10 %").count() == 4)
+    });
+}
+
+#[test]
+fn added_backend_gets_its_share_slowly() {
+    let site = PLAIN.site(2, 2, &[PORT]);
+    let clients = site.add_clients(20, 10);
+    let deploy = |backends, time| {
+        PLAIN.deploy(&site, &site.service_on(0..backends, "web", PORT, &format!("slow_start = \"{time}\"")))
+    };
+    let on_second = || counts(&backends_of(&site.connect_from(&clients, PORT)))[1];
+    let is_ramping = |member| site.run_ok(member, &["services"]).contains("slow start, at");
+    deploy(1, "1h");
+    deploy(2, "1h");
+    assert!(is_ramping(1) && is_ramping(2));
+    // One in eleven, and then half, each within four standard deviations.
+    assert!((2..=35).contains(&on_second()));
+    deploy(2, "3s");
+    until("the ramp has ended", || !is_ramping(1) && !is_ramping(2));
+    assert!((70..=130).contains(&on_second()));
+}

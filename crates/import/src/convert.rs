@@ -2,8 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
-use phalanx_config::{MAX_WEIGHT, Protocol, shown};
+use phalanx_config::{MAX_AFFINITY_TIMEOUT, MAX_WEIGHT, Protocol, shown};
 
 use crate::ipvs::{Check, Director, Frontend, Method, Ports, Probe, RealServer, VirtualServer};
 use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_SERVICES};
@@ -27,7 +28,7 @@ pub(crate) fn services(
             limits::check(services.len() + 1, MAX_SERVICES, "services", &location)?;
             limits::check(entries, MAX_ENTRIES, "services and backends", &location)?;
             limits::check(check_bytes, MAX_CHECK_BYTES, "bytes of health checks", &location)?;
-            let mut service = service(server, location, address, ports, notes);
+            let mut service = service(server, location, address, ports, options.previous.is_some(), notes);
             let (name, key) = (service.name(), (address, ports, server.protocol));
             if let Some(first) = sockets.get(&key) {
                 notes.lost(
@@ -114,6 +115,7 @@ fn service(
     location: Location,
     address: IpAddr,
     ports: Ports,
+    has_takeover: bool,
     notes: &mut Notes,
 ) -> Service {
     let first = server.real_servers.iter().min_by_key(|real| real.is_sorry_server);
@@ -127,6 +129,8 @@ fn service(
         is_stateless: false,
         has_affinity: false,
         affinity_prefix: None,
+        affinity_timeout: None,
+        has_least_connections: false,
         idle_timeout: server.idle_timeout.clone(),
         gateway: None,
         is_gateway_guessed: false,
@@ -158,8 +162,8 @@ fn service(
         let why = "flows expire after 1 minute instead of 5, and then keep their backend unless the backends change";
         notes.harmless(&server.location, "UDP", why);
     }
-    schedule(server, &mut service, notes);
     persist(server, &mut service, notes);
+    schedule(server, &mut service, has_takeover, notes);
     schedule_each_packet(server, &mut service, notes);
     scale_weights(&mut service, notes);
     service
@@ -215,9 +219,25 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
     }
 }
 
-/// Approximates the scheduler with weights, spares and affinity.
-fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
+/// Returns why the service cannot balance by least connections, if it cannot.
+const fn obstacle_to_counting(service: &Service, has_takeover: bool) -> Option<&'static str> {
+    if matches!(service.protocol, Protocol::Udp) {
+        Some("least connections needs TCP")
+    } else if service.has_affinity {
+        Some("least connections does not work with persistence")
+    } else if has_takeover {
+        Some(
+            "least connections does not work during a takeover: add balance = \"least_connections\" when you remove previous",
+        )
+    } else {
+        None
+    }
+}
+
+/// Approximates the scheduler with weights, spares, affinity and least connections.
+fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, notes: &mut Notes) {
     let At { value: name, location } = &server.scheduler;
+    let obstacle = obstacle_to_counting(service, has_takeover);
     let has_sorry_server = service.backends.iter().any(|backend| backend.is_spare);
     let mut regular: Vec<&mut Backend> =
         service.backends.iter_mut().filter(|backend| !backend.is_spare && backend.weight > 0).collect();
@@ -255,6 +275,14 @@ fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
         "dh" | "lblc" | "lblcr" => {
             Some(becomes("weighted hashing, which does not keep a VIP on one backend"))
         }
+        "lc" | "wlc" | "sed" | "nq" | "twos" => match obstacle {
+            Some(why) => Some(becomes(&format!("{hashing}, because {why}"))),
+            None => {
+                service.has_least_connections = true;
+                let why = "a new connection goes to the backend with the fewest for its weight";
+                return notes.harmless(location, becomes("least connections"), why);
+            }
+        },
         _ => Some(becomes(&format!("{hashing}, which does not count connections"))),
     };
     match difference.filter(|_| has_choice) {
@@ -268,11 +296,20 @@ fn schedule(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
 fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
     if let Some(At { value: seconds @ 1.., location }) = &server.persistence {
         service.has_affinity = true;
-        let what = format!(
-            "persistence becomes client affinity; its timeout of {seconds} s has no counterpart, because a client keeps \
-             its backend until the backends change"
-        );
-        notes.changed(location, what);
+        let timeout = Duration::from_secs((*seconds).into());
+        let is_stateless = server.one_packet.is_some() && service.protocol == Protocol::Udp;
+        service.affinity_timeout = (!is_stateless).then(|| timeout.min(MAX_AFFINITY_TIMEOUT));
+        if is_stateless {
+            let what = "persistence becomes client affinity without a timeout, because a stateless service remembers no \
+                        client: a change of the backends moves some";
+            notes.changed(location, what);
+        } else if timeout > MAX_AFFINITY_TIMEOUT {
+            notes
+                .changed(location, format!("the persistence timeout of {seconds} s is shortened to one day"));
+        } else {
+            let why = "a client keeps its backend for the same time, and a hash of its address chooses the first one";
+            notes.harmless(location, "persistence becomes client affinity with a timeout", why);
+        }
         let whole_address = if service.address.is_ipv4() { 32 } else { 128 };
         service.affinity_prefix = server.granularity.clone().filter(|prefix| prefix.value != whole_address);
     } else if let Some(granularity) = &server.granularity {

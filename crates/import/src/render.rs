@@ -68,6 +68,8 @@ pub(crate) fn service(service: &Service) -> String {
     out.optional("stateless", service.is_stateless.then_some(true));
     out.optional("affinity", service.has_affinity.then_some("client"));
     out.optional("affinity_prefix", service.affinity_prefix.as_ref().map(|at| at.value));
+    out.optional("affinity_timeout", service.affinity_timeout.map(duration));
+    out.optional("balance", service.has_least_connections.then_some("least_connections"));
     out.optional("idle_timeout", service.idle_timeout.as_ref().map(|at| duration(at.value)));
     // IPVS rejects new connections while a service has no usable real server.
     let is_checked = service.backends.iter().any(|backend| backend.check.is_some());

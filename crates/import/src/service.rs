@@ -21,6 +21,8 @@ pub(crate) struct Service {
     pub(crate) is_stateless: bool,
     pub(crate) has_affinity: bool,
     pub(crate) affinity_prefix: Option<At<u8>>,
+    pub(crate) affinity_timeout: Option<Duration>,
+    pub(crate) has_least_connections: bool,
     pub(crate) idle_timeout: Option<At<Duration>>,
     pub(crate) gateway: Option<At<IpAddr>>,
     /// True if the input does not show which floating address the backends route through.

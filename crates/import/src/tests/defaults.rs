@@ -19,8 +19,7 @@ fn granularity_and_port_0_imply_persistence() {
     with("persistence_timeout 0").lacks("affinity");
     for timeout in ["", "persistence_timeout 0"] {
         with(&format!("persistence_granularity 255.255.255.0\n{timeout}"))
-            .has("affinity = \"client\"\naffinity_prefix = 24")
-            .notes(3, "360 s");
+            .has("affinity = \"client\"\naffinity_prefix = 24\naffinity_timeout = \"6m\"");
     }
     for mask in ["24", "255.0.255.0"] {
         with(&format!("persistence_granularity {mask}"))
@@ -28,7 +27,7 @@ fn granularity_and_port_0_imply_persistence() {
             .lacks("affinity_prefix")
             .notes(3, "not a netmask");
     }
-    accepted(server(ONE).replace(" 80", " 0")).has("affinity = \"client\"").notes(1, "360 s");
+    accepted(server(ONE).replace(" 80", " 0")).has("affinity = \"client\"\naffinity_timeout = \"6m\"");
     let ipv6 = server("persistence_granularity 64\nreal_server 2001:db8:1::21 80");
     accepted(ipv6.replace("192.0.2.1", "2001:db8::1")).has("affinity_prefix = 64");
     let group = "virtual_server_group g {\n192.0.2.1 80\n192.0.2.2\n}\n".to_owned();
@@ -39,9 +38,9 @@ fn granularity_and_port_0_imply_persistence() {
 #[test]
 fn missing_or_unknown_scheduler_counts_connections() {
     let with = |lines: &str| accepted(server(&format!("{lines}\n{ONE}\nreal_server 10.0.1.22 80")));
-    with("").notes(1, "changed: scheduler wlc becomes weighted hashing, which does not count");
+    with("").has("balance = \"least_connections\"").notes(1, "scheduler wlc becomes least connections");
     with("lb_algo loadbalance").notes(1, "scheduler wlc").notes(3, "expected a scheduler");
-    with("lb_algo wrr").is_silent_on("does not count");
+    with("lb_algo wrr").lacks("balance =");
 }
 
 #[test]

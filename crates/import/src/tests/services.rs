@@ -12,14 +12,15 @@ fn direct_routing_pair_becomes_a_dry_start() {
         .has("seeds = [\"10.0.1.11\", \"10.0.1.12\"]\nanswer_arp = true")
         .has("advertise = false")
         .has("interfaces = [\"eth0\"]")
-        .has("port = 443\nmethod = \"l2\"\naffinity = \"client\"\naffinity_prefix = 24\nidle_timeout = \"30m\"")
+        .has("port = 443\nmethod = \"l2\"\naffinity = \"client\"\naffinity_prefix = 24")
+        .has("affinity_timeout = \"50s\"\nidle_timeout = \"30m\"")
         .has("[service.health]\nkind = \"tcp\"\ntarget = \"backend\"\ninterval = \"6s\"\nretry_interval = \"1s\"\ntimeout = \"3s\"\nrise = 1\nfall = 2")
         .has("address = \"10.0.1.21\"\nweight = 3")
         .has("address = \"10.0.1.22\"\nweight = 1")
         .lacks("[service.backend.health]")
         .notes(20, "left out: address 10.0.1.101")
         .notes(25, "wrr becomes weighted hashing")
-        .notes(27, "50 s has no counterpart")
+        .notes(27, "persistence becomes client affinity with a timeout")
         .notes(37, "left out: notify_down");
 }
 
@@ -132,8 +133,22 @@ fn schedulers_become_weights_spares_or_affinity() {
     with("lb_algo fo").has("weight = 5\n").has("weight = 2\nspare = true");
     with("lb_algo sh").has("affinity = \"client\"");
     with("lb_algo mh\nmh-port").lacks("affinity");
-    with("persistence_timeout").has("affinity = \"client\"").notes(3, "360 s");
+    with("persistence_timeout").has("affinity = \"client\"\naffinity_timeout = \"6m\"");
+    with("persistence_timeout 100000").notes(3, "shortened to one day");
     accepted("-A -t 192.0.2.1:80 -M 255.0.0.0").lacks("affinity").notes(1, "persistence is off");
+}
+
+#[test]
+fn counting_schedulers_become_least_connections_where_it_can_apply() {
+    let file = |lines: &str| server(&format!("{lines}\n{TWO}"));
+    let setting = "balance = \"least_connections\"";
+    accepted(file("lb_algo wlc")).has(setting).has("weight = 2");
+    accepted(file("lb_algo lc")).has(setting).lacks("weight = 2");
+    accepted(file("lb_algo wlc\nprotocol UDP")).lacks(setting).notes(3, "needs TCP");
+    accepted(file("lb_algo wlc\npersistence_timeout 50")).lacks(setting).notes(3, "with persistence");
+    let previous = Some(Previous { address: "10.0.1.5".parse().unwrap(), method: None });
+    let imported = accepted_with(file("lb_algo wlc"), &Options { previous, ..options() });
+    imported.lacks(&format!("\n{setting}")).notes(3, "during a takeover");
 }
 
 #[test]

@@ -206,10 +206,12 @@ impl Backends {
         let mut selection = Selection::new(file, services, health.with_wavering(&self.checks));
         let lists = services.iter().zip(&mut selection.usable);
         let lists = lists.map(|(service, usable)| {
-            // The backends to which a service fails open are as cold as any when they return.
-            let fails_open =
-                service.slow_start.is_some() && selection.health.usable(service).fallback.fail_open;
-            (service.key(), service.slow_start, if fails_open { &mut [] } else { &mut usable[..] })
+            // Backends that are used only for lack of a healthy one are as cold as any when they pass their checks.
+            let has_passed = |one: &RankedBackend| {
+                selection.health.get(service.key(), one.id).is_none_or(Health::is_usable)
+            };
+            let usable = if usable.iter().any(has_passed) { &mut usable[..] } else { &mut [] };
+            (service.key(), service.slow_start, usable)
         });
         self.slow_start.apply(Instant::now(), !is_joining, lists);
         selection

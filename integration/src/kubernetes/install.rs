@@ -35,10 +35,13 @@ impl Cluster {
         self.apply_chart("upgrade --reuse-values", values);
     }
 
-    /// Returns the error of an upgrade with these values, which Helm must refuse or report as failed.
-    pub fn refused_upgrade(&self, values: &Value) -> String {
+    /// Returns the error of an upgrade that replaces these of the chart's values, which Helm must refuse or report as failed.
+    pub fn refused_upgrade(&self, changes: &Value) -> String {
+        // With --reuse-values, Helm removes nothing.
+        let mut values: Value = serde_json::from_str(&self.helm("get values phalanx --output json")).unwrap();
+        values.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         fs::write(self.directory.join("values.json"), values.to_string()).unwrap();
-        let options = "--reuse-values --values values.json --wait --timeout 60s";
+        let options = "--reset-values --values values.json --wait --timeout 60s";
         let arguments = format!("upgrade {options} phalanx {} -n {NAMESPACE}", chart());
         let mut command = control_plane::client("helm", &self.directory, &arguments);
         let result = self.network.control.netns.enter(|| command.output()).unwrap().unwrap();

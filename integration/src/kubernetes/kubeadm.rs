@@ -72,7 +72,11 @@ impl KubeadmNodes {
     /// Runs a shell command on a node, in its directory, with the node's files and processes.
     pub fn shell(&self, index: usize, line: &str) -> Output {
         let inside = self.nodes[index].processes("containerd --config")[0].to_string();
-        let own = [self.home(index).join("bin"), program().parent().unwrap().to_owned()];
+        // The program under test may have another name.
+        let own = [self.home(index).join("bin")];
+        if !own[0].join("phalanx").exists() {
+            std::os::unix::fs::symlink(program(), own[0].join("phalanx")).unwrap();
+        }
         let path = env::var_os("PATH").unwrap_or_default();
         let mut command = Command::new("nsenter");
         command.args(["--all", "--wd", "--target", &inside, "sh", "-ec", line]).env_clear();

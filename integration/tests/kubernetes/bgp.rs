@@ -136,7 +136,7 @@ fn routes_follow_nodes_and_pods(cluster: &Cluster) {
 /// The pool is in no subnet of the nodes, so ARP cannot replace its routes.
 fn removal_of_bgp_stops_at_the_first_member(cluster: &Cluster) {
     let pools = json!([{"name": "routed", "addresses": ["198.51.100.0/28"]}]);
-    let error = cluster.refused_upgrade(&json!({"bgp": null, "pools": pools}));
+    let error = cluster.refused_upgrade(&json!({"bgp": {}, "pools": pools}));
     assert!(error.contains("UPGRADE FAILED"), "{error}");
     assert_eq!(next_hops(cluster, VIP), NODES - 1);
     await_tcp(&cluster.network.client, VIP, ECHO);

@@ -50,8 +50,12 @@ impl Lab {
         }
     }
 
-    /// Returns the members' current backend table, unless there are no members or no usable backends.
+    /// Returns the members' current backend table, unless there are no members or no usable backends, or the table
+    /// depends on the members' history.
     fn hashed_backends(&self) -> Option<HashedBackendTable> {
+        if ["affinity", "slow_start"].iter().any(|setting| self.options.service_lines.contains(setting)) {
+            return None;
+        }
         // An unhealthy backend gets no new flows, like a drained one.
         let usable: Vec<BackendLine> = self
             .backends

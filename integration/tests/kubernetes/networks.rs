@@ -134,7 +134,13 @@ fn uninstalling_leaves_nothing(cluster: &Cluster) {
         assert!(ask(&network.client, (vip, ECHO).into(), SOON / 15).is_some(), "{}", node.name);
         let filters =
             node.netns.enter(|| Command::new("tc").args("filter show dev eth0 ingress".split(' ')).output());
-        assert_eq!(String::from_utf8_lossy(&filters.unwrap().unwrap().stdout), "");
+        // The manual names the redirect to the second interface as an exception.
+        let filters = String::from_utf8(filters.unwrap().unwrap().stdout).unwrap();
+        assert_eq!(
+            filters.matches(" handle ").count(),
+            filters.matches("Redirect to device eth1").count(),
+            "{filters}"
+        );
         assert!(!ip(&node.netns, "rule").contains("blackhole") && !ip(&node.netns, "link").contains("phx"));
     }
 }

@@ -176,7 +176,7 @@ impl Wire {
             match frame.first_chunk() {
                 Some(&ROUTER_MAC) => emitted.push(Emitted::Frame(frame)),
                 Some(&CLIENTS_MAC) => emitted.push(Emitted::ToClient(frame[14..].to_vec())),
-                Some(&KERNEL_MAC) => {
+                Some(&KERNEL_MAC) if !is_from_host(&frame) => {
                     self.by_kernel.fetch_add(1, Ordering::Relaxed);
                 }
                 // Ignore the host's own traffic, such as neighbour discovery.
@@ -189,6 +189,15 @@ impl Wire {
 impl Default for Wire {
     fn default() -> Self {
         Self::new()
+    }
+}
+
+/// Whether the host made the frame itself, as it does when a member probes its gateway.
+fn is_from_host(frame: &[u8]) -> bool {
+    match frame[12..] {
+        [0x08, 0x06, ..] => true,
+        [0x08, 0x00, ..] => frame.get(26..30) == Some(&[10, 0, 0, 1]),
+        _ => false,
     }
 }
 

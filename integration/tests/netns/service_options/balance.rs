@@ -9,7 +9,8 @@ use phalanx_integration::{Site, answers, udp_answers, until};
 use super::{SILENCE, Source, UDP, Variant, backends_of, kill_third_member};
 
 const PORT: u16 = 80;
-const PLAIN: Variant = Variant { forwarder: ForwarderKind::Rawsock, ipv6: false, source: Source::Applied };
+pub(super) const PLAIN: Variant =
+    Variant { forwarder: ForwarderKind::Rawsock, ipv6: false, source: Source::Applied };
 const LEAST: &str = "balance = \"least_connections\"";
 const STICKY: &str = "affinity = \"client\"\naffinity_timeout = \"10m\"";
 

@@ -24,6 +24,14 @@ pub fn ip(netns: &Netns, arguments: &str) -> String {
     stdout_of(netns, Command::new("ip").args(arguments.split(' ')))
 }
 
+/// Returns the number of packets that an interface has received. A merged one counts once.
+#[track_caller]
+pub fn received_packets(netns: &Netns, interface: &str) -> u64 {
+    let links: serde_json::Value =
+        serde_json::from_str(&ip(netns, &format!("-json -stats link show {interface}"))).expect("JSON");
+    links[0]["stats64"]["rx"]["packets"].as_u64().expect("a counter")
+}
+
 /// Converts a command's output to text.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()

@@ -23,7 +23,7 @@ use phalanx::lab::network::Host;
 use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 
-pub use self::command::{ip, output, stdout_of, text};
+pub use self::command::{ip, output, received_packets, stdout_of, text};
 pub use self::fixture::{
     Connection, Daemons, FLOWS, MANY, Site, SiteBuilder, SiteDirectory, answers, backend_line, backends,
     directory, hosts, udp_answers,

@@ -27,9 +27,7 @@ const BLOCK_TIMEOUT_MS: u32 = 1;
 /// The headroom of a frame, for the encapsulation and the virtio header that precedes it when it is sent.
 const RESERVE: usize = HEADROOM + 32;
 
-/// `struct virtio_net_hdr` (virtio 1.2 §5.1.6), without `num_buffers`.
-pub(crate) const VNET_HEADER: usize = 10;
-const NEEDS_CHECKSUM: u8 = 1;
+const VNET_HEADER: usize = Offload::VNET_HEADER;
 
 /// The length of a VLAN tag (IEEE 802.1Q), which follows the two MAC addresses.
 const VLAN_TAG: usize = 4;
@@ -187,7 +185,7 @@ impl Block<'_> {
             };
             let mut start = mac - FRAME_HEADER;
             let mut offload =
-                storage[start - VNET_HEADER..].first_chunk::<VNET_HEADER>().map(read_vnet_header);
+                storage[start - VNET_HEADER..].first_chunk::<VNET_HEADER>().map(Offload::from_vnet_header);
             if header.tp_status & libc::TP_STATUS_VLAN_VALID != 0 {
                 restore_vlan_tag(storage, &mut start, &mut offload, &header);
             }
@@ -266,37 +264,6 @@ fn restore_vlan_tag(
             .merged
             .map(|merged| Merged { header_length: merged.header_length.saturating_add(behind), ..merged });
     }
-}
-
-fn read_vnet_header(header: &[u8; VNET_HEADER]) -> Offload {
-    let [flags, kind, h0, h1, g0, g1, s0, s1, o0, o1] = *header;
-    let size = u16::from_ne_bytes([g0, g1]);
-    Offload {
-        checksum: (flags & NEEDS_CHECKSUM != 0)
-            .then(|| (u16::from_ne_bytes([s0, s1]), u16::from_ne_bytes([o0, o1]))),
-        merged: (kind != 0 && size != 0).then(|| Merged {
-            kind,
-            size,
-            header_length: u16::from_ne_bytes([h0, h1]),
-        }),
-    }
-}
-
-/// Encodes `offload` as a virtio header for the kernel.
-#[inline]
-pub(crate) fn vnet_header(offload: Offload) -> [u8; VNET_HEADER] {
-    let mut header = [0; VNET_HEADER];
-    if let Some((start, offset)) = offload.checksum {
-        header[0] = NEEDS_CHECKSUM;
-        header[6..8].copy_from_slice(&start.to_ne_bytes());
-        header[8..10].copy_from_slice(&offset.to_ne_bytes());
-    }
-    if let Some(merged) = offload.merged {
-        header[1] = merged.kind;
-        header[2..4].copy_from_slice(&merged.header_length.to_ne_bytes());
-        header[4..6].copy_from_slice(&merged.size.to_ne_bytes());
-    }
-    header
 }
 
 /// Opens an unbound packet socket, which receives nothing yet.
@@ -428,24 +395,4 @@ pub(crate) fn take_drops(socket: &OwnedFd) -> u64 {
         )
     };
     if result < 0 { 0 } else { u64::from(statistics.tp_drops) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn offload_round_trips_through_virtio_header() {
-        let merged = Merged { kind: 1, size: 1448, header_length: 66 };
-        for offload in [
-            Offload::NONE,
-            Offload { checksum: Some((34, 16)), merged: None },
-            Offload { checksum: Some((34, 16)), merged: Some(merged) },
-            Offload { checksum: None, merged: Some(merged) },
-        ] {
-            assert_eq!(read_vnet_header(&vnet_header(offload)), offload);
-        }
-        // A GSO type without a segment size means a plain frame.
-        assert_eq!(read_vnet_header(&[0, 1, 0, 0, 0, 0, 0, 0, 0, 0]), Offload::NONE);
-    }
 }

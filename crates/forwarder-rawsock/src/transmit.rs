@@ -17,7 +17,7 @@ use phalanx_forwarder::counters::SharedCounters;
 use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Merged, Offload};
 
-use crate::receive_ring::{self, VNET_HEADER, vnet_header};
+use crate::receive_ring;
 
 /// The most frames per system call. Larger batches gain nothing, and delay their first frames.
 const BATCH: usize = 64;
@@ -42,6 +42,8 @@ const ETHERNET_HEADER: usize = 14;
 pub(crate) struct Transmit {
     engine: Arc<Engine>,
     egresses: Vec<Egress>,
+    /// Whether packet sockets accept merged UDP datagrams (`virtio_net_hdr_to_skb` in include/linux/virtio_net.h).
+    pub(crate) segments_udp: bool,
 }
 
 struct Egress {
@@ -81,7 +83,7 @@ unsafe impl Send for Queue {}
 
 impl Transmit {
     pub(crate) fn new(engine: Arc<Engine>) -> Self {
-        Self { engine, egresses: Vec::new() }
+        Self { engine, egresses: Vec::new(), segments_udp: phalanx_netlink::is_kernel_at_least(6, 2) }
     }
 
     /// Queues a frame without copying it.
@@ -103,7 +105,9 @@ impl Transmit {
             offload = without_ethernet(offload);
         }
         let has_header = offload != Offload::NONE;
-        if has_header && !(frame.move_head(-(VNET_HEADER as isize)) && frame.write(0, vnet_header(offload))) {
+        if has_header
+            && !(frame.move_head(-(Offload::VNET_HEADER as isize)) && frame.write(0, offload.vnet_header()))
+        {
             return counters.count_drop(Reason::Malformed);
         }
         let bytes = frame.bytes();

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  ring of each interface ──► blocks ──► 64 frames a batch: rewrite::process ──► Transmit ──► sendmmsg
-//!  UDP socket of the hand-off port ──► hand-offs that the kernel reassembled ──►┘         └─► RoutedSender: ICMP, NAT replies
+//!  UDP socket of the hand-off port ──► hand-offs that the kernel reassembled ──►┘         └─► RoutedSender: ICMP, and NAT replies without a known next hop
 //! ```
 
 use std::io;
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,8 +16,8 @@ use std::time::Duration;
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
 use phalanx_forwarder::engine::{Engine, Prefetcher};
 use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
-use phalanx_forwarder::{Drop as Reason, STALE_AFTER};
-use phalanx_netlink::RoutedSender;
+use phalanx_forwarder::{Drop as Reason, NextHop, STALE_AFTER};
+use phalanx_netlink::{RoutedLink, RoutedSender};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::socket_error;
 
@@ -228,6 +228,21 @@ impl Sink for Output<'_> {
 
     fn path_mtu(&mut self, ip_packet: &[u8]) -> io::Result<u16> {
         self.clients.path_mtu(ip_packet)
+    }
+
+    fn client_hop(&mut self, source: IpAddr, client: IpAddr) -> Option<NextHop> {
+        let RoutedLink { interface, source, destination, mtu } = self.clients.link(source, client)?;
+        Some(NextHop { interface, source_mac: source.0, destination_mac: destination.0, mtu, group: 0 })
+    }
+
+    fn segments_udp(&self) -> bool {
+        self.transmit.segments_udp
+    }
+
+    fn send_now(&mut self, interface: u32, frame: &mut FrameBuf<'_>, offload: Offload) {
+        // SAFETY: the flush follows at once.
+        unsafe { self.transmit.push(interface, frame, offload) };
+        self.transmit.flush();
     }
 
     fn pass(&mut self) {

@@ -1,9 +1,9 @@
 //! Explains why the kernel did not load a program.
 
-use std::ffi::CStr;
 use std::io;
 
 use aya::programs::ProgramError;
+use phalanx_netlink::kernel_release;
 
 use crate::StartError;
 
@@ -12,16 +12,6 @@ const QUOTED_LINES: usize = 3;
 
 /// The lines that the verifier appends to every log (`print_verification_stats` in kernel/bpf/verifier.c).
 const STATISTICS: [&str; 3] = ["verification time", "stack depth", "processed "];
-
-/// The running kernel's version, as `uname -r` prints it.
-pub(crate) fn kernel_release() -> String {
-    // SAFETY: `utsname` consists of byte arrays, for which zero is a valid value.
-    let mut name: libc::utsname = unsafe { std::mem::zeroed() };
-    // SAFETY: the pointer is valid, which rules out the only error of uname(2).
-    unsafe { libc::uname(&raw mut name) };
-    // SAFETY: the kernel terminates each field with a zero.
-    unsafe { CStr::from_ptr(name.release.as_ptr()) }.to_string_lossy().into_owned()
-}
 
 /// The error for a program that did not load.
 pub(crate) fn refused(program: &'static str, error: &ProgramError) -> StartError {

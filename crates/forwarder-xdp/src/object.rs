@@ -12,10 +12,11 @@ use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use phalanx_flow::microflow_cache;
 use phalanx_flow::siphash::siphash;
 use phalanx_forwarder::engine::TableLimits;
+use phalanx_netlink::kernel_release;
 
 use crate::abi::{APPLY, BLOCK_WORDS, ENTRY, STAGES};
 use crate::half_open_set::SET_FLOWS;
-use crate::load_error::{chain, kernel_release, refused};
+use crate::load_error::{chain, refused};
 use crate::maps::pinned_maps;
 use crate::{Config, StartError, pins, slot_table, tuple_filter};
 

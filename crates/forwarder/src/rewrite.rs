@@ -13,12 +13,15 @@
 //!
 //! Frames are rewritten in place, and the caller's [`Sink`] sends them.
 
+mod merged_datagrams;
 mod nat;
+mod offload;
 mod oversize_frames;
 mod probes;
 mod resets;
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
 use phalanx_flow::decide::Outcome;
@@ -36,6 +39,7 @@ use crate::engine::{Batch, HeldFrame, Target, lock};
 use crate::plan::NextHop;
 use crate::traffic::Traffic;
 pub use nat::execute_nat_reply;
+pub use offload::{Merged, Offload};
 pub use probes::{LocalFrame, echo_frame, probe_frame};
 pub use resets::reset_probe;
 
@@ -44,51 +48,6 @@ const ETHERNET: usize = 14;
 
 /// The minimum IPv6 MTU (RFC 8200 §5). Senders do not go below it, whatever an ICMP error reports.
 const MIN_MTU_V6: u16 = 1280;
-
-/// The work that a frame's sender left to the NIC, in the terms of `struct virtio_net_hdr` (virtio 1.2 §5.1.6).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Offload {
-    /// Set if the checksum is partial, which means that it holds only the pseudo-header sum. The values are
-    /// `csum_start`, from the start of the frame, and `csum_offset`, from there.
-    pub checksum: Option<(u16, u16)>,
-    /// Set if the frame contains several segments (GRO, GSO).
-    pub merged: Option<Merged>,
-}
-
-/// The GSO parameters of a frame that contains several segments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Merged {
-    /// `VIRTIO_NET_HDR_GSO_*`, with its ECN bit.
-    pub kind: u8,
-    /// The payload of one segment in bytes. Never 0.
-    pub size: u16,
-    /// The length of all headers, including Ethernet. Only a hint.
-    pub header_length: u16,
-}
-
-impl Merged {
-    /// The length of the IP packet that carries a full segment of `packet`.
-    fn segment_length(self, packet: &Packet) -> u16 {
-        packet.payload_offset().saturating_sub(packet.l3_offset).saturating_add(self.size)
-    }
-}
-
-impl Offload {
-    /// A plain frame that needs no offload.
-    pub const NONE: Self = Self { checksum: None, merged: None };
-
-    /// Adjusts the offsets after the frame's head has moved by `delta` bytes. A positive `delta` means that bytes were
-    /// removed.
-    fn moved(self, delta: isize) -> Self {
-        let shift = |offset: u16| {
-            u16::try_from(isize::try_from(offset).unwrap_or(0).saturating_sub(delta)).unwrap_or(0)
-        };
-        Self {
-            checksum: self.checksum.map(|(start, offset)| (shift(start), offset)),
-            merged: self.merged.map(|merged| Merged { header_length: shift(merged.header_length), ..merged }),
-        }
-    }
-}
 
 /// Receives the output of the packet path.
 pub trait Sink {
@@ -105,6 +64,22 @@ pub trait Sink {
     /// The MTU of the route that [`Self::to_client`] takes for this packet.
     fn path_mtu(&mut self, ip_packet: &[u8]) -> io::Result<u16>;
 
+    /// The next hop that [`Self::to_client`] would use, if [`Self::frame`] can send there. Such a frame is batched, and stays
+    /// merged.
+    fn client_hop(&mut self, _source: IpAddr, _client: IpAddr) -> Option<NextHop> {
+        None
+    }
+
+    /// Whether [`Self::send_now`] accepts merged UDP datagrams.
+    fn segments_udp(&self) -> bool {
+        false
+    }
+
+    /// Like [`Self::frame`], but the frame's memory is valid only during the call.
+    fn send_now(&mut self, interface: u32, frame: &mut FrameBuf<'_>, _offload: Offload) {
+        self.copy(interface, frame.bytes());
+    }
+
     /// Leaves the frame to the kernel.
     fn pass(&mut self);
 }
@@ -114,6 +89,7 @@ pub trait Sink {
 pub struct Scratch {
     segments: Vec<u8>,
     fragments: Vec<u8>,
+    datagrams: merged_datagrams::MergedDatagrams,
 }
 
 /// Processes one frame that arrived on the interface `ingress`.
@@ -148,7 +124,7 @@ pub fn process_datagram<S: Sink>(
     batch: &Batch<'_>,
     scratch: &mut Scratch,
     frame: &mut FrameBuf<'_>,
-    from: std::net::IpAddr,
+    from: IpAddr,
     sink: &mut S,
 ) {
     let outer = probes::datagram(frame, from);

@@ -2,6 +2,7 @@
 //!
 //! Each driver watches one part of the kernel's state, passes it to the forwarder, and reports what is wrong.
 
+pub mod decapsulation;
 pub mod drop_after_leave;
 mod hairpin;
 mod interfaces;

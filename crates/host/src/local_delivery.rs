@@ -64,6 +64,11 @@ impl DeliveryDevice {
     /// Configures the device `name` and sets it up. Each read from `output` must return, without blocking, one IP
     /// packet that the host has sent through the device.
     pub fn start(name: &str, output: OwnedFd) -> anyhow::Result<Self> {
+        Self::start_with(name, output, 0)
+    }
+
+    /// Like [`Self::start`], for an `output` that has a header of `header_bytes` before each packet.
+    pub(crate) fn start_with(name: &str, output: OwnedFd, header_bytes: usize) -> anyhow::Result<Self> {
         let mut netlink = Netlink::open()?;
         let index = netlink.link(name)?.index;
         netlink.set_mtu(index, MTU.into())?;
@@ -76,7 +81,7 @@ impl DeliveryDevice {
         let router = ReplyRouter::open().context("cannot open a raw socket for UDP replies")?;
         netlink.set_up(index)?;
 
-        let (name, mut packet) = (name.to_owned(), vec![0; MTU.into()]);
+        let (name, mut packet) = (name.to_owned(), vec![0; header_bytes + usize::from(MTU)]);
         let thread = Poller::spawn("local-delivery", File::from(output), move |mut output, event| {
             match event {
                 // udev applies the distribution's sysctls to a new device some time after its creation, and
@@ -89,7 +94,9 @@ impl DeliveryDevice {
                 Event::Readable => {
                     for _ in 0..BURST {
                         match output.read(&mut packet) {
-                            Ok(length) => router.route(&mut packet[..length]),
+                            Ok(length) => {
+                                router.route(packet.get_mut(header_bytes..length).unwrap_or_default())
+                            }
                             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                             Err(error) => return Err(error),
                         }

@@ -15,6 +15,7 @@ pub mod classic_bpf;
 mod discovery;
 mod error;
 mod ethernet_sender;
+mod kernel_version;
 mod link;
 mod link_settings;
 mod multicast_groups;
@@ -32,7 +33,7 @@ mod stacked_interfaces;
 mod tc;
 mod tcx;
 mod tun;
-mod udp_tunnel_socket;
+mod tunnel_sockets;
 mod xdp_features;
 
 pub use address::Address;
@@ -41,6 +42,7 @@ pub use classic_bpf::BpfInstruction;
 pub use discovery::{DiscoveryPacket, DiscoverySocket};
 pub use error::Error;
 pub use ethernet_sender::FrameSender;
+pub use kernel_version::{is_kernel_at_least, kernel_release};
 pub use link::{Link, Mac, Veth, XdpProgram};
 pub use link_settings::SourceValidation;
 pub use nat_exemptions::{Exemptions, NatExemptions};
@@ -49,14 +51,14 @@ pub use nic_offloads::{has_gro, has_lro, merge_received, prepare_xdp_peer, switc
 pub use packet_socket::{EthernetSocket, capture_ipv4, capture_sent_resets};
 pub use route::{Family, Hop, Lookup, MAIN_TABLE, NextHop, Route, RouteKind, STATIC};
 pub use route_probe::lacks_route;
-pub use routed_sender::RoutedSender;
+pub use routed_sender::{RoutedLink, RoutedSender};
 pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use socket::Netlink;
 pub use stacked_interfaces::{nics, stack};
 pub use tc::{BpfFilter, Filter};
 pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink};
 pub use tun::Tun;
-pub use udp_tunnel_socket::tunnel_socket;
+pub use tunnel_sockets::{Decapsulated, TunnelReceiver, tunnel_socket};
 pub use xdp_features::Netdev;
 
 /// The result type of this crate's operations.

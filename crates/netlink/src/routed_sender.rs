@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use self::output_path::{OutputPath, addresses};
 use self::resolver::{Neighbour, Resolver};
-use crate::{Lookup, Netlink, RouteKind};
+use crate::{Lookup, Mac, Netlink, RouteKind};
 
 /// How long a route is cached. The kernel reports neither a learned path MTU nor a redirect, so routes must expire.
 const ROUTE_LIFETIME: Duration = Duration::from_secs(1);
@@ -36,11 +36,25 @@ pub struct RoutedSender {
     routes_expire: Instant,
 }
 
+/// The link on which packets leave for a destination, for a caller that sends the frames itself.
+#[derive(Clone, Copy, Debug)]
+pub struct RoutedLink {
+    /// The interface's index.
+    pub interface: u32,
+    /// The interface's MAC address. It has no meaning on an interface without Ethernet headers.
+    pub source: Mac,
+    /// The neighbour's MAC address.
+    pub destination: Mac,
+    /// The route's MTU.
+    pub mtu: u16,
+}
+
 /// The way by which a packet leaves.
 #[derive(Clone, Copy, Debug)]
 enum Path {
     Link {
         neighbour: Neighbour,
+        source: Mac,
         mtu: u16,
     },
     /// Only the kernel's output path can deliver the packet.
@@ -64,7 +78,7 @@ impl RoutedSender {
     /// Fails with `EMSGSIZE` if the packet exceeds [`Self::path_mtu`] and has not been fragmented.
     pub fn send(&mut self, packet: &[u8]) -> io::Result<()> {
         let now = Instant::now();
-        match self.path(now, packet)? {
+        match self.path(now, addresses(packet)?)? {
             Path::Link { mtu, .. } if packet.len() > mtu.into() => {
                 Err(io::Error::from_raw_os_error(libc::EMSGSIZE))
             }
@@ -75,19 +89,28 @@ impl RoutedSender {
 
     /// The MTU of the route that a packet takes. Nothing is sent.
     pub fn path_mtu(&mut self, packet: &[u8]) -> io::Result<u16> {
-        match self.path(Instant::now(), packet)? {
+        match self.path(Instant::now(), addresses(packet)?)? {
             Path::Link { mtu, .. } => Ok(mtu),
             Path::Kernel => OutputPath::path_mtu(packet),
         }
     }
 
-    fn path(&mut self, now: Instant, packet: &[u8]) -> io::Result<Path> {
+    /// The link that [`Self::send`] would use. `None` unless the route leads to a neighbour whose MAC address is known.
+    pub fn link(&mut self, source: IpAddr, destination: IpAddr) -> Option<RoutedLink> {
+        let now = Instant::now();
+        let Path::Link { neighbour, source, mtu } = self.path(now, (source, destination)).ok()? else {
+            return None;
+        };
+        let destination = self.resolver.mac_of(now, neighbour)?;
+        Some(RoutedLink { interface: neighbour.0, source, destination, mtu })
+    }
+
+    fn path(&mut self, now: Instant, key: (IpAddr, IpAddr)) -> io::Result<Path> {
         if now >= self.routes_expire {
             self.routes.clear();
             self.routes_expire = now + ROUTE_LIFETIME;
             self.resolver.refresh_rules();
         }
-        let key = addresses(packet)?;
         let path = self.routes.get(&key).copied().unwrap_or_else(|| {
             let path = self.look_up(key);
             if self.routes.len() < MAX_ROUTES {
@@ -105,10 +128,11 @@ impl RoutedSender {
         let lookup = Lookup { source: needs_source.then_some(source), ..Lookup::to(destination) };
         match self.netlink.lookup(&lookup) {
             Ok(hop) if hop.kind == RouteKind::Unicast => {
-                let link_mtu = self.resolver.link_mtu(hop.index).map_err(|_| libc::ENETUNREACH)?;
+                let (source, link_mtu) =
+                    self.resolver.mac_and_mtu(hop.index).map_err(|_| libc::ENETUNREACH)?;
                 let mtu = hop.mtu.filter(|mtu| *mtu != 0).map_or(link_mtu, |mtu| mtu.min(link_mtu));
                 let neighbour = (hop.index, hop.gateway.unwrap_or(destination));
-                Ok(Path::Link { neighbour, mtu: u16::try_from(mtu).unwrap_or(u16::MAX) })
+                Ok(Path::Link { neighbour, source, mtu: u16::try_from(mtu).unwrap_or(u16::MAX) })
             }
             Ok(_) => Ok(Path::Kernel),
             Err(_) if source.is_ipv4() && needs_source => Ok(Path::Kernel),

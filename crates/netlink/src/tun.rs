@@ -11,6 +11,7 @@ use crate::{Error, Result};
 const TUNSETIFF: u64 = 0x4004_54ca;
 const IFF_TUN: i16 = 0x0001;
 const IFF_NO_PI: i16 = 0x1000;
+const IFF_VNET_HDR: i16 = 0x4000;
 
 /// A TUN device, which carries packets without link headers. The kernel removes it and all routes through it when this
 /// value is dropped or the process exits for any reason.
@@ -24,6 +25,16 @@ impl Tun {
     /// Creates the device, which is down. `name` is at most 15 bytes long, and the kernel replaces `%d` in it with the
     /// first free number.
     pub fn open(name: &str) -> Result<Self> {
+        Self::open_with(name, 0)
+    }
+
+    /// Like [`Self::open`], but a `struct virtio_net_hdr` precedes each packet in both directions. It lets the process
+    /// inject several TCP segments as one packet.
+    pub fn open_with_vnet_headers(name: &str) -> Result<Self> {
+        Self::open_with(name, IFF_VNET_HDR)
+    }
+
+    fn open_with(name: &str, flags: i16) -> Result<Self> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -35,7 +46,7 @@ impl Tun {
         for (to, from) in request.ifr_name.iter_mut().zip(name.bytes().take(libc::IFNAMSIZ - 1)) {
             *to = libc::c_char::from_ne_bytes([from]);
         }
-        request.ifr_ifru.ifru_flags = IFF_TUN | IFF_NO_PI;
+        request.ifr_ifru.ifru_flags = IFF_TUN | IFF_NO_PI | flags;
         // SAFETY: TUNSETIFF reads and writes one ifreq, which is live and borrowed for the call.
         if unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF as _, &raw mut request) } != 0 {
             return Err(Error::Tun(io::Error::last_os_error()));

@@ -12,6 +12,7 @@ use phalanx_netlink::{Address, Route, Veth};
 use socket2::{Domain, Protocol, Socket, Type};
 
 const GUE_PORT: u16 = 6080;
+const CONGESTION_EXPERIENCED: u32 = 3;
 const NOBODY: &str = "192.0.2.9:9000";
 
 fn ip(text: &str) -> IpAddr {
@@ -114,6 +115,13 @@ fn every_tunnel_delivers_to_the_vip() {
                     // Negative controls: garbage and packets for another address must not be delivered.
                     socket.send_to(&[0xff; 100], &target).expect(&label);
                     socket.send_to(&inner(NOBODY.parse().expect("nobody"), b"no"), &target).expect(&label);
+                    // A congestion mark must not be erased, so a packet that cannot carry it is dropped (RFC 6040 §4.2).
+                    let mark = |ecn| {
+                        if outer.is_ipv4() { socket.set_tos_v4(ecn) } else { socket.set_tclass_v6(ecn) }
+                    };
+                    mark(CONGESTION_EXPERIENCED).expect(&label);
+                    socket.send_to(&inner(service, b"not ECN-capable"), &target).expect(&label);
+                    mark(0).expect(&label);
                     socket.send_to(&inner(service, label.as_bytes()), &target).expect(&label);
                     let mut buffer = [0; 200];
                     let (length, from) = server.recv_from(&mut buffer).expect(&label);

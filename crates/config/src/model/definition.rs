@@ -211,7 +211,7 @@ pub struct ServiceDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub half_open_timeout: Option<String>,
     /// If true, an encapsulated packet that exceeds the path MTU is fragmented. If false, the client gets an ICMP "too
-    /// big" error.
+    /// big" error, and only a UDP datagram to another port than 443 still arrives.
     ///
     /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]

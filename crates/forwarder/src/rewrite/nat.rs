@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  request ─► check MTU and TTL ─► translate the destination ─► as for an l2 backend
-//!  reply ─► reply table ─► translate the source ─► segment, finish checksums ─► the host's routes
+//!  reply ─► reply table ─► translate the source ─┬─► next hop known, and it fits ─► as for an l2 backend
+//!                                                └─► segment, finish checksums ─► the host's routes
 //! ```
 //!
 //! An ICMP error must quote the packet as its sender knows it, so it is always built from the untranslated packet.
@@ -146,8 +147,18 @@ impl<S: Sink> Processor<'_, '_, S> {
             return self.refuse(frame, packet, IcmpError::TimeExceeded);
         }
         let vip = Endpoint { address: octets(service.address).0, port: service.port.to_be_bytes() };
-        let is_ready = translate(frame, packet, Side::Source, &vip, &mut offload)
-            && decrement_ttl(frame, packet.key.family, packet.l3_offset.into()).is_ok()
+        if !translate(frame, packet, Side::Source, &vip, &mut offload) {
+            return self.drop(Drop::Malformed);
+        }
+        let length = offload.merged.map_or(packet.l3_length, |merged| merged.segment_length(packet));
+        if let Some(next_hop) = self.sink.client_hop(service.address, packet.key.destination_address())
+            && length <= next_hop.mtu
+        {
+            let outer = Outer::new(Method::L2, packet.key.family, vip.address, packet.key.destination, 0, 0);
+            let encapsulation = Encapsulation::Backend { outer, fragment: false };
+            return self.send(frame, packet, encapsulation, &next_hop, offload);
+        }
+        let is_ready = decrement_ttl(frame, packet.key.family, packet.l3_offset.into()).is_ok()
             && (offload.merged.is_some() || finish(frame, packet, &mut offload));
         if !is_ready {
             return self.drop(Drop::Malformed);

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use phalanx_flow::encap::{EncapError, IcmpError, Outer};
-use phalanx_flow::packet::{Frame as _, FrameBuf, HEADROOM, Packet, Reader as _};
+use phalanx_flow::key::UDP;
+use phalanx_flow::packet::{Frame as _, FrameBuf, HEADROOM, Packet, PacketKind, Reader as _};
 use phalanx_flow::{Method, segmentation_offload};
 
 use super::{
@@ -54,6 +55,14 @@ impl<S: Sink> Processor<'_, '_, S> {
         let link = link_header(next_hop);
         let mut segments = std::mem::take(&mut self.scratch.segments);
         let mut failed = None;
+        let gue = match encapsulation {
+            Encapsulation::Backend { outer: outer @ Outer { method: Method::Gue, .. }, .. }
+                if self.sink.segments_udp() =>
+            {
+                Some(outer)
+            }
+            _ => None,
+        };
         let result = segmentation_offload::segment(
             ip_packet(frame, packet),
             merged.size,
@@ -64,7 +73,17 @@ impl<S: Sink> Processor<'_, '_, S> {
                     let length = segment.len() as u16;
                     let segment_packet = Packet { l3_offset: 0, l3_length: length, ..*packet };
                     match encapsulation.apply(segment, &segment_packet, next_hop.mtu, &link) {
-                        Ok(()) => self.sink.copy(next_hop.interface, segment.bytes()),
+                        Ok(()) => match &gue {
+                            Some(outer) => {
+                                self.scratch.datagrams.push(
+                                    segment.bytes(),
+                                    outer,
+                                    next_hop.interface,
+                                    self.sink,
+                                );
+                            }
+                            None => self.sink.copy(next_hop.interface, segment.bytes()),
+                        },
                         Err(EncapError::TooBig { mtu }) => {
                             if !self.send_fragments(
                                 segment,
@@ -82,6 +101,9 @@ impl<S: Sink> Processor<'_, '_, S> {
             },
         );
         self.scratch.segments = segments;
+        if let Some(outer) = &gue {
+            self.scratch.datagrams.flush(outer, next_hop.interface, self.sink);
+        }
         if result.is_err() {
             return self.drop(Drop::Malformed);
         }
@@ -125,7 +147,8 @@ impl<S: Sink> Processor<'_, '_, S> {
     ///
     /// An IPv4 packet to a backend is fragmented itself if DF is clear. Otherwise a tunnel's outer packet is fragmented
     /// if the configuration allows it, if a handed-off IPv4 packet has DF clear, or if an IPv6 packet is already within
-    /// the minimum MTU (RFC 2473 §7.1 b).
+    /// the minimum MTU (RFC 2473 §7.1 b). So is a datagram that [may never be repeated](may_be_one_way), whose sender also
+    /// gets the ICMP error.
     pub(super) fn send_fragments(
         &mut self,
         frame: &mut FrameBuf<'_>,
@@ -139,6 +162,7 @@ impl<S: Sink> Processor<'_, '_, S> {
         let is_within_min_mtu = packet.key.family == 6 && packet.l3_length <= MIN_MTU_V6;
         let mut fragments = std::mem::take(&mut self.scratch.fragments);
         let sink = &mut *self.sink;
+        let mut quoted = None;
         let result = match encapsulation {
             Encapsulation::Backend { .. } if may_fragment => {
                 // Fragment the client's packet as a router would. The backend reassembles it.
@@ -156,6 +180,10 @@ impl<S: Sink> Processor<'_, '_, S> {
             _ if is_within_min_mtu => Some(0),
             Encapsulation::Backend { fragment: true, .. } => Some(0),
             Encapsulation::Member { fragment, .. } => (*fragment || may_fragment).then_some(0),
+            Encapsulation::Backend { .. } if may_be_one_way(packet) => {
+                quoted = Some([&[0; HEADROOM], frame.bytes()].concat());
+                Some(0)
+            }
             Encapsulation::Backend { .. } => None,
         };
         let sent = match result {
@@ -191,6 +219,9 @@ impl<S: Sink> Processor<'_, '_, S> {
             Some(_) => true,
         };
         self.scratch.fragments = fragments;
+        if let Some(mut quoted) = quoted.filter(|_| sent) {
+            with_headroom(&mut quoted, |quoted| self.send_error(quoted, packet, IcmpError::TooBig { mtu }));
+        }
         if sent {
             let counters = &self.batch.engine().counters;
             counters.fragmented.fetch_add(1, Ordering::Relaxed);
@@ -199,4 +230,12 @@ impl<S: Sink> Processor<'_, '_, S> {
         }
         sent
     }
+}
+
+/// Whether a packet may belong to a protocol that retransmits nothing, such as syslog. QUIC and DTLS on port 443 probe the
+/// path themselves. They would take a delivered probe for proof, and have all their large packets fragmented.
+fn may_be_one_way(packet: &Packet) -> bool {
+    packet.key.protocol == UDP
+        && packet.kind != PacketKind::IcmpError
+        && u16::from_be_bytes(packet.key.destination_port) != 443
 }

@@ -7,19 +7,19 @@
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::AsFd as _;
+use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use anyhow::Context as _;
 use phalanx_config::GUE_PORT;
-use phalanx_netlink::{Tun, tunnel_socket};
+use phalanx_netlink::TunnelReceiver;
 
+use crate::decapsulation::{TunInjector, inner_packet};
 use crate::local_delivery::own_backend::OWN_TUNNEL_SOURCE;
 use crate::local_delivery::{DECAP, DeliveryDevice};
 use crate::poller::Poller;
 
-/// The most packets that are read between two looks at the stop signal.
+/// The most reads between two looks at the stop signal.
 const BURST: usize = 256;
 
 /// Decapsulates packets until it is dropped.
@@ -39,29 +39,29 @@ struct Accepted {
 impl TunnelEnd {
     /// Returns `None` if the kernel or another program has the port, and so ends the tunnels.
     pub fn start() -> anyhow::Result<Option<Self>> {
-        // An IPv6 socket receives IPv4 too.
-        let socket =
-            tunnel_socket(Ipv6Addr::UNSPECIFIED.into(), GUE_PORT).or_else(|error| match error.kind() {
-                ErrorKind::AddrInUse => Err(error),
-                _ => tunnel_socket(Ipv4Addr::UNSPECIFIED.into(), GUE_PORT),
-            });
-        let socket = match socket {
+        let socket = match TunnelReceiver::udp(GUE_PORT) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => return Ok(None),
             socket => socket.with_context(|| format!("cannot open UDP port {GUE_PORT}"))?,
         };
-        let tun = Tun::open(DECAP)?;
-        let device = DeliveryDevice::start(DECAP, tun.as_fd().try_clone_to_owned()?)?;
+        let mut injector = TunInjector::open(DECAP)?;
+        let device = injector.start_device()?;
         let accepted = Arc::<RwLock<Accepted>>::default();
-        let (shared, mut buffer) = (Arc::clone(&accepted), vec![0; u16::MAX.into()]);
+        let (shared, mut buffer) = (Arc::clone(&accepted), vec![0; TunnelReceiver::BUFFER_BYTES]);
         let thread = Poller::spawn("tunnel-end", socket, move |socket, _| {
             let accepted = shared.read().unwrap_or_else(PoisonError::into_inner);
             for _ in 0..BURST {
-                let Ok((length, sender)) = socket.recv_from(&mut buffer) else { break };
-                if accepted.admits(sender.ip(), &buffer[..length]) {
-                    // A packet that the kernel refuses is lost, as on any link.
-                    let _ = tun.send(&buffer[..length]);
+                let received = socket.receive(&mut buffer, |inner| {
+                    if accepted.admits(inner.sender, inner.packet)
+                        && let Some(packet) = inner_packet(inner)
+                    {
+                        injector.push(packet);
+                    }
+                });
+                if received.is_err() {
+                    break;
                 }
             }
+            injector.flush();
             Ok(())
         })?;
         Ok(Some(Self { accepted, _thread: thread, _device: device }))
@@ -82,8 +82,7 @@ impl Accepted {
             6 => Some(IpAddr::from(*packet.get(24..)?.first_chunk::<16>()?)),
             _ => None,
         };
-        self.senders.contains(&sender.to_canonical())
-            && destination().is_some_and(|vip| self.vips.contains(&vip))
+        self.senders.contains(&sender) && destination().is_some_and(|vip| self.vips.contains(&vip))
     }
 }
 
@@ -93,10 +92,10 @@ mod tests {
 
     #[test]
     fn only_packets_from_nodes_to_vips_are_let_in() {
-        let node = Ipv4Addr::new(10, 0, 0, 1);
+        let node = std::net::Ipv4Addr::new(10, 0, 0, 1);
         let accepted = Accepted { senders: [node.into()].into(), vips: [[192, 0, 2, 1].into()].into() };
         let to = |host| [&[0x45; 16][..], &[192, 0, 2, host]].concat();
-        assert!(accepted.admits(node.to_ipv6_mapped().into(), &to(1)));
+        assert!(accepted.admits(node.into(), &to(1)));
         assert!(!accepted.admits([10, 0, 0, 2].into(), &to(1)));
         assert!(!accepted.admits(node.into(), &to(2)));
         assert!(!accepted.admits(node.into(), &to(1)[..19]) && !accepted.admits(node.into(), &[]));

@@ -73,9 +73,9 @@ impl Resolver {
         Ok(Self { shared, jobs })
     }
 
-    /// Sends an IP packet to a neighbour, or queues it until the neighbour is resolved.
-    pub(super) fn send(&self, now: Instant, neighbour: Neighbour, packet: &[u8]) -> io::Result<()> {
-        let mac = lock(&self.shared.neighbours).get_mut(&neighbour).and_then(|entry| {
+    /// A neighbour's MAC address, if the thread has read it recently. Asking keeps it fresh.
+    pub(super) fn mac_of(&self, now: Instant, neighbour: Neighbour) -> Option<Mac> {
+        lock(&self.shared.neighbours).get_mut(&neighbour).and_then(|entry| {
             let age = now.saturating_duration_since(entry.requested);
             if (REFRESH..UNUSED).contains(&age) {
                 entry.requested = now;
@@ -83,8 +83,12 @@ impl Resolver {
                 let _ = self.jobs.try_send(Job::Refresh(neighbour));
             }
             (age < UNUSED).then_some(entry.mac)
-        });
-        match mac {
+        })
+    }
+
+    /// Sends an IP packet to a neighbour, or queues it until the neighbour is resolved.
+    pub(super) fn send(&self, now: Instant, neighbour: Neighbour, packet: &[u8]) -> io::Result<()> {
+        match self.mac_of(now, neighbour) {
             Some(mac) => self.shared.frames.send_ip(neighbour.0, mac, packet),
             None => {
                 let queued = self.jobs.try_send(Job::Send(neighbour, packet.to_vec()));
@@ -103,21 +107,23 @@ impl Resolver {
         lock(&self.shared.source_rules).iter().any(|rule| rule.source_contains(source))
     }
 
-    /// The MTU of an interface. Unlike netlink, these ioctls take no lock (`dev_ioctl` in net/core/dev_ioctl.c).
-    pub(super) fn link_mtu(&self, index: u32) -> io::Result<u32> {
+    /// The MAC address and MTU of an interface. Unlike netlink, these ioctls do not take the RTNL lock (`dev_ioctl` in
+    /// net/core/dev_ioctl.c).
+    pub(super) fn mac_and_mtu(&self, index: u32) -> io::Result<(Mac, u32)> {
         // SAFETY: `ifreq` is plain data, for which all zeros are valid.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         request.ifr_ifru.ifru_ifindex = index.cast_signed();
-        for command in [libc::SIOCGIFNAME, libc::SIOCGIFMTU] {
-            // SAFETY: both commands read and write one `ifreq`, which is live and borrowed for the call.
-            if unsafe { libc::ioctl(self.shared.frames.as_fd().as_raw_fd(), command as _, &raw mut request) }
-                != 0
-            {
-                return Err(io::Error::last_os_error());
-            }
-        }
-        // SAFETY: `SIOCGIFMTU` has written this field.
-        Ok(unsafe { request.ifr_ifru.ifru_mtu }.cast_unsigned())
+        let socket = self.shared.frames.as_fd().as_raw_fd();
+        let mut ask = |command| {
+            // SAFETY: each of the commands reads and writes one `ifreq`, which is live and borrowed for the call.
+            let result = unsafe { libc::ioctl(socket, command as _, &raw mut request) };
+            if result == 0 { Ok(request.ifr_ifru) } else { Err(io::Error::last_os_error()) }
+        };
+        ask(libc::SIOCGIFNAME)?;
+        // SAFETY: each command has written the field that is read.
+        let (address, mtu) =
+            unsafe { (ask(libc::SIOCGIFHWADDR)?.ifru_hwaddr, ask(libc::SIOCGIFMTU)?.ifru_mtu) };
+        Ok((Mac(std::array::from_fn(|at| address.sa_data[at].to_ne_bytes()[0])), mtu.cast_unsigned()))
     }
 }
 

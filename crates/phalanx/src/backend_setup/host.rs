@@ -180,8 +180,7 @@ fn is_loaded(module: &str) -> bool {
 }
 
 fn is_loadable(module: &str) -> bool {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let list = fs::read_to_string(format!("/lib/modules/{}/modules.dep", release.trim()));
+    let list = fs::read_to_string(format!("/lib/modules/{}/modules.dep", phalanx_netlink::kernel_release()));
     list.is_ok_and(|list| list.contains(&format!("/{module}.ko")))
 }
 

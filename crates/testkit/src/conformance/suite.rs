@@ -19,6 +19,7 @@ mod balance;
 mod batches;
 mod cache_fill;
 mod nat;
+mod oversize_datagrams;
 mod service_options;
 mod syn_flood;
 mod traffic_counters;
@@ -75,6 +76,8 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a flow that hashing could not recover is not young", young_flows::unrecoverable_flows_are_not_young),
     ("a SYN flood evicts no open young flow", young_flows::flood_evicts_only_ended_flows),
     ("a stateless service hashes each datagram where it enters", service_options::stateless),
+    ("a datagram that is too big for its tunnel arrives, and its sender is told", oversize_datagrams::arrive),
+    ("QUIC's probes of the path MTU do not arrive in fragments", oversize_datagrams::probes_are_dropped),
     ("a packet at the hop limit is not handed off again", hops),
     ("an echo request is answered, and an echo reply reaches the daemon", echoes),
     ("a probe takes the same path as client traffic", probes),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::until;
+use phalanx_integration::{received_packets, until};
 
 use super::echo::{Connection, Server, pattern};
 use super::network::{FAMILIES, Family, Network, ip};
@@ -53,11 +53,26 @@ fn translates_an_applied_service(forwarder: ForwarderKind) {
         if family == Family::V6 {
             assert!(ip(&network.near, &format!("neighbour show {}", family.gateway())).contains("router"));
         }
+        if forwarder == ForwarderKind::Rawsock {
+            keeps_replies_merged(network, family);
+        }
         routes_other_traffic(network, family);
         carries_datagrams(network, family);
         reports_closed_ports(network, family);
         discovers_path_mtus(network, family);
     }
+}
+
+/// The router gets far fewer packets than the download has segments. It segments them for the client, who verifies the
+/// checksums.
+fn keeps_replies_merged(network: &Network, family: Family) {
+    const BYTES: usize = 4 << 20;
+    let connection = Connection::open_to(&network.client, web(family), web_backends(family)[0]);
+    let counts = || [&network.router, &network.client].map(|netns| received_packets(netns, "eth0"));
+    let before = counts();
+    connection.assert_echoes(BYTES, "merged replies");
+    let [router, client] = [0, 1].map(|at| counts()[at] - before[at]);
+    assert!(router + BYTES as u64 / 1500 / 2 < client, "{family:?}: {router} and {client} packets");
 }
 
 /// The server sees the backend's own address, so the member has not translated these packets.

@@ -18,8 +18,9 @@ use phalanx_flow::decide::Outcome;
 use phalanx_flow::{BackendId, MemberSlot, Method};
 use phalanx_forwarder::{Counters, Forwarder as _, NextHop, NextHops, Plan, PlanBackend};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
+use phalanx_integration::received_packets;
 use phalanx_integration::veth_fixture::ip;
-use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, Veth, switch_offloads_off};
+use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, Veth, is_kernel_at_least, switch_offloads_off};
 use phalanx_testkit::conformance::world::World;
 
 const GUE_PORT: u16 = 6080;
@@ -241,6 +242,13 @@ fn transfer(options: TransferOptions) -> [Counters; 2] {
     for counters in &counters {
         assert_eq!(counters.dropped(phalanx_forwarder::Drop::Malformed), 0, "{counters:?}");
         assert_eq!(counters.dropped(phalanx_forwarder::Drop::Transmit), 0, "{counters:?}");
+    }
+    if options.method == Method::Gue && options.offloads && !options.handed_off && is_kernel_at_least(6, 2) {
+        // The datagrams reach the decapsulator merged, and their segments reach the server merged.
+        for interface in [INTERFACE, "decap"] {
+            let packets = received_packets(&backend.netns, interface);
+            assert!(packets < SEGMENTS / 2, "{options:?}: {packets} packets on {interface}");
+        }
     }
     counters
 }

@@ -168,7 +168,21 @@ impl Rows {
         if let Some(shared) = &self.shared {
             return shared.rows(&self.current.table, members);
         }
-        let mut table = RowTable::clone(&self.current.table);
+        // While members join together, each pending table differs from the last by a few of them.
+        let distance = |table: &RowTable| {
+            let known = table.members();
+            known.len() + members.len() - 2 * known.iter().filter(|member| members.contains(member)).count()
+        };
+        let nearest = match &self.pending {
+            Some(Pending { ranking, .. }) if distance(&ranking.table) < distance(&self.current.table) => {
+                &ranking.table
+            }
+            _ => &self.current.table,
+        };
+        if distance(nearest) == 0 {
+            return Ok(Arc::clone(nearest));
+        }
+        let mut table = RowTable::clone(nearest);
         table.set_members(members)?;
         Ok(Arc::new(table))
     }

@@ -12,6 +12,7 @@
 //!
 //! Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::peer_rpc;
 use super::policy::gossiped_weight::{WeightInputs, gossiped_weight};
+use super::policy::superseded_views::is_superseded;
 use super::policy::{self, ejection};
 use super::restart_checkpoint;
 use super::state_snapshot::{DaemonState, Status};
@@ -132,7 +134,8 @@ impl ControlDriver {
             };
             tokio::select! {
                 Some(event) = inboxes.membership.recv() => {
-                    if let Some(ended) = self.handle_membership(event) {
+                    let events = with_waiting(event, || inboxes.membership.try_recv()).collect();
+                    if let Some(ended) = self.handle_membership_events(events) {
                         return self.end(ended).await;
                     }
                 }
@@ -261,6 +264,22 @@ impl ControlDriver {
     }
 
     // Inputs.
+
+    fn handle_membership_events(&mut self, mut events: VecDeque<MembershipEvent>) -> Option<Ended> {
+        while let Some(event) = events.pop_front() {
+            if let Some(view) = event.view()
+                && let Some(next) = events.iter().find_map(MembershipEvent::view)
+                && is_superseded(self.core.view(), view, next)
+            {
+                continue;
+            }
+            if let Some(ended) = self.handle_membership(event) {
+                return Some(ended);
+            }
+            self.drain(Instant::now());
+        }
+        None
+    }
 
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {

@@ -109,6 +109,13 @@ pub enum MembershipEvent {
     Counters(Counters, HashMap<MemberId, u64>),
 }
 
+impl MembershipEvent {
+    /// The view, if the event is one.
+    pub fn view(&self) -> Option<&View> {
+        if let Self::View(view, _) = self { Some(view) } else { None }
+    }
+}
+
 /// Owns the membership thread.
 pub struct MembershipDriver {
     commands: std_mpsc::Sender<Command>,

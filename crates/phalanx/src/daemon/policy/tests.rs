@@ -620,3 +620,26 @@ fn drain_of_a_members_name_as_a_backend_suggests_the_flag() {
         assert_eq!(format!("{refusal:?}").contains(&format!("--member {name}")), has_hint, "{refusal:?}");
     }
 }
+
+#[test]
+fn only_views_between_joins_are_skipped() {
+    let view = |count: u32, change: fn(&mut MemberView)| {
+        let mut members: Vec<_> = (1..=count).map(|id| member((id, '+'))).collect();
+        change(&mut members[1]);
+        View { members, ..View::default() }
+    };
+    let plain = |count| view(count, |_| {});
+    for (what, queued, next, is_skipped) in [
+        ("joins", plain(4), plain(5), true),
+        ("an activation", view(3, |member| member.state = MemberState::Joining), plain(3), true),
+        ("a member that fails and returns", plain(2), plain(3), false),
+        ("a member that joins and fails", plain(4), plain(3), false),
+        ("a restart", view(3, |member| member.boot = 2), view(3, |member| member.boot = 2), false),
+        ("a renewed identity", plain(3), view(3, |member| member.generation = 1), false),
+        ("a leave", view(3, |member| member.state = MemberState::Leaving), plain(3), false),
+        ("a merge", view(3, |member| member.admitted = false), plain(3), false),
+        ("isolation", View { assumes_isolated: true, ..plain(3) }, plain(3), false),
+    ] {
+        assert_eq!(super::superseded_views::is_superseded(&plain(3), &queued, &next), is_skipped, "{what}");
+    }
+}

@@ -175,7 +175,7 @@ pub fn completions(shell: Shell) -> String {
 /// Runs the daemon. Exits at once with status 2 if the configuration is invalid or the forwarder lacks its privileges.
 fn run(file: &Path, bpf_object: Option<PathBuf>, config_map: Option<String>) -> ExitCode {
     daemon::hold_reloads();
-    crate::malloc_arenas::share_if_limited();
+    crate::malloc_arenas::configure();
     let loaded = match config_map {
         Some(name) => {
             daemon::ConfigMap::load(name, file).map(|(config, config_map)| (config, Some(config_map)))

@@ -28,17 +28,37 @@ pub(crate) fn trim_after_rebuild(services: usize) {
     });
 }
 
-/// Has all threads share one arena if `RLIMIT_DATA` or `RLIMIT_AS` is set. Those limits also count the free memory in
-/// each arena, such as the hundreds of megabytes that parsing a large document has needed. The limit of a cgroup does not.
+/// Sets the allocator's parameters. It must be called before the threads start.
 ///
-/// It must be called before the threads start.
-pub(crate) fn share_if_limited() {
+/// By default glibc raises its thresholds to the largest block that was freed (mallopt(3)). Every arena then keeps as much as
+/// the largest table that one of its threads has built, and the process grows for hours.
+///
+/// All threads share one arena if `RLIMIT_DATA` or `RLIMIT_AS` is set. Those limits also count the free memory in each arena,
+/// such as the hundreds of megabytes that parsing a large document has needed. The limit of a cgroup does not.
+pub(crate) fn configure() {
     #[cfg(target_env = "gnu")]
     {
         use rustix::process::{Resource, getrlimit};
+        // SAFETY: the call only sets a parameter of the allocator.
+        let set = |parameter, value| unsafe { libc::mallopt(parameter, value) };
+        set(libc::M_MMAP_THRESHOLD, 128 << 10);
+        // Batches of records come and go at the top of an arena, and must not cost a system call each.
+        set(libc::M_TRIM_THRESHOLD, 1 << 20);
         if [Resource::Data, Resource::As].into_iter().any(|resource| getrlimit(resource).current.is_some()) {
-            // SAFETY: the call only sets a parameter of the allocator.
-            unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
+            set(libc::M_ARENA_MAX, 1);
         }
+    }
+}
+
+#[cfg(all(test, target_env = "gnu"))]
+mod tests {
+    #[test]
+    fn freeing_a_large_block_does_not_move_the_next_ones_into_an_arena() {
+        super::configure();
+        let allocate = |megabytes: usize| std::hint::black_box(Vec::<u8>::with_capacity(megabytes << 20));
+        drop(allocate(24));
+        // A block with a mapping of its own follows its 16-byte header at the start of a page.
+        let blocks = [allocate(16), allocate(16)];
+        assert!(blocks.iter().all(|block| block.as_ptr().addr() % 4096 == 16));
     }
 }

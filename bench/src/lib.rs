@@ -21,6 +21,7 @@ mod overload;
 mod references;
 mod snmp;
 mod sockets;
+pub mod streams;
 mod throttle;
 
 pub use cluster::{Cluster, ClusterOptions, Metrics, Setting, Usage};

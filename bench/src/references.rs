@@ -1,6 +1,6 @@
 //! The networks that a cluster is compared with.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
@@ -38,30 +38,7 @@ impl Reference {
         let layout = single_site(layout);
         let world = layout.build(1, false)?;
         let host = &world.members[0].netns;
-        let map: Vec<_> = layout
-            .backends(&world)
-            .iter()
-            .enumerate()
-            .map(|(at, (address, _))| format!("{at} : {address}"))
-            .collect();
-        let rules = format!(
-            "table ip balancer {{ chain prerouting {{ type nat hook prerouting priority dstnat; \
-             ip daddr {} meta l4proto {{ tcp, udp }} th dport {SERVICE_PORT} \
-             dnat to numgen inc mod {} map {{ {} }}; }}; }}",
-            world.service(),
-            map.len(),
-            map.join(", ")
-        );
-        let status = host.spawn(Command::new("nft").arg(rules)).context("DNAT needs nftables")?.wait()?;
-        ensure!(status.success(), "nft refused the DNAT rule: {status}");
-        host.sysctl(&[
-            ("net/ipv4/ip_forward", "1"),
-            ("net/ipv4/conf/all/send_redirects", "0"),
-            (&format!("net/ipv4/conf/{INTERFACE}/send_redirects"), "0"),
-            // Ended flows are kept as briefly as in the cluster.
-            ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1"),
-            ("net/netfilter/nf_conntrack_udp_timeout", "1"),
-        ])?;
+        install_dnat(&world, layout.backends(&world).into_iter().map(|(address, _)| address))?;
         let balancer = &world.members[0];
         if layout == Layout::Http {
             world.router.netlink()?.add_route(&Route::new(
@@ -81,6 +58,31 @@ impl Reference {
         }
         Ok(Self { clients: layout.clients(&world, true)?, _world: world })
     }
+}
+
+/// Makes the first member's host balance the VIP's port over `backends`, with nftables DNAT and conntrack.
+pub(super) fn install_dnat(world: &World, backends: impl Iterator<Item = IpAddr>) -> Result<()> {
+    let host = &world.members[0].netns;
+    let map: Vec<_> = backends.enumerate().map(|(at, address)| format!("{at} : {address}")).collect();
+    let rules = format!(
+        "table ip balancer {{ chain prerouting {{ type nat hook prerouting priority dstnat; \
+             ip daddr {} meta l4proto {{ tcp, udp }} th dport {SERVICE_PORT} \
+             dnat to numgen inc mod {} map {{ {} }}; }}; }}",
+        world.service(),
+        map.len(),
+        map.join(", ")
+    );
+    let status = host.spawn(Command::new("nft").arg(rules)).context("DNAT needs nftables")?.wait()?;
+    ensure!(status.success(), "nft refused the DNAT rule: {status}");
+    host.sysctl(&[
+        ("net/ipv4/ip_forward", "1"),
+        ("net/ipv4/conf/all/send_redirects", "0"),
+        (&format!("net/ipv4/conf/{INTERFACE}/send_redirects"), "0"),
+        // Ended flows are kept as briefly as in the cluster.
+        ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1"),
+        ("net/netfilter/nf_conntrack_udp_timeout", "1"),
+    ])?;
+    Ok(())
 }
 
 const fn single_site(layout: Layout) -> Layout {

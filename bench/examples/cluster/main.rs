@@ -10,6 +10,7 @@ mod cost;
 mod listing;
 mod overload;
 mod rest;
+mod streams;
 mod table;
 mod traffic;
 
@@ -24,7 +25,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use crate::traffic::Traffic;
 
-/// Measures clusters of real members in network namespaces. Needs root and nft, and for http also nginx and wrk.
+/// Measures clusters of real members in network namespaces. Needs root and nft, for http also nginx and wrk, and for streams HAProxy.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench cluster --")]
 struct Options {
@@ -41,7 +42,7 @@ struct Options {
     /// The number of rounds. Capacity and overload have none.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=50))]
     rounds: u16,
-    /// The length of a turn, in seconds [default: 5; 10 for capacity, overload and rest].
+    /// The length of a turn, in seconds [default: 5; 2 for streams; 10 for capacity, overload and rest].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=60))]
     seconds: Option<u16>,
     /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
@@ -101,6 +102,8 @@ enum Workload {
     Dns,
     /// The same for a stateless service.
     Stateless,
+    /// The rate and the round-trip time of one TCP connection through two members, also beside HAProxy.
+    Streams,
     /// The highest connection rate at which two members keep the number of unprotected flows bounded.
     Capacity,
     /// The recovery of three starved members from a burst of connections.
@@ -166,8 +169,8 @@ fn main() -> ExitCode {
 fn run(options: &Options) -> Result<()> {
     let candidates = candidates(options)?;
     for &workload in &options.workloads {
-        use Workload::{Capacity, Http, Listing, Overload, Rest};
-        let has_one_site = matches!(workload, Http | Capacity | Overload | Listing | Rest);
+        use Workload::{Capacity, Http, Listing, Overload, Rest, Streams};
+        let has_one_site = matches!(workload, Http | Capacity | Overload | Listing | Rest | Streams);
         ensure!(
             options.sites.is_none() || !has_one_site,
             "--sites does not apply to the workload {workload:?}"
@@ -186,6 +189,7 @@ fn run(options: &Options) -> Result<()> {
             Workload::Capacity => capacity::run(options, &candidates)?,
             Workload::Overload => overload::run(options, &candidates)?,
             Workload::Listing => listing::run(options, &candidates)?,
+            Workload::Streams => streams::run(options, &candidates)?,
             Workload::Rest => rest::run(options, &candidates)?,
         }
     }

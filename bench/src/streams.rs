@@ -1,0 +1,148 @@
+//! One TCP connection of the kernel's through a load balancer: its rate, its round-trip time, and their CPU time.
+//!
+//! ```text
+//!   client ── router ══ bridge ══╤═ first member's host: the load balancer
+//!                                ├─ second member, which only Phalanx has
+//!                                └─ backend
+//! ```
+
+mod endpoints;
+
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use phalanx::lab::network::{INNER_MTU, INTERFACE, SERVICE_PORT, World, WorldOptions};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{KillOnDrop, Site, hosts, ip, until};
+
+pub use self::endpoints::Direction;
+use crate::references::install_dnat;
+use crate::{SoftirqThreads, cpu};
+
+/// What lies between the client and the server.
+#[derive(Clone, Copy, Debug)]
+pub enum Balancer {
+    /// Nothing: the client connects to the backend's own address.
+    None,
+    /// nftables DNAT.
+    Dnat,
+    /// HAProxy in TCP mode, with its defaults.
+    Haproxy,
+    /// Two members. With `gue`, the backend runs the program's `phalanx decap`.
+    Phalanx {
+        /// The forwarding method.
+        method: &'static str,
+    },
+}
+
+/// A network with a load balancer and a server.
+#[derive(Debug)]
+pub struct Testbed {
+    /// HAProxy or the decapsulator.
+    helper: Option<KillOnDrop>,
+    site: Site,
+    target: SocketAddr,
+    softirq: SoftirqThreads,
+}
+
+impl Testbed {
+    /// Builds the network that `forwarder` needs. With XDP, its links merge no packets, for any balancer.
+    pub fn start(forwarder: ForwarderKind, program: &Path, balancer: Balancer) -> Result<Self> {
+        let xdp = forwarder == ForwarderKind::Xdp;
+        let world =
+            World::build(WorldOptions { xdp, client_offloads: true, backend_rps: false, ..hosts(2, 1) })?;
+        // The bridge stands for a switch, which has no firewall. The setting exists only with the br_netfilter module.
+        let _ = world.router.sysctl(&[("net/bridge/bridge-nf-call-iptables", "0")]);
+        // The lab gives a backend on the members' segment no room for a tunnel's headers.
+        let backend = &*world.backends[0].netns;
+        for (netns, interface) in [(backend, INTERFACE), (&world.router, backend.name())] {
+            ip(netns, &format!("link set {interface} mtu {INNER_MTU}"));
+        }
+        endpoints::serve(backend.listen((Ipv4Addr::UNSPECIFIED, SERVICE_PORT).into(), 16)?)?;
+        let mut site = Site::builder(2).forwarder(forwarder).program(program).build_on(world);
+        site.route(&[1]);
+        let mut target = site.vip(SERVICE_PORT);
+        let mut helper = None;
+        match balancer {
+            Balancer::None => target.set_ip(site.world.backends[0].v4),
+            Balancer::Dnat => {
+                route_replies(&site)?;
+                install_dnat(&site.world, [site.world.backends[0].v4].into_iter())?;
+            }
+            Balancer::Haproxy => helper = Some(start_haproxy(&site)?),
+            Balancer::Phalanx { method } => {
+                if method == "nat" {
+                    route_replies(&site)?;
+                } else if method == "gue" {
+                    let mut decap = Command::new(program);
+                    helper = Some(KillOnDrop(site.world.backends[0].netns.spawn(decap.arg("decap"))?));
+                }
+                site.start(
+                    &site.service("stream", SERVICE_PORT, "").replace("\"l2\"", &format!("{method:?}")),
+                );
+            }
+        }
+        let testbed = Self { helper, site, target, softirq: SoftirqThreads::find() };
+        until(&format!("{balancer:?} carries a connection"), || testbed.round_trips(Duration::ZERO).is_ok());
+        Ok(testbed)
+    }
+
+    /// Transfers data for `time`. Returns the bits per second, and the CPU time for each gigabyte.
+    pub fn transfer(&self, direction: Direction, time: Duration) -> Result<(f64, Duration)> {
+        let before = self.cpu()?;
+        let (bytes, elapsed) = endpoints::transfer(self.connect()?, direction, time)?;
+        let cpu = self.cpu()? - before;
+        Ok((8.0 * bytes as f64 / elapsed.as_secs_f64(), cpu.div_f64(bytes.max(1) as f64 / 1e9)))
+    }
+
+    /// Exchanges single bytes for `time`. Returns the sorted round-trip times, and the CPU time for each.
+    pub fn round_trips(&self, time: Duration) -> Result<(Vec<Duration>, Duration)> {
+        let before = self.cpu()?;
+        let mut times = endpoints::round_trips(self.connect()?, time)?;
+        let cpu = (self.cpu()? - before) / times.len() as u32;
+        times.sort_unstable();
+        Ok((times, cpu))
+    }
+
+    fn connect(&self) -> Result<TcpStream> {
+        Ok(self
+            .site
+            .client()
+            .enter(|| TcpStream::connect_timeout(&self.target, Duration::from_secs(1)))??)
+    }
+
+    /// The CPU time of both ends and of all between them.
+    fn cpu(&self) -> Result<Duration> {
+        let members = self.site.ids().filter_map(|id| self.site.pid(id));
+        let others = self.helper.iter().map(|helper| helper.0.id()).chain([std::process::id()]);
+        Ok(members.chain(others).map(cpu::of_process).sum::<Result<Duration>>()? + self.softirq.cpu())
+    }
+}
+
+/// Makes the first member's host the backend's router.
+fn route_replies(site: &Site) -> Result<()> {
+    ip(&site.world.backends[0].netns, &format!("route replace default via {}", site.host(1).v4));
+    let redirects = format!("net/ipv4/conf/{INTERFACE}/send_redirects");
+    let settings =
+        [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/send_redirects", "0"), (&redirects, "0")];
+    site.ids().try_for_each(|id| Ok(site.host(id).netns.sysctl(&settings)?))
+}
+
+fn start_haproxy(site: &Site) -> Result<KillOnDrop> {
+    let host = &site.host(1).netns;
+    let vip = site.vip(SERVICE_PORT);
+    ip(host, &format!("address add {} dev lo", vip.ip()));
+    let file = site.directory.path().join("haproxy.cfg");
+    let text = format!(
+        "global\n maxconn 100\ndefaults\n mode tcp\n timeout connect 5s\n timeout client 1m\n timeout server 1m\n\
+         listen stream\n bind {vip}\n server backend {}:{SERVICE_PORT}\n",
+        site.world.backends[0].v4
+    );
+    std::fs::write(&file, text)?;
+    let mut command = Command::new("haproxy");
+    command.args(["-db", "-f"]).arg(file).stdin(Stdio::null());
+    Ok(KillOnDrop(host.spawn(&mut command).context("this workload needs HAProxy")?))
+}

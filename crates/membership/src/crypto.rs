@@ -10,7 +10,7 @@
 //! the sender, its session and a random salt. The counter alone is therefore a unique nonce (RFC 5116 §3.1), even if
 //! the clock jumps.
 //!
-//! A header alone, with zeros in all fields but the sender, is a [`starting_notice`].
+//! A header alone, with zeros in all fields but the sender, is a `starting_notice`.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 

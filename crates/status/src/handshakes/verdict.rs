@@ -30,7 +30,7 @@ const SHARE: u64 = 20;
 /// A share of the clients must fail in this many different seconds, which two failovers do not reach.
 const SHARE_SECONDS: u32 = 7;
 
-/// The outcomes of one backend in each of the [`SPANS`]. The order of the fields is the wire format.
+/// The outcomes of one backend in each of the `SPANS`. The order of the fields is the wire format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence(pub(super) [Span; SPANS.len()]);
 

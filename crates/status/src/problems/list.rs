@@ -7,7 +7,7 @@ use phalanx_admin::ClusterProblem;
 /// The most problems with one code that a member reports. A failed rack can make thousands of backends unhealthy.
 const MAX_PER_CODE: usize = 100;
 
-/// Keeps the first [`MAX_PER_CODE`] problems of each code.
+/// Keeps the first `MAX_PER_CODE` problems of each code.
 pub fn limited(mut problems: Vec<ClusterProblem>) -> Vec<ClusterProblem> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     problems.retain(|problem| {

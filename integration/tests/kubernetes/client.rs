@@ -103,6 +103,11 @@ pub(crate) fn spread(from: &Host, vip: IpAddr, count: usize) -> BTreeMap<u32, us
     pods
 }
 
+/// Waits until new connections reach exactly this many pods. A node gets none until it has passed its health check.
+pub(crate) fn await_pods(from: &Host, vip: IpAddr, pods: usize) {
+    eventually(&format!("{vip} reaches {pods} pods"), || spread(from, vip, 20 * pods).len() == pods);
+}
+
 fn await_reply(what: &str, mut request: impl FnMut() -> Option<Reply>) -> Reply {
     let mut reply = None;
     within(2 * SOON, Duration::from_millis(20), what, || {

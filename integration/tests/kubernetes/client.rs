@@ -104,7 +104,7 @@ pub(crate) fn spread(from: &Host, vip: IpAddr, count: usize) -> BTreeMap<u32, us
 }
 
 /// Waits until new connections reach exactly this many pods. A node gets none until it has passed its health check.
-pub(crate) fn await_pods(from: &Host, vip: IpAddr, pods: usize) {
+pub(crate) fn await_spread(from: &Host, vip: IpAddr, pods: usize) {
     eventually(&format!("{vip} reaches {pods} pods"), || spread(from, vip, 20 * pods).len() == pods);
 }
 

@@ -10,7 +10,7 @@ use phalanx_integration::kubernetes::{
 use phalanx_integration::{SOON, ip, program, within};
 use serde_json::{Value, json};
 
-use crate::client::{ask, await_pods, spread};
+use crate::client::{ask, await_spread, spread};
 use crate::workloads::{
     ECHO, addresses, assert_members_had_no_faults, await_address, await_condition, create_service, deploy,
     expose,
@@ -129,7 +129,7 @@ fn stale_member_leaves_its_flows_to_the_others(cluster: &Cluster, vips: &[IpAddr
     within(SOON, SOON / 100, "the stale member is not ready", || !is_ready(stale));
     cluster.await_rollout("deployment/two");
     for vip in vips {
-        await_pods(&network.client, *vip, 2);
+        await_spread(&network.client, *vip, 2);
     }
     ip(&network.control.netns, &format!("route del blackhole {}", stale.v4));
     eventually("the member is ready again", || is_ready(stale));
@@ -151,11 +151,7 @@ fn is_ready(node: &Host) -> bool {
 }
 
 fn await_pods(cluster: &Cluster, vips: &[IpAddr], pods: usize) {
-    for vip in vips {
-        eventually(&format!("{vip} reaches {pods} pods"), || {
-            spread(&cluster.network.client, *vip, 30).len() == pods
-        });
-    }
+    vips.iter().for_each(|vip| await_spread(&cluster.network.client, *vip, pods));
 }
 
 /// Returns, for each family, whether the node would forward a client's packet for an unassigned address of the pool.

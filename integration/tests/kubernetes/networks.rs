@@ -9,7 +9,7 @@ use phalanx_integration::kubernetes::{
 use phalanx_integration::{SOON, ip};
 use serde_json::{Value, json};
 
-use crate::client::{ask, await_pods, await_udp, spread};
+use crate::client::{ask, await_spread, await_udp, spread};
 use crate::workloads::{
     ECHO, addresses, assert_members_had_no_faults, await_address, await_condition, await_event,
     create_service, deploy, expose,
@@ -84,7 +84,7 @@ fn new_interface_is_used_after_a_rolling_update(cluster: &Cluster) -> Host {
     await_condition(cluster, "early", "NotAdvertised", "restart the members");
     cluster.kubectl(&format!("-n {NAMESPACE} rollout restart daemonset/phalanx"));
     cluster.await_members();
-    await_pods(&visitor, await_address(cluster, "early"), 2);
+    await_spread(&visitor, await_address(cluster, "early"), 2);
     visitor
 }
 
@@ -98,7 +98,7 @@ fn assert_serves(cluster: &Cluster, client: &Host, name: &str, pool: &str) -> Ip
     );
     await_condition(cluster, name, "Advertised", "from node node");
     for vip in addresses(cluster, name) {
-        await_pods(client, vip, 2);
+        await_spread(client, vip, 2);
     }
     await_address(cluster, name)
 }
@@ -119,7 +119,7 @@ fn only_selected_nodes_advertise(cluster: &Cluster) {
     assert!(await_event(cluster, "edge", "NotAdvertised").contains("node_selector of pool edge"));
     cluster.kubectl("label node node3 edge=yes");
     await_condition(cluster, "edge", "Advertised", "from node node3");
-    await_pods(&cluster.network.client, await_address(cluster, "edge"), 2);
+    await_spread(&cluster.network.client, await_address(cluster, "edge"), 2);
     cluster.kubectl(&format!("label node node3 {EXCLUDED}="));
     await_condition(cluster, "edge", "NotAdvertised", "no member advertises");
     cluster.upgrade(&json!({"config": {"kubernetes": {"ignore_exclusion_label": true}}}));

@@ -4,7 +4,7 @@ use phalanx_integration::kubernetes::{Cluster, ProxyMode};
 use phalanx_netlink::prepare_xdp_peer;
 use serde_json::json;
 
-use crate::client::{await_pods, await_tcp, await_udp};
+use crate::client::{await_spread, await_tcp, await_udp};
 use crate::disruption::{finish, start_traffic};
 use crate::workloads::{ECHO, addresses, deploy, expose};
 
@@ -27,7 +27,7 @@ fn xdp_member_outside_the_cluster_serves_services() {
         assert_eq!(await_tcp(client, vip, ECHO).client, client.address_like(vip));
         assert_eq!(await_udp(client, vip).client, client.address_like(vip));
     }
-    await_pods(client, vip, 3);
+    await_spread(client, vip, 3);
     assert!(cluster.pods().living("phalanx").is_empty());
 
     let traffic = start_traffic(&cluster, vip, 200, 20);

@@ -11,7 +11,9 @@ use phalanx_integration::{SOON, ip};
 use serde_json::json;
 
 use crate::addresses;
-use crate::client::{ask, ask_from, await_pods, await_silence, await_tcp, await_udp, provoke_reset, spread};
+use crate::client::{
+    ask, ask_from, await_silence, await_spread, await_tcp, await_udp, provoke_reset, spread,
+};
 use crate::workloads::{self, ECHO, assert_members_had_no_faults, deploy, expose, service_path};
 
 #[test]
@@ -105,7 +107,7 @@ fn nodes_reach_the_service(cluster: &Cluster, vip: IpAddr) {
 fn policy_cluster_reaches_all_pods(cluster: &Cluster) {
     let client = &cluster.network.client;
     let vip = expose(cluster, "cluster", &json!({"externalTrafficPolicy": "Cluster"}));
-    await_pods(client, vip, 4);
+    await_spread(client, vip, 4);
     assert_ne!(await_udp(client, vip).client, client.v4, "kube-proxy masquerades");
 }
 

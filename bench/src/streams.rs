@@ -128,7 +128,7 @@ fn route_replies(site: &Site) -> Result<()> {
     let redirects = format!("net/ipv4/conf/{INTERFACE}/send_redirects");
     let settings =
         [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/send_redirects", "0"), (&redirects, "0")];
-    site.ids().try_for_each(|id| Ok(site.host(id).netns.sysctl(&settings)?))
+    site.ids().try_for_each(|id| site.host(id).netns.sysctl(&settings))
 }
 
 fn start_haproxy(site: &Site) -> Result<KillOnDrop> {

@@ -205,6 +205,8 @@ impl Speaker {
         };
         let query = parsed.query.and_then(|query| Some((mac_for(query.address)?, query)));
         if let Some((vip, kind)) = parsed.claim.filter(|(vip, _)| mac_for(*vip).is_some()) {
+            // A kernel that has the VIP answers an announcement with a unicast reply of the same form.
+            let kind = if received.is_unicast { kind.max(ClaimKind::Reply) } else { kind };
             let is_proxy_reply =
                 member.is_some() && kind == ClaimKind::Reply && received.is_unicast && !parsed.is_probe_reply;
             if !is_proxy_reply {
@@ -439,6 +441,25 @@ mod tests {
         assert!(pair.members[0].conflicts.is_empty());
         let has_proxy = |mac| pair.members[0].has_proxy(VIP, mac, &Offering(2));
         assert!(has_proxy(None) && has_proxy(Some([2; 6])) && !has_proxy(Some([7; 6])));
+    }
+
+    #[test]
+    fn member_whose_kernel_answers_announcements_and_probes_is_a_vip_conflict() {
+        let mut pair = Pair::settled("office");
+        for requester in [VIP, Ipv4Addr::UNSPECIFIED.into()] {
+            let query = Query { address: VIP, requester, mac: [1; 6] };
+            let mut reply = packets::reply(&query, [2; 6], false);
+            reply[..6].fill(1);
+            pair.deliver(0, &reply, &Offering(2));
+        }
+        pair.run(26, true);
+        let conflicts = &mut pair.members[0].conflicts;
+        conflicts.excuse_members(pair.now, |_| true);
+        let found = conflicts.poll_conflicts(pair.now, |_| unreachable!("the member sends hellos"));
+        assert_eq!(
+            found.iter().map(|one| one.code()).collect::<Vec<_>>(),
+            [phalanx_status::Code::VipConflict]
+        );
     }
 
     #[test]

@@ -82,7 +82,7 @@ impl Worker {
         let mut scratch = Scratch::default();
         let mut discards = shared.discards.load(Ordering::Relaxed);
         let mut datagram = vec![0; HEADROOM + usize::from(u16::MAX)];
-        let mut stalled = false;
+        let (mut stalled, mut may_have_datagrams) = (false, true);
         while !shared.stop.load(Ordering::Relaxed) {
             stalled |= shared.beat(self.index);
             let wanted = shared.discards.load(Ordering::Acquire);
@@ -110,7 +110,7 @@ impl Worker {
                     }
                 }
             }
-            if let Some(socket) = &self.reassembled {
+            if let Some(socket) = self.reassembled.as_ref().filter(|_| may_have_datagrams) {
                 for _ in 0..BATCH {
                     let Ok((length, from)) = socket.recv_from(&mut datagram[HEADROOM..]) else { break };
                     idle = false;
@@ -122,9 +122,8 @@ impl Worker {
                     transmit.flush();
                 }
             }
-            if idle {
-                self.wait();
-            }
+            // A system call that finds nothing is a large part of the cost of an isolated frame.
+            may_have_datagrams = !idle || self.wait();
         }
     }
 
@@ -148,7 +147,8 @@ impl Worker {
         self.shared.engine.counters.add_drops(Reason::Stale, stale);
     }
 
-    fn wait(&self) {
+    /// Waits for frames or datagrams. Returns whether the socket of the reassembled hand-offs is readable.
+    fn wait(&self) -> bool {
         let fds = self.rings.iter().map(|(_, ring)| ring.socket().as_fd());
         let fds = fds.chain(self.reassembled.iter().map(AsFd::as_fd));
         let mut polled: Vec<_> = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
@@ -162,6 +162,7 @@ impl Worker {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
+        polled.get(self.rings.len()).is_some_and(|fd| !fd.revents().is_empty())
     }
 }
 

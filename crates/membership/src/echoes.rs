@@ -179,6 +179,12 @@ impl Echoes {
         self.last_token
     }
 
+    /// Whether the driver must look for replies before [`poll_timeout`](Self::poll_timeout): their delay is measured, or
+    /// an echo is overdue.
+    pub fn awaits_reply(&self, now: Instant) -> bool {
+        self.sent.values().any(|sent| self.gossip_is_slow || sent.at + LAN_PROBE_PERIOD <= now)
+    }
+
     /// Returns the time of the next round, or of an urgent echo's follow-up or timeout if that is earlier.
     pub fn poll_timeout(&self) -> Instant {
         let [neighbours, unresponsive, remote] = &self.schedules;
@@ -218,6 +224,19 @@ mod tests {
             }
         }
         counts
+    }
+
+    #[test]
+    fn reply_is_awaited_if_it_is_overdue_or_its_delay_is_measured() {
+        for (period, at_once) in [(LAN_PROBE_PERIOD, false), (Timing::wan().probe_period, true)] {
+            let start = epoch();
+            let mut echoes = Echoes::new(MemberId(1), period, start);
+            let sent = echoes.poll_due(start, &over_sites("aa", &[]), |_| true);
+            assert_eq!(echoes.awaits_reply(start), at_once);
+            assert!(echoes.awaits_reply(start + LAN_PROBE_PERIOD));
+            echoes.handle_answer(start, sent[0].1);
+            assert!(!echoes.awaits_reply(start + LAN_PROBE_PERIOD));
+        }
     }
 
     #[test]

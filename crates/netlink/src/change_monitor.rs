@@ -74,12 +74,14 @@ pub struct Monitor {
 pub struct Waker(Arc<OwnedFd>);
 
 impl Waker {
-    pub(crate) fn new() -> io::Result<Self> {
+    /// Creates a waker without a pending wake-up.
+    pub fn new() -> io::Result<Self> {
         Ok(Self(Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?)))
     }
 
-    /// Waits for a wake-up, a signal, or one of `others` to become readable, at most for `timeout`.
-    pub(crate) fn wait(&self, others: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<()> {
+    /// Waits for a wake-up, a signal, or one of `others` to become readable, at most for `timeout`. Returns whether
+    /// one of `others` is readable or has an error.
+    pub fn wait(&self, others: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<bool> {
         let descriptors = [self.0.as_fd()].into_iter().chain(others.iter().copied());
         let mut polled: Vec<_> = descriptors.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
         // A timeout beyond the range of `Timespec` is as good as none.
@@ -91,7 +93,7 @@ impl Waker {
             // One read consumes all pending wake-ups.
             let _ = rustix::io::read(&self.0, &mut [0; 8]);
         }
-        Ok(())
+        Ok(polled[1..].iter().any(|fd| !fd.revents().is_empty()))
     }
 
     /// Interrupts the current wait, or the next one if none is in progress.

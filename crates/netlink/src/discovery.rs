@@ -99,7 +99,7 @@ impl DiscoverySocket {
 
     /// Waits until there is a packet or a wake-up, or one of `others` is readable, at most for `timeout`.
     pub fn wait(&self, others: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<()> {
-        self.waker.wait(&[&[self.arp.as_fd(), self.ipv6.as_fd()], others].concat(), timeout)
+        self.waker.wait(&[&[self.arp.as_fd(), self.ipv6.as_fd()], others].concat(), timeout).map(drop)
     }
 
     /// The next packet, without waiting; `None` if there is none.

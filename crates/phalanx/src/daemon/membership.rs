@@ -10,6 +10,7 @@
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
 use std::thread::JoinHandle;
@@ -27,6 +28,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::clock_steps::Step;
 use super::compatibility::CompatibilityMonitor;
+use super::policy::membership_rounds::{self, TICK};
+use phalanx_netlink::Waker;
 use phalanx_status::Problems;
 use phalanx_status::{FORWARDER_DEAD, Lease};
 
@@ -34,10 +37,6 @@ mod path_test;
 
 pub use path_test::PathTestRequest;
 use path_test::{EchoSender, PathTest};
-
-/// The interval at which the thread handles commands, echoes, the forwarder and timers. They share one wake-up, because
-/// wake-ups dominate an idle member's CPU time. Datagrams are handled at once.
-const TICK: Duration = Duration::from_millis(25);
 
 /// The longest lease of an XDP program, and so how long it keeps creating records after its daemon dies. Those records
 /// are not replicated, and the backup may hold an earlier connection of the same tuple. The lease must be much longer
@@ -119,6 +118,7 @@ impl MembershipEvent {
 /// Owns the membership thread.
 pub struct MembershipDriver {
     commands: std_mpsc::Sender<Command>,
+    waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -148,7 +148,10 @@ impl MembershipDriver {
             .context("cannot start the membership protocol")?;
         membership.set_entropy_source(|| random().unwrap_or_default());
         let (commands, inbox) = std_mpsc::channel();
+        let waker = Waker::new()?;
         let mut worker = Worker {
+            waker: waker.clone(),
+            round_at: Instant::now(),
             membership,
             probe: Some(probe),
             socket,
@@ -169,12 +172,13 @@ impl MembershipDriver {
             path_test: None,
         };
         let thread = std::thread::Builder::new().name("membership".to_owned()).spawn(move || worker.run())?;
-        Ok(Self { commands, thread: Some(thread) })
+        Ok(Self { commands, waker, thread: Some(thread) })
     }
 
     /// Sends a command. It is discarded if the thread has ended.
     pub fn command(&self, command: Command) {
         let _ = self.commands.send(command);
+        self.waker.wake();
     }
 }
 
@@ -188,6 +192,9 @@ impl Drop for MembershipDriver {
 }
 
 struct Worker {
+    waker: Waker,
+    /// When the thread last handled the echoes, the forwarder and the timers.
+    round_at: Instant,
     membership: Membership,
     /// Looks for a running cluster while this member is joining.
     probe: Option<ClusterProbe>,
@@ -216,22 +223,15 @@ impl Worker {
     fn run(&mut self) {
         raise_priority();
         let mut buffer = vec![0; 64 << 10];
-        let mut tick_at = Instant::now();
-        let mut report_at = tick_at;
+        let mut report_at = self.round_at;
         loop {
-            let has_datagrams = self.wait(tick_at);
+            let has_datagrams = self.wait();
             self.check_clock();
             if has_datagrams {
                 receive(&self.socket, &mut buffer, |from, datagram| {
                     self.membership.handle_datagram(Instant::now(), from, datagram);
                 });
             }
-            let now = Instant::now();
-            if now < tick_at {
-                self.drain();
-                continue;
-            }
-            tick_at = (tick_at + TICK).max(now);
             while let Ok(command) = self.inbox.try_recv() {
                 if matches!(command, Command::Stop) {
                     return;
@@ -239,12 +239,18 @@ impl Worker {
                 self.handle_command(command);
             }
             let now = Instant::now();
+            if now < self.round_at + TICK {
+                self.drain();
+                self.renew_lease();
+                continue;
+            }
             self.watch_forwarder(now);
             self.follow_probe(now);
             if self.membership.poll_timeout().is_some_and(|due| due <= now) {
                 self.membership.handle_timeout(now);
             }
             self.echo(now);
+            self.round_at = now;
             self.compatibility.update_join(&self.membership, now);
             self.drain();
             self.renew_lease();
@@ -270,13 +276,14 @@ impl Worker {
         }
     }
 
-    /// Waits for a datagram until the deadline. Returns true if the socket should be read.
-    fn wait(&self, until: Instant) -> bool {
-        let timeout = until.saturating_duration_since(Instant::now());
-        let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: i64::from(timeout.subsec_nanos()) };
-        let mut polled = [rustix::event::PollFd::new(&self.socket, rustix::event::PollFlags::IN)];
-        // Read after an error too, because that clears a pending socket error.
-        !matches!(rustix::event::poll(&mut polled, Some(&timeout)), Ok(0))
+    /// Waits for a datagram, a command or the next round. Returns true if the socket should be read.
+    fn wait(&self) -> bool {
+        let (now, echoes) = (Instant::now(), self.echoes.poll_timeout());
+        let timer = self.membership.poll_timeout().map_or(echoes, |due| due.min(echoes));
+        let timer = timer.saturating_duration_since(self.round_at);
+        let polls = self.probe.is_some() || self.path_test.is_some() || self.echoes.awaits_reply(now);
+        let until = self.round_at + membership_rounds::interval(timer, self.longest_lease, polls);
+        self.waker.wait(&[self.socket.as_fd()], until.saturating_duration_since(now)).unwrap_or(true)
     }
 
     fn handle_command(&mut self, command: Command) {
@@ -365,7 +372,8 @@ impl Worker {
                 test.handle_echo(token);
             }
             if let Some(peer) = self.echoes.handle_answer(now, token) {
-                self.heard.insert(peer, now);
+                // The reply has arrived since the previous round.
+                self.heard.insert(peer, self.round_at);
                 self.membership.handle_echo_result(now, peer, true);
             }
         }

@@ -9,6 +9,7 @@ pub(super) mod handshakes;
 pub(super) mod leave;
 pub(super) mod lost_members;
 pub(super) mod manual_recovery;
+pub(super) mod membership_rounds;
 pub(super) mod name_lookup;
 pub(super) mod pins;
 pub(super) mod planned_withdrawal;

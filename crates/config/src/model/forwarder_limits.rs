@@ -15,7 +15,10 @@ pub fn check_limits(forwarder: ForwarderKind, services: &[ServiceSpec]) -> Resul
     let backends = services.iter().flat_map(|service| {
         service.backends.iter().map(|backend| service.backend_id(backend)).chain(service.previous_id())
     });
-    forwarder.check_backends(backends.collect::<HashSet<_>>().len())
+    // Removing the duplicates is the costly part, and seldom matters.
+    forwarder
+        .check_backends(backends.clone().count())
+        .or_else(|_| forwarder.check_backends(backends.collect::<HashSet<_>>().len()))
 }
 
 #[cfg(test)]

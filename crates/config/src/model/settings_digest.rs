@@ -1,5 +1,6 @@
 //! Digests of the settings that must be equal on all members.
 
+use std::fmt::Write as _;
 use std::hash::Hasher;
 
 use phalanx_flow::Method;
@@ -109,7 +110,11 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
                 (u16::from_be_bytes(of.backend_id(backend).port), backend.effective_weight());
             // Without spares, the digest is that of earlier releases.
             let spare = if backend.spare { " spare" } else { "" };
-            format!(" {} {} {port:04x} {weight}{spare}", backend.address, method_name(of.method))
+            // `format!` would grow the string three times.
+            let mut ending = String::with_capacity(64);
+            let _ =
+                write!(ending, " {} {} {port:04x} {weight}{spare}", backend.address, method_name(of.method));
+            ending
         };
         let mut endings: Vec<String> = of.backends.iter().map(ending).collect();
         endings.sort_unstable();

@@ -1,9 +1,9 @@
 //! Allocates the indexes of backends in the forwarding plan. An index is reused only when no flow can refer to it any
 //! more.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use foldhash::HashMap;
 use phalanx_flow::{BackendId, BackendIndex};
 use phalanx_forwarder::PlanBackend;
 
@@ -21,7 +21,7 @@ pub(super) struct Backends {
 
 impl Backends {
     pub(super) fn new(address: IpAddr) -> Self {
-        Self { address, positions: Vec::new(), indexes: HashMap::new(), vacant: Vec::new() }
+        Self { address, positions: Vec::new(), indexes: HashMap::default(), vacant: Vec::new() }
     }
 
     /// Gives a backend an index in the forwarding plan. Returns whether it is new.

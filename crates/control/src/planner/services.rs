@@ -344,7 +344,7 @@ pub(super) struct Services {
     plans: Vec<ServicePlan>,
     indexes: ServiceLookup,
     /// The backends of all services, including those that take no new flows, and the previous load balancers.
-    backends: Arc<HashSet<BackendId>>,
+    backends: Arc<foldhash::HashSet<BackendId>>,
     /// The time when the latest suspected or lost member was last reachable, and the time when that expires.
     last_contact: Option<(Instant, Instant)>,
     /// The forwarder evicts half-open records.

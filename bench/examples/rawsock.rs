@@ -349,6 +349,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
                 half_open: life,
                 is_stateless: false,
                 has_picks: false,
+                source: None,
                 replicate_syn: false,
                 fragment: false,
             },

@@ -117,6 +117,7 @@ export function settings(service) {
   return [
     `${endpoint(service)} via ${service.method}`,
     service.gateway !== undefined && `gateway ${service.gateway}`,
+    service.source_prefix !== undefined && `source ${service.source_prefix}`,
     service.affinity_prefix !== undefined && `client affinity by /${service.affinity_prefix}`,
     service.affinity_timeout_ms !== undefined && `clients keep their backend for ${Math.round(service.affinity_timeout_ms / 1000)} s`,
     service.least_connections === true && "least connections",
@@ -381,7 +382,8 @@ export function explanation(answer, name) {
   const note = answer.deviates ? " (deviates: this flow breaks if its record is lost)" : "";
   facts.push(["recorded", `${label(answer.recorded_backend)}${note}`]);
   if (backend !== undefined) {
-    facts.push(["request", `${source} -> ${destination} becomes ${source} -> ${backend}`], ["reply", `${backend} -> ${source} becomes ${destination} -> ${source}`]);
+    const from = answer.translated_from ?? source;
+    facts.push(["request", `${source} -> ${destination} becomes ${from} -> ${backend}`], ["reply", `${backend} -> ${from} becomes ${destination} -> ${source}`]);
   }
   if (answer.previous !== undefined) facts.push(["previous", `${answer.previous} receives the segments of connections that have no record`]);
   facts.push(["verdict", answer.verdict]);

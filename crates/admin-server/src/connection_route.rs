@@ -23,6 +23,7 @@ use crate::error_response::ApiError;
         ("service" = Option<String>, Query, description = "The service's name", example = "web"),
         ("backend" = Option<String>, Query, description = "The backend's address, optionally with the port of a NAT backend", example = "10.0.1.21"),
         ("client" = Option<String>, Query, description = "The client's address, or a prefix", example = "198.51.100.0/24"),
+        ("source" = Option<String>, Query, description = "With source NAT, the address and port that the backend sees", example = "10.0.2.227:41234"),
         ("state" = Option<String>, Query, description = "`half-open`, `established`, `closing` or `reset`, or several of them separated by commas", example = "established"),
         ("member" = Option<u32>, Query, description = "The owner's id"),
         ("limit" = Option<u32>, Query, description = "The most connections to list, from 0 to 10,000 (default 100)"),
@@ -42,13 +43,14 @@ pub(crate) async fn connections<S: AdminSource>(
 }
 
 fn query(uri: &Uri) -> Result<ConnectionQuery, ApiError> {
-    let given = Parameters::of(uri, &["service", "backend", "client", "state", "member", "limit"])?;
+    let given = Parameters::of(uri, &["service", "backend", "client", "source", "state", "member", "limit"])?;
     let states = |text: &str| text.split(',').map(str::parse).collect::<Result<Vec<ConnectionState>, _>>();
     let id = |text: &str| text.parse().map_err(|_| "expected a member's id".to_owned());
     Ok(ConnectionQuery {
         service: given.get("service").map(str::to_owned),
         backend: given.parsed("backend", ConnectionQuery::parse_backend)?,
         client: given.parsed("client", ConnectionQuery::parse_prefix)?,
+        source: given.parsed("source", ConnectionQuery::parse_source)?,
         states: given.parsed("state", states)?.unwrap_or_default(),
         member: given.parsed("member", id)?,
         limit: given.parsed("limit", ConnectionQuery::parse_limit)?.unwrap_or(ConnectionQuery::DEFAULT_LIMIT),
@@ -73,11 +75,12 @@ mod tests {
             service: Some("web".into()),
             backend: Some(phalanx_admin::BackendKey { address: [10, 0, 1, 21].into(), port: Some(8080) }),
             client: "2001:db8::/32".parse().ok(),
+            source: "10.0.2.227:41234".parse().ok(),
             states: vec![ConnectionState::HalfOpen, ConnectionState::Reset],
             member: Some(2),
             limit: 0,
         };
-        let text = "service=web&backend=10.0.1.21:8080&client=2001:db8::%2F32&state=half-open,RESET&member=2&limit=0";
+        let text = "service=web&backend=10.0.1.21:8080&client=2001:db8::%2F32&source=%5B::ffff:10.0.2.227%5D:41234&state=half-open,RESET&member=2&limit=0";
         assert_eq!(parse(text), Some(expected));
         assert_eq!(parse("client=::ffff:198.51.100.7").unwrap().client, "198.51.100.7/32".parse().ok());
     }

@@ -1,6 +1,6 @@
 //! The query and the JSON types of `/v1/connections`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
@@ -19,6 +19,8 @@ pub struct ConnectionQuery {
     pub backend: Option<BackendKey>,
     /// A prefix that contains the client's address.
     pub client: Option<IpNet>,
+    /// With source NAT, the address and port that the backend sees.
+    pub source: Option<SocketAddr>,
     /// The accepted states. An empty list accepts all.
     pub states: Vec<ConnectionState>,
     /// The owner's id.
@@ -49,6 +51,9 @@ pub struct ConnectionStatus {
     pub service: ConnectionService,
     /// The backend that receives the client's packets.
     pub backend: ConnectionBackend,
+    /// With source NAT, the address and port that the backend sees in place of the client's. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<ConnectionClient>,
     /// The connection's state.
     pub state: ConnectionState,
     /// The time since the reporting member last saw a packet of the connection, or was notified of one.
@@ -128,6 +133,14 @@ impl ConnectionQuery {
             "expected an address like 10.0.1.21 or 2001:db8::21, or a NAT backend like 10.0.1.21:8080"
                 .to_owned()
         })
+    }
+
+    /// Parses the address and port that a backend has logged, which may be IPv4-mapped.
+    pub fn parse_source(text: &str) -> Result<SocketAddr, String> {
+        let source: SocketAddr = text
+            .parse()
+            .map_err(|_| "expected an address and a port, like 10.0.2.227:41234 or [2001:db8::e3]:41234")?;
+        Ok(SocketAddr::new(source.ip().to_canonical(), source.port()))
     }
 
     /// Parses a prefix, or an address as the prefix that contains only it. Servers that listen on IPv6 log IPv4 hosts

@@ -108,6 +108,10 @@ codes! {
     MostSlotsPinned = "most_slots_pinned" Warning
         "Most hash slots of a service are pinned by affinity_timeout, so a new backend gets few clients, and a drain may never finish"
         "Shorten or remove affinity_timeout, or shorten affinity_prefix; give drains a deadline";
+    /// See [source NAT](../set-up/source-nat.md#capacity).
+    SourcesRunLow = "sources_run_low" Warning clear_after 30
+        "A backend with source NAT has over half of the connections that its source prefix allows"
+        "Add backends, shorten the service's `linger`, or use a prefix of 16 addresses";
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";

@@ -171,6 +171,10 @@ pub struct VipStatus {
     /// True if the address is the floating gateway of NAT backends.
     #[serde(default)]
     pub gateway: bool,
+    /// Present if the address is a source address of source NAT: its prefix. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub source_prefix: Option<IpNet>,
     /// True if a hook advertises the VIP instead of ARP or NDP. `answered_by` is then the member that runs it.
     #[serde(default)]
     pub by_hook: bool,
@@ -208,7 +212,7 @@ pub struct ServiceStatus {
     pub last_port: Option<u16>,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// `l2`, `ipip`, `gue` or `nat`.
+    /// `l2`, `ipip`, `gue`, `nat` or `snat`.
     pub method: String,
     /// `all` or `one`: the members that take new connections. Present only if the backends are the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -217,6 +221,10 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
+    /// The service's `source`: the addresses from which backends are reached with source NAT. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub source_prefix: Option<IpNet>,
     /// The length of the client's prefix that selects the backend. Present only with client affinity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_prefix: Option<u8>,
@@ -456,6 +464,10 @@ pub struct Explain {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub translated_to: Option<SocketAddr>,
+    /// With source NAT, the address and port that the backend sees in place of `source`. Since version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub translated_from: Option<SocketAddr>,
     /// The previous load balancer, which receives the TCP segments of connections without a record. Present only with
     /// `previous`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

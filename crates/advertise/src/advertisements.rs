@@ -41,6 +41,8 @@ pub struct Advertisements {
 pub(crate) struct Advertisement {
     /// The address is the floating gateway of NAT backends.
     pub(crate) is_gateway: bool,
+    /// The prefix of which this is a source address.
+    pub(crate) source_prefix: Option<ipnet::IpNet>,
     /// A hook advertises the VIP. `l2` and `elected` then refer to that.
     pub(crate) is_by_hook: bool,
     /// This member has the VIP, as far as hooks are concerned.
@@ -285,9 +287,12 @@ impl Advertisements {
                         | Reason::OtherDaemon
                 )
             })?;
-            Some((*address, format!("no member advertises {}: {reason}", self.name(*address))))
+            let subject = vip.source_prefix.map_or(*address, |prefix| prefix.addr());
+            Some((subject, format!("no member advertises {}: {reason}", self.name(*address))))
         };
-        orphans.filter_map(describe).collect()
+        let mut unadvertised: Vec<_> = orphans.filter_map(describe).collect();
+        unadvertised.dedup_by_key(|(subject, _)| *subject);
+        unadvertised
     }
 
     /// Returns a VIP on which `member` has other services than this member, or none. It is `None` for versions before
@@ -304,6 +309,7 @@ impl Advertisements {
         let status = |(address, vip): (&IpAddr, &Advertisement)| VipStatus {
             address: *address,
             gateway: vip.is_gateway,
+            source_prefix: vip.source_prefix,
             by_hook: vip.is_by_hook,
             awaits_hook: self.awaits_hook(*address),
             hooks_pending_on: self.hooks_pending_on(*address).map(|id| id.0).collect(),
@@ -316,7 +322,10 @@ impl Advertisements {
     }
 
     fn name(&self, address: IpAddr) -> String {
-        format!("{} {address}", noun(self.vips.get(&address).is_some_and(|vip| vip.is_gateway)))
+        match self.vips.get(&address) {
+            Some(Advertisement { source_prefix: Some(prefix), .. }) => format!("source prefix {prefix}"),
+            vip => format!("{} {address}", noun(vip.is_some_and(|vip| vip.is_gateway))),
+        }
     }
 
     pub(crate) fn member(&self, id: MemberId) -> Option<&Member> {

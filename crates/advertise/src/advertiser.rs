@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
-use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
+use crate::evaluator::{Evaluator, Inputs, gateways, service_digests, sources};
 use crate::handicap;
 use crate::hook_state::HookOffer;
 use crate::router_evidence::RouterTests;
@@ -98,6 +98,7 @@ impl Advertiser {
         let inputs = Inputs {
             services: service_digests(services),
             gateways: gateways(services),
+            sources: sources(services),
             backends_digest: digest,
             disabled: !config.member.advertise,
             answer_arp: config.member.answer_arp,
@@ -173,6 +174,7 @@ impl Advertiser {
                 state.services = Arc::clone(services);
                 changed |= replace(&mut state.inputs.services, service_digests(services));
                 changed |= replace(&mut state.inputs.gateways, gateways(services));
+                changed |= replace(&mut state.inputs.sources, sources(services));
             }
             let State { inputs, backends: monitor, .. } = state;
             let is_open = |service| inputs.has_open_connections(service);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use phalanx_config::{Placement, PoolAdvertising, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
@@ -45,6 +46,8 @@ pub(crate) struct Inputs {
     /// The VIPs, each with the [digest of its services](service_digests).
     pub(crate) services: BTreeMap<IpAddr, Digest>,
     pub(crate) gateways: Gateways,
+    /// Those of the VIPs that are [source addresses](sources).
+    pub(crate) sources: BTreeMap<IpAddr, IpNet>,
     pub(crate) lacks_default_route: bool,
     pub(crate) placements: Arc<Placements>,
     pub(crate) restrictions: BTreeMap<IpAddr, crate::Restriction>,
@@ -403,6 +406,7 @@ impl Evaluator {
             is_taken: !only_forwards && !waits && (answers || routes && elected.is_none() && !is_standby),
             is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting && !waits,
             is_gateway: inputs.gateways.contains_key(&address),
+            source_prefix: inputs.sources.get(&address).copied(),
             silent_router: self
                 .routers
                 .path(address)
@@ -495,7 +499,15 @@ pub(crate) fn gateways(services: &[ServiceSpec]) -> Gateways {
     gateways
 }
 
+/// Returns the source addresses, each with its prefix.
+pub(crate) fn sources(services: &[ServiceSpec]) -> BTreeMap<IpAddr, IpNet> {
+    let of_service =
+        |service: &ServiceSpec| service.source_addresses().zip(service.source.into_iter().cycle());
+    services.iter().flat_map(of_service).collect()
+}
+
 /// Returns each VIP with a digest of its services' protocols and ports. Names and order do not affect it.
+/// A source address is a VIP without ports.
 pub(crate) fn service_digests(services: &[ServiceSpec]) -> BTreeMap<IpAddr, Digest> {
     let mut vips: BTreeMap<IpAddr, BTreeSet<Vec<u8>>> = BTreeMap::new();
     for service in services {
@@ -507,6 +519,9 @@ pub(crate) fn service_digests(services: &[ServiceSpec]) -> BTreeMap<IpAddr, Dige
             ports.extend(service.last_port.to_be_bytes());
         }
         vips.entry(service.address).or_default().insert(ports);
+        for address in service.source_addresses() {
+            vips.entry(address).or_default();
+        }
     }
     let digest = |ports: BTreeSet<Vec<u8>>| Digest::of(&ports.into_iter().flatten().collect::<Vec<u8>>());
     vips.into_iter().map(|(address, ports)| (address, digest(ports))).collect()

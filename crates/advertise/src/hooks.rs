@@ -118,8 +118,10 @@ impl Task {
     /// Tells each lane whether this member has its VIP.
     fn follow(&mut self, current: &Advertisements, hooks: &[HookConfig]) {
         let is_covered = |vip: &IpAddr| hooks.iter().any(|hook| hook.covers(*vip));
-        for (address, _) in
-            current.vips.iter().filter(|(address, vip)| is_covered(address) && !vip.is_gateway)
+        for (address, _) in current
+            .vips
+            .iter()
+            .filter(|(address, vip)| is_covered(address) && !vip.is_gateway && vip.source_prefix.is_none())
         {
             self.vips.entry(*address).or_default();
         }

@@ -26,6 +26,9 @@ pub struct Connections {
     /// List only the connections from this address or prefix.
     #[arg(long, value_name = "ADDRESS[/LENGTH]", value_parser = ConnectionQuery::parse_prefix)]
     client: Option<IpNet>,
+    /// With source NAT, list only the connections that a backend sees as coming from this address and port.
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = ConnectionQuery::parse_source)]
+    source: Option<std::net::SocketAddr>,
     /// List only the connections in these states, separated by commas: half-open, established, closing, reset.
     #[arg(long, value_delimiter = ',')]
     state: Vec<ConnectionState>,
@@ -54,6 +57,7 @@ pub(crate) async fn connections(args: &Connections) -> anyhow::Result<ExitCode> 
         ("service", args.service.clone()),
         ("backend", backend.map(|backend| backend.to_string())),
         ("client", args.client.map(|prefix| prefix.to_string())),
+        ("source", args.source.map(|source| source.to_string())),
         ("state", (!states.is_empty()).then(|| states.join(","))),
         ("member", member.map(|id| id.to_string())),
         ("limit", Some(args.limit.to_string())),

@@ -75,8 +75,10 @@ pub(crate) async fn services(Services { name, rate, stats, daemon }: &Services) 
     let Some(service) = answer.services.first() else {
         anyhow::bail!("there is no service {}: `phalanx services` lists them", shown(name));
     };
-    let addresses = [Some(service.address), service.gateway];
-    answer.vips.retain(|vip| addresses.contains(&Some(vip.address)));
+    let (addresses, source) = ([Some(service.address), service.gateway], service.source_prefix);
+    answer.vips.retain(|vip| {
+        addresses.contains(&Some(vip.address)) || source.is_some() && vip.source_prefix == source
+    });
     if daemon.json {
         print_json(&answer)
     } else {

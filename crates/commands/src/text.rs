@@ -267,6 +267,7 @@ fn settings(service: &ServiceStatus) -> Vec<String> {
             .as_ref()
             .map(|active| format!("on the members, {active} active; priorities: {}", priorities.join(", "))),
         service.gateway.map(|gateway| format!("gateway {gateway}")),
+        service.source_prefix.map(|prefix| format!("source {prefix}")),
         service.affinity_prefix.map(|length| format!("client affinity by /{length}")),
         service.affinity_timeout_ms.map(|ms| {
             let pinned = service
@@ -415,6 +416,7 @@ mod tests {
             last_port: None,
             active_members: None,
             gateway: None,
+            source_prefix: None,
             affinity_prefix: None,
             affinity_timeout_ms: None,
             least_connections: false,

@@ -44,7 +44,7 @@ pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
-pub use model::balance::{Balance, conflict_with_entry_sites};
+pub use model::balance::Balance;
 pub use model::bgp::{
     BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
 };
@@ -66,6 +66,7 @@ pub use model::old_members::{ignores_blocks, ignores_site_drains, unsupported_se
 pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;
+pub use model::row_rules::conflict_with_rows;
 pub use model::run_as::RunAs;
 pub use model::server_name::server_name;
 pub use model::service_spec::{

@@ -17,6 +17,7 @@ pub(crate) mod old_members;
 pub(crate) mod on_members;
 pub(crate) mod placement;
 pub(crate) mod restart_required;
+pub(crate) mod row_rules;
 pub(crate) mod run_as;
 pub(crate) mod server_name;
 pub(crate) mod service_spec;

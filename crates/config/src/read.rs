@@ -22,6 +22,7 @@ pub(crate) mod service;
 pub(crate) mod service_fields;
 pub(crate) mod service_rules;
 mod service_sites;
+pub(crate) mod source_prefix;
 pub(crate) mod takeover;
 pub(crate) mod tracker;
 pub(crate) mod validator;

@@ -42,6 +42,7 @@ mod reset_probes;
 mod row_summary;
 mod row_table_switch;
 mod slot_tables;
+mod source_usage;
 mod stale_records;
 mod table_scan;
 mod terminated_backends;
@@ -72,6 +73,7 @@ use removed_backends::RemovedBackends;
 pub use reset_probes::ProbeCounters;
 use reset_probes::ResetProbes;
 use row_summary::version_of;
+pub use source_usage::SourceUsage;
 pub use stale_records::mark_all_stale;
 pub use table_scan::SCAN_SLICE;
 use terminated_backends::TerminatedBackends;
@@ -207,6 +209,7 @@ pub struct Control {
     load: LoadScan,
     picks: PickLists,
     pinned: PinnedSlots,
+    sources: source_usage::Sources,
     evictions: Evictions,
     forget_backends: Interval,
     nat: NatRetention,
@@ -265,6 +268,7 @@ impl Control {
             load: LoadScan::default(),
             picks: PickLists::default(),
             pinned: PinnedSlots::default(),
+            sources: source_usage::Sources::default(),
             evictions: Evictions::default(),
             forget_backends: Interval::default(),
             nat: NatRetention::default(),

@@ -419,7 +419,7 @@ impl Planner {
 
     /// Whether a record may use a NAT backend that its service does not have here.
     pub(crate) fn may_have_unconfigured_nat_flows(&self) -> bool {
-        let is_unconfigured = |id: BackendId| id.is_translated() && !self.services.have(&id);
+        let is_unconfigured = |id: BackendId| id.uses(Method::Nat) && !self.services.have(&id);
         self.nat.has_unconfigured() || self.backends.ids().any(is_unconfigured)
     }
 

@@ -8,4 +8,5 @@ pub(crate) mod firewall;
 pub(crate) mod host;
 pub(crate) mod mtu;
 pub(crate) mod source_filter;
+pub(crate) mod source_prefix;
 pub(crate) mod vips;

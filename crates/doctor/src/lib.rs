@@ -26,7 +26,7 @@ use findings::Findings;
 
 /// Runs this member's checks in parallel. It blocks for up to 5 s.
 pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) -> Vec<DoctorCheck> {
-    use checks::{backends, bgp, channels, clocks, firewall, host, mtu, source_filter, vips};
+    use checks::{backends, bgp, channels, clocks, firewall, host, mtu, source_filter, source_prefix, vips};
     type Check<'a> = &'a (dyn Fn(&Facts, &mut Findings) -> anyhow::Result<()> + Sync);
 
     let all: [(&str, &str, Check<'_>); _] = [
@@ -40,6 +40,11 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
         ("backends", "each backend receives each member's packets, and replies", &|facts, findings| {
             backends::check(facts, forwarder, findings)
         }),
+        (
+            source_prefix::NAME,
+            "each backend with source NAT can reply to its source prefix",
+            &|facts, findings| source_prefix::check(facts, forwarder, findings),
+        ),
         ("vips", "members, and no other hosts, answer for each VIP", &vips::check),
         (bgp::NAME, "each member's BGP and BFD sessions", &|facts, findings| {
             bgp::check(facts, findings);
@@ -49,6 +54,8 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
         ("firewall", "each member's firewall passes gossip and QUIC", &firewall::check),
         ("host", "each member's sysctls and interfaces", &host::check),
     ];
+    let has_source_nat =
+        facts.config.services.iter().any(|service| service.method == phalanx_flow::Method::Snat);
     std::thread::scope(|scope| {
         let threads = all.map(|(name, description, check)| {
             let run = move || {
@@ -73,6 +80,7 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
             .into_iter()
             .map(join)
             .filter(|check| check.name != bgp::NAME || facts.peerings.is_some())
+            .filter(|check| check.name != source_prefix::NAME || has_source_nat)
             .collect()
     })
 }

@@ -2,6 +2,8 @@
 
 use core::net::IpAddr;
 
+use crate::nat::Endpoint;
+
 /// The forwarding method by which packets reach a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
@@ -14,6 +16,8 @@ pub enum Method {
     Gue = 2,
     /// Rewrite the destination address and port. Replies return through a member: see [`crate::nat`].
     Nat = 3,
+    /// Rewrite the source too, so that replies return without a route: see [`crate::source_nat`].
+    Snat = 4,
 }
 
 impl Method {
@@ -25,6 +29,7 @@ impl Method {
             1 => Some(Self::IpIp),
             2 => Some(Self::Gue),
             3 => Some(Self::Nat),
+            4 => Some(Self::Snat),
             _ => None,
         }
     }
@@ -35,7 +40,7 @@ impl Method {
     #[inline(always)]
     pub const fn translates(self) -> bool {
         match self {
-            Self::Nat => true,
+            Self::Nat | Self::Snat => true,
             Self::L2 | Self::IpIp | Self::Gue => false,
         }
     }
@@ -45,7 +50,7 @@ impl Method {
     pub const fn is_tunnel(self) -> bool {
         match self {
             Self::IpIp | Self::Gue => true,
-            Self::L2 | Self::Nat => false,
+            Self::L2 | Self::Nat | Self::Snat => false,
         }
     }
 
@@ -53,7 +58,7 @@ impl Method {
     #[inline(always)]
     const fn has_port(self) -> bool {
         match self {
-            Self::Gue | Self::Nat => true,
+            Self::Gue | Self::Nat | Self::Snat => true,
             Self::L2 | Self::IpIp => false,
         }
     }
@@ -65,7 +70,7 @@ impl Method {
 pub struct BackendId {
     /// The address that packets are sent to. An IPv4 address is stored IPv4-mapped.
     pub address: [u8; 16],
-    /// The decapsulator's UDP port for [`Method::Gue`], the backend's port for [`Method::Nat`], and otherwise zero;
+    /// The decapsulator's UDP port for [`Method::Gue`], the backend's port if it is translated, and otherwise zero;
     /// network byte order.
     pub port: [u8; 2],
     /// The forwarding [`Method`], as a number.
@@ -87,6 +92,16 @@ impl BackendId {
         matches!(Method::from_u8(self.method), Some(method) if method.translates())
     }
 
+    /// Whether the backend has this method.
+    pub const fn uses(&self, method: Method) -> bool {
+        self.method == method as u8
+    }
+
+    /// The backend's address and port, if its method is [`Method::Snat`].
+    pub const fn snat_endpoint(&self) -> Option<Endpoint> {
+        if self.uses(Method::Snat) { Some(Endpoint { address: self.address, port: self.port }) } else { None }
+    }
+
     /// The backend's IP address.
     pub const fn ip(&self) -> IpAddr {
         crate::key::address(self.address, self.family)
@@ -106,7 +121,7 @@ impl BackendId {
 impl core::fmt::Debug for BackendId {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match Method::from_u8(self.method) {
-            method @ Some(Method::Nat) => {
+            method @ Some(Method::Nat | Method::Snat) => {
                 write!(f, "{} port {} by {method:?}", self.ip(), u16::from_be_bytes(self.port))
             }
             method => write!(f, "{} by {method:?}", self.ip()),

@@ -10,5 +10,5 @@ mod inputs;
 
 pub use decision::{Action, Decision, DropReason, HandOff, OUTCOMES, Outcome, Verdict};
 pub use fast_path::{Hit, NewFlow, hit, new_flow};
-pub use inputs::{Admission, Arrival, Began, Choice, Local, Service, ServiceMatch, Tables};
+pub use inputs::{Admission, Arrival, Began, Choice, Local, Service, ServiceMatch, SourceTables, Tables};
 pub(crate) use inputs::{is_unreported, must_evict};

@@ -129,7 +129,7 @@ pub enum EncapError {
 #[inline(always)]
 pub const fn overhead(method: Method, family: u8) -> u16 {
     match method {
-        Method::L2 | Method::Nat => 0,
+        Method::L2 | Method::Nat | Method::Snat => 0,
         Method::IpIp => ip_length(family) as u16,
         Method::Gue => ip_length(family).wrapping_add(UDP_LENGTH) as u16,
     }
@@ -184,7 +184,8 @@ pub const fn spread_source(source: [u8; 16], bits: u32, flow_hash: u64) -> [u8; 
 /// The type of service is copied to the outer header: DSCP as in the uniform model of RFC 2983, and ECN as in the
 /// normal mode of RFC 6040 §4.1.
 ///
-/// With [`Method::Nat`] this is [`nat::forward`] for a complete checksum, which refuses ICMP errors.
+/// With [`Method::Nat`] this is [`nat::forward`] for a complete checksum, which refuses ICMP errors. With
+/// [`Method::Snat`] the caller must have translated the source.
 #[inline(always)]
 pub fn encapsulate<F: Frame>(
     frame: &mut F,
@@ -197,8 +198,8 @@ pub fn encapsulate<F: Frame>(
         Method::L2 => forward_l2(frame, packet, mtu, link),
         Method::IpIp => wrap(frame, packet, outer, Layer::Ip, mtu, link),
         Method::Gue => wrap(frame, packet, outer, Layer::Udp, mtu, link),
-        Method::Nat if outer.family != packet.key.family => Err(EncapError::NoRoom),
-        Method::Nat => {
+        Method::Nat | Method::Snat if outer.family != packet.key.family => Err(EncapError::NoRoom),
+        Method::Nat | Method::Snat => {
             let backend = Endpoint { address: outer.destination, port: outer.destination_port.to_be_bytes() };
             nat::forward(frame, packet, Side::Destination, &backend, Checksum::Complete, mtu, link)
         }
@@ -233,7 +234,7 @@ pub fn forward_l2<F: Frame>(
 
 /// The checks of a router before it forwards a packet without encapsulation.
 #[inline(always)]
-pub(crate) const fn check_mtu_and_ttl(packet: &Packet, mtu: u16) -> Result<(), EncapError> {
+pub const fn check_mtu_and_ttl(packet: &Packet, mtu: u16) -> Result<(), EncapError> {
     if packet.l3_length > mtu {
         return Err(EncapError::TooBig { mtu });
     }

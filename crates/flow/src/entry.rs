@@ -1,6 +1,7 @@
 //! The flow table's entry, and the state machine of a flow.
 
 use crate::packet::{Packet, PacketKind, tcp_flags};
+use crate::source_nat::{is_answered, number_of};
 use crate::{BackendIndex, MemberId};
 
 /// The state of a flow.
@@ -99,7 +100,8 @@ impl FlowFlags {
 pub const TIMESTAMP_MS_BITS: u32 = 22;
 
 /// The mask for the low bits of a creation timestamp. With [`SiteRule::Entry`](crate::SiteRule::Entry) they hold the
-/// site where the connection entered, 1 to 15. Otherwise they are ignored.
+/// site where the connection entered, 1 to 15. Otherwise they hold the
+/// [source number](crate::source_nat::number_of), or 0.
 pub const SITES: u32 = 15;
 
 /// The site where the connection with this creation timestamp entered.
@@ -149,7 +151,8 @@ pub struct FlowEntry {
     /// In the flow cache: the token of the last cache fill request ([`Requester::token`](crate::Requester::token)). In
     /// the flow table: the time when another member began to hand the flow off, or last received a cache fill.
     pub token: u16,
-    /// In the flow table: the member that hands the flow off.
+    /// In the flow table: the member that hands the flow off. While the entry [awaits an answer](Self::awaits_answer):
+    /// the sequence number of its SYN.
     pub requester: MemberId,
 }
 
@@ -175,6 +178,12 @@ impl FlowEntry {
     #[inline(always)]
     pub const fn is_dormant(&self) -> bool {
         self.flags.has(FlowFlags::DORMANT)
+    }
+
+    /// In a service with source NAT, whether the flow has a source on which its backend has not answered yet.
+    #[inline(always)]
+    pub const fn awaits_answer(&self) -> bool {
+        number_of(self.created_at) != 0 && !is_answered(self.flow_state(), self.update)
     }
 
     /// Whether the connection ended while it was [young](FlowFlags::YOUNG), so that no other member has its record.

@@ -58,6 +58,7 @@ pub mod score;
 pub mod segmentation_offload;
 #[cfg(feature = "alloc")]
 pub mod siphash;
+pub mod source_nat;
 pub mod syn_flood;
 mod wire_version;
 

@@ -175,10 +175,11 @@ pub const fn is_eligible(packet: &Packet) -> bool {
 }
 
 /// Whether this decision may be stored in the microflow cache. It may not if other members also hand off packets of the
-/// connection, because the record must then see every packet.
+/// connection, because the record must then see every packet. Nor has a word room for a source number.
 #[inline(always)]
 pub const fn is_cacheable(packet: &Packet, arrival: &Arrival, decision: &Decision) -> bool {
     is_eligible(packet)
+        && !decision.has_source
         && arrival.hops == 0
         && matches!(decision.outcome, Outcome::Hit | Outcome::CacheHit)
         && matches!(decision.action, Action::Update | Action::UpdateCache)

@@ -12,7 +12,7 @@
 mod tests;
 
 use crate::checksum::fold;
-use crate::encap::{EncapError, LinkHeader, check_mtu_and_ttl, forward_l2, written};
+use crate::encap::{EncapError, LinkHeader, check_mtu_and_ttl, forward_l2, hand_off_overhead, written};
 use crate::key::{FlowKey, TCP, mapped, unmapped};
 use crate::packet::{Frame, Packet, PacketKind, quoted_ports_offset};
 
@@ -104,6 +104,34 @@ pub fn translate<F: Frame>(
         Checksum::Partial => address.in_sum(old),
     };
     written(frame.write(at, new))
+}
+
+/// Lowers the MSS of a SYN, so that the server's segments can be handed off over a path with this `mtu`. Only an MSS in
+/// the first option is changed, which is where the common TCP stacks put it.
+#[inline(always)]
+pub fn clamp_mss<F: Frame>(frame: &mut F, packet: &Packet, mtu: u16, checksum: Checksum) {
+    const MSS_OPTION: [u8; 2] = [2, 4];
+    const TCP_HEADER: u16 = 20;
+    if !matches!(packet.kind, PacketKind::TcpSyn)
+        || packet.l4_length.wrapping_sub(packet.payload_length) <= TCP_HEADER
+    {
+        return;
+    }
+    let ip_header: u16 = if packet.key.family == 4 { 20 } else { 40 };
+    let limit = mtu.saturating_sub(ip_header.wrapping_add(TCP_HEADER).wrapping_add(hand_off_overhead(6)));
+    let at = usize::from(packet.l4_offset).wrapping_add(TCP_CHECKSUM);
+    // The checksum, the urgent pointer and the first option.
+    let Some([c0, c1, u0, u1, kind, length, m0, m1]) = frame.read(at) else { return };
+    if [kind, length] != MSS_OPTION || u16::from_be_bytes([m0, m1]) <= limit {
+        return;
+    }
+    let [n0, n1] = limit.to_be_bytes();
+    let [c0, c1] = match checksum {
+        Checksum::Complete => Change::of_word([m0, m1], [n0, n1]).in_checksum([c0, c1]),
+        Checksum::Partial => [c0, c1],
+    };
+    // The same bytes have just been read.
+    let _ = frame.write(at, [c0, c1, u0, u1, kind, length, n0, n1]);
 }
 
 /// Replaces one side of the flow that a [`PacketKind::IcmpError`] refers to, in its IP header and in its quote

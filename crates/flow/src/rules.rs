@@ -13,6 +13,8 @@
 //! | apply | `apply_rule` | the verdict and the table change, in the [`Decision`] |
 //! | complete | `hand_off` | the header of an outgoing hand-off, in the [`Decision`] |
 //! | mark | `young_flows` | whether the record stays in the forwarder, in the [`Decision`] |
+//!
+//! With source NAT, the forwarder then calls `source_claim` for a record that it stores, or `source_reply` for a reply.
 
 use core::hint::black_box;
 
@@ -22,6 +24,8 @@ pub use self::next_member::HopReason;
 pub use self::packet_context::PacketContext;
 pub(crate) use self::record_timestamp::first_timestamp;
 use self::select_rule::Step;
+pub use self::source_claim::{claim_source, needs_claim};
+pub use self::source_reply::{gather_reply, may_be_reply, resolve_reply};
 use self::stage_results::Facts;
 use crate::decide::{Arrival, Decision, Tables};
 use crate::packet::Packet;
@@ -39,6 +43,8 @@ mod packet_context;
 mod record_lookup;
 mod record_timestamp;
 mod select_rule;
+mod source_claim;
+mod source_reply;
 mod stage_results;
 #[cfg(test)]
 mod tests;

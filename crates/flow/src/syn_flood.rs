@@ -98,6 +98,7 @@ pub const fn creates_record(packet: &Packet, decision: &Decision) -> bool {
 #[inline(always)]
 pub fn decline_record<T: Tables>(decision: &mut Decision, tables: &T) -> bool {
     let is_declined = !decision.urgent
+        && !decision.has_source
         && matches!(decision.event, Some(FlowEventKind::New))
         && matches!(decision.verdict, Verdict::Forward(_))
         && is_recoverable(decision.service, decision.slot, decision.entry.backend, tables);

@@ -16,7 +16,7 @@ mod transmit;
 mod worker;
 
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -41,9 +41,6 @@ pub use filter::ingress::{
 };
 use interfaces::Interfaces;
 use worker::{Worker, WorkerState};
-
-/// include/uapi/linux/udp.h
-const UDP_NO_CHECK6_RX: libc::c_int = 102;
 
 /// The settings of a [`RawsockForwarder`] that are fixed at its start.
 #[derive(Clone, Debug)]
@@ -156,7 +153,10 @@ impl RawsockForwarder {
                 clients,
             });
         }
-        workers[0].reassembled = Some(hand_off_socket(config.data_address, handoff_port)?);
+        let (address, port) = (config.data_address, handoff_port);
+        let hand_offs = phalanx_netlink::tunnel_socket(address, port);
+        workers[0].reassembled =
+            Some(hand_offs.map_err(|source| StartError::DataAddress { address, port, source })?);
 
         // The sockets are already receiving. A frame may briefly reach both them and the kernel, but none is lost.
         interfaces
@@ -353,19 +353,4 @@ fn select(plan: &Plan, next_hops: &NextHops, data_address: IpAddr) -> Result<Sel
     ForwarderKind::Rawsock.check_limits(plan.services.iter().map(|service| service.address))?;
     let selection = Selection::new(plan.addresses(), (data_address, plan.handoff.port));
     Ok(selection.with_nat(plan, next_hops))
-}
-
-/// Opens the UDP socket of the hand-off port. It receives the fragmented hand-offs that the kernel reassembles, and
-/// keeps the kernel from answering others with "port unreachable".
-fn hand_off_socket(address: IpAddr, port: u16) -> Result<UdpSocket, StartError> {
-    let open = || {
-        let socket = UdpSocket::bind((address, port))?;
-        if address.is_ipv6() {
-            // Hand-offs have no UDP checksum (RFC 6935 §5), which IPv6 sockets reject by default.
-            receive_ring::set_option_at(&socket, libc::SOL_UDP, UDP_NO_CHECK6_RX, &1_i32)?;
-        }
-        socket.set_nonblocking(true)?;
-        Ok(socket)
-    };
-    open().map_err(|source| StartError::DataAddress { address, port, source })
 }

@@ -67,6 +67,8 @@ pub const HAS_PORT_RANGES: u8 = 4;
 pub const HAS_NAT_REPLIES: u8 = 8;
 /// A bit of [`Header::flags`]: `SOURCES` has prefixes that are blocked in all services.
 pub const HAS_BLOCKS: u8 = 16;
+/// A bit of [`Header::flags`]: the forwarding plan has source addresses, whose packets may be replies.
+pub const HAS_SOURCE_POOLS: u8 = 32;
 /// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other
 /// bits hold the backend's index, or are all set if the slot has none.
 pub const REMAPPED: u32 = 1 << 31;
@@ -117,7 +119,8 @@ pub struct Header {
     pub local_family: u8,
     /// 1 if the flow cache may have entries. Otherwise the program skips the lookup.
     pub caching: u8,
-    /// [`CACHE_FILL`], [`NEW_SUSPECT`], [`HAS_PORT_RANGES`], [`HAS_NAT_REPLIES`] and [`HAS_BLOCKS`].
+    /// [`CACHE_FILL`], [`NEW_SUSPECT`], [`HAS_PORT_RANGES`], [`HAS_NAT_REPLIES`], [`HAS_BLOCKS`] and
+    /// [`HAS_SOURCE_POOLS`].
     pub flags: u8,
     /// The microflow cache has `1 << microflow_bits` lines.
     pub microflow_bits: u8,
@@ -262,7 +265,7 @@ pub struct NamedKey {
     pub plan: u32,
 }
 
-/// The key of a service. With port and protocol zero, it is the key of a VIP or a NAT gateway.
+/// The key of a service. With port and protocol zero, it is the key of a VIP, a NAT gateway or a source address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
 pub struct ServiceKey {
@@ -292,9 +295,9 @@ pub struct ServiceValue {
     pub idle_ms: u32,
     /// How long a closing flow is kept after its last packet, in milliseconds.
     pub linger_ms: u32,
-    /// The service's position in the forwarding plan.
+    /// The service's position in the forwarding plan. Under the key of a source address: the size of its pool.
     pub index: u32,
-    /// [`REPLICATES_SYN`] and [`HAS_PICKS`]. Releases before 0.5 take any bit for the first, which is harmless.
+    /// [`REPLICATES_SYN`], [`HAS_PICKS`] and [`HAS_SOURCE`]. Releases before 0.5 take any bit for the first, which is harmless.
     pub syn_flags: u8,
     /// An `Affinity` as a number.
     pub affinity: u8,
@@ -314,6 +317,8 @@ pub struct ServiceValue {
 pub const REPLICATES_SYN: u8 = 1;
 /// A bit of [`ServiceValue::syn_flags`]: new connections take their backend from `PICKS`.
 pub const HAS_PICKS: u8 = 2;
+/// A bit of [`ServiceValue::syn_flags`]: the service has a pool in `SOURCE_POOLS`.
+pub const HAS_SOURCE: u8 = 4;
 
 /// The capacity of [`Picks`].
 pub const PICKS_PER_LIST: usize = 256;
@@ -330,7 +335,7 @@ pub struct Picks {
     pub backends: [u16; PICKS_PER_LIST],
 }
 
-/// Returns the key in `PICKS` of the service at this position of a forwarding plan.
+/// Returns the key in `PICKS` and `SOURCE_POOLS` of the service at this position of a forwarding plan.
 #[inline(always)]
 pub const fn picks_key(plan: u32, service: u32) -> u32 {
     service << 1 | plan

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use phalanx_flow::{BackendId, FlowEntry, FlowFlags, FlowKey, FlowState, Record, flow_hash};
+use phalanx_forwarder::engine::SourceIndex as _;
 use phalanx_forwarder::engine::entry::{entry_of, invalidates_microflow, is_replaced, is_visible, record_of};
 use phalanx_forwarder::{FlowTable, FlowVersion, RowSet, ScanCursor, Upserted, eviction_threshold};
 
@@ -150,7 +151,10 @@ impl FlowTable for XdpForwarder {
         let upsert = |(record, is_merged)| {
             if is_merged { Upserted::Applied } else { self.upsert_one(&names, record, now_ms, &mut replaced) }
         };
-        let upserted = records.iter().zip(self.merge(&names, records, now_ms)).map(upsert).collect();
+        let upserted: Vec<_> = records.iter().zip(self.merge(&names, records, now_ms)).map(upsert).collect();
+        // A claim takes this lock again.
+        drop(names);
+        self.claim_all(&self.engine.plan(), records, &upserted);
         self.maps.invalidate_microflows(&replaced);
         upserted
     }

@@ -155,6 +155,7 @@ impl Forwarder for XdpForwarder {
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
         let before = events.len();
         self.find_expired(events);
+        self.scan_sources();
         lock(&self.filter_builder).poll(&self.maps, self.cpus);
         let names = read(&self.names);
         let mut reader = lock(&self.events);

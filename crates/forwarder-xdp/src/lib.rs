@@ -55,6 +55,7 @@ mod slot_table;
 mod slot_table_swap;
 mod snapshot;
 mod source_filter;
+mod source_index;
 mod traffic_stats;
 mod tuple_filter;
 pub mod tuple_filter_layout;
@@ -147,6 +148,7 @@ pub struct XdpForwarder {
     events: Mutex<Events>,
     echoes: Mutex<Vec<u64>>,
     scan: Mutex<Scan>,
+    source_scan: Mutex<source_index::SourceScan>,
     limits: TableLimits,
     cpus: usize,
     adopted: Option<Adopted>,
@@ -341,6 +343,7 @@ impl XdpForwarder {
             events: Mutex::new(Events::new(events)),
             echoes: Mutex::default(),
             scan: Mutex::default(),
+            source_scan: Mutex::default(),
             limits: config.limits,
             cpus: aya::util::nr_cpus().map_err(|(_, error)| StartError::system("count CPUs", error))?,
             adopted_hops: AdoptedHops {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use aya::Ebpf;
 use aya::maps::{MapData, RingBuf};
+use phalanx_flow::source_nat::{SourceKey, SourcePool};
 use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, Row};
 use rustix::time::{ClockId, clock_gettime};
@@ -51,8 +52,16 @@ pub(crate) const PINNED_MAPS: [&str; 19] = [
 
 /// The pinned maps that earlier releases lack. They start empty then, and no forwarding plan of such a release refers to
 /// them.
-pub(crate) const ADDED_MAPS: [&str; 6] =
-    ["EXTENSIONS", "PORT_RANGES", "SOURCES", "NAT_REPLIES", "FRONT_REPLIES", "OWN_ADDRESSES"];
+pub(crate) const ADDED_MAPS: [&str; 8] = [
+    "EXTENSIONS",
+    "PORT_RANGES",
+    "SOURCES",
+    "NAT_REPLIES",
+    "FRONT_REPLIES",
+    "OWN_ADDRESSES",
+    "SOURCE_POOLS",
+    "SOURCE_INDEX",
+];
 
 /// Returns the names of all pinned maps.
 pub(crate) fn pinned_maps() -> impl Iterator<Item = &'static str> {
@@ -89,6 +98,8 @@ pub(crate) struct Maps {
     pub(crate) own_addresses: Map<Prefix, u32>,
     pub(crate) failed: Map<FailedKey, u32>,
     pub(crate) picks: Map<u32, Picks>,
+    pub(crate) source_pools: Map<u32, SourcePool>,
+    pub(crate) source_index: Map<SourceKey, FlowKey>,
     pub(crate) rows: Map<u32, Row>,
     flows4: Flows<Map<Key4, FlowEntry>>,
     flows6: Flows<Map<FlowKey, FlowEntry>>,
@@ -148,6 +159,8 @@ impl Maps {
             own_addresses: Map::new(map("OWN_ADDRESSES")?)?,
             failed: Map::new(map("FAILED")?)?,
             picks: Map::new(map("PICKS")?)?,
+            source_pools: Map::new(map("SOURCE_POOLS")?)?,
+            source_index: Map::new(map("SOURCE_INDEX")?)?,
             rows: Map::new(map("ROW_TABLE")?)?,
             flows4: Flows::new(Map::new(map("FLOWS4")?)?, &writes, written::FLOWS4),
             flows6: Flows::new(Map::new(map("FLOWS6")?)?, &writes, written::FLOWS6),

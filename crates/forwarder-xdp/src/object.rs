@@ -131,13 +131,14 @@ fn is_permission(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// The maps whose size depends on the configuration, each with its `max_entries`.
-pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32); 6] {
+pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32); 7] {
     let limit = |number: usize| u32::try_from(number).unwrap_or(u32::MAX).max(1);
     [
         ("FLOWS4", limit(limits.flows)),
         ("FLOWS6", limit(limits.flows)),
         ("HALF_OPEN", limit(limits.half_open.div_ceil(SET_FLOWS))),
         ("CACHE", limit(limits.cached)),
+        ("SOURCE_INDEX", limit(limits.flows.saturating_add(limits.half_open))),
         (slot_table::NAME, slot_blocks * BLOCK_WORDS),
         // In each forwarding plan, a service has one key of its own and one for its VIP.
         ("SERVICES", crate::abi::PLANS * 2 * limit(phalanx_forwarder::MAX_XDP_SERVICES)),

@@ -18,8 +18,10 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use aya::maps::{MapData, RingBuf};
 use phalanx_flow::decide::HandOff;
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link, parse};
+use phalanx_flow::source_nat::SourceKey;
 use phalanx_flow::{
     Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Requester, Verdict, WireVersion,
+    flow_hash,
 };
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame, WaitingFrames};
@@ -231,10 +233,25 @@ impl PuntHandler {
         hop.is_some_and(Option::is_some)
     }
 
+    /// Finds the flow of a reply to a source address. The punt has only the flow's hash.
+    fn client_of(&self, head: &PuntHeader, frame: &[u8]) -> Option<FlowKey> {
+        let (reply, plan) = (parse(frame, link(head)).ok()?.key, self.engine.plan());
+        let source = SourceKey::of_reply(&reply, plan.pool_size(&reply.destination))?;
+        self.maps.source_index.get(&source).ok()?.filter(|key| flow_hash(plan.plan.seed, key) == head.hash)
+    }
+
     fn execute(&mut self, head: &PuntHeader, frame: &[u8]) {
         let ports = (head.has_ports != 0).then_some(head.ports);
         let is_nat_reply = head.why == punt::NAT_REPLY;
+        let mut key = FlowKey::NONE;
         let verdict = match head.why {
+            punt::TO_CLIENT => {
+                let Some(client) = self.client_of(head, frame) else {
+                    return self.engine.counters.count_drop(Reason::NoService);
+                };
+                key = client;
+                Verdict::ToClient
+            }
             punt::ECHO => Verdict::EchoReply,
             punt::RESET => Verdict::Reset(self.backend_of(head).unwrap_or(BackendIndex::NONE)),
             punt::REFUSE => Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend),
@@ -256,7 +273,14 @@ impl PuntHandler {
                 None => return self.engine.counters.count_drop(Reason::NoNextHop),
             },
         };
-        let decision = Decision { verdict, hash: head.hash, service: head.service, ..Decision::PASS };
+        let decision = Decision {
+            verdict,
+            key,
+            hash: head.hash,
+            service: head.service,
+            source: head.source,
+            ..Decision::PASS
+        };
         let batch = self.engine.batch();
         let (scratch, sender) = (&mut self.scratch, &mut self.sender);
         let mut process = |bytes: &mut [u8], link: Link| {
@@ -269,7 +293,7 @@ impl PuntHandler {
             }
         };
         let mtu = crate::lock(&self.links).mtu(head.ingress).unwrap_or(usize::MAX);
-        let max_packet_size = if is_nat_reply {
+        let max_packet_size = if is_nat_reply || verdict == Verdict::ToClient {
             // The client's interface is normally among the receiving ones.
             Some(crate::lock(&self.links).least_mtu())
         } else {

@@ -12,15 +12,17 @@ use std::thread::JoinHandle;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::key::octets;
 use phalanx_flow::member::Liveness;
+use phalanx_flow::source_nat::SourcePool;
 use phalanx_flow::{BackendId, BackendIndex, Row};
 use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
 
 use crate::abi::{
     BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_BLOCKS,
-    HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS,
-    MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS,
-    ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, backend_key, ecmp_key, front_index,
+    HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header, HeaderExtension, Hop,
+    MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
+    REPLICATES_SYN, ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, backend_key,
+    ecmp_key, front_index, picks_key,
 };
 use crate::attach::Egresses;
 use crate::failed_backends;
@@ -141,6 +143,7 @@ pub(crate) struct Writer {
     source_filter: SourceFilter,
     nat_replies: NatReplies,
     failed: [HashMirror<FailedKey, u32>; 2],
+    source_pools: [HashMirror<u32, SourcePool>; 2],
     members: [Vec<MemberKey>; 2],
     /// The backends whose short names each forwarding plan has, in index order.
     named: [Vec<BackendId>; 2],
@@ -168,6 +171,7 @@ impl Writer {
             source_filter: SourceFilter::default(),
             nat_replies: NatReplies::default(),
             failed: Default::default(),
+            source_pools: Default::default(),
             members: [Vec::new(), Vec::new()],
             named: [Vec::new(), Vec::new()],
         }
@@ -193,6 +197,8 @@ impl Writer {
         writer.source_filter = SourceFilter::adopt(maps)?;
         writer.nat_replies = NatReplies::adopt(maps)?;
         maps.failed.each(&mut |key, value| writer.failed[(key.plan & 1) as usize].adopt(*key, *value))?;
+        maps.source_pools
+            .each(&mut |key, pool| writer.source_pools[(key & 1) as usize].adopt(*key, *pool))?;
         maps.member_slots.each(&mut |key, _| writer.members[(key.plan & 1) as usize].push(*key))?;
         for block in &writer.active_rows {
             writer.rows[*block as usize] = Block::Unknown;
@@ -289,7 +295,7 @@ impl Writer {
         let numbers = self.write_backends(maps, names, plan, next_hops, next, host)?;
         self.write_names(maps, names, next).map_err(refused("BACKEND_NAMES"))?;
         self.write_members(maps, plan, next_hops, next, host)?;
-        self.write_services(maps, plan, &numbers, next)?;
+        self.write_services(maps, compiled, &numbers, next)?;
         pick_lists::discard(maps, next).map_err(refused("PICKS"))?;
         self.source_filter.write(maps, plan, next).map_err(refused("SOURCES"))?;
         self.nat_replies
@@ -332,6 +338,7 @@ impl Writer {
                 | if plan.has_new_suspect { NEW_SUSPECT } else { 0 }
                 | if extension.range_vips == 0 { 0 } else { HAS_PORT_RANGES }
                 | if plan.blocked(None).next().is_none() { 0 } else { HAS_BLOCKS }
+                | if compiled.has_sources() { HAS_SOURCE_POOLS } else { 0 }
                 | if plan.nat_replies.is_empty() { 0 } else { HAS_NAT_REPLIES },
             microflow_bits: maps.microflow_bits,
             half_open_sets: maps.half_open.table.sets(),
@@ -555,10 +562,11 @@ impl Writer {
     fn write_services(
         &mut self,
         maps: &Maps,
-        plan: &Plan,
+        compiled: &CompiledPlan,
         numbers: &[u32],
         next: u32,
     ) -> Result<(), InstallError> {
+        let plan = &compiled.plan;
         slot_preparation::compute(slot_preparation::rankings(plan));
         let mut place = |wanted| {
             self.slots.place(wanted).map_err(refused("SLOT_BLOCKS"))?.ok_or_else(|| {
@@ -600,7 +608,8 @@ impl Writer {
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 index,
                 syn_flags: if replicates_every_syn(service) { REPLICATES_SYN } else { 0 }
-                    | if service.has_picks { HAS_PICKS } else { 0 },
+                    | if service.has_picks { HAS_PICKS } else { 0 }
+                    | if service.source.is_some() { HAS_SOURCE } else { 0 },
                 affinity: service.slot_affinity().0,
                 filters_sources: source_filter::has_own_list(plan, service).into(),
                 refuses: service.refuses.into(),
@@ -620,8 +629,17 @@ impl Writer {
         services.extend(plan.addresses().map(|address| {
             let key =
                 ServiceKey { address: octets(address).0, port_be: [0; 2], protocol: 0, plan: next as u8 };
-            (key, ServiceValue::ADDRESS_ONLY)
+            (
+                key,
+                ServiceValue { index: compiled.pool_size(&key.address).into(), ..ServiceValue::ADDRESS_ONLY },
+            )
         }));
+        let with_source = (0..).zip(&plan.services).filter(|(_, service)| service.source.is_some());
+        let pools =
+            with_source.map(|(index, service)| (picks_key(next, index), service.source_pool())).collect();
+        self.source_pools[next as usize]
+            .write(&maps.source_pools, &pools)
+            .map_err(refused("SOURCE_POOLS"))?;
         let ranges = port_ranges::entries(&plan.services, &values, next);
         self.port_ranges.0[next as usize]
             .write(&maps.port_ranges, &ranges)

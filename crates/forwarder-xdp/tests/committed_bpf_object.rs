@@ -101,6 +101,8 @@ fn object_has_all_programs_and_maps() {
         "NAT_REPLIES",
         "FRONT_REPLIES",
         "OWN_ADDRESSES",
+        "SOURCE_POOLS",
+        "SOURCE_INDEX",
         "NEXT_HOPS",
         "ROW_TABLE",
         "SLOT_BLOCKS",

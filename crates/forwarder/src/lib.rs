@@ -44,7 +44,7 @@ pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
 pub use phalanx_flow::Upserted;
 pub use plan::{
     Block, Draft, Handoff, NatReply, NextHop, NextHopGroup, NextHops, Plan, PlanBackend, PlanMember,
-    PlanService, ServiceSettings, SlotSet, Slots,
+    PlanService, ServiceSettings, SlotSet, Slots, source_addresses, source_capacity,
 };
 pub use service_key::ServiceKey;
 pub use service_lookup::ServiceLookup;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::ServiceKey;
 pub use backend_ranking::{BackendRanking, Rankings};
 pub use backend_slots::{SLOTS, SlotSet, Slots};
-pub use service_settings::ServiceSettings;
+pub use service_settings::{ServiceSettings, source_addresses, source_capacity};
 
 /// Everything a forwarder needs to process packets.
 ///
@@ -84,9 +84,15 @@ impl Plan {
         service.denied_sources.iter().copied().chain(self.blocked(Some(service.key())))
     }
 
-    /// The addresses whose packets the forwarder handles: the VIPs and the gateways. An address may appear repeatedly.
+    /// The addresses whose packets the forwarder handles: the VIPs, the gateways and the source addresses. An address may
+    /// appear repeatedly.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + Clone {
-        self.services.iter().map(|service| service.address).chain(self.gateways.iter().copied())
+        let sources = self.services.iter().flat_map(|service| source_addresses(service.source));
+        self.services
+            .iter()
+            .map(|service| service.address)
+            .chain(self.gateways.iter().copied())
+            .chain(sources)
     }
 
     /// The addresses of this host and of the members, except those in [`NextHops::client_subnets`]. A packet to one of

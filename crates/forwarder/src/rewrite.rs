@@ -29,6 +29,7 @@ use phalanx_flow::encap::{
     self, DecapError, EncapError, HandOffError, HandOffHeader, IcmpError, LinkHeader, Outer, icmp_error,
     parse_hand_off,
 };
+use phalanx_flow::nat::Side;
 use phalanx_flow::packet::{
     Fragment, Frame, FrameBuf, HEADROOM, Link, Packet, PacketKind, ParseError, parse,
 };
@@ -41,7 +42,7 @@ use crate::traffic::Traffic;
 pub use nat::execute_nat_reply;
 pub use offload::{Merged, Offload};
 pub use probes::{LocalFrame, echo_frame, probe_frame};
-pub use resets::reset_probe;
+pub use resets::{bare_packet, reset_probe};
 
 /// The length of the Ethernet header of every outgoing frame.
 const ETHERNET: usize = 14;
@@ -331,7 +332,13 @@ impl<S: Sink> Processor<'_, '_, S> {
                 let port = u16::from_be_bytes(backend.id.port);
                 let outer = Outer::new(method, family, source, backend.id.address, port, decision.hash);
                 if method.translates() {
-                    return self.send_nat_request(frame, packet, &backend.id, outer, &next_hop, offload);
+                    let source = match method {
+                        Method::Snat => self.batch.plan().source_of(decision),
+                        _ => Some(Side::Source.of(&packet.key)),
+                    };
+                    // The service has lost the prefix that the connection uses.
+                    let Some(source) = source else { return self.drop(Drop::NoService) };
+                    return self.send_nat_request(frame, packet, &source, outer, &next_hop, offload);
                 }
                 let encapsulation = Encapsulation::Backend { outer, fragment };
                 self.send(frame, packet, encapsulation, &next_hop, offload);
@@ -359,6 +366,7 @@ impl<S: Sink> Processor<'_, '_, S> {
                     Encapsulation::Member { outer, header: &header, fragment: plan.handoff.fragment };
                 self.send(frame, packet, encapsulation, &next_hop, offload);
             }
+            Target::Client => self.send_reply(frame, packet, &decision.key.reversed(), offload),
             Target::EchoReply => {
                 self.reply(frame, packet, link, offload, |frame| encap::echo_reply(frame, packet, None));
             }

@@ -11,7 +11,7 @@ use crate::objects::Port;
 /// What the allocator must not hand out, apart from the addresses of Nodes and Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reserved {
-    /// The addresses of members, their routers, backends, gateways and previous load balancers.
+    /// The addresses of members, their routers, backends, gateways, source addresses and previous load balancers.
     hosts: BTreeSet<IpAddr>,
     vips: BTreeMap<IpAddr, Vec<(Protocol, RangeInclusive<u16>)>>,
 }
@@ -23,7 +23,7 @@ impl Reserved {
         for service in services {
             reserved.vips.entry(service.address).or_default().push((service.protocol, service.ports()));
             reserved.hosts.extend(service.backends.iter().map(|backend| backend.address));
-            reserved.hosts.extend(service.gateway);
+            reserved.hosts.extend(service.gateway.into_iter().chain(service.source_addresses()));
             reserved.hosts.extend(service.previous.map(|previous| previous.address));
         }
         reserved

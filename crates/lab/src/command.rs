@@ -60,7 +60,7 @@ pub struct LabArgs {
     forwarder: ForwarderKind,
     /// Forwarding method to backends; default: l2 for lan, ipip for routed. With nat, backends listen on another port
     /// and route their replies through the members.
-    #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue|nat")]
+    #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue|nat|snat")]
     method: Option<Method>,
     /// Give the service client affinity, connect from 250 addresses, and fail if a client reaches two backends while the
     /// backends are unchanged.
@@ -201,7 +201,8 @@ fn parse_method(text: &str) -> Result<Method, String> {
         "ipip" => Ok(Method::IpIp),
         "gue" => Ok(Method::Gue),
         "nat" => Ok(Method::Nat),
-        _ => Err("expected l2, ipip, gue or nat".to_owned()),
+        "snat" => Ok(Method::Snat),
+        _ => Err("expected l2, ipip, gue, nat or snat".to_owned()),
     }
 }
 

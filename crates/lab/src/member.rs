@@ -32,7 +32,7 @@ pub struct ClusterFile {
     pub scoring: String,
     /// The value of `member.cache`.
     pub cache: String,
-    /// The forwarding method to backends: "l2", "ipip", "gue" or "nat".
+    /// The forwarding method to backends: "l2", "ipip", "gue", "nat" or "snat".
     pub method: String,
     /// The service's VIP.
     pub service: IpAddr,
@@ -163,8 +163,9 @@ impl ClusterFile {
     }
 
     fn write_service(&self, text: &mut String, name: &str, address: SocketAddr) {
-        let port = (self.method == "nat").then(|| nat_port(address));
-        let gateway = port.map(|_| format!("gateway = \"{}\"\n", nat_gateway(address.is_ipv6())));
+        let port = self.method.ends_with("nat").then(|| nat_port(address));
+        let gateway =
+            (self.method == "nat").then(|| format!("gateway = \"{}\"\n", nat_gateway(address.is_ipv6())));
         let _ = write!(
             text,
             "\n[[service]]\nname = \"{name}\"\naddress = \"{}\"\nport = {}\nprotocol = \"{}\"\nmethod = \"{}\"\n{}{}\n",

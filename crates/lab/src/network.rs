@@ -83,6 +83,8 @@ pub struct WorldOptions {
     pub backend_rps: bool,
     /// Sets backends up for method `nat`: they lack the VIP, and route through the members.
     pub nat: bool,
+    /// With `nat`, leaves the backends' routes alone, for method `snat`.
+    pub source_nat: bool,
 }
 
 impl WorldOptions {
@@ -229,7 +231,12 @@ impl World {
         if options.sites > 1 && matches!(options.topology, Topology::Lan | Topology::Arp) {
             bail!("several sites need routed links between them: use the routed or bgp topology");
         }
-        if options.nat && !options.has_segment() {
+        if options.source_nat && options.topology != Topology::Bgp && !options.has_segment() {
+            bail!(
+                "method snat needs members that advertise the source addresses: use the lan, arp or bgp topology"
+            );
+        }
+        if options.nat && !options.source_nat && !options.has_segment() {
             bail!(
                 "method nat needs members and backends on one segment, where a member answers for the backends' \
                  gateway: use one site, and the lan, arp or bgp topology"
@@ -539,10 +546,10 @@ impl Builder<'_> {
         // On a LAN only replies and unencapsulated packets use this link, so it has the client's MTU.
         let mtu = if self.options.has_segment() { CLIENT_MTU } else { self.options.mtu };
         let mut host = self.host(netns, number, 2, 100, mtu)?;
-        if self.options.nat {
-            self.put_behind_nat(&mut host)?;
-        } else {
+        if !self.options.nat {
             add_to_loopback(&host.netns, &[service_address(self.options.ipv6)])?;
+        } else if !self.options.source_nat {
+            self.put_behind_nat(&mut host)?;
         }
         Ok(host)
     }

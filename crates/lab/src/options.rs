@@ -205,6 +205,11 @@ impl LabOptions {
         self.method.is_some_and(Method::translates)
     }
 
+    /// Returns true if the members answer the backends' ARP requests, for their gateway or for the source addresses.
+    pub(crate) fn answers_backends(&self) -> bool {
+        self.uses_nat() && !(self.method() == Method::Snat && self.uses_bgp())
+    }
+
     /// Rejects combinations of options that cannot work.
     pub(crate) fn validate(&self) -> Result<()> {
         ensure!(
@@ -326,7 +331,16 @@ impl LabOptions {
             (self.uses_bgp() || self.uses_fabric() || self.uses_arp()) && services.check().is_some();
         let withdrawn = if withdraws { WITHDRAWN } else { "" };
         let affinity = if self.affinity { AFFINITY } else { "" };
-        format!("{}{affinity}{withdrawn}{}", self.service_lines, services.check_lines())
+        let source = (self.method() == Method::Snat).then(|| {
+            let first = crate::topology::first_source(self.ipv6, self.uses_bgp());
+            format!("source = \"{first}/{}\"\n", if self.ipv6 { 124 } else { 28 })
+        });
+        format!(
+            "{}{}{affinity}{withdrawn}{}",
+            source.unwrap_or_default(),
+            self.service_lines,
+            services.check_lines()
+        )
     }
 
     /// Turns the run into a chaos run, with idle and half-closed connections and with health checks.

@@ -159,6 +159,7 @@ impl Lab {
             server_mss: options.server_mss,
             backend_rps: true,
             nat: options.uses_nat(),
+            source_nat: options.method == Some(Method::Snat),
         })?;
         if options.checks_problems {
             world.add_client_lan_routes()?;
@@ -266,9 +267,9 @@ impl Lab {
     }
 
     fn backend_address(&self, number: u32) -> IpAddr {
-        // With `l2` and `nat` the backend needs the VIP's address family. Tunnels carry either family, and always run over IPv4
+        // Without a tunnel the backend needs the VIP's address family. Tunnels carry either family, and always run over IPv4
         // here.
-        let v6 = self.options.ipv6 && matches!(self.options.method(), Method::L2 | Method::Nat);
+        let v6 = self.options.ipv6 && !self.options.method().is_tunnel();
         let host = self.world.backends.get(number as usize - 1);
         host.map_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), |host| host.address(v6))
     }
@@ -353,7 +354,7 @@ impl Lab {
             let unanswered =
                 if self.options.uses_arp() && self.world.answering_member(self.world.service())?.is_none() {
                     "the VIP"
-                } else if self.options.uses_nat() && self.world.gateway_member()?.is_none() {
+                } else if self.options.answers_backends() && self.world.gateway_member()?.is_none() {
                     "the backends' gateway"
                 } else {
                     return Ok(());
@@ -517,5 +518,6 @@ const fn method_name(method: Method) -> &'static str {
         Method::IpIp => "ipip",
         Method::Gue => "gue",
         Method::Nat => "nat",
+        Method::Snat => "snat",
     }
 }

@@ -66,6 +66,16 @@ pub(crate) const fn nat_gateway(v6: bool) -> IpAddr {
     }
 }
 
+/// Returns the first of the 16 source addresses of method `snat`. They are routed like the VIP, or else on the segment of
+/// members and backends.
+pub(crate) const fn first_source(v6: bool, is_routed: bool) -> IpAddr {
+    match (is_routed, v6) {
+        (true, _) => vip_subnet(v6, 224),
+        (false, true) => IpAddr::V6(Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0xe0)),
+        (false, false) => IpAddr::V4(Ipv4Addr::new(10, 0, 1, 224)),
+    }
+}
+
 /// Returns one of the source addresses of clients that have many. They are in a benchmarking range (RFC 2544, RFC 5180).
 ///
 /// The high byte of `number` selects a /24 or /64, and the low byte a host in it.

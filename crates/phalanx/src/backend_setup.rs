@@ -88,6 +88,10 @@ impl BackendSetupArgs {
     fn setups(&self) -> Result<Vec<Setup>> {
         let Self { method, outer, gue_port, member, .. } = *self;
         anyhow::ensure!(
+            method != Method::Snat,
+            "a backend of method snat needs no set-up, so nothing was changed"
+        );
+        anyhow::ensure!(
             method != Method::Nat,
             "a backend of method nat needs neither the VIP nor a tunnel, so nothing was changed; route its replies through \
              the service's gateway instead, for example with `ip route replace default via GATEWAY`"

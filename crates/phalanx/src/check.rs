@@ -85,6 +85,7 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
             }
         };
     }
+    output_lines.extend(capacities(&shown, &config.services));
     let member = match config.awaited_node() {
         Some(node) => format!("on Node {node}"),
         None if config.member.id.0 < phalanx_admin::FIRST_DERIVED_ID => config.member.id.to_string(),
@@ -98,6 +99,12 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
         if config.services.len() == 1 { "" } else { "s" },
     ));
     print(&(output_lines.join("\n") + "\n"))
+}
+
+/// Returns a line with the capacity of each service that has source NAT.
+fn capacities(file: &str, services: &[phalanx_config::ServiceSpec]) -> Vec<String> {
+    let capacities = services.iter().filter_map(|service| service.describe_source_capacity());
+    first(capacities.map(|capacity| format!("{file}: note: {capacity}.")))
 }
 
 /// Returns warnings about settings that are valid but risky. Each is one sentence without the final full stop.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_admin::ServiceSource;
-use phalanx_config::{BackendSpec, Config, ServiceSpec, backends_digest};
+use phalanx_config::{BackendSpec, Config, OwnerSite, ScoringKind, ServiceSpec, backends_digest};
 use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
@@ -28,8 +28,8 @@ pub struct Configured {
     pub weight: u32,
     /// The member's site.
     pub(crate) site: String,
-    /// Flows are owned at the site where they enter.
-    pub(crate) owns_at_entry: bool,
+    /// How the cluster assigns flows to rows.
+    pub(crate) rows: (OwnerSite, ScoringKind),
     /// All applied services, including those that are not in force here.
     pub applied: Arc<Vec<ServiceSpec>>,
     /// All services from Kubernetes, including those that are not in force here.
@@ -62,7 +62,7 @@ impl Configured {
             services,
             weight: file.member.weight,
             site: file.member.site.clone(),
-            owns_at_entry: file.cluster.owner_site == phalanx_config::OwnerSite::Entry,
+            rows: (file.cluster.owner_site, file.cluster.scoring),
             applied,
             kubernetes,
             peer_servers: Arc::default(),
@@ -123,7 +123,7 @@ impl Configured {
 
     /// Returns true if this member only backs up the service's flows, and so need not reach its backends.
     pub fn is_foreign(&self, service: &ServiceSpec) -> bool {
-        self.owns_at_entry && !service.is_at(&self.site)
+        self.rows.0 == OwnerSite::Entry && !service.is_at(&self.site)
     }
 
     /// The source of the service at this index of `services`.

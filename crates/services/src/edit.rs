@@ -8,6 +8,7 @@ use phalanx_config::{
     BackendSpec, Claims, ConfigError, ConfigErrorKind, ConfigWarning, DocumentFormat, ForwarderKind,
     ServiceSpec, Validated, Validator, check_limits, first, nearest, parse_socket, shown,
 };
+use phalanx_flow::Method;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
 use crate::applied::{Applied, definition, describe, identity, parse};
@@ -62,6 +63,8 @@ pub(crate) enum Risk {
     BackendMoved(BackendKey),
     /// The service loses its last backend.
     Emptied,
+    /// The service's source prefix changes, or is removed.
+    SourceChanged,
 }
 
 /// The desired services by identity. `None` removes one.
@@ -334,16 +337,19 @@ fn at_risk<'a>(
     let nat_services: HashMap<_, _> = desired
         .values()
         .flatten()
+        .filter(|new| new.method == Method::Nat)
         .flat_map(|new| new.backends.iter().map(move |backend| ((backend.key(), new.protocol), new.key())))
-        .filter(|((backend, _), _)| backend.port.is_some())
         .collect();
     let risk = |old: &ServiceSpec| {
         let Some(new) = desired.get(&identity(old))? else { return Some(Risk::Removed) };
         let is_moved = |backend: &BackendKey| {
-            nat_services.get(&(*backend, old.protocol)).is_some_and(|key| *key != old.key())
+            old.method == Method::Nat
+                && nat_services.get(&(*backend, old.protocol)).is_some_and(|key| *key != old.key())
         };
         if let Some(backend) = old.backends.iter().map(BackendSpec::key).find(is_moved) {
             Some(Risk::BackendMoved(backend))
+        } else if old.source.is_some() && new.source != old.source {
+            Some(Risk::SourceChanged)
         } else if new.last_port < old.last_port {
             Some(Risk::Narrowed)
         } else {

@@ -23,7 +23,7 @@ pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpe
         // A valid file has no conflicts of its own.
         let _ = resolver.claims.claim_ports(service, holder);
         for backend in &service.backends {
-            let _ = resolver.claims.claim_backend(service.protocol, backend, holder);
+            let _ = resolver.claims.claim_backend(service, backend, holder);
         }
     }
     let holders = file.services.len()..all.len();
@@ -139,9 +139,15 @@ impl Resolver<'_> {
             self.conflicts.push(format!("applied service {name} is not in force, because {reason}"));
             return None;
         }
+        if applied.source.is_some_and(|prefix| prefix.contains(&own)) {
+            self.conflicts.push(format!(
+                "applied service {name} is not in force, because its source prefix contains this member's address: change one"
+            ));
+            return None;
+        }
         let mut service = applied.clone();
         service.backends.retain(|backend| {
-            let Err(earlier) = self.claims.claim_backend(applied.protocol, backend, holder) else { return true };
+            let Err(earlier) = self.claims.claim_backend(applied, backend, holder) else { return true };
             self.conflicts.push(format!(
                 "backend {} of applied service {name} is not in force, because NAT service {} also has it: remove it \
                  from one of them",

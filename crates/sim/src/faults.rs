@@ -96,6 +96,12 @@ pub enum Fault {
     NatReplyDropped,
     /// Members do not pull each other's lists of NAT reply entries.
     NatListsNotPulled,
+    /// With source NAT, a record counts as answered from its SYN on.
+    AnswerNotAwaited,
+    /// With source NAT, a SYN goes straight from the acting owner to its backend.
+    SynSkipsBackup,
+    /// With source NAT, a replicated record does not claim its source.
+    SourceNotClaimed,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
     AffinityIgnored,
     /// Members ignore their pins when the backends change. Only the aimed trials notice.
@@ -167,6 +173,9 @@ impl Fault {
     /// The faults that runs with NAT expose.
     pub const NAT: [Self; 2] = [Self::NatReplyDropped, Self::NatListsNotPulled];
 
+    /// The faults that the aimed trials with source NAT expose.
+    pub const SOURCE_NAT: [Self; 3] = [Self::AnswerNotAwaited, Self::SynSkipsBackup, Self::SourceNotClaimed];
+
     /// The faults that runs with coordination expose.
     pub const COORDINATION: [Self; 4] =
         [Self::OverridesIgnored, Self::VotesForged, Self::ServesUnanswered, Self::ProbesLost];
@@ -214,6 +223,9 @@ impl Fault {
             Self::TicketsHidden => "tickets-hidden",
             Self::NatReplyDropped => "nat-reply-dropped",
             Self::NatListsNotPulled => "nat-lists-not-pulled",
+            Self::AnswerNotAwaited => "answer-not-awaited",
+            Self::SynSkipsBackup => "syn-skips-backup",
+            Self::SourceNotClaimed => "source-not-claimed",
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
             Self::EarlierSlotsIgnored => "earlier-slots-ignored",
@@ -232,6 +244,7 @@ impl Fault {
             .into_iter()
             .chain(Self::CATALOG)
             .chain(Self::NAT)
+            .chain(Self::SOURCE_NAT)
             .chain(Self::COORDINATION)
             .chain([
                 Self::AbsenceIgnored,

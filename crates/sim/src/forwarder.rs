@@ -11,7 +11,7 @@ use phalanx_flow::{
     Arrival, BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowKey, MemberId, MemberSlot, Record,
 };
 use phalanx_forwarder::engine::entry::invalidates_microflow;
-use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, FlowSnapshot, TableLimits};
+use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, FlowSnapshot, SourceIndex as _, TableLimits};
 use phalanx_forwarder::{
     Counters, FlowTable, FlowVersion, Forwarder, InstallError, NextHops, Plan, RowSet, ScanCursor, SendError,
     Upserted,
@@ -169,6 +169,17 @@ impl FlowTable for SimForwarder {
                     self.engine.remove(&record.key, 0, Duration::ZERO);
                 }
                 self.engine.upsert(records)
+            }
+            Some(Fault::SourceNotClaimed) => {
+                let plan = self.engine.plan();
+                let mut sources: Vec<_> =
+                    records.iter().filter_map(|record| plan.source_key(record)).collect();
+                sources.retain(|source| self.engine.indexed(source).is_none());
+                let upserted = self.engine.upsert(records);
+                for source in &sources {
+                    self.engine.take_indexed(source);
+                }
+                upserted
             }
             Some(Fault::BackendRecomputed) => {
                 let plan = self.engine.plan();

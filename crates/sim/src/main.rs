@@ -49,8 +49,9 @@ struct Cli {
     /// Set overrides, fail backends and break members' paths to them, so that members must decide together.
     #[arg(long, conflicts_with = "catalog")]
     coordination: bool,
-    /// The forwarding method. With nat, replies pass an arbitrary member, and drained TCP backends are removed.
-    #[arg(long, default_value = "gue", value_parser = ["gue", "nat"], conflicts_with_all = ["consistency", "losses", "incidents"])]
+    /// The forwarding method. With nat, replies pass an arbitrary member, and drained TCP backends are removed. With snat,
+    /// backends have sockets for the translated tuples.
+    #[arg(long, default_value = "gue", value_parser = ["gue", "nat", "snat"], conflicts_with_all = ["consistency", "losses", "incidents"])]
     method: String,
     /// Use client affinity: by address in even seeds, and by prefix in odd ones.
     #[arg(long, conflicts_with_all = ["consistency", "losses", "incidents"])]
@@ -140,6 +141,10 @@ struct Cli {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    if cli.method == "snat" && cli.sites > 1 {
+        eprintln!("source NAT does not work with flows that are owned at their entry site");
+        return ExitCode::FAILURE;
+    }
     let options = Options {
         members: cli.members,
         sites: cli.sites.into(),
@@ -147,6 +152,7 @@ fn main() -> ExitCode {
         catalog: cli.catalog,
         coordination: cli.coordination,
         nat: cli.method == "nat",
+        snat: cli.method == "snat",
         affinity: cli.affinity,
         balance: phalanx_sim::settings::Balance {
             least_connections: cli.least_connections,
@@ -199,7 +205,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let mut by_checker: BTreeMap<&'static str, (u64, u64)> = BTreeMap::new();
-    let mut errors = [0, 0];
+    let (mut errors, mut foreign_segments) = ([0, 0], 0);
     let mut writes = phalanx_sim::world::catalog_history::WriteCounts::default();
     let (mut opened, mut broken, mut lost, mut live, mut off, mut packets, mut hand_offs) =
         (0, 0, 0, 0, 0, 0, 0);
@@ -219,6 +225,7 @@ fn main() -> ExitCode {
         off += report.off_hash;
         packets += report.packets;
         hand_offs += report.hand_offs;
+        foreign_segments += report.foreign_segments;
         errors = [errors[0] + report.errors[0], errors[1] + report.errors[1]];
         slowest = slowest.max(report.converged_in.unwrap_or_default());
         writes += report.catalog_writes;
@@ -259,6 +266,9 @@ fn main() -> ExitCode {
             "  {} writes to the catalog, {} acknowledged for a surviving disk; {} reports of an overwritten write",
             writes.accepted, writes.acknowledged, writes.overwritten
         );
+    }
+    if options.snat {
+        println!("  {foreign_segments} segments reached another client");
     }
     if options.mixed {
         println!(
@@ -333,6 +343,7 @@ fn replay_arguments(options: &Options) -> String {
         (options.catalog, " --catalog"),
         (options.coordination, " --coordination"),
         (options.nat, " --method nat"),
+        (options.snat, " --method snat"),
         (options.affinity, " --affinity"),
         (options.balance.least_connections, " --least-connections"),
         (options.harsh, " --harsh"),
@@ -384,6 +395,7 @@ fn faults(cli: &Cli, options: Options) -> ExitCode {
         Options { catalog: true, .. } => &Fault::CATALOG,
         Options { coordination: true, .. } => &Fault::COORDINATION,
         Options { nat: true, .. } => &Fault::NAT,
+        Options { snat: true, .. } => &Fault::SOURCE_NAT,
         Options { affinity: true, .. } => &[Fault::AffinityIgnored],
         _ => &Fault::ALL,
     };

@@ -42,6 +42,8 @@ pub struct Options {
     pub coordination: bool,
     /// Forward by NAT.
     pub nat: bool,
+    /// See [`Settings::with_source_nat`].
+    pub snat: bool,
     /// Use client affinity.
     pub affinity: bool,
     /// The settings that spread the load.
@@ -115,6 +117,7 @@ impl Options {
             None => settings,
         };
         let settings = if self.catalog { settings.for_catalog() } else { settings };
+        let settings = if self.snat { settings.with_source_nat() } else { settings };
         let settings = if self.mixed { settings.mixed() } else { settings };
         let settings = if self.harsh { settings.harsh() } else { settings };
         Settings {

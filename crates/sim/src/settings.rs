@@ -168,6 +168,8 @@ pub struct Settings {
     pub coordination: bool,
     /// The services use NAT instead of GUE, and the TCP services remove a backend instead of draining it.
     pub nat: bool,
+    /// The services use source NAT, and all clients use TCP.
+    pub snat: bool,
     /// The services have client affinity, and the connections come from a few clients.
     pub affinity: bool,
     /// The settings that spread the load.
@@ -261,6 +263,7 @@ impl Settings {
             catalog: false,
             coordination: false,
             nat: false,
+            snat: false,
             affinity: false,
             balance: Balance::default(),
         }
@@ -369,6 +372,14 @@ impl Settings {
             weights: 1,
             ..self
         }
+    }
+
+    /// Adapts the settings for source NAT. A trial gets few rows and a short linger time, so that sources are used again.
+    #[must_use]
+    pub fn with_source_nat(self) -> Self {
+        let rows = if self.is_trial { 32 } else { self.rows.max(if self.chaos.is_some() { 64 } else { 16 }) };
+        let linger = if self.is_trial { Duration::from_secs(40) } else { self.linger };
+        Self { snat: true, linger, scoring: Scoring::Rendezvous { key: self.hash_seed.0 }, rows, ..self }
     }
 
     /// Adapts the settings for a run that changes the catalog. It has no traffic and few rows, which keeps it fast.

@@ -53,6 +53,9 @@ pub struct Selection {
     states: Vec<ConnectionState>,
     owner: Option<u32>,
     limit: u32,
+    /// With source NAT, the address and port that the backend sees. It travels beside the selection.
+    #[serde(skip)]
+    pub source: Option<SocketAddr>,
 }
 
 /// The matching connections that one member reports. The order of the fields is the wire format, and readers ignore
@@ -82,6 +85,23 @@ struct Details {
     state: ConnectionState,
     idle_ms: u32,
     holders: [Option<u32>; 3],
+    /// See [`Share::sources`].
+    #[serde(skip)]
+    source: Option<SocketAddr>,
+}
+
+impl Share {
+    /// The address and port that each connection's backend sees with source NAT. They travel beside the share.
+    pub fn sources(&self) -> Vec<Option<SocketAddr>> {
+        self.first.iter().map(|(_, details)| details.source).collect()
+    }
+
+    /// Restores the [sources](Self::sources) of a received share.
+    #[must_use]
+    pub fn with_sources(mut self, sources: Vec<Option<SocketAddr>>) -> Self {
+        self.first.iter_mut().zip(sources).for_each(|((_, details), source)| details.source = source);
+        self
+    }
 }
 
 /// The first connections of those that were added, each once.
@@ -117,7 +137,7 @@ impl Selection {
         services: &ServiceDirectory,
         is_member: impl FnOnce(MemberId) -> bool,
     ) -> Result<Self, Refusal> {
-        let ConnectionQuery { service, backend, client, mut states, member, limit } = query;
+        let ConnectionQuery { service, backend, client, source, mut states, member, limit } = query;
         let key_of = |name: String| {
             let error = || format!("there is no service {name:?}: `phalanx services` lists them");
             services.named(&name).ok_or_else(|| Refusal::Unknown("service", error()))
@@ -129,7 +149,15 @@ impl Selection {
         // Each record is compared with every entry.
         states.sort_unstable_by_key(|state| *state as u8);
         states.dedup();
-        Ok(Self { service: service.map(key_of).transpose()?, backend, client, states, owner: member, limit })
+        Ok(Self {
+            service: service.map(key_of).transpose()?,
+            backend,
+            client,
+            states,
+            owner: member,
+            limit,
+            source,
+        })
     }
 
     /// Applies the filters that do not depend on the connection's row.
@@ -224,13 +252,14 @@ fn merge(reports: Reports<Share>, limit: u32, services: &ServiceDirectory) -> Co
         matched = first.entries.len() as u64;
     }
     let status = |(Identity { client, destination }, details): (Identity, Details)| {
-        let Details { backend, state, idle_ms, holders: [owner, backup, second_backup] } = details;
+        let Details { backend, state, idle_ms, holders: [owner, backup, second_backup], source } = details;
         let name = services.name_at(destination).map(str::to_owned);
         ConnectionStatus {
             protocol: if destination.protocol == UDP { "udp" } else { "tcp" }.to_owned(),
             client: ConnectionClient { address: client.ip(), port: client.port() },
             service: ConnectionService { name, address: destination.address, port: destination.port },
             backend: ConnectionBackend { address: backend.address, port: backend.port },
+            source: source.map(|source| ConnectionClient { address: source.ip(), port: source.port() }),
             state,
             idle_ms: idle_ms.into(),
             owner: owner.unwrap_or_default(),

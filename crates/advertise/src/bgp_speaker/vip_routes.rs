@@ -27,6 +27,9 @@ impl VipRoutes {
         self.peers.clear();
         for service in services.iter().filter(|_| config.bgp.is_some()) {
             self.attributes.entry(service.address).or_default().merge(&service.bgp);
+            // A service's communities may ask for its VIP to be announced to the clients' networks.
+            self.attributes
+                .extend(service.source_addresses().map(|address| (address, RouteAttributes::default())));
         }
         for (vip, attributes) in &mut self.attributes {
             if let Some(pool) = config.kubernetes.as_ref().and_then(|kubernetes| kubernetes.pool_of(*vip)) {

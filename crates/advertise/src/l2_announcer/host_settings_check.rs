@@ -17,7 +17,8 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
         .services
         .iter()
         .filter(|service| config.member.answer_arp && !by_hook.contains(&service.address));
-    let vips = answered.map(|service| (service.address, false));
+    let vips = answered.flat_map(|service| service.source_addresses().take(1).chain([service.address]));
+    let vips = vips.map(|vip| (vip, false));
     let gateways = gateways(&config.services).into_keys().map(|gateway| (gateway, true));
     let addresses: BTreeMap<IpAddr, bool> = vips.chain(gateways).collect();
     if addresses.is_empty() {

@@ -59,8 +59,8 @@ pub(super) struct Query {
     /// The IP address that the ARP or NDP request asks for.
     pub(super) address: IpAddr,
     /// The sender's address. It is unspecified during duplicate address detection (RFC 5227 §2.1.1, RFC 4862 §5.4).
-    requester: IpAddr,
-    mac: Mac,
+    pub(super) requester: IpAddr,
+    pub(super) mac: Mac,
 }
 
 impl Query {

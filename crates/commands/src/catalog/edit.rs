@@ -94,7 +94,8 @@ impl EditOptions {
         let printed = if self.daemon.json {
             print_json(&client.parse::<serde_json::Value>(response)?)?
         } else {
-            let printed = print(&describe(&result));
+            let notes = result.notes.iter().map(|note| format!("note: {}\n", printable(note)));
+            let printed = print(&(describe(&result) + &notes.collect::<String>()));
             for warning in compat_v0_3::warning_details(&result) {
                 print_error(&warning_line(&warning, file));
             }

@@ -33,7 +33,7 @@ pub struct AddService {
     #[arg(value_name = "VIP:PORT", value_parser = vip)]
     vip: Vip,
     /// How packets reach the backends.
-    #[arg(long, value_parser = ["l2", "ipip", "gue", "nat"])]
+    #[arg(long, value_parser = ["l2", "ipip", "gue", "nat", "snat"])]
     method: String,
     /// The transport protocol.
     #[arg(long, default_value = "tcp", value_parser = ["tcp", "udp"])]
@@ -44,6 +44,9 @@ pub struct AddService {
     /// The floating address that NAT backends use as their gateway.
     #[arg(long, value_name = "ADDR")]
     gateway: Option<IpAddr>,
+    /// With method snat, a prefix of 8 or 16 spare addresses from which the backends are reached.
+    #[arg(long, value_name = "PREFIX")]
+    source: Option<String>,
     /// Send all connections of a client to the same backend.
     #[arg(long, value_name = "KIND", value_parser = ["none", "client"])]
     affinity: Option<String>,
@@ -129,6 +132,7 @@ impl AddService {
             "protocol": self.protocol,
             "method": self.method,
             "gateway": self.gateway,
+            "source": self.source,
             "affinity": self.affinity,
             "affinity_prefix": self.affinity_prefix,
             "allowed_sources": (!sources.is_empty()).then_some(sources),

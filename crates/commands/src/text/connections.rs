@@ -25,6 +25,16 @@ pub(crate) fn connections(answer: &Connections, names: &MemberNames) -> String {
     ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(answer.connections.iter().map(|connection| row(connection, names)));
+    if answer.connections.iter().any(|connection| connection.source.is_some()) {
+        let sources = answer.connections.iter().map(|connection| {
+            connection
+                .source
+                .map_or_else(|| "-".to_owned(), |from| SocketAddr::new(from.address, from.port).to_string())
+        });
+        for (row, source) in rows.iter_mut().zip(["source".to_owned()].into_iter().chain(sources)) {
+            row.push(source);
+        }
+    }
     let listed = answer.connections.len();
     let mut out = if listed == 0 { String::new() } else { columns(&rows) };
     let matched = counted(answer.matched as usize, "connection", "connections");

@@ -50,8 +50,9 @@ pub(crate) fn explain(answer: &Explain, names: &MemberNames) -> String {
     let note = if answer.deviates { " (deviates: this flow breaks if its record is lost)" } else { "" };
     line("recorded", format!("{}{note}", some(answer.recorded_backend.map(label))));
     if let Some(backend) = answer.translated_to {
-        line("request", format!("{source} -> {destination} becomes {source} -> {backend}"));
-        line("reply", format!("{backend} -> {source} becomes {destination} -> {source}"));
+        let from = answer.translated_from.unwrap_or(*source);
+        line("request", format!("{source} -> {destination} becomes {from} -> {backend}"));
+        line("reply", format!("{backend} -> {from} becomes {destination} -> {source}"));
     }
     if let Some(previous) = answer.previous {
         line("previous", format!("{previous} receives the segments of connections that have no record"));
@@ -117,6 +118,7 @@ mod tests {
             source_denial: None,
             affinity: None,
             translated_to: None,
+            translated_from: None,
             previous: None,
             hash: "00000000000000cd".into(),
             row: 0xcd,

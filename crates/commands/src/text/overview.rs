@@ -182,14 +182,28 @@ fn members(overview: &Overview) -> String {
 
 /// Lists the VIPs. If there are too many, those that no member advertises come first.
 fn vips(overview: &Overview, names: &MemberNames) -> String {
-    let mut vips: Vec<&VipStatus> = overview.vips.iter().collect();
-    if vips.len() > MAX_LINES {
-        vips.sort_by_key(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty());
+    let name = |vip: &VipStatus| match vip.source_prefix {
+        Some(prefix) => format!("{prefix} (source)"),
+        None => format!("{}{}", vip.address, if vip.gateway { " (gateway)" } else { "" }),
+    };
+    // The addresses of a source prefix share a line.
+    let same_prefix = |one: &VipStatus, next: &VipStatus| {
+        one.source_prefix.is_some() && one.source_prefix == next.source_prefix
+    };
+    let mut lines: Vec<&[VipStatus]> = overview.vips.chunk_by(same_prefix).collect();
+    if lines.len() > MAX_LINES {
+        lines.sort_by_key(|vips| {
+            vips.iter().all(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty())
+        });
     }
+    let row = |vips: &&[VipStatus]| {
+        let ways: std::collections::BTreeSet<String> =
+            vips.iter().map(|vip| advertisers(vip, names)).collect();
+        vec![name(&vips[0]), Vec::from_iter(ways).join(", ")]
+    };
     let mut rows = vec![vec!["VIP".to_owned(), "advertised by".to_owned()]];
-    let name = |vip: &VipStatus| format!("{}{}", vip.address, if vip.gateway { " (gateway)" } else { "" });
-    rows.extend(vips.iter().take(MAX_LINES).map(|vip| vec![name(vip), advertisers(vip, names)]));
-    columns(&rows) + &omitted(vips.len())
+    rows.extend(lines.iter().take(MAX_LINES).map(row));
+    columns(&rows) + &omitted(lines.len())
 }
 
 fn advertisers(vip: &VipStatus, names: &MemberNames) -> String {

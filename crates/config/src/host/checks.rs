@@ -113,6 +113,20 @@ impl<'a> HostChecks<'a> {
         self.member == Some(address) || self.others.contains(&address)
     }
 
+    /// Describes the use that `address` has on this host's networks, if it is not spare.
+    pub(crate) fn role_of(&self, address: IpAddr) -> Option<&str> {
+        let default_route = || self.network?.route_to(source_address::outside(address));
+        if self.is_member(address) {
+            Some("a member's address")
+        } else if self.network.is_some_and(|network| network.interface_with(address).is_some()) {
+            Some("an address of this host")
+        } else if default_route().is_some_and(|route| route.gateway == Some(address)) {
+            Some("this host's default gateway")
+        } else {
+            self.reserved.get(&address).map(String::as_str)
+        }
+    }
+
     /// Returns true for a single-host trial setup on loopback addresses.
     fn is_on_loopback(&self) -> bool {
         self.member.is_some_and(|member| member.is_loopback())

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
+use phalanx_flow::Method;
 use phalanx_forwarder::BackendKey;
 
 use crate::{BackendSpec, Protocol, ServiceSpec};
@@ -32,18 +33,18 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims a backend, or returns the other service that holds it. Only NAT backends are exclusive, because members
+    /// Claims a backend, or returns the other service that holds it. Only the backends of method `nat` are exclusive, because members
     /// find the service of a reply by its source.
     pub fn claim_backend(
         &mut self,
-        protocol: Protocol,
+        service: &ServiceSpec,
         backend: &BackendSpec,
         holder: usize,
     ) -> Result<(), usize> {
-        if backend.port.is_none() {
+        if service.method != Method::Nat {
             return Ok(());
         }
-        let earlier = *self.nat_backends.entry((backend.key(), protocol)).or_insert(holder);
+        let earlier = *self.nat_backends.entry((backend.key(), service.protocol)).or_insert(holder);
         if earlier == holder { Ok(()) } else { Err(earlier) }
     }
 }

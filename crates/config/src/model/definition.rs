@@ -48,7 +48,8 @@ pub struct ServiceDefinition {
     /// How packets reach backends. `l2` rewrites the MAC address, and needs backends on the same segment with addresses
     /// of the VIP's family. `ipip` (IP in IP) and `gue` (IP in UDP) work with any families; `gue` also spreads flows
     /// over a backend's receive queues. `nat` rewrites the destination to the backend's address and port, and needs a
-    /// single port and backends of the VIP's family. With `backends = "members"` it is `l2` if omitted, or `gue`, with
+    /// single port and backends of the VIP's family. `snat` also rewrites the source, so that backends need no set-up,
+    /// and needs TCP and `source`. With `backends = "members"` it is `l2` if omitted, or `gue`, with
     /// any families.
     pub method: ForwardingMethod,
     /// With `members`, each member's own server is a backend, and the service has no others. Members set their hosts up,
@@ -125,6 +126,12 @@ pub struct ServiceDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
+    /// Required with `snat`: spare addresses from which the backends are reached. Members advertise them like VIPs.
+    /// Several services may share the prefix. After a change to another method, it keeps the open connections.
+    ///
+    /// Value: a /28 or /29, or for IPv6 a /124 or /125. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
     /// `nat` only: the hosts to which a backend's packets are routed without translation, because they connect to the
     /// backend's own address. A prefix of length 0 is an error.
     ///
@@ -514,6 +521,8 @@ pub enum ForwardingMethod {
     Gue,
     /// The destination is translated to the backend's address and port, and replies return through the members.
     Nat,
+    /// The source is translated too, so that replies return without a route through the members.
+    Snat,
 }
 
 impl From<Method> for ForwardingMethod {
@@ -523,6 +532,7 @@ impl From<Method> for ForwardingMethod {
             Method::IpIp => Self::Ipip,
             Method::Gue => Self::Gue,
             Method::Nat => Self::Nat,
+            Method::Snat => Self::Snat,
         }
     }
 }

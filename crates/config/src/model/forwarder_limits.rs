@@ -9,8 +9,9 @@ use crate::ServiceSpec;
 /// Returns the error with which the forwarder would refuse these services.
 pub fn check_limits(forwarder: ForwarderKind, services: &[ServiceSpec]) -> Result<(), InstallError> {
     forwarder.check_limits(services.iter().map(|service| service.address))?;
-    // Gateways count as VIPs but not as services, and raw sockets limit only the VIPs.
+    // Gateways and source addresses count as VIPs but not as services, and raw sockets limit only the VIPs.
     let addresses = services.iter().flat_map(|service| [Some(service.address), service.gateway]).flatten();
+    let addresses = addresses.chain(services.iter().flat_map(ServiceSpec::source_addresses));
     ForwarderKind::Rawsock.check_limits(addresses.collect::<Vec<_>>().into_iter())?;
     let backends = services.iter().flat_map(|service| {
         service.backends.iter().map(|backend| service.backend_id(backend)).chain(service.previous_id())

@@ -79,6 +79,8 @@ pub struct ServiceSpec {
     pub gue_port: u16,
     /// The floating address that the backends use as their gateway, default none. For method nat only.
     pub gateway: Option<IpAddr>,
+    /// The addresses from which backends are reached with source NAT. Required with method snat, and for TCP only.
+    pub source: Option<IpNet>,
     /// The prefixes to which a backend's packets are routed without translation, default none. For method nat only.
     pub direct_clients: Vec<IpNet>,
     /// With `affinity = "client"`, the length of the client's prefix that chooses the backend: default 32 or 128.
@@ -197,7 +199,7 @@ impl AllDown {
 pub struct BackendSpec {
     /// The backend's own address. Required, and unique within the service together with `port`.
     pub address: IpAddr,
-    /// The port to which packets are translated, default the service's. It is `Some` exactly with method nat.
+    /// The port to which packets are translated, default the service's. It is `Some` exactly with methods nat and snat.
     pub port: Option<u16>,
     /// The name under which it appears in output, default empty. Only backends on one address may share a name.
     pub name: String,
@@ -393,6 +395,24 @@ impl ServiceSpec {
         self.sites.is_empty() || self.sites.iter().any(|name| name == site)
     }
 
+    /// All addresses of [`Self::source`].
+    pub fn source_addresses(&self) -> impl Iterator<Item = IpAddr> + Clone + use<> {
+        phalanx_forwarder::source_addresses(self.source)
+    }
+
+    /// Says how many connections source NAT allows, in one sentence without a full stop.
+    pub fn describe_source_capacity(&self) -> Option<String> {
+        let prefix = self.source.filter(|_| self.method == Method::Snat)?;
+        let records = phalanx_forwarder::source_capacity(prefix);
+        let per_second =
+            records / phalanx_forwarder::engine::entry::with_report_delay(self.linger).as_secs().max(1);
+        Some(format!(
+            "service {}: source {prefix} allows each backend about {records} open connections, or {} new ones per second",
+            self.name,
+            per_second / 10 * 10
+        ))
+    }
+
     /// Returns a service on one port, without backends and with the default of every other field.
     pub fn new(name: String, socket: SocketAddr, protocol: Protocol, method: Method) -> Self {
         Self {
@@ -406,6 +426,7 @@ impl ServiceSpec {
             sites: Vec::new(),
             gue_port: crate::GUE_PORT,
             gateway: None,
+            source: None,
             direct_clients: Vec::new(),
             affinity: None,
             allowed_sources: Vec::new(),
@@ -538,5 +559,6 @@ pub const fn method_name(method: Method) -> &'static str {
         Method::IpIp => "ipip",
         Method::Gue => "gue",
         Method::Nat => "nat",
+        Method::Snat => "snat",
     }
 }

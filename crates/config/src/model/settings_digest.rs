@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 use std::hash::Hasher;
 
-use phalanx_flow::Method;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
@@ -140,6 +139,7 @@ fn service(service: &ServiceSpec) -> String {
         sites: _,
         gue_port: _,
         gateway: _,
+        source: _,
         direct_clients: _,
         affinity: _,
         affinity_timeout: _,
@@ -167,7 +167,7 @@ fn service(service: &ServiceSpec) -> String {
     let direct = lines(service.direct_clients.iter().map(ToString::to_string));
     let parts = [
         Some(format!("{} {}", service.protocol.as_str(), service.socket_text())),
-        (service.method == Method::Nat).then(|| "nat".to_owned()),
+        service.method.translates().then(|| method_name(service.method).to_owned()),
         service.gateway.map(|gateway| format!("gateway {gateway}")),
         service.affinity.map(|prefix| format!("affinity {prefix}")),
         // The list may be long, and this text is repeated for each backend.
@@ -192,6 +192,7 @@ fn service(service: &ServiceSpec) -> String {
         }),
         (!denied.is_empty()).then(|| format!("denied {:016x}", digest("denied", &denied))),
         service.is_stateless.then(|| "stateless".to_owned()),
+        service.source.map(|prefix| format!("source {prefix}")),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }

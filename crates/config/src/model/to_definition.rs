@@ -91,6 +91,7 @@ impl Defaults {
             sites: service.sites.clone(),
             gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
             gateway: service.gateway,
+            source: service.source.map(|prefix| prefix.to_string()),
             direct_clients: prefix_list(&service.direct_clients),
             affinity: self
                 .field(service.affinity.map_or(Affinity::None, |_| Affinity::Client), Affinity::None),

@@ -107,7 +107,7 @@ fn source(text: &str, vip: IpAddr) -> Result<IpNet, String> {
     Ok(source)
 }
 
-fn parse_prefix(text: &str) -> Result<IpNet, String> {
+pub(super) fn parse_prefix(text: &str) -> Result<IpNet, String> {
     let Some(source) = values::parse_ip(text).map(IpNet::from).or_else(|| text.parse().ok()) else {
         let with_mask = text
             .split_once('/')

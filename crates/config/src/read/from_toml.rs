@@ -149,11 +149,9 @@ fn config(
         warnings: Vec::new(),
     };
     bgp::check_pools(source, &config);
-    let ClusterConfig { owner_site, sites, .. } = &config.cluster;
-    if *owner_site == OwnerSite::Entry
-        && let Some(message) = crate::conflict_with_entry_sites(&config.services)
-    {
-        source.fail(0, "service.balance", Kind::Conflict, message);
+    let ClusterConfig { owner_site, scoring, sites, .. } = &config.cluster;
+    if let Some((field, message)) = crate::conflict_with_rows((*owner_site, *scoring), &config.services) {
+        source.fail(0, field, Kind::Conflict, message);
     }
     let has_site = config.node != NodeRole::Awaited;
     if *owner_site == OwnerSite::Entry

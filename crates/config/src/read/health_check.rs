@@ -66,8 +66,10 @@ pub(crate) fn read(
     });
     let default_target = defaults::check_target(is_nat && fields.line_if(&[Script]).is_none());
     if let Some(At { value: CheckTarget::Vip, line }) = target.as_ref().filter(|_| is_nat) {
-        let message =
-            "a backend of method \"nat\" does not have the VIP: remove the field to check its own address";
+        let message = format!(
+            "a backend of method \"{}\" does not have the VIP: remove the field to check its own address",
+            service.method.map_or("nat", crate::method_name)
+        );
         fields.section.fail(*line, "target", Kind::Conflict, message);
     }
     let authority = fields.take("host", &[Http, Https, Grpc], http_check::host);

@@ -89,7 +89,7 @@ pub(crate) fn check(section: &mut Section<'_, '_>, service: &ServiceSpec) {
         method_name(service.method)
     );
     let conflicts = [
-        ("method", matches!(service.method, Method::IpIp | Method::Nat), &*method),
+        ("method", matches!(service.method, Method::IpIp | Method::Nat | Method::Snat), &*method),
         (
             "gue_port",
             service.gue_port != GUE_PORT,

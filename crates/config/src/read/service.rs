@@ -120,6 +120,7 @@ pub(crate) fn service(
         sites: super::service_sites::read(section),
         gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
         gateway,
+        source: None,
         direct_clients: client_settings::direct_clients(section, address, method),
         affinity: client_settings::affinity(section, address),
         affinity_timeout: None,
@@ -143,6 +144,7 @@ pub(crate) fn service(
         backends,
     };
     super::balance::read(section, &mut service);
+    service.source = super::source_prefix::read(section, &service, host);
     if service.on_members.is_some() && method.is_some() {
         on_members::check(section, &service);
     }
@@ -169,11 +171,13 @@ fn vip(value: &DeValue<'_>) -> values::Read<IpAddr> {
 /// Reads a service's method. Returns `None` if it is invalid or does not fit the service's ports.
 fn method(section: &mut Section<'_, '_>, ports: Option<&At<RangeInclusive<u16>>>) -> Option<Method> {
     let [l2, ipip, gue] = DSR_METHODS;
-    let read = |value| values::choice(value, &[l2, ipip, gue, ("nat", Method::Nat)]);
+    let read = |value| values::choice(value, &[l2, ipip, gue, ("nat", Method::Nat), ("snat", Method::Snat)]);
     let method = section.require("method", "\"ipip\"", read)?.value;
     if let Some(ports) = ports.filter(|ports| method.translates() && ports.value.len() > 1) {
-        let message =
-            "method \"nat\" needs a single port: write a [[service]] for each port, or use another method";
+        let message = format!(
+            "method \"{}\" needs a single port: write a [[service]] for each port, or use another method",
+            method_name(method)
+        );
         section.fail(ports.line, "port", Kind::Conflict, message);
         return None;
     }
@@ -185,7 +189,9 @@ pub(crate) fn backend_address(value: &DeValue<'_>, method: Option<Method>) -> va
     values::unicast(value).map_err(|(kind, message)| {
         if let Some(socket) = value.as_str().and_then(values::address_with_port) {
             match method {
-                Some(Method::Nat) => (kind, format!("{message}, and port = {}", socket.port())),
+                Some(Method::Nat | Method::Snat) => {
+                    (kind, format!("{message}, and port = {}", socket.port()))
+                }
                 _ => (kind, format!("{message}; {}", keepalived_terms::SAME_PORT)),
             }
         } else if values::is_several(value) {

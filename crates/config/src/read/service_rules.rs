@@ -67,7 +67,7 @@ impl Identities {
             return;
         }
         for backend in service.backends.iter().filter(|backend| backend.address != INVALID_ADDRESS) {
-            if let Err(earlier) = self.claims.claim_backend(service.protocol, backend, holder) {
+            if let Err(earlier) = self.claims.claim_backend(service, backend, holder) {
                 let (other, _, first) = &self.holders[earlier];
                 let message = format!(
                     "NAT services {other}{} and {} both have backend {} over {protocol}, so its replies would match \
@@ -96,7 +96,7 @@ pub(crate) fn check_backend(section: &Section<'_, '_>, address: &At<IpAddr>, ser
              backend out until the takeover has ended"
         ));
     }
-    if let Some(method @ (Method::L2 | Method::Nat)) = service.method
+    if let Some(method @ (Method::L2 | Method::Nat | Method::Snat)) = service.method
         && values::families_differ(address, vip)
     {
         fail(format!(
@@ -126,6 +126,7 @@ pub(crate) fn check_across(
 ) {
     check_roles(root, services, &lines.services);
     on_members::check_across(root, services, &lines.services);
+    super::source_prefix::check_across(root, services, &lines.services);
     super::vip_interface::check_across(root, services, &lines.services);
     super::service_sites::check_across(root, services, &lines.services);
     HostChecks::check_loops(root, services, &lines.backends);

@@ -11,6 +11,7 @@ const KEYWORDS: &[(&str, &[&str])] = &[
     ("ipip", &["tun", "tunnel", "tunneling", "i", "ip_in_ip", "ipinip", "ip6ip6", "ipip6", "ip6tnl", "sit"]),
     ("gue", &["fou"]),
     ("nat", &["dnat", "masq", "masquerade", "masquerading", "m"]),
+    ("snat", &["fullnat", "full_nat", "fnat", "source_nat", "proxy"]),
     (
         "client",
         &["client_ip", "clientip", "source", "source_ip", "src", "sh", "ip_hash", "persistent", "sticky"],
@@ -123,12 +124,6 @@ const FIELDS: &[(&[&str], &str)] = &[
 /// Returns the advice for an invalid keyword, if it is known elsewhere. `choices` are the field's valid keywords.
 pub(crate) fn keyword(text: &str, choices: &[&str]) -> Option<String> {
     let text = normalise(text);
-    if ["snat", "fullnat", "full_nat"].contains(&&*text) && choices.contains(&"nat") {
-        return Some(
-            "source NAT is not supported: write \"nat\", and route the backends' replies through the members"
-                .to_owned(),
-        );
-    }
     let found = KEYWORDS.iter().find(|(own, others)| choices.contains(own) && others.contains(&&*text));
     found.map(|(own, _)| format!("write \"{own}\""))
 }

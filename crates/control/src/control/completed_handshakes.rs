@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use phalanx_flow::key::TCP;
-use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowState, Record};
+use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowState, Method, Record};
 use phalanx_forwarder::ServiceKey;
 
 use crate::Planner;
@@ -39,8 +39,10 @@ impl CompletedHandshakes {
 /// Whether the event reports the first segment after a SYN, other than a RST. An urgent change only stores another
 /// member's record, and a recovered flow has had no SYN here.
 fn completes_handshake(event: &FlowEvent) -> bool {
-    let Record { key, update, state, flags, .. } = event.record;
-    (event.kind, event.urgent, key.protocol, update) == (FlowEventKind::Changed, false, TCP, 1)
+    let Record { key, update, state, flags, backend, .. } = event.record;
+    // With source NAT, the backend's answer is the first update.
+    let first = 1 + u32::from(backend.uses(Method::Snat));
+    (event.kind, event.urgent, key.protocol, update) == (FlowEventKind::Changed, false, TCP, first)
         && matches!(state, FlowState::Established | FlowState::Closing)
         && !flags.has(FlowFlags::RECOVERED)
 }

@@ -37,7 +37,7 @@ pub(super) struct DormantFlows {
 }
 
 impl Control {
-    /// The number of dormant flows that were removed early, to make room in the flow table.
+    /// The number of dormant flows that were removed early, to make room in the flow table or to free their sources.
     pub const fn evicted_dormant_flows(&self) -> u64 {
         self.dormant.evicted
     }
@@ -62,17 +62,21 @@ impl Control {
         let mut slices = 0;
         while excess > 0 {
             if let Some(record) = self.dormant.candidates.pop() {
-                let (replicator, mut flows) = self.with_flows(now);
-                if replicator.evict_dormant(now, &mut flows, &record) {
-                    self.dormant.evicted += 1;
-                    excess -= 1;
-                }
+                excess -= usize::from(self.evict_dormant(now, &record));
             } else if slices < SLICES_PER_TURN && self.search_next_slice() {
                 slices += 1;
             } else {
                 return;
             }
         }
+    }
+
+    /// Removes a dormant record from all its holders, unless it has seen a packet. Returns whether it did.
+    pub(super) fn evict_dormant(&mut self, now: Instant, record: &Record) -> bool {
+        let (replicator, mut flows) = self.with_flows(now);
+        let is_evicted = replicator.evict_dormant(now, &mut flows, record);
+        self.dormant.evicted += u64::from(is_evicted);
+        is_evicted
     }
 
     /// Collects the dormant flows of the next slice. Returns false if there can be none.

@@ -1,4 +1,5 @@
-//! Scans the flow table in the background for the services that balance by load or have `affinity_timeout`.
+//! Scans the flow table in the background for the services that balance by load, or have `affinity_timeout` or
+//! source NAT.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,8 @@ const IDLE_TURN: Duration = Duration::from_secs(1);
 
 /// The least time between the beginnings of two scans.
 const SCAN_EVERY: Duration = Duration::from_millis(250);
+/// That time if only the sources are counted.
+const COUNT_SOURCES_EVERY: Duration = Duration::from_secs(5);
 
 /// The schedule and progress of the scan.
 #[derive(Debug, Default)]
@@ -42,26 +45,31 @@ impl Control {
         self.end_temporary_picks(now);
         if self.planner.needs_load_scan() {
             self.count_taken_picks();
-            self.scan_next_slice(now);
+            self.scan_next_slice(now, SCAN_EVERY);
+        } else if self.planner.has_sources() || !self.source_usage().is_empty() {
+            self.scan_next_slice(now, COUNT_SOURCES_EVERY);
         }
         self.write_picks();
         self.update_pins(now);
     }
 
-    fn scan_next_slice(&mut self, now: Instant) {
-        if self.load.scan.is_none() && self.load.scans.is_due(now, SCAN_EVERY) {
+    fn scan_next_slice(&mut self, now: Instant, every: Duration) {
+        if self.load.scan.is_none() && self.load.scans.is_due(now, every) {
             self.load.scan = Some(TableScan::default());
             self.picks.begin_scan();
+            self.sources.begin_scan();
         }
         let Some(scan) = &mut self.load.scan else { return };
         let mut records = Vec::new();
         let is_complete =
             scan.advance(&*self.forwarder, self.settings.scan_slice, |record| records.push(*record));
         self.count_connections(&records);
+        self.count_sources(now, &records);
         self.pin_slots_of(now, records.iter());
         if is_complete {
             self.load.scan = None;
             self.picks.finish_scan();
+            self.finish_source_count();
             self.expire_pins_if_due(now);
         }
     }

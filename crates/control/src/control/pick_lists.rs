@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
-use phalanx_flow::{BackendId, FlowFlags, FlowState, MemberId, Record, Upserted};
+use phalanx_flow::source_nat::is_answered;
+use phalanx_flow::{BackendId, FlowFlags, FlowState, MemberId, Method, Record, Upserted};
 use phalanx_forwarder::{MAX_PICKS, ServiceKey};
 use phalanx_replication::{Flows as _, Ranking};
 
@@ -109,7 +110,7 @@ impl Control {
         }
     }
 
-    /// Establishes the half-open records that the SYNs of a lost owner's connections have left here. That owner may have seen
+    /// Establishes the half-open records that this member shares with a lost holder. That holder may have seen
     /// the handshake complete, and the client may now be silent for longer than a half-open record lasts.
     pub(super) fn establish_carried_records(
         &mut self,
@@ -117,12 +118,19 @@ impl Control {
         old: &dyn Ranking,
         is_lost: impl Fn(MemberId) -> bool,
     ) {
-        if self.planner.services_with_picks().next().is_none() {
+        if !self.planner.has_sources() && self.planner.services_with_picks().next().is_none() {
             return;
         }
+        let is_carried = |record: &Record| {
+            if record.backend.uses(Method::Snat) {
+                return is_answered(record.state, record.update);
+            }
+            self.planner.has_picks(&record.key)
+                || self.planner.service_of(&record.key).is_some_and(|service| service.source.is_some())
+        };
         let mut records = self.forwarder.half_open();
         records
-            .retain(|record| self.planner.has_picks(&record.key) && owner(old, record).is_some_and(&is_lost));
+            .retain(|record| is_carried(record) && holders(old, record).into_iter().flatten().any(&is_lost));
         // The newest are the likeliest to be real connections.
         records.sort_unstable_by_key(|record| (record.idle_ms, record.key));
         for record in records.into_iter().take(super::lasting_guesses::GUESSES_PER_SECOND as usize) {
@@ -138,5 +146,9 @@ impl Control {
 
 /// Returns the owner of the record's row in `table`.
 pub(super) fn owner(table: &dyn Ranking, record: &Record) -> Option<MemberId> {
-    table.holders(table.row_of(&record.key, record.created_at))[0]
+    holders(table, record)[0]
+}
+
+fn holders(table: &dyn Ranking, record: &Record) -> [Option<MemberId>; 3] {
+    table.holders(table.row_of(&record.key, record.created_at))
 }

@@ -76,6 +76,7 @@ fn service() -> Service {
             fragment: false,
             is_stateless: false,
             has_picks: false,
+            source: None,
             replicate_syn: false,
         },
         previous: None,

@@ -100,6 +100,11 @@ impl Planner {
         !self.services.pinning.is_empty() || self.services_with_picks().next().is_some()
     }
 
+    /// Whether any service has source addresses.
+    pub(crate) fn has_sources(&self) -> bool {
+        self.services().any(|service| service.source.is_some())
+    }
+
     /// Whether the forwarder evicts half-open records.
     pub(crate) const fn is_flooded(&self) -> bool {
         self.services.is_flooded

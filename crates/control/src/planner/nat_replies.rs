@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use phalanx_flow::{BackendId, Record, key};
+use phalanx_flow::{BackendId, Method, Record, key};
 use phalanx_forwarder::{NatReply, ServiceKey};
 
 use super::Service;
@@ -29,7 +29,7 @@ const fn source_of(reply: &NatReply) -> Source {
 
 fn entry(backend: &BackendId, service: ServiceKey) -> Option<NatReply> {
     let socket = || SocketAddr::new(backend.ip(), u16::from_be_bytes(backend.port));
-    backend.is_translated().then(|| NatReply { backend: socket(), service })
+    backend.uses(Method::Nat).then(|| NatReply { backend: socket(), service })
 }
 
 /// The entry that the replies of a flow need, if its backend is a NAT backend.
@@ -46,7 +46,7 @@ pub(super) fn nat_vips<'a>(services: impl Iterator<Item = &'a Service>) -> BTree
     let mut vips = BTreeMap::new();
     for service in services.filter(|service| !service.backends.is_empty()) {
         *vips.entry(service.address).or_insert(true) &=
-            service.backends.iter().all(|backend| backend.is_translated());
+            service.backends.iter().all(|backend| backend.uses(Method::Nat));
     }
     vips.into_iter().filter_map(|(vip, is_nat)| is_nat.then_some(vip)).collect()
 }

@@ -26,8 +26,8 @@ const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of previous slot tables (hash slot to backend) per service.
 const MAX_PREVIOUS_SLOTS: usize = 8;
 
-/// The least time for which a half-open flow is kept if the hash would not find its backend again: during a takeover, and
-/// with picks. Linux retransmits a SYN-ACK for 63 s (`tcp_synack_retries`).
+/// The least time for which a half-open flow is kept if the hash would not find its backend again: during a takeover,
+/// with picks, and with source NAT. Linux retransmits a SYN-ACK for 63 s (`tcp_synack_retries`).
 const UNHASHED_HALF_OPEN: Duration = Duration::from_secs(64);
 
 /// The planner's state for one service.
@@ -288,8 +288,11 @@ impl ServicePlan {
         let earlier =
             earlier.or_else(|| self.frozen_slots().filter(|_| !all.is_flooded && last_contact.is_none()));
         let has_picks = all.has_picks(self);
-        let least_half_open =
-            if self.takeover.is_some() || has_picks { UNHASHED_HALF_OPEN } else { Duration::ZERO };
+        let least_half_open = if self.takeover.is_some() || has_picks || config.source.is_some() {
+            UNHASHED_HALF_OPEN
+        } else {
+            Duration::ZERO
+        };
         // A member that lacks a pin would guess another backend.
         let pinned = || {
             let versions = [&self.slots, &self.unpinned_slots].map(Arc::clone);

@@ -371,6 +371,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
             fragment: false,
             is_stateless: false,
             has_picks: false,
+            source: None,
             replicate_syn: false,
         },
         previous: None,

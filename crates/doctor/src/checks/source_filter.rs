@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::Subject;
 use phalanx_config::source_address::outside;
-use phalanx_flow::{MemberId, Method};
+use phalanx_flow::MemberId;
 use phalanx_netlink::{FrameSender, Mac};
 use serde::{Deserialize, Serialize};
 
@@ -69,8 +69,7 @@ struct Neighbour<'a> {
 pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Findings) -> anyhow::Result<()> {
     let mut routes = Routes::open()?;
     let neighbours = neighbours(facts, &mut routes);
-    let unchanged =
-        facts.backends().filter(|(service, _)| matches!(service.method, Method::L2 | Method::Nat));
+    let unchanged = facts.backends().filter(|(service, _)| !service.method.is_tunnel());
     let backends: BTreeSet<_> =
         unchanged.map(|(service, backend)| (backend.address, service.address.is_ipv6())).collect();
     // Each interface and address family on which clients' packets leave with their own source address.

@@ -3,6 +3,7 @@
 use super::Arrival;
 use crate::entry::NO_ENTRY;
 use crate::packet::{Packet, PacketKind};
+use crate::source_nat::number_of;
 use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, MemberId, MemberSlot, Requester, WireVersion};
 
 /// The action that the forwarder takes on a packet.
@@ -14,10 +15,13 @@ pub enum Verdict {
     Drop(DropReason),
     /// Turn the ping into its reply.
     EchoReply,
-    /// Answer the segment with a RST ([`crate::encap::tcp_reset`]), and send one to this backend too.
+    /// Answer the segment with a RST ([`crate::encap::tcp_reset`]), and send one to this backend too, unless that is
+    /// [`BackendIndex::NONE`].
     Reset(BackendIndex),
     /// Forward the packet to this backend.
     Forward(BackendIndex),
+    /// Translate a reply to a source address, and send it to the client of [`Decision::key`].
+    ToClient,
     /// Hand the packet off to another member.
     HandOff(HandOff),
     /// The packet is a fragment that arrived before the first one. Queue it briefly, or drop it.
@@ -70,7 +74,7 @@ impl HandOff {
 pub enum DropReason {
     /// The destination is a VIP, but no service has this port and protocol.
     NoService = 0,
-    /// The service has no backend.
+    /// The service has no backend, or the backend has no free source in the flow's row.
     NoBackend = 1,
     /// The destination is a VIP, but the protocol is not load-balanced.
     Protocol = 2,
@@ -129,7 +133,7 @@ pub enum Outcome {
     IcmpSteered = 11,
     /// Answered with a RST, because the flow's backend has failed.
     Reset = 12,
-    /// A NAT backend's reply was translated. Replies need no decision: see [`crate::nat`].
+    /// A backend's reply was translated.
     NatReply = 13,
 }
 
@@ -151,6 +155,10 @@ pub struct Decision {
     pub slot: u16,
     /// The index of the flow's service in the forwarding plan, whose timeouts apply.
     pub service: u32,
+    /// The service's [`Service::has_source`](super::Service::has_source).
+    pub has_source: bool,
+    /// The flow's [source number](crate::source_nat::number_of), if the packet goes to a backend with source NAT.
+    pub source: u8,
     /// The change to the flow table or the flow cache.
     pub action: Action,
     /// The entry that `action` writes.
@@ -174,6 +182,8 @@ impl Decision {
         hash: 0,
         slot: 0,
         service: u32::MAX,
+        has_source: false,
+        source: 0,
         action: Action::Keep,
         entry: NO_ENTRY,
         event: None,
@@ -190,6 +200,7 @@ impl Decision {
         self.hash = 0;
         self.slot = 0;
         self.service = u32::MAX;
+        (self.has_source, self.source) = (false, 0);
         self.action = Action::Keep;
         self.event = None;
         self.urgent = false;
@@ -223,5 +234,6 @@ impl Decision {
     #[inline(always)]
     pub(crate) const fn insert(&mut self, entry: FlowEntry) {
         (self.entry, self.action, self.erase_cache) = (entry, Action::Insert, true);
+        self.source = number_of(entry.created_at);
     }
 }

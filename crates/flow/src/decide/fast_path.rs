@@ -10,6 +10,7 @@ use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, low, picked, site_o
 use crate::hash::flow_hash;
 use crate::packet::{Fragment, Packet, PacketKind};
 use crate::rules::first_timestamp;
+use crate::source_nat::number_of;
 
 /// The fast path for a packet from the wire that belongs to an established flow in the flow table, and only updates the
 /// flow's timestamps.
@@ -55,7 +56,12 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
             return None;
         }
     }
-    Some(Hit { backend: entry.backend, service: service.index, is_owner_report_due })
+    Some(Hit {
+        backend: entry.backend,
+        service: service.index,
+        source: number_of(entry.created_at),
+        is_owner_report_due,
+    })
 }
 
 /// The result of [`hit`].
@@ -65,6 +71,8 @@ pub struct Hit {
     pub backend: BackendIndex,
     /// The index of the flow's service in the forwarding plan.
     pub service: u32,
+    /// The value of [`Decision::source`](super::Decision::source).
+    pub source: u8,
     /// A report of the flow was due and this member is its owner, so the caller also sets `last_reported_ms` to now.
     pub is_owner_report_due: bool,
 }
@@ -83,7 +91,7 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
         return None;
     }
     let ServiceMatch::Service(service) = tables.service(&packet.key) else { return None };
-    if service.has_picks {
+    if service.has_picks || service.has_source {
         return None;
     }
     let local = tables.local();

@@ -4,6 +4,8 @@ use core::cmp::Ordering;
 
 use crate::entry::low;
 use crate::member::Liveness;
+use crate::nat::Endpoint;
+use crate::source_nat::{Claim, SourcePool};
 use crate::{
     Affinity, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, MemberId, MemberSlot, Requester, Row,
     WireVersion, flow_hash,
@@ -93,6 +95,8 @@ pub struct Service {
     pub is_stateless: bool,
     /// New connections take their backend from [`Tables::take_pick`].
     pub has_picks: bool,
+    /// The service has a [`SourcePool`], so its connections depend on their records.
+    pub has_source: bool,
     /// The part of a flow that selects its hash slot.
     pub affinity: Affinity,
 }
@@ -196,6 +200,19 @@ pub trait Tables {
     fn backend_by_name(&self, name: u32) -> BackendIndex;
     /// Compares two backends in an order that all members share.
     fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering;
+}
+
+/// The further tables that source NAT reads.
+pub trait SourceTables: Tables {
+    /// The source addresses of a service, or [`SourcePool::NONE`].
+    fn source_pool(&self, service: u32) -> SourcePool;
+    /// The size of the pool that has this address, or 0 if none has it.
+    fn pool_size(&self, address: &[u8; 16]) -> u8;
+    /// The address and port of a backend whose method is source NAT.
+    fn snat_backend(&self, backend: BackendIndex) -> Option<Endpoint>;
+    /// Reads the key that the source index has for `claim.source`, and that key's entry in the flow table. Returns false if
+    /// either is missing.
+    fn read_claim(&self, claim: &mut Claim) -> bool;
 }
 
 /// Whether a report to the owner is due (rule 12): a quarter of the flow's timeout has passed since the last one.

@@ -16,6 +16,7 @@ use crate::decide::{
 use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, long_ago, low, picked};
 use crate::member::{Liveness, MemberSlot};
 use crate::packet::{Packet, PacketKind, tcp_flags};
+use crate::source_nat::number_of;
 use crate::{BackendIndex, FlowEventKind};
 
 /// The results of all stages that write the [`PacketContext`].
@@ -44,6 +45,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
     #[inline(always)]
     pub(super) fn apply(&self, decision: &mut Decision) {
         let Facts { env, records, holders } = &self.facts;
+        decision.source = number_of(records.newest.entry.created_at);
         match self.step {
             Step::None => {}
             Step::Use | Step::Decide => self.forward(decision),
@@ -53,6 +55,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
             }
             Step::HandOff => self.hand_off_to_next(decision),
             Step::Return => self.hand_off(decision, self.route.next.to, Outcome::HandedOff),
+            Step::Pick if env.input.service.has_source => self.end_unknown(decision, DropReason::NotJoined),
             Step::Pick => self.pick(decision, Began::Earlier),
             Step::PickFirst => self.pick(decision, Began::Now),
             Step::Begin => self.begin(decision),
@@ -213,6 +216,23 @@ impl<'a, T: Tables> Resolution<'a, T> {
         decision.urgent = choice.remapped || is_guess || env.input.service.replicate_syn;
     }
 
+    /// Rule 4 with source NAT, where no guess can find a connection's source. The sender gets a RST if it is certain that no
+    /// member has the record.
+    #[inline(always)]
+    pub(super) fn end_unknown(&self, decision: &mut Decision, otherwise: DropReason) {
+        let Facts { env, holders, .. } = &self.facts;
+        let has_answered = |slot: MemberSlot| !slot.is_some() || holders.has_answered(env, slot);
+        let is_certain = holders.is_holder
+            && !holders.in_handover
+            && has_answered(holders.row.owner())
+            && has_answered(holders.row.backup());
+        if is_certain && can_be_reset(env.packet) {
+            decision.end(Verdict::Reset(BackendIndex::NONE), Outcome::Reset);
+        } else {
+            decision.refuse(otherwise);
+        }
+    }
+
     /// The new record is one tick older than the failed one. It therefore replaces that record, and two members that reselect at
     /// the same time create equal records.
     #[inline(always)]
@@ -254,8 +274,10 @@ impl<'a, T: Tables> Resolution<'a, T> {
 
         // A site standby is not a holder, so it always sends its record on: the client's next packet goes to the backup.
         // Without the record, the other holder would send the client's ACK to the hashed backend.
-        let other_needs_record =
-            may_have_copies || env.is_local(holders.site_standby) || backend != choice.backend;
+        let other_needs_record = may_have_copies
+            || env.is_local(holders.site_standby)
+            || backend != choice.backend
+            || env.input.service.has_source;
         let [first, second] = holders.pair;
         let other = if env.is_local(first) || !env.is_alive(first) { second } else { first };
         if other_needs_record && !env.is_local(other) && env.is_alive(other) && env.has_hops_left() {
@@ -309,6 +331,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
             flags: FlowFlags(0).with(FlowFlags::STALE, !holders.is_holder),
             created_at,
             state: meta.state,
+            update: if env.input.service.has_source { meta.update.into() } else { 0 },
             ..picked(backend, env.input.local.now_ms)
         });
         if own_looks_newer {
@@ -335,7 +358,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
 
     /// Sets the verdict. The next stage fills in the hand-off's metadata.
     #[inline(always)]
-    const fn hand_off(&self, decision: &mut Decision, to: MemberSlot, outcome: Outcome) {
+    pub(super) const fn hand_off(&self, decision: &mut Decision, to: MemberSlot, outcome: Outcome) {
         let env = &self.facts.env;
         let hand_off = HandOff::new(to, env.arrival.hops.wrapping_add(1), env.input.ports);
         decision.end(Verdict::HandOff(hand_off), outcome);

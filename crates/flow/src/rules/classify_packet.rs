@@ -50,6 +50,7 @@ impl Input {
             evicts: false,
             is_stateless: false,
             has_picks: false,
+            has_source: false,
             affinity: Affinity::NONE,
         },
         meta_in: HandOffMeta::EMPTY,
@@ -95,7 +96,7 @@ impl Input {
                 return false;
             }
         }
-        decision.service = self.service.index;
+        (decision.service, decision.has_source) = (self.service.index, self.service.has_source);
         decision.hash = flow_hash(self.local.seed, &decision.key);
         decision.slot = self.service.affinity.slot(self.local.seed, &decision.key, decision.hash);
         (self.key, self.hash, self.slot) = (decision.key, decision.hash, decision.slot);

@@ -5,6 +5,7 @@ use super::hand_off_metadata::HandOffMeta;
 use super::owner_and_backups::{OWNER_AND_BACKUP, PREVIOUS_SHIFT, row_names};
 use super::select_rule::Step;
 use crate::decide::{Decision, Tables, Verdict};
+use crate::source_nat::number_of;
 use crate::{FlowEntry, MemberSlot};
 
 impl<T: Tables> Resolution<'_, T> {
@@ -51,6 +52,7 @@ impl<T: Tables> Resolution<'_, T> {
         }
         let (entry, idle_time_ms) = if renewed { (created, 0) } else { (&newest.entry, newest.idle_time_ms) };
         let record = HandOffMeta::from_record(env.tables.name_of(entry.backend), entry, idle_time_ms);
+        let row_site = if env.input.service.has_source { number_of(entry.created_at) } else { row_site };
         HandOffMeta { renewed, row_site, ..record }
     }
 }

@@ -49,7 +49,8 @@ pub(super) struct HandOffMeta {
     pub(super) site_cursor: u8,
     /// The site where the packet entered the cluster. 0: rows do not depend on sites.
     pub(super) entry_site: u8,
-    /// The site whose row the sender used. That is where the record's flow began.
+    /// The site whose row the sender used. That is where the record's flow began. With source NAT: the record's
+    /// source number.
     pub(super) row_site: u8,
     /// The sender filled in the metadata. Legacy (version 0.1) members do not.
     pub(super) is_present: bool,

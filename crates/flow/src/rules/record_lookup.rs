@@ -213,6 +213,12 @@ impl Candidate {
         self.is_some() && !self.is_live() && !self.is_fresh()
     }
 
+    /// See [`FlowEntry::awaits_answer`].
+    #[inline(always)]
+    pub(super) const fn awaits_answer(&self) -> bool {
+        self.is_some() && self.entry.awaits_answer()
+    }
+
     /// The connection's handshake is under way.
     #[inline(always)]
     pub(super) const fn is_opening(&self) -> bool {

@@ -68,6 +68,9 @@ impl<T: Tables> Facts<'_, T> {
             if route.next.is_some() { Step::Return } else { Step::Refuse }
         } else if self.env.is_syn() {
             self.step_for_syn(route)
+        } else if self.env.input.service.has_source && self.records.newest.awaits_answer() {
+            // Rule 14: another holder may have seen the answer.
+            if route.next.is_some() { Step::HandOff } else { Step::Refuse }
         } else if self.records.newest.is_some() {
             self.step_for_known_flow(route)
         } else {
@@ -186,11 +189,13 @@ impl<T: Tables> Facts<'_, T> {
         self.holders.row.owner().is_some() && (route.has_authority || self.records.newest.is_live())
     }
 
-    /// Rule 5: a SYN that is retransmitted promptly changes nothing, unless its backend has failed.
+    /// Rule 5: a SYN that is retransmitted promptly changes nothing, unless its backend has failed. With source NAT it
+    /// must pass both holders again.
     #[inline(always)]
     fn is_retransmitted_syn(&self, route: &Route) -> bool {
         let newest = &self.records.newest;
         newest.source == Source::FlowTable
+            && !self.env.input.service.has_source
             && newest.is_opening()
             && self.records.binds_syn
             && self.is_authoritative(route)

@@ -96,6 +96,7 @@ impl Tables for World {
             replicate_syn: false,
             is_stateless: false,
             has_picks: false,
+            has_source: false,
             evicts: self.failed.is_some(),
         })
     }

@@ -60,6 +60,7 @@ fn needs_no_backup<T: Tables>(context: &PacketContext, decision: &Decision, tabl
     let input = &context.input;
     if input.key.protocol != key::TCP
         || input.service.replicate_syn
+        || input.service.has_source
         || decision.entry.flags != FlowFlags(0)
         || context.holders.row.owner() != input.local.slot
     {

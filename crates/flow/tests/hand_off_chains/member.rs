@@ -195,6 +195,7 @@ pub(crate) const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
     replicate_syn: false,
     is_stateless: false,
     has_picks: false,
+    has_source: false,
     evicts: true,
 });
 

@@ -15,17 +15,17 @@ use phalanx_flow::{
 };
 
 use crate::abi::{
-    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS, Header, MAX_BACKENDS,
-    MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, PICKS_PER_LIST, REPLICATES_SYN, ROWS,
-    SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue, backend_key, picks_key,
+    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS, HAS_SOURCE, Header,
+    MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, PICKS_PER_LIST,
+    REPLICATES_SYN, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue, backend_key, picks_key,
 };
 use crate::flow_keys::{Aligned, in_map, of_words, opaque};
 use crate::flow_tables;
 use crate::half_open_table;
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::{
-    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, PICKS, REPLICATE_AFTER, ROW_TABLE,
-    SLOT_BLOCKS, STANDS_IN,
+    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, PICKS, REPLICATE_AFTER,
+    ROW_TABLE, SLOT_BLOCKS, STANDS_IN,
 };
 use crate::services::{self, is_service_address};
 use crate::tuple_filter;
@@ -117,6 +117,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
             linger_ms: value.linger_ms,
             replicate_syn: value.syn_flags & REPLICATES_SYN != 0,
             has_picks: value.syn_flags & HAS_PICKS != 0,
+            has_source: value.syn_flags & HAS_SOURCE != 0,
             evicts: value.resets != 0,
             is_stateless: value.is_stateless != 0,
             affinity: Affinity(value.affinity),

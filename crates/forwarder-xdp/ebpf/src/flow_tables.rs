@@ -11,7 +11,7 @@ use crate::maps::{CACHE, FLOWS4, FLOWS6, WRITTEN};
 use crate::tuple_filter;
 
 /// `BPF_ANY`: insert or overwrite.
-const ANY: u64 = 0;
+pub(crate) const ANY: u64 = 0;
 /// `BPF_NOEXIST`: only insert.
 pub(crate) const NO_EXIST: u64 = 1;
 /// `BPF_EXIST`: only overwrite.

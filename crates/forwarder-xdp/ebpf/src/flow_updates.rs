@@ -86,7 +86,8 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
 fn release(counters: &mut CpuCounters, header: &Header, change: &Change) -> bool {
     let mut is_full = false;
     let is_moved = half_open_table::change(counters, header, &change.key, |known| {
-        let Some(entry) = known.filter(|entry| entry.is_young_version(change.created_at, change.update)) else {
+        let Some(entry) = known.filter(|entry| entry.is_young_version(change.created_at, change.update))
+        else {
             return Changed::No;
         };
         entry.flags = entry.flags.with(FlowFlags::YOUNG, false);

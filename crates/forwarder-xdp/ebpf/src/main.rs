@@ -6,6 +6,7 @@
 //!                                  └─► reply (echo)                         ├─► reply (ping)
 //!                                                                           └─► punt: too big, TTL, a fragment before its first
 //!  a NAT backend's reply ─► nat, if its route is not cached ─► XDP_TX, redirect, punt
+//!  source NAT: resolve ─► claim ─► record;  gather ─► gather_reply ─► resolve_reply ─► to_client, hand_off
 //! ```
 //! Each stage is a separate program, reached by a tail call, because the stack is limited to 512 bytes. Stages pass
 //! data in the per-CPU [`Work`], which is safe because an XDP program runs to completion on one CPU.

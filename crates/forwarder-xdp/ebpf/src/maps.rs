@@ -6,14 +6,15 @@ use phalanx_flow::decide::Decision;
 use phalanx_flow::microflow_cache::Line;
 use phalanx_flow::packet::Packet;
 use phalanx_flow::rules::PacketContext;
+use phalanx_flow::source_nat::{Claim, SourceKey, SourcePool};
 use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT, FRONT_REPLY_ENTRIES,
-    FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4, MAX_MEMBERS, MAX_PREFIXES, Member,
-    MemberKey, NamedKey, PLANS, Picks, Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, Written,
-    stage,
+    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
+    FRONT_REPLY_ENTRIES, FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4,
+    MAX_MEMBERS, MAX_PREFIXES, Member, MemberKey, NamedKey, PLANS, Picks, Ports, ROW_BLOCKS, ROWS,
+    ReplySource, ServiceKey, ServiceValue, Written, stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::half_open_set::HalfOpenSet;
@@ -90,6 +91,13 @@ pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BA
 /// The picks of the services that balance by load: see [`crate::abi::picks_key`]. Not pinned.
 #[map]
 pub(crate) static PICKS: HashMap<u32, Picks> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
+/// The source addresses of the services with source NAT: see [`crate::abi::picks_key`].
+#[map]
+pub(crate) static SOURCE_POOLS: HashMap<u32, SourcePool> =
+    HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
+/// The flow that has each source.
+#[map]
+pub(crate) static SOURCE_INDEX: HashMap<SourceKey, FlowKey> = HashMap::with_max_entries(1024, NO_PREALLOC);
 /// The row tables, by block and row.
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
@@ -193,6 +201,7 @@ pub(crate) struct Work {
     pub(crate) context: PacketContext,
     pub(crate) decision: Decision,
     pub(crate) lookups: Lookups,
+    pub(crate) claim: Claim,
     /// The clock reading that the whole decision uses.
     pub(crate) now_ms: u64,
     /// The forwarding plan that all stages use for this packet: 0 or 1.

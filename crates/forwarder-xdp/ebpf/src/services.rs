@@ -1,6 +1,8 @@
 //! Finds a packet's service, and checks that its client is allowed.
 
-use crate::abi::{FRONT, HAS_BLOCKS, HAS_PORT_RANGES, Header, NO_BLOCK, ServiceKey, ServiceValue, front_index, vip_bit};
+use crate::abi::{
+    FRONT, HAS_BLOCKS, HAS_PORT_RANGES, Header, NO_BLOCK, ServiceKey, ServiceValue, front_index, vip_bit,
+};
 use crate::flow_keys::{Aligned, halves};
 use crate::maps::{EXTENSIONS, FRONT_SERVICES, PORT_RANGES, SERVICES, SOURCES};
 use crate::packet_access::read;
@@ -51,11 +53,18 @@ pub(crate) fn allows(header: &Header, service: &ServiceValue, plan: u32, words: 
             .is_some_and(|is_allowed| *is_allowed != 0)
 }
 
-/// Returns true if the address is a VIP or a NAT gateway.
+/// Returns true if the address is a VIP, a NAT gateway or a source address.
 #[inline(always)]
 pub(crate) fn is_service_address(address: &[u8; 16], plan: u32) -> bool {
+    find_address(address, plan).is_some()
+}
+
+/// Returns the entry of such an address.
+#[inline(always)]
+pub(crate) fn find_address(address: &[u8; 16], plan: u32) -> Option<&'static ServiceValue> {
     let key = ServiceKey { address: *address, port_be: [0; 2], protocol: 0, plan: plan as u8 };
-    SERVICES.get_ptr(&key).is_some()
+    // SAFETY: the active plan's entries are never changed.
+    unsafe { SERVICES.get(&key) }
 }
 
 #[inline(always)]

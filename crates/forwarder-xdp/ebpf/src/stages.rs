@@ -7,6 +7,7 @@ mod receive_hand_off;
 mod reply;
 mod send;
 mod shared_vip;
+mod source_nat;
 mod syn_fast_path;
 pub(crate) mod write_flow_record;
 

@@ -28,8 +28,16 @@ pub mod stage {
     pub const RECORD: u32 = 11;
     /// Translates and routes a NAT reply that the fast path could not.
     pub const NAT_REPLY: u32 = 12;
+    /// Claims the source of a record with source NAT.
+    pub const CLAIM: u32 = 13;
+    /// The first half of the decision on a reply to a source address.
+    pub const GATHER_REPLY: u32 = 14;
+    /// The second half of that decision.
+    pub const RESOLVE_REPLY: u32 = 15;
+    /// Translates such a reply, and routes it to its client.
+    pub const TO_CLIENT: u32 = 16;
     /// The number of stages.
-    pub const COUNT: u32 = 13;
+    pub const COUNT: u32 = 17;
 }
 
 /// The program names, indexed by stage. The attached program, [`ENTRY`], is not a stage.
@@ -48,6 +56,10 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_syn6",
     "phalanx_record",
     "phalanx_nat",
+    "phalanx_claim",
+    "phalanx_gather_reply",
+    "phalanx_resolve_reply",
+    "phalanx_to_client",
 ];
 /// The program that is attached to the interfaces.
 #[cfg(not(target_arch = "bpf"))]

@@ -23,6 +23,8 @@ pub mod punt {
     /// Not a packet: the program sends NAT replies to a neighbour, which the kernel should therefore verify. The frame
     /// is the neighbour's address, and [`PuntHeader::ingress`](super::PuntHeader::ingress) its interface.
     pub const NEIGHBOUR_IN_USE: u8 = 9;
+    /// A reply to a source address that the program cannot translate or send. The daemon does both.
+    pub const TO_CLIENT: u8 = 10;
 }
 
 /// The largest frame that fits the `PUNTS` ring, in bytes.
@@ -74,8 +76,8 @@ pub struct PuntHeader {
     pub ports: [[u8; 2]; 2],
     /// 1 if the bypassed member has the flow. See [`Arrival::known`](phalanx_flow::Arrival::known).
     pub known: u8,
-    /// Padding, always zero.
-    pub reserved: u8,
+    /// The flow's source number. See [`Decision::source`](phalanx_flow::Decision::source).
+    pub source: u8,
     /// The token of a cache fill request, or 0. See [`HandOff::token`](phalanx_flow::decide::HandOff::token).
     pub token: u16,
     /// The compact version of the record that the hand-off refers to. See

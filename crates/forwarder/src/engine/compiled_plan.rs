@@ -1,18 +1,23 @@
 //! A forwarding plan with hash maps for the lookups of the user-space packet path.
 
 use std::cmp::Ordering;
+use std::net::SocketAddr;
 use std::sync::OnceLock;
 
 use hashbrown::{HashMap, HashSet};
 use phalanx_flow::decide::{Admission, Began, Choice, Service, ServiceMatch};
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{BackendId, BackendIndex, FlowKey, FlowState, MemberId, MemberSlot, Row};
+use phalanx_flow::nat::Endpoint;
+use phalanx_flow::source_nat::{SourceKey, SourcePool, number_of};
+use phalanx_flow::{
+    BackendId, BackendIndex, Decision, FlowKey, FlowState, MemberId, MemberSlot, Record, Row, flow_hash,
+};
 
 use super::entry::{FLOW_STATES, shortest_lifetimes};
 use super::pick_lists::PickLists;
 use super::reply_table::ReplyTable;
 use super::source_filter::SourceFilter;
-use crate::plan::{Plan, PlanBackend, PlanMember, PlanService};
+use crate::plan::{Plan, PlanBackend, PlanMember, PlanService, source_addresses};
 use crate::{InstallError, ServiceKey, ServiceLookup};
 
 /// Address, port and protocol of a service.
@@ -26,9 +31,13 @@ pub struct CompiledPlan {
     lookup: ServiceLookup,
     /// The services and their source filters, in the order of the plan.
     services: Vec<(Service, Option<Box<SourceFilter>>)>,
-    /// The VIPs and gateways.
+    /// [`Plan::addresses`].
     addresses: HashSet<[u8; 16]>,
     pub(super) replies: ReplyTable,
+    /// The source addresses, each with the size of its pool.
+    pool_sizes: HashMap<[u8; 16], u8>,
+    /// The pool of each service.
+    pools: Vec<SourcePool>,
     /// They belong to the plan, so that a new plan starts without any.
     pub(super) picks: PickLists,
     local_address: ([u8; 16], u8),
@@ -58,6 +67,11 @@ impl CompiledPlan {
         let lookup = plan.services.iter().map(|service| (service.key(), service.last_port)).collect();
         let addresses = plan.addresses().map(|address| phalanx_flow::key::octets(address).0).collect();
         let replies = ReplyTable::new(&plan);
+        let pools: Vec<SourcePool> = plan.services.iter().map(|service| service.source_pool()).collect();
+        let pool_sizes = plan.services.iter().zip(&pools).flat_map(|(service, pool)| {
+            source_addresses(service.source).map(|address| (phalanx_flow::key::octets(address).0, pool.size))
+        });
+        let pool_sizes = pool_sizes.collect();
         let mut services = Vec::with_capacity(plan.services.len());
         let filter_of = SourceFilter::compiler(&plan);
         for (index, service) in (0_u32..).zip(&plan.services) {
@@ -69,6 +83,7 @@ impl CompiledPlan {
                 evicts: !service.evicted.is_empty(),
                 is_stateless: service.is_stateless,
                 has_picks: service.has_picks,
+                has_source: service.source.is_some(),
                 affinity: service.slot_affinity(),
             };
             services.push((read, filter_of(service)));
@@ -86,6 +101,8 @@ impl CompiledPlan {
             services,
             addresses,
             replies,
+            pool_sizes,
+            pools,
             picks: PickLists::default(),
             local_address,
             slots,
@@ -105,9 +122,52 @@ impl CompiledPlan {
         self.shortest_lifetime_ms[state as usize]
     }
 
-    /// Whether `address` is a VIP or a gateway.
+    /// Whether `address` is a VIP, a gateway or a source address.
     pub fn is_service_address(&self, address: &[u8; 16]) -> bool {
         self.addresses.contains(address)
+    }
+
+    /// The size of the pool that has `address`, or 0 if it is no source address.
+    pub fn pool_size(&self, address: &[u8; 16]) -> u8 {
+        self.pool_sizes.get(address).copied().unwrap_or(0)
+    }
+
+    /// Whether any service has source addresses.
+    pub fn has_sources(&self) -> bool {
+        !self.pool_sizes.is_empty()
+    }
+
+    pub(super) fn source_pool(&self, service: u32) -> SourcePool {
+        self.pools.get(service as usize).copied().unwrap_or(SourcePool::NONE)
+    }
+
+    /// The source that a packet gets on its way to a backend with source NAT.
+    #[inline]
+    pub fn source_of(&self, decision: &Decision) -> Option<Endpoint> {
+        let row = self.row_of(&decision.key, decision.hash, 0);
+        self.source_pool(decision.service).source(row as u16, decision.source)
+    }
+
+    /// The source that a record claims, if its backend has source NAT.
+    pub fn source_key(&self, record: &Record) -> Option<SourceKey> {
+        let backend = record.backend.snat_endpoint()?;
+        let row = self.row_of(&record.key, flow_hash(self.plan.seed, &record.key), 0);
+        Some(SourceKey::new(backend, row as u16, number_of(record.created_at)))
+    }
+
+    /// The address and port that a record's backend sees, if it has source NAT.
+    pub fn source_socket(&self, record: &Record) -> Option<SocketAddr> {
+        record
+            .backend
+            .snat_endpoint()
+            .and_then(|_| self.socket_of_source(&record.key, number_of(record.created_at)))
+    }
+
+    /// The address and port of a flow's source with this number, if its service has such a source.
+    pub fn socket_of_source(&self, key: &FlowKey, number: u8) -> Option<SocketAddr> {
+        let row = self.row_of(key, flow_hash(self.plan.seed, key), 0);
+        let Endpoint { address, port } = self.service_of(key)?.source_pool().source(row as u16, number)?;
+        Some(SocketAddr::new(phalanx_flow::key::address(address, key.family), u16::from_be_bytes(port)))
     }
 
     /// A backend's index in the forwarding plan.

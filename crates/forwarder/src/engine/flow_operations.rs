@@ -7,7 +7,7 @@ use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, Recor
 
 use super::entry::{entry_of, is_replaced};
 use super::flow_table::{ByShard, Put, Shard};
-use super::{CompiledPlan, Engine, GROUP, record};
+use super::{CompiledPlan, Engine, GROUP, SourceIndex as _, record};
 use crate::{FlowVersion, RowSet, ScanCursor, Upserted};
 
 impl Engine {
@@ -39,6 +39,7 @@ impl Engine {
                 }
             }
         }
+        self.claim_all(&plan, records, &results);
         results
     }
 

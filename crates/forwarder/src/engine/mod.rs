@@ -23,6 +23,7 @@ mod prefix_set;
 mod rate_limiter;
 mod reply_table;
 mod source_filter;
+mod source_index;
 mod syn_flood_guard;
 #[cfg(test)]
 mod tests;
@@ -56,6 +57,7 @@ pub use flow_table::TableLimits;
 pub use fragment_queue::{HeldFrame, WaitingFrames};
 pub use packet_batch::{Batch, Target};
 pub use prefetch::Prefetcher;
+pub use source_index::SourceIndex;
 
 /// The capacity of the event queue. Further events are counted as lost, and the daemon's scan finds their flows.
 const MAX_EVENTS: usize = 1 << 18;
@@ -73,6 +75,7 @@ pub struct Engine {
     state: ArcSwap<State>,
     installing: Mutex<()>,
     table: FlowTable,
+    sources: source_index::SourceShards,
     fragments: Mutex<Fragments>,
     pub(crate) held: Mutex<WaitingFrames>,
     events: Mutex<VecDeque<FlowEvent>>,
@@ -130,6 +133,7 @@ impl Engine {
             state: ArcSwap::new(State::new(Arc::new(CompiledPlan::new(plan)?), NextHops::default())),
             installing: Mutex::default(),
             table: FlowTable::new(limits),
+            sources: source_index::SourceShards::new(),
             fragments: Mutex::default(),
             held: Mutex::default(),
             events: Mutex::default(),
@@ -299,6 +303,7 @@ impl Engine {
     /// [`crate::Forwarder::poll_events`].
     pub fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
         self.find_expired();
+        self.scan_sources();
         let dropped = lock(&self.held).expire(self.now_ms());
         self.counters.add_drops(Drop::Fragment, dropped);
         let mut queue = lock(&self.events);

@@ -11,12 +11,16 @@ use arc_swap::Guard;
 use hashbrown::HashMap;
 use phalanx_flow::decide::{
     Action, Admission, Began, Choice, Decision, DropReason, HandOff, Hit, Local, OUTCOMES, Outcome,
-    ServiceMatch, Tables, hit,
+    ServiceMatch, SourceTables, Tables, hit,
 };
 use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
+use phalanx_flow::nat::Endpoint;
 use phalanx_flow::packet::{Packet, PacketKind};
-use phalanx_flow::rules::PacketContext;
+use phalanx_flow::rules::{
+    PacketContext, claim_source, gather_reply, may_be_reply, needs_claim, resolve_reply,
+};
+use phalanx_flow::source_nat::{Claim, SourcePool};
 use phalanx_flow::{
     Arrival, BackendIndex, FlowEntry, FlowEvent, FlowKey, MemberId, MemberSlot, Requester, Row,
     TIMESTAMP_MS_BITS, Verdict, decide_into, flow_hash, syn_flood,
@@ -24,7 +28,10 @@ use phalanx_flow::{
 
 use super::compiled_plan::ServiceName;
 use super::flow_table::{Put, Shard};
-use super::{CLOCK_START_MS, CompiledPlan, Engine, State, lock, miss_rate_limit, record, traffic_counters};
+use super::{
+    CLOCK_START_MS, CompiledPlan, Engine, SourceIndex as _, State, lock, miss_rate_limit, record,
+    traffic_counters,
+};
 use crate::Drop;
 use crate::plan::{NextHop, NextHops, PlanBackend, PlanMember};
 
@@ -44,6 +51,8 @@ pub enum Target {
     EchoReply,
     /// Answer the segment with a RST.
     Reset,
+    /// Translate the reply, and send it to the client of [`Decision::key`].
+    Client,
     /// Tell the client of a new flow that the service has no backend. The drop has already been counted.
     Refuse,
     /// Queue this non-first fragment until the first one arrives.
@@ -117,7 +126,9 @@ impl<'a> View<'a, '_> {
     #[inline]
     fn fast_path(&self, decision: &mut Decision, packet: &Packet) -> bool {
         self.hash.set(flow_hash(self.plan().plan.seed, &packet.key));
-        let Some(Hit { backend, service, is_owner_report_due }) = hit(packet, self) else { return false };
+        let Some(Hit { backend, service, source, is_owner_report_due }) = hit(packet, self) else {
+            return false;
+        };
         let now_ms = self.batch.now_ms;
         self.with_shard(|shard, hash| {
             if let Some(entry) = shard.get_mut(hash, &packet.key) {
@@ -129,7 +140,7 @@ impl<'a> View<'a, '_> {
         });
         let verdict = Verdict::Forward(backend);
         let (key, hash) = (packet.key, self.hash.get());
-        *decision = Decision { verdict, outcome: Outcome::Hit, key, hash, service, ..Decision::PASS };
+        *decision = Decision { verdict, outcome: Outcome::Hit, key, hash, service, source, ..Decision::PASS };
         true
     }
 }
@@ -255,6 +266,34 @@ impl Tables for View<'_, '_> {
     }
 }
 
+impl SourceTables for View<'_, '_> {
+    fn source_pool(&self, service: u32) -> SourcePool {
+        self.plan().source_pool(service)
+    }
+
+    fn pool_size(&self, address: &[u8; 16]) -> u8 {
+        self.plan().pool_size(address)
+    }
+
+    fn snat_backend(&self, backend: BackendIndex) -> Option<Endpoint> {
+        self.plan().backend(backend)?.id.snat_endpoint()
+    }
+
+    fn read_claim(&self, claim: &mut Claim) -> bool {
+        // The other flow may be in any shard, and a thread never locks two.
+        self.shard.take();
+        let engine = self.batch.engine;
+        let Some(key) = engine.indexed(&claim.source) else { return false };
+        let hash = flow_hash(self.plan().plan.seed, &key);
+        engine
+            .table
+            .shard(hash)
+            .get(hash, &key)
+            .map(|entry| (claim.key, claim.entry) = (key, *entry))
+            .is_some()
+    }
+}
+
 impl Batch<'_> {
     /// The forwarding engine.
     pub fn engine(&self) -> &Engine {
@@ -325,9 +364,18 @@ impl Batch<'_> {
         }
         let mut context = PacketContext::NEW;
         decide_into(&mut context, decision, packet, arrival, &view);
+        let mut claim = Claim::NEW;
+        let is_reply = may_be_reply(packet, decision)
+            && gather_reply(&mut context, &mut claim, decision, packet, arrival, &view);
+        if is_reply {
+            resolve_reply(&mut context, decision, packet, arrival, &view);
+        }
         if miss_rate_limit::is_miss(decision) && !self.engine.miss_limiter.admit(self.now_ms) {
+            // A reply is then refused for lack of a service.
             decide_locally(&mut context, decision, packet, arrival, &view);
         }
+        let has_claimed = needs_claim(packet, decision)
+            && claim_source(&context, &mut claim, decision, packet, arrival, &view);
         if syn_flood::creates_record(packet, decision)
             && self.engine.count_syn(self.now_ms)
             && syn_flood::decline_record(decision, &view)
@@ -342,6 +390,9 @@ impl Batch<'_> {
             self.now_ms,
             view.shard.into_inner(),
         );
+        if has_claimed {
+            self.engine.index(&claim.source, &decision.key);
+        }
         self.count(decision.outcome);
         if let Verdict::Drop(reason) = decision.verdict {
             self.engine.counters.count_drop(reason.into());
@@ -363,6 +414,7 @@ impl Batch<'_> {
             Verdict::Drop(_) => return Target::Drop,
             Verdict::EchoReply => return Target::EchoReply,
             Verdict::Reset(_) => return Target::Reset,
+            Verdict::ToClient => return Target::Client,
             Verdict::Hold => return Target::Hold,
             Verdict::Forward(index) => (|| {
                 Some(Target::Backend {

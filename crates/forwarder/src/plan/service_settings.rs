@@ -4,7 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
+use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
+use phalanx_flow::source_nat::{MAX_POOL_SIZE, SourcePool};
 use phalanx_flow::{Affinity, FlowKey, FlowSeed, flow_hash};
 
 use crate::ServiceKey;
@@ -30,6 +31,8 @@ pub struct ServiceSettings {
     pub denied_sources: Arc<[IpNet]>,
     /// The hosts to which the packets of the service's NAT backends are not translated.
     pub direct_clients: Arc<[IpNet]>,
+    /// The source addresses for backends with source NAT: a prefix of 8 or 16.
+    pub source: Option<IpNet>,
     /// The idle timeout: a flow expires when no owner or backup has seen a packet for this long.
     pub idle: Duration,
     /// How much longer a [dormant](phalanx_flow::FlowFlags::DORMANT) record is kept.
@@ -62,6 +65,14 @@ impl ServiceSettings {
         Affinity::new(self.affinity, phalanx_flow::key::octets(self.address).1)
     }
 
+    /// The service's source addresses in the form that the decision reads.
+    pub fn source_pool(&self) -> SourcePool {
+        self.source.map_or(SourcePool::NONE, |prefix| {
+            let size = source_addresses(Some(prefix)).count() as u8;
+            SourcePool::new(phalanx_flow::key::octets(prefix.network()).0, size)
+        })
+    }
+
     /// The hash slot of one of the service's flows.
     pub fn slot(&self, seed: FlowSeed, key: &FlowKey) -> u16 {
         self.slot_affinity().slot(seed, key, flow_hash(seed, key))
@@ -71,4 +82,20 @@ impl ServiceSettings {
     pub const fn takes_all_ports(&self) -> bool {
         self.port == 0 && self.last_port == u16::MAX
     }
+}
+
+/// The number of records that a [source prefix](ServiceSettings::source) allows for each backend.
+///
+/// Each of 65,536 rows has 15 or 7 sources. At this load, one SYN in 10,000 finds none free (Erlang's B formula).
+pub fn source_capacity(prefix: IpNet) -> u64 {
+    if prefix.max_prefix_len() - prefix.prefix_len() > 3 { 310_000 } else { 69_000 }
+}
+
+/// All addresses of a service's [source prefix](ServiceSettings::source), including the first and the last.
+pub fn source_addresses(prefix: Option<IpNet>) -> impl Iterator<Item = IpAddr> + Clone {
+    let addresses = |prefix| match prefix {
+        IpNet::V4(net) => IpAddrRange::from(Ipv4AddrRange::new(net.network(), net.broadcast())),
+        IpNet::V6(net) => Ipv6AddrRange::new(net.network(), net.broadcast()).into(),
+    };
+    prefix.into_iter().flat_map(addresses).take(MAX_POOL_SIZE.into())
 }

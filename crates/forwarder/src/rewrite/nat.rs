@@ -1,4 +1,4 @@
-//! The two directions of NAT. docs/contributing/design/nat.md explains the design.
+//! The two directions of NAT. docs/contributing/design/nat.md explains the design. Source NAT translates the other side too.
 //!
 //! ```text
 //!  request ─► check MTU and TTL ─► translate the destination ─► as for an l2 backend
@@ -16,7 +16,7 @@ use phalanx_flow::encap::{IcmpError, Outer, decrement_ttl};
 use phalanx_flow::key::octets;
 use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
 use phalanx_flow::packet::{Fragment, FrameBuf, Link, Packet, PacketKind, parse};
-use phalanx_flow::{Arrival, BackendId, FlowKey, Method, segmentation_offload};
+use phalanx_flow::{Arrival, FlowKey, Method, segmentation_offload};
 
 use super::{Encapsulation, Offload, Processor, Scratch, Sink, finish, ip_packet};
 use crate::engine::Batch;
@@ -55,13 +55,13 @@ impl From<io::Error> for RouteError {
 }
 
 impl<S: Sink> Processor<'_, '_, S> {
-    /// Translates a client's packet, and sends it to its NAT backend.
+    /// Translates a client's packet, and sends it to the NAT backend in `outer`. `source` is its own without source NAT.
     #[inline]
     pub(super) fn send_nat_request(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
-        backend: &BackendId,
+        source: &Endpoint,
         outer: Outer,
         next_hop: &NextHop,
         mut offload: Offload,
@@ -76,10 +76,17 @@ impl<S: Sink> Processor<'_, '_, S> {
         if is_too_big {
             return self.refuse(frame, packet, IcmpError::TooBig { mtu: next_hop.mtu });
         }
-        let to = Endpoint { address: backend.address, port: backend.port };
-        if backend.family != packet.key.family
-            || !translate(frame, packet, Side::Destination, &to, &mut offload)
-        {
+        if outer.method == Method::Snat {
+            nat::clamp_mss(frame, packet, next_hop.mtu, checksum_of(packet, offload));
+        }
+        let to = FlowKey {
+            source: source.address,
+            source_port: source.port,
+            destination: outer.destination,
+            destination_port: outer.destination_port.to_be_bytes(),
+            ..packet.key
+        };
+        if outer.family != packet.key.family || !translate(frame, packet, &to, &mut offload) {
             return self.drop(Drop::Malformed);
         }
         let outer = Outer { method: Method::L2, ..outer };
@@ -135,26 +142,40 @@ impl<S: Sink> Processor<'_, '_, S> {
         is_for_host
     }
 
-    /// Translates a reply, and routes it to the client.
     fn send_nat_reply(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
         service: ServiceKey,
+        offload: Offload,
+    ) {
+        let to = FlowKey {
+            source: octets(service.address).0,
+            source_port: service.port.to_be_bytes(),
+            ..packet.key
+        };
+        self.send_reply(frame, packet, &to, offload);
+    }
+
+    /// Gives a reply the tuple `to`, and routes it to the client.
+    pub(super) fn send_reply(
+        &mut self,
+        frame: &mut FrameBuf<'_>,
+        packet: &Packet,
+        to: &FlowKey,
         mut offload: Offload,
     ) {
         if packet.ttl <= 1 {
             return self.refuse(frame, packet, IcmpError::TimeExceeded);
         }
-        let vip = Endpoint { address: octets(service.address).0, port: service.port.to_be_bytes() };
-        if !translate(frame, packet, Side::Source, &vip, &mut offload) {
+        if !translate(frame, packet, to, &mut offload) {
             return self.drop(Drop::Malformed);
         }
         let length = offload.merged.map_or(packet.l3_length, |merged| merged.segment_length(packet));
-        if let Some(next_hop) = self.sink.client_hop(service.address, packet.key.destination_address())
+        if let Some(next_hop) = self.sink.client_hop(to.source_address(), to.destination_address())
             && length <= next_hop.mtu
         {
-            let outer = Outer::new(Method::L2, packet.key.family, vip.address, packet.key.destination, 0, 0);
+            let outer = Outer::new(Method::L2, packet.key.family, to.source, to.destination, 0, 0);
             let encapsulation = Encapsulation::Backend { outer, fragment: false };
             return self.send(frame, packet, encapsulation, &next_hop, offload);
         }
@@ -172,9 +193,7 @@ impl<S: Sink> Processor<'_, '_, S> {
             Ok(()) => {}
             Err(RouteError::Dropped(reason)) => self.drop(reason),
             Err(RouteError::TooBig(mtu)) => {
-                let key = FlowKey { source: vip.address, source_port: vip.port, ..packet.key };
-                let backend = Side::Source.of(&packet.key);
-                translate(frame, &Packet { key, ..*packet }, Side::Source, &backend, &mut offload);
+                translate(frame, &Packet { key: *to, ..*packet }, &packet.key, &mut offload);
                 self.refuse(frame, packet, IcmpError::TooBig { mtu });
             }
         }
@@ -221,20 +240,21 @@ fn with_ports(key: &FlowKey, ports: Option<[[u8; 2]; 2]>) -> FlowKey {
     ports.map_or(*key, |[source_port, destination_port]| FlowKey { source_port, destination_port, ..*key })
 }
 
-/// Translates one side of any packet of a flow. Returns false if the frame is malformed.
+/// Gives any packet of a flow the tuple `to`. Returns false if the frame is malformed.
 #[inline]
-fn translate(
-    frame: &mut FrameBuf<'_>,
-    packet: &Packet,
-    side: Side,
-    to: &Endpoint,
-    offload: &mut Offload,
-) -> bool {
+fn translate(frame: &mut FrameBuf<'_>, packet: &Packet, to: &FlowKey, offload: &mut Offload) -> bool {
+    let mut changed =
+        [Side::Source, Side::Destination].into_iter().filter(|side| side.of(to) != side.of(&packet.key));
     if packet.kind == PacketKind::IcmpError {
-        return finish(frame, packet, offload) && nat::translate_error(frame, packet, side, to).is_ok();
+        return finish(frame, packet, offload)
+            && changed.all(|side| nat::translate_error(frame, packet, side, &side.of(to)).is_ok());
     }
+    changed
+        .all(|side| nat::translate(frame, packet, side, &side.of(to), checksum_of(packet, *offload)).is_ok())
+}
+
+fn checksum_of(packet: &Packet, offload: Offload) -> Checksum {
     // A partial checksum that starts further in belongs to a packet that this one tunnels.
     let is_partial = offload.checksum.is_some_and(|(start, _)| start == packet.l4_offset);
-    let checksum = if is_partial { Checksum::Partial } else { Checksum::Complete };
-    nat::translate(frame, packet, side, to, checksum).is_ok()
+    if is_partial { Checksum::Partial } else { Checksum::Complete }
 }

@@ -14,8 +14,12 @@ use super::{CopySink, Offload, Processor, Sink, with_headroom};
 /// outside the window for invalid, and a SYN for a new connection, which a NAT router or a firewall then drops.
 pub fn reset_probe(flow: &FlowKey) -> Vec<u8> {
     let flags = tcp_flags::SYN | tcp_flags::ACK;
-    packet_with_headroom(&BareSegment { key: flow.reversed(), sequence: 0, acknowledgment: 0, flags })
-        .split_off(HEADROOM)
+    bare_packet(&BareSegment { key: flow.reversed(), sequence: 0, acknowledgment: 0, flags })
+}
+
+/// Builds the IP packet of a segment.
+pub fn bare_packet(segment: &BareSegment) -> Vec<u8> {
+    packet_with_headroom(segment).split_off(HEADROOM)
 }
 
 fn packet_with_headroom(segment: &BareSegment) -> Vec<u8> {

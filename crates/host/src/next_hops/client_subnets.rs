@@ -28,7 +28,8 @@ impl ClientSubnets {
     /// Reads this host's addresses, and its routes to the NAT backends.
     pub(super) fn update(&mut self, destinations: &Destinations) {
         let backends = destinations.backends.iter().filter_map(|destination| destination.backend);
-        let backends: BTreeSet<IpAddr> = backends.filter(|id| id.is_translated()).map(|id| id.ip()).collect();
+        let backends: BTreeSet<IpAddr> =
+            backends.filter(|id| id.uses(phalanx_flow::Method::Nat)).map(|id| id.ip()).collect();
         let hops: Vec<Hop> = backends
             .into_iter()
             .filter_map(|backend| self.netlink.lookup(&Lookup::to(backend)).ok())

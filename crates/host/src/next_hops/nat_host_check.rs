@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use phalanx_config::Config;
+use phalanx_flow::Method;
 use phalanx_netlink::{Hop, Lookup, Netlink, RouteKind};
 use phalanx_status::{Code, Condition, Severity, condition};
 
@@ -20,21 +21,25 @@ pub(super) struct NatInterface {
 /// without a full stop.
 pub fn nat_obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
     let services = config.services.iter().filter(|service| service.method.translates());
-    let backends: BTreeSet<IpAddr> =
-        services.flat_map(|service| &service.backends).map(|backend| backend.address).collect();
+    let backends: BTreeSet<(IpAddr, bool)> = services
+        .flat_map(|service| {
+            service.backends.iter().map(|backend| (backend.address, service.method == Method::Nat))
+        })
+        .collect();
     if backends.is_empty() {
         return Ok(Vec::new());
     }
     let mut netlink = Netlink::open()?;
     let links = netlink.links()?;
     let (mut used, mut messages) = (BTreeSet::new(), Vec::new());
-    for backend in backends {
+    for (backend, is_router) in backends {
         match netlink.lookup(&Lookup::to(backend)) {
             Ok(Hop { kind: RouteKind::Local, .. }) => {
                 messages.push(format!("backend {backend} cannot be used: {}", Obstacle::OwnNat));
             }
             Ok(Hop { kind: RouteKind::Unicast, index, .. }) => {
-                let link = links.iter().find(|link| link.index == index);
+                // With source NAT, this host is not the backend's router.
+                let link = links.iter().find(|link| is_router && link.index == index);
                 used.extend(
                     link.map(|link| NatInterface { name: link.name.clone(), is_ipv4: backend.is_ipv4() }),
                 );

@@ -294,7 +294,10 @@ impl Resolver {
         let local_addresses = self.local_addresses.clone().unwrap_or_default();
         hops.next_hops =
             NextHops { members, backends, groups, sources, local_addresses, ..NextHops::default() };
-        for backend in destinations.backends.iter().filter(|backend| backend.is_needed && is_nat(backend)) {
+        let is_behind = |one: &&Destination| {
+            one.is_needed && one.backend.is_some_and(|id| id.uses(phalanx_flow::Method::Nat))
+        };
+        for backend in destinations.backends.iter().filter(is_behind) {
             if let Some(RouteResult::Paths(paths)) = self.found.get(backend) {
                 let is_ipv4 = backend.address.is_ipv4();
                 hops.nat_interfaces

@@ -121,11 +121,11 @@ impl TooBig {
     }
 }
 
-/// Returns the payload type of packets to a backend. Returns `None` for `l2` and `nat`, whose packets keep the client's
-/// source address, so that routers report to the client.
+/// Returns the payload type of packets to a backend. Returns `None` without a tunnel, where a router's
+/// report reaches the client.
 fn payload_to(backend: &BackendId) -> Option<Payload> {
     match Method::from_u8(backend.method)? {
-        Method::L2 | Method::Nat => None,
+        Method::L2 | Method::Nat | Method::Snat => None,
         Method::IpIp => Some(Payload::Packet),
         Method::Gue => Some(Payload::Udp(u16::from_be_bytes(backend.port))),
     }

@@ -206,7 +206,9 @@ fn method(statement: &Statement, reader: &mut Reader<'_>) -> Result<Method, &'st
             }
             Method::tunnel(after("type").unwrap_or("ipip"), after("port").and_then(|port| port.parse().ok()))
         }
-        "FNAT" | "FULLNAT" => Err("Phalanx has no full NAT"),
+        "FNAT" | "FULLNAT" => {
+            Err("full NAT needs a prefix of spare addresses, so write it with method = \"snat\" and source")
+        }
         _ => Err("its forwarding method is not NAT, DR or TUN"),
     }
 }

@@ -12,7 +12,7 @@ use phalanx_netlink::{Route, RouteKind};
 
 use super::{Builder, Host, INTERFACE, World, host_prefix};
 use crate::services::nat_port;
-use crate::topology::nat_gateway;
+use crate::topology::{first_source, nat_gateway};
 
 impl Builder<'_> {
     /// Routes a backend through the floating gateway, and makes its address unreachable for the clients.
@@ -35,11 +35,13 @@ impl World {
         nat_gateway(self.options.ipv6)
     }
 
-    /// Returns the member through which the first backend sends its replies. If the backend has not resolved the
-    /// gateway, makes it do so and returns `None`.
+    /// Returns the member through which the first backend sends its replies, or with source NAT some of them. If the backend
+    /// has not resolved the address, makes it do so and returns `None`.
     pub fn gateway_member(&self) -> Result<Option<u32>> {
         let backend = self.backends.first().context("the lab has no backend")?;
-        self.resolve_member((&backend.netns, INTERFACE), self.nat_gateway(), INTERFACE)
+        let address =
+            if self.options.source_nat { first_source(self.options.ipv6, false) } else { self.nat_gateway() };
+        self.resolve_member((&backend.netns, INTERFACE), address, INTERFACE)
     }
 
     /// Returns the address on which a backend serves [`World::target`].

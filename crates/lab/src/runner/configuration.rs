@@ -46,7 +46,8 @@ impl Lab {
         } else {
             ""
         };
-        let arp = if self.options.uses_arp() || self.options.uses_nat() { member::ANSWER_ARP } else { "" };
+        let arp =
+            if self.options.uses_arp() || self.options.answers_backends() { member::ANSWER_ARP } else { "" };
         ClusterFile {
             seeds: self
                 .world

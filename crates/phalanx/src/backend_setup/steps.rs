@@ -26,6 +26,8 @@ pub(super) enum Method {
     Gue,
     /// Translated packets. Such a backend needs only a route, which the command explains.
     Nat,
+    /// Packets with a translated source. Such a backend needs nothing.
+    Snat,
 }
 
 /// The address families of a tunnel's outer header.
@@ -167,7 +169,7 @@ impl Setup {
     fn tunnels(&self) -> Vec<Tunnel> {
         let over_ipv4 = if self.vip.is_ipv4() { Tunnel::Tunl0 } else { Tunnel::Sit0 };
         match (self.method, self.outer) {
-            (Method::L2 | Method::Nat, _) => vec![],
+            (Method::L2 | Method::Nat | Method::Snat, _) => vec![],
             (_, Outer::Ipv4) => vec![over_ipv4],
             (_, Outer::Ipv6) => vec![Tunnel::Ip6tnl0],
             (_, Outer::Both) => vec![over_ipv4, Tunnel::Ip6tnl0],

@@ -203,7 +203,7 @@ impl ControlDriver {
                 self.publish_metadata();
                 self.core.set_site_delay(self.links.site_delay(self.core.view(), &self.file.member.site));
                 self.monitors.check_paths(now, &self.file, self.core.view(), &self.links);
-                self.monitors.check_pins(now, &self.effective.services, self.core.pin_counts());
+                self.monitors.check_services(now, &self.effective.services, &self.core);
                 self.monitors.check_view(
                     now,
                     self.core.view(),

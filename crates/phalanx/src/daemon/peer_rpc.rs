@@ -107,6 +107,8 @@ requests! {
     CountFlows(ServiceKey) -> super::status::FlowCount;
     /// Has the receiver evict some of its flows. Since version 0.5.
     Evict(super::status::EvictionOrder) -> bool;
+    /// Like [`Connections`], with the addresses and ports that backends see with source NAT. Since version 0.5.
+    SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<(Vec<Option<SocketAddr>>, phalanx_status::Share)>;
 }
 
 /// A request to another member.
@@ -317,12 +319,17 @@ pub(super) struct HeldFlow {
     /// The flow's idle time in milliseconds.
     pub idle_ms: u32,
     /// The record is dormant. Versions before 0.5 do not send this, which postcard reports as an error.
-    #[serde(deserialize_with = "absent_as_false")]
+    #[serde(deserialize_with = "absent_as_default")]
     pub dormant: bool,
+    /// The flow's source number with source NAT, or 0. Versions before 0.5 do not send this either.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub source: u8,
 }
 
-fn absent_as_false<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    Ok(bool::deserialize(deserializer).unwrap_or_default())
+fn absent_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 impl HeldFlow {
@@ -335,6 +342,10 @@ impl HeldFlow {
             protected: record.flags.has(phalanx_flow::FlowFlags::PROTECTED),
             idle_ms: record.idle_ms,
             dormant: record.is_dormant(),
+            source: record
+                .backend
+                .snat_endpoint()
+                .map_or(0, |_| phalanx_flow::source_nat::number_of(record.created_at)),
         }
     }
 }

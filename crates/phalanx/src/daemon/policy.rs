@@ -15,6 +15,7 @@ pub(super) mod pins;
 pub(super) mod planned_withdrawal;
 pub(super) mod rebalance;
 mod site_drain;
+pub(super) mod sources;
 pub(super) mod status_problems;
 pub(super) mod superseded_views;
 

@@ -204,7 +204,7 @@ impl AdminSource for Source {
     }
 
     async fn explain(self: Arc<Self>, flow: FlowQuery) -> Explain {
-        self.explain_flow(flow).await
+        self.explain_flow(Arc::clone(&self).untranslate(flow).await).await
     }
 
     fn health(&self) -> Health {

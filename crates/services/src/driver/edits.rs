@@ -69,9 +69,13 @@ impl<D: Daemon> Replica<D> {
 
         let mut obstacles = self.obstacles(coordinator, &view);
         obstacles.extend(self.unsupported_setting(&view, &applied.services));
-        if self.daemon.configured().owns_at_entry {
-            obstacles.extend(phalanx_config::conflict_with_entry_sites(&applied.services));
-        }
+        let unfit = phalanx_config::conflict_with_rows(self.daemon.configured().rows, &applied.services);
+        obstacles.extend(unfit.map(|(_, message)| message));
+        let is_changed =
+            |service: &&ServiceSpec| changes.iter().any(|(change, _)| change.service == service.name);
+        let notes =
+            applied.services.iter().filter(is_changed).filter_map(ServiceSpec::describe_source_capacity);
+        let notes = first(notes);
         obstacles.extend(self.objections(&view, &applied.catalog, &changes).await);
         let is_forcible = obstacles.is_empty();
         let risks =
@@ -109,6 +113,7 @@ impl<D: Daemon> Replica<D> {
             changed,
             revision: version.filter(|_| changed && !request.dry_run).map(|version| version.revision_id()),
             changes: changes.into_iter().map(|(change, _)| change).collect(),
+            notes,
             ..EditResult::default()
         };
         warnings.into_iter().for_each(|warning| value.warn(warning));
@@ -272,6 +277,10 @@ async fn connections_at_risk(daemon: &Arc<impl Daemon>, at_risk: &[(ServiceSpec,
             Risk::BackendMoved(backend) => format!(
                 "service {name} has {connections}, and those to NAT backend {backend} would break when another service \
                  takes it: first run `phalanx backend remove {name} {backend} --wait`"
+            ),
+            Risk::SourceChanged => format!(
+                "service {name} has {connections}, and those with source NAT would break when its source changes: wait for \
+                 them to end"
             ),
             Risk::Emptied => format!(
                 "service {name} has {connections} and would have no backend for new ones: add another backend first"

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use phalanx_control::self_demotion::DemotionState;
-use phalanx_flow::Verdict;
+use phalanx_flow::{BackendIndex, Verdict};
 
 use super::{Checker, Findings};
 use crate::coordination_schedule::CoordinationChange;
@@ -38,7 +38,10 @@ impl Checker for Coordinates {
         let flow = &world.flows[decided.packet.flow];
         let is_alive =
             flow.life == decided.packet.life && flow.backend.is_some_and(|at| world.backends[at].alive);
-        if matches!(decided.decision.verdict, Verdict::Reset(_)) && is_alive {
+        // The `sticky` checker judges the reset of a connection whose record is lost.
+        if matches!(decided.decision.verdict, Verdict::Reset(backend) if backend != BackendIndex::NONE)
+            && is_alive
+        {
             findings.violate(format!(
                 "m{} resets flow {}, whose backend is alive",
                 decided.node + 1,

@@ -8,6 +8,7 @@ pub mod convergence;
 pub mod coordination;
 pub mod dead_peer_bypass;
 pub mod failed_backends;
+pub mod foreign_segments;
 pub mod hand_off_loops;
 pub mod memory_leaks;
 pub mod nat_translation;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use crate::schedule::Change;
 use crate::world::event::Packet;
 use crate::world::nat::ReplyAtMember;
+use crate::world::source_nat::Segment;
 use crate::world::{PacketDecision, World};
 
 /// A violation of an invariant.
@@ -77,6 +79,16 @@ pub trait Checker {
     /// Called when the reply of a NAT backend reaches a member.
     fn on_nat_reply(&mut self, _world: &World, _reply: &ReplyAtMember, _findings: &mut Findings) {}
 
+    /// Called when a member sends a backend's segment to the client of another flow.
+    fn on_foreign_segment(
+        &mut self,
+        _world: &World,
+        _segment: &Segment,
+        _client: usize,
+        _findings: &mut Findings,
+    ) {
+    }
+
     /// Called before a change is applied.
     fn before_change(&mut self, _world: &World, _change: &Change, _findings: &mut Findings) {}
 
@@ -108,13 +120,14 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(catalog_durability::Durable),
         Box::new(catalog_order::Serial),
         Box::new(nat_translation::Translates::default()),
+        Box::new(foreign_segments::Private::default()),
         Box::new(client_affinity::Affinity::default()),
         Box::new(coordination::Coordinates::default()),
     ]
 }
 
 /// The names of all checkers, and of the errors that the simulated daemons report.
-pub const NAMES: [&str; 16] = [
+pub const NAMES: [&str; 17] = [
     "one-owner",
     "no-loop",
     "sticky",
@@ -127,6 +140,7 @@ pub const NAMES: [&str; 16] = [
     "durable",
     "serial",
     "translates",
+    "private",
     "affinity",
     "coordinates",
     "install",

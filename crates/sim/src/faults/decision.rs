@@ -52,6 +52,20 @@ pub(crate) fn decide_with_fault(
             rule(arrival);
             to(correct.entry.backend)
         }
+        (Fault::SynSkipsBackup, 5) => match rule(arrival) {
+            made if made.action == Action::Insert => {
+                Decision { verdict: Verdict::Forward(made.entry.backend), ..made }
+            }
+            refused => refused,
+        },
+        (Fault::AnswerNotAwaited, 5 | 6) => {
+            let decision = rule(arrival);
+            engine.upsert(
+                Vec::from_iter(engine.get(key).map(|new| Record { update: new.update.max(1), ..new }))
+                    .as_slice(),
+            );
+            decision
+        }
         (Fault::EndedUsedAnywhere, 2) if packet.kind != PacketKind::TcpSyn => {
             let ended = own.filter(|own| !own.state.is_live());
             let backend = ended.and_then(|ended| engine.plan().backend_index(&ended.backend));

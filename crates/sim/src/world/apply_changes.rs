@@ -126,6 +126,7 @@ impl World {
             Change::BackendFail(backend) => {
                 self.backends[backend].alive = false;
                 self.backends[backend].connections.clear();
+                self.backends[backend].sockets.clear();
                 let phalanx = self.settings.balancer == Balancer::Phalanx;
                 for flow in &mut self.flows {
                     if flow.backend == Some(backend) && !(phalanx && flow.retries_elsewhere(self.now)) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use phalanx_flow::Arrival;
 use phalanx_forwarder::NatReply;
 
+use super::source_nat::{Segment, Source};
 use super::{catalog_driver, coordination};
 
 /// The kind of a client's packet.
@@ -41,6 +42,8 @@ pub struct Packet {
     pub sequence: u32,
     /// The nodes that it has visited.
     pub path: Vec<u16>,
+    /// The source that source NAT has given it.
+    pub source: Option<Source>,
 }
 
 /// A backend's reply, which goes directly to the client (DSR), or with NAT through a member.
@@ -179,7 +182,21 @@ pub(crate) enum Event {
         life: u32,
         sequence: u32,
         backend: usize,
+        source: Option<Source>,
         reply: Reply,
+    },
+    /// A backend's segment to a source address reaches a member.
+    SegmentAtMember {
+        node: usize,
+        segment: Segment,
+        arrival: Arrival,
+    },
+    /// A server sends data to a source address.
+    ServerSends {
+        backend: usize,
+        source: Source,
+        flow: usize,
+        life: u32,
     },
     Client {
         flow: usize,
@@ -198,6 +215,7 @@ pub(crate) enum Event {
         life: u32,
         sequence: u32,
         backend: usize,
+        source: Option<Source>,
         tries: u32,
     },
 }
@@ -229,6 +247,7 @@ impl Event {
             | Self::Catalog { node, .. }
             | Self::Coordination { node, .. }
             | Self::NatList { node, .. }
+            | Self::SegmentAtMember { node, .. }
             | Self::AtMember { node, .. } => Some(*node),
             Self::Datagram { to, .. }
             | Self::Echo { to, .. }

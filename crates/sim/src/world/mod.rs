@@ -16,6 +16,7 @@ pub mod node;
 mod peer_streams;
 mod router;
 mod run;
+pub mod source_nat;
 pub mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -25,8 +26,9 @@ use std::time::{Duration, Instant};
 
 use phalanx_control::SharedTables;
 use phalanx_flow::decide::DropReason;
-use phalanx_flow::decide::{Decision, Outcome};
-use phalanx_flow::{Arrival, FlowEventKind, FlowKey, MemberId, Verdict};
+use phalanx_flow::decide::{Decision, HandOff, Outcome};
+use phalanx_flow::{Arrival, BackendIndex, FlowEventKind, FlowKey, MemberId, Verdict};
+use phalanx_forwarder::engine::CompiledPlan;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
@@ -117,6 +119,7 @@ pub struct World {
     undecided_at: Vec<Duration>,
     /// The number of ICMP errors that reached the right backend, and the wrong one.
     errors: [u64; 2],
+    foreign_segments: u64,
 }
 
 impl World {
@@ -127,7 +130,7 @@ impl World {
         let mut rng = stream(seed, 3);
         let [at_first, later] = settings.backends;
         let backends = (0..at_first + later)
-            .map(|backend| Backend { alive: true, usable: backend < at_first, connections: BTreeMap::new() })
+            .map(|backend| Backend { alive: true, usable: backend < at_first, ..Backend::default() })
             .collect();
         let cramped = settings.cramped.map(|flows| (rng.random_range(0..settings.members), flows));
         let make = |at: usize, rng: &mut StdRng| Node {
@@ -219,6 +222,7 @@ impl World {
             hand_offs: 0,
             undecided_at: Vec::new(),
             errors: [0; 2],
+            foreign_segments: 0,
             settings,
         };
         if !world.settings.waits_for_cold_start() {
@@ -349,7 +353,10 @@ impl World {
     pub(super) fn dispatch(&mut self, event: Event) {
         if let Some(node) = event.node()
             && !(self.nodes[node].keeps_forwarding
-                && matches!(event, Event::AtMember { .. } | Event::Echo { .. }))
+                && matches!(
+                    event,
+                    Event::AtMember { .. } | Event::SegmentAtMember { .. } | Event::Echo { .. }
+                ))
             && let Some(waiting) = &mut self.nodes[node].stalled
         {
             waiting.push(event);
@@ -393,14 +400,20 @@ impl World {
             Event::AtRouter(packet) => self.at_router(packet),
             Event::AtMember { node, packet, arrival } => self.at_member(node, packet, &arrival),
             Event::AtBackend { backend, packet } => self.at_backend(backend, packet),
-            Event::AtClient { flow, life, sequence, backend, reply } => {
-                self.at_client(flow, life, sequence, backend, reply);
+            Event::AtClient { flow, life, sequence, backend, source, reply } => {
+                self.at_client(flow, life, sequence, (backend, source), reply);
+            }
+            Event::SegmentAtMember { node, segment, arrival } => {
+                self.segment_at_member(node, segment, &arrival)
+            }
+            Event::ServerSends { backend, source, flow, life } => {
+                self.server_sends(backend, source, flow, life)
             }
             Event::Retry { flow, life } => self.retry(flow, life),
             Event::IcmpTurn => self.icmp_turn(),
             Event::Client { flow, token } => self.client(flow, token),
-            Event::SynAckRetransmit { flow, life, sequence, backend, tries } => {
-                self.retransmit_syn_ack(flow, life, sequence, backend, tries);
+            Event::SynAckRetransmit { flow, life, sequence, backend, source, tries } => {
+                self.retransmit_syn_ack(flow, life, sequence, (backend, source), tries);
             }
         }
     }
@@ -481,29 +494,38 @@ impl World {
                     backend.filter(|backend| !self.nodes[node].unreachable.contains(backend))
                 {
                     let late = self.latency_between(node, backend);
+                    packet.source = plan.source_of(&decision).map(source_nat::source_of);
                     self.push_in(late, Event::AtBackend { backend, packet });
                 }
             }
             Verdict::Drop(DropReason::NotJoined) => self.undecided_at.push(self.now),
             Verdict::HandOff(hand_off) => {
-                let Some(to) = plan.member(hand_off.to).and_then(|member| self.node_of(member.id)) else {
-                    return;
-                };
-                self.hand_offs += 1;
-                let bypassed = plan.member(hand_off.bypassed).map(|member| member.id);
-                let arrival = hand_off.arrival(self.nodes[node].id, bypassed);
-                if self.delivers(node, to) {
-                    let late = self.latency_between(node, to);
+                if let Some((to, arrival, late)) = self.hand_off(node, &plan, hand_off) {
                     self.push_in(late, Event::AtMember { node: to, packet, arrival });
                 }
             }
+            Verdict::Reset(BackendIndex::NONE) => self.lose_source(&packet),
             Verdict::Reset(_) => {
                 let flow = &mut self.flows[packet.flow];
                 flow.was_reset |= flow.life == packet.life;
             }
             // The simulator generates no pings or fragments.
-            Verdict::Pass | Verdict::Drop(_) | Verdict::EchoReply | Verdict::Hold => {}
+            Verdict::Pass | Verdict::Drop(_) | Verdict::EchoReply | Verdict::Hold | Verdict::ToClient => {}
         }
+    }
+
+    /// Returns the node that a hand-off reaches, how it arrives and after what time, unless it is lost.
+    fn hand_off(
+        &mut self,
+        node: usize,
+        plan: &CompiledPlan,
+        hand_off: HandOff,
+    ) -> Option<(usize, Arrival, Duration)> {
+        let to = self.node_of(plan.member(hand_off.to)?.id)?;
+        self.hand_offs += 1;
+        let arrival =
+            hand_off.arrival(self.nodes[node].id, plan.member(hand_off.bypassed).map(|member| member.id));
+        self.delivers(node, to).then(|| (to, arrival, self.latency_between(node, to)))
     }
 
     /// Decides whether one datagram from `from` reaches `to`.
@@ -543,7 +565,7 @@ impl World {
         let misrouted = flow.life == packet.life
             && packet.kind != event::Kind::Syn
             && flow.phase != Phase::Over
-            && flow.backend.is_some_and(|has| has != backend);
+            && flow.backend.is_some_and(|has| (has, flow.source) != (backend, packet.source));
         if !misrouted {
             return;
         }
@@ -558,7 +580,9 @@ impl World {
         self.check(|checker, world, findings| checker.on_misrouted(world, packet, backend, findings));
         // No RST follows a datagram or comes from a dead backend, so mark the flow as broken here.
         let is_dead = self.backends.get(backend).is_some_and(|server| !server.alive);
-        if packet.kind == event::Kind::Datagram || is_dead && packet.kind != event::Kind::IcmpError {
+        // Nor does one come from another client's socket.
+        let is_silent = is_dead || self.settings.snat;
+        if packet.kind == event::Kind::Datagram || is_silent && packet.kind != event::Kind::IcmpError {
             self.break_flow(packet.flow, Some(backend));
         }
     }

@@ -214,10 +214,16 @@ pub(super) fn at_address(address: SocketAddr) -> Option<usize> {
 pub fn backend_id(settings: &Settings, vip: IpAddr, backend: usize) -> BackendId {
     let host = backend as u8 + 1;
     let address = match vip {
-        IpAddr::V6(_) if settings.nat => Ipv6Addr::new(0x2001, 0xdb8, 3, 0, 0, 0, 0, host.into()).into(),
+        IpAddr::V6(_) if settings.nat || settings.snat => {
+            Ipv6Addr::new(0x2001, 0xdb8, 3, 0, 0, 0, 0, host.into()).into()
+        }
         _ => Ipv4Addr::new(198, 51, 100, host).into(),
     };
-    let (method, port) = if settings.nat { (Method::Nat, NAT_PORT) } else { (Method::Gue, 6080) };
+    let (method, port) = match settings {
+        Settings { nat: true, .. } => (Method::Nat, NAT_PORT),
+        Settings { snat: true, .. } => (Method::Snat, NAT_PORT),
+        _ => (Method::Gue, 6080),
+    };
     BackendId::new(address, method, port)
 }
 
@@ -269,6 +275,10 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
                 allowed_sources: Arc::default(),
                 denied_sources: Arc::default(),
                 direct_clients: Arc::default(),
+                source: (if address.is_ipv4() { "203.0.113.16/28" } else { "2001:db8:4::8/125" })
+                    .parse()
+                    .ok()
+                    .filter(|_| settings.snat),
                 idle: settings.idle,
                 dormant: settings.dormant(),
                 linger: settings.linger,

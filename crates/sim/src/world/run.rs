@@ -71,6 +71,8 @@ pub struct Report {
     pub hand_offs: u64,
     /// The number of ICMP errors that reached the right backend, and the wrong one.
     pub errors: [u64; 2],
+    /// With source NAT, the number of segments that reached another client.
+    pub foreign_segments: u64,
     /// The writes to the service catalog.
     pub catalog_writes: WriteCounts,
     /// A hash of the whole run: the time of every event, and every byte sent between members.
@@ -139,6 +141,7 @@ impl World {
         report.hand_offs = self.hand_offs;
         report.catalog_writes = WriteCounts::from(&self.catalog.history);
         report.errors = self.errors;
+        report.foreign_segments = self.foreign_segments;
         report.event_log = self.event_log.unwrap_or_default();
         report
     }

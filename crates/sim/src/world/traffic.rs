@@ -12,6 +12,7 @@ use rand::rngs::StdRng;
 use super::World;
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::{TCP_PORT, UDP_PORT, VIP_V4, VIP_V6};
+use super::source_nat::{Segment, Socket, Source};
 use crate::settings::pick;
 
 /// The initial and maximum retransmission timeout for data. As in Linux, it starts at 200 ms and doubles.
@@ -31,6 +32,9 @@ const DOWNLOAD_ACK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// With affinity, the number of clients. A flow's client is its index modulo this number.
 pub(crate) const AFFINITY_CLIENTS: usize = 16;
+
+/// The backend that sends a reply, and with source NAT the source that it sends it to.
+type Sender = (usize, Option<Source>);
 
 /// A client's traffic pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +91,8 @@ pub struct Flow {
     pub life: u32,
     /// The backend that replied first.
     pub backend: Option<usize>,
+    /// With source NAT, the source to which that backend replied.
+    pub source: Option<Source>,
     /// The time at which the handshake completed at the backend.
     pub established: Option<Duration>,
     /// A packet reached the wrong backend and broke the connection.
@@ -159,6 +165,8 @@ pub struct Backend {
     pub usable: bool,
     /// The `life` of its open connection on each tuple.
     pub(super) connections: BTreeMap<FlowKey, u32>,
+    /// With source NAT, its sockets by their peer.
+    pub(super) sockets: BTreeMap<Source, Socket>,
 }
 
 impl World {
@@ -183,7 +191,10 @@ impl World {
             } else {
                 [Ipv4Addr::new(100, a, b, c), VIP_V4].map(IpAddr::V4)
             };
-            let profile = self.profile();
+            let profile = match self.profile() {
+                Profile::Datagrams(_) if self.settings.snat => Profile::Resetting(2),
+                profile => profile,
+            };
             let (protocol, service) = match profile {
                 Profile::Datagrams(_) => (phalanx_flow::key::UDP, UDP_PORT),
                 _ => (phalanx_flow::key::TCP, TCP_PORT),
@@ -197,6 +208,7 @@ impl World {
                 phase: Phase::Opening,
                 life: 0,
                 backend: None,
+                source: None,
                 established: None,
                 broken: false,
                 excused: false,
@@ -345,7 +357,7 @@ impl World {
         let entry = &mut self.flows[flow];
         entry.life += 1;
         entry.phase = Phase::Opening;
-        entry.backend = None;
+        (entry.backend, entry.source) = (None, None);
         entry.established = None;
         entry.asked.clear();
         entry.unreported.clear();
@@ -450,7 +462,8 @@ impl World {
     }
 
     fn send(&mut self, flow: usize, kind: Kind, sequence: u32) {
-        let packet = Packet { flow, life: self.flows[flow].life, kind, sequence, path: Vec::new() };
+        let packet =
+            Packet { flow, life: self.flows[flow].life, kind, sequence, path: Vec::new(), source: None };
         let [_, loss] = self.settings.loss;
         if self.network.random_bool(loss) {
             return;
@@ -477,8 +490,14 @@ impl World {
         let Some(key) = self.flows.iter().filter(live).nth(chosen).map(|flow| flow.key) else { return };
         let Some(flow) = self.by_key.get(&key).copied() else { return };
         let sequence = self.extras.random();
-        let packet =
-            Packet { flow, life: self.flows[flow].life, kind: Kind::IcmpError, sequence, path: Vec::new() };
+        let packet = Packet {
+            flow,
+            life: self.flows[flow].life,
+            kind: Kind::IcmpError,
+            sequence,
+            path: Vec::new(),
+            source: None,
+        };
         let late = self.settings.latency[0];
         self.push_in(late, Event::AtRouter(packet));
     }
@@ -491,7 +510,11 @@ impl World {
             self.errors[usize::from(flow.backend != Some(backend))] += 1;
             return;
         }
-        let now = self.now;
+        let (now, source) = (self.now, packet.source);
+        let is_alive = self.backends.get(backend).is_some_and(|server| server.alive);
+        if is_alive && source.is_some_and(|source| !self.at_socket(backend, source, &packet)) {
+            return;
+        }
         let entry = &self.flows[packet.flow];
         let (key, current) = (entry.key, entry.life == packet.life);
         let Some(server) = self.backends.get_mut(backend) else { return };
@@ -509,7 +532,7 @@ impl World {
                     let Packet { flow, life, sequence, .. } = packet;
                     self.push_in(
                         SYN_TIMEOUT,
-                        Event::SynAckRetransmit { flow, life, sequence, backend, tries: 1 },
+                        Event::SynAckRetransmit { flow, life, sequence, backend, source, tries: 1 },
                     );
                 }
                 Some(if packet.kind == Kind::Syn { Reply::SynAck } else { Reply::Ack })
@@ -542,17 +565,20 @@ impl World {
         }
         if let Some(reply) = reply {
             let Packet { flow, life, sequence, .. } = packet;
-            self.reply(flow, life, sequence, backend, reply);
+            self.reply(flow, life, sequence, (backend, source), reply);
         }
     }
 
-    fn reply(&mut self, flow: usize, life: u32, sequence: u32, backend: usize, reply: Reply) {
+    fn reply(&mut self, flow: usize, life: u32, sequence: u32, (backend, source): Sender, reply: Reply) {
         let [_, loss] = self.settings.loss;
-        if !self.network.random_bool(loss)
-            && (!self.settings.nat || self.translates_reply(flow, life, backend))
-        {
+        if self.network.random_bool(loss) {
+            return;
+        }
+        if let Some(to) = source {
+            self.send_segment(Segment { flow, life, backend, to, sequence, reply: Some(reply) });
+        } else if !self.settings.nat || self.translates_reply(flow, life, backend) {
             let late = self.latency();
-            self.push_in(late, Event::AtClient { flow, life, sequence, backend, reply });
+            self.push_in(late, Event::AtClient { flow, life, sequence, backend, source, reply });
         }
     }
 
@@ -561,22 +587,33 @@ impl World {
         flow: usize,
         life: u32,
         sequence: u32,
-        backend: usize,
+        (backend, source): Sender,
         tries: u32,
     ) {
         let entry = &self.flows[flow];
         let waits = self.backends[backend].alive
             && self.backends[backend].connections.get(&entry.key) == Some(&life)
+            && source.is_none_or(|source| self.has_socket(backend, source, flow, life))
             && entry.established.is_none();
         if waits && tries <= SYN_ACKS {
-            self.reply(flow, life, sequence, backend, Reply::SynAck);
+            self.reply(flow, life, sequence, (backend, source), Reply::SynAck);
             let pause = SYN_TIMEOUT * 2_u32.pow(tries);
-            self.push_in(pause, Event::SynAckRetransmit { flow, life, sequence, backend, tries: tries + 1 });
+            self.push_in(
+                pause,
+                Event::SynAckRetransmit { flow, life, sequence, backend, source, tries: tries + 1 },
+            );
         }
     }
 
     /// Handles a reply at a client.
-    pub(super) fn at_client(&mut self, flow: usize, life: u32, sequence: u32, backend: usize, reply: Reply) {
+    pub(super) fn at_client(
+        &mut self,
+        flow: usize,
+        life: u32,
+        sequence: u32,
+        (backend, source): Sender,
+        reply: Reply,
+    ) {
         let entry = &mut self.flows[flow];
         if entry.life != life || entry.broken {
             return;
@@ -598,7 +635,7 @@ impl World {
         entry.orphaned |= entry.phase == Phase::Opening && reply != Reply::Reset && is_dead;
         match reply {
             Reply::SynAck => {
-                if entry.phase == Phase::Open && entry.backend == Some(backend) {
+                if entry.phase == Phase::Open && (entry.backend, entry.source) == (Some(backend), source) {
                     // The backend has not received the ACK.
                     let sequence = entry.sequence;
                     return self.send(flow, Kind::Ack, sequence);
@@ -607,7 +644,7 @@ impl World {
                     return;
                 }
                 entry.phase = Phase::Open;
-                entry.backend = Some(backend);
+                (entry.backend, entry.source) = (Some(backend), source);
                 entry.unanswered = None;
                 entry.waiting_since = None;
                 entry.sent = 0;
@@ -656,6 +693,7 @@ impl World {
 
     /// Closes a connection at both ends. The client may reuse the tuple later.
     fn close(&mut self, flow: usize) {
+        self.close_socket(flow);
         let entry = &mut self.flows[flow];
         entry.phase = Phase::Over;
         if let Some(server) = entry.backend.and_then(|backend| self.backends.get_mut(backend)) {
@@ -698,7 +736,10 @@ impl World {
             Kind::IcmpError => (PacketKind::IcmpError, 28),
         };
         phalanx_flow::packet::Packet {
-            tcp_sequence: packet.sequence,
+            tcp_sequence: match packet.kind {
+                Kind::Syn => self.initial_sequence(packet.flow, packet.life),
+                _ => packet.sequence,
+            },
             l3_length: 40 + payload,
             l4_offset: 20,
             l4_length: 20 + payload,

@@ -3,6 +3,7 @@
 //! One scan runs at a time, on the blocking pool, and answers all requests that were waiting when it began. A pause
 //! follows each scan, so the CPU time is bounded whatever the number of requests.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,12 +24,16 @@ const PAUSE_FACTOR: u32 = 4;
 /// The longest pause. It leaves a waiting request time for its scan within [`Scanner::TIMEOUT`].
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
+type SourceOf = dyn Fn(&Record) -> Option<SocketAddr>;
+
 /// A member's row table and services at the beginning of a scan.
 pub struct RowTable {
     /// The digest of the member's view, or `None` if the member is sending or awaiting transfer tables.
     pub settled_view: Option<u64>,
     /// Returns the holders of a record's row.
     pub holders: Box<dyn Fn(&Record) -> Holders>,
+    /// Returns the address and port that a record's backend sees with source NAT.
+    pub source: Box<SourceOf>,
     /// The member's services.
     pub services: ServiceDirectory,
 }
@@ -143,12 +148,16 @@ fn scan(
         for record in slice.drain(..) {
             let identity = Identity::of(&record);
             // Finding the row takes a hash, which most records of a narrow selection do not need.
-            let mut holders = None;
+            let mut found = None;
             for search in searches
                 .iter_mut()
                 .filter(|search| search.selection.accepts(&identity, &record, &rows.services))
             {
-                search.add(local, identity, &record, *holders.get_or_insert_with(|| (rows.holders)(&record)));
+                let (holders, source) =
+                    *found.get_or_insert_with(|| ((rows.holders)(&record), (rows.source)(&record)));
+                if search.selection.source.is_none_or(|wanted| source == Some(wanted)) {
+                    search.add(local, (identity, source), &record, holders);
+                }
             }
         }
     }
@@ -162,7 +171,13 @@ fn scan(
 
 impl Search {
     /// Adds a record that the selection accepts, unless another member lists it or it has another owner.
-    fn add(&mut self, local: MemberId, identity: Identity, record: &Record, holders: Holders) {
+    fn add(
+        &mut self,
+        local: MemberId,
+        (identity, source): (Identity, Option<SocketAddr>),
+        record: &Record,
+        holders: Holders,
+    ) {
         let is_ours = Predecessors::of(local, holders).is_some_and(|others| others.are_among(&self.absent));
         let holders = holders.map(|holder| holder.map(|id| id.0));
         if is_ours
@@ -174,7 +189,7 @@ impl Search {
             if let Some(grouping) = self.grouping {
                 self.tally.add(identity.client.ip(), grouping, record.state);
             }
-            self.first.add(identity, Details { backend, state, idle_ms: record.idle_ms, holders });
+            self.first.add(identity, Details { backend, state, idle_ms: record.idle_ms, holders, source });
         }
     }
 }

@@ -43,7 +43,12 @@ fn scanner(id: u32, scans: &Arc<AtomicUsize>) -> Scanner {
             (0..COUNT).rev().filter(|n| usize::from(n % 2) == cursor.part).for_each(|n| visitor(&record(n)));
             (cursor.part == 0).then_some(ScanCursor { part: 1, position: None })
         },
-        move || RowTable { settled_view: Some(7), holders: Box::new(holders), services: names() },
+        move || RowTable {
+            settled_view: Some(7),
+            holders: Box::new(holders),
+            source: Box::new(|_| None),
+            services: names(),
+        },
     )
 }
 

@@ -228,6 +228,7 @@ impl World {
                 reset_linger: Duration::from_secs(1),
                 half_open: Duration::from_secs(5),
                 has_picks: false,
+                source: None,
                 is_stateless: self.stateless && protocol == phalanx_flow::key::UDP,
                 replicate_syn: self.replicate_syn,
                 fragment: false,

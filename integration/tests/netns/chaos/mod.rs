@@ -1,4 +1,4 @@
-//! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links, with NAT and with affinity.
+//! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links, with both kinds of NAT and with affinity.
 //! XDP needs real root.
 
 mod fabric;
@@ -62,6 +62,17 @@ fn chaos_with_raw_sockets_and_nat_breaks_nothing() {
 #[test]
 fn chaos_with_xdp_and_nat_breaks_nothing() {
     breaks_nothing(LabOptions { method: Some(Method::Nat), ..chaos(ForwarderKind::Xdp, Topology::Lan) });
+}
+
+#[test]
+fn chaos_with_raw_sockets_and_source_nat_breaks_nothing() {
+    breaks_nothing(LabOptions { method: Some(Method::Snat), ..chaos(ForwarderKind::Rawsock, Topology::Lan) });
+}
+
+/// The replies return through a router, which spreads them over the members.
+#[test]
+fn chaos_with_xdp_and_routed_source_nat_breaks_nothing() {
+    breaks_nothing(LabOptions { method: Some(Method::Snat), ..chaos(ForwarderKind::Xdp, Topology::Bgp) });
 }
 
 #[test]

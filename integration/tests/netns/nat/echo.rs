@@ -59,7 +59,7 @@ impl Connection {
     }
 
     /// Also returns the client's address as the server sees it.
-    fn connect(netns: &Netns, service: SocketAddr) -> (Self, SocketAddr) {
+    pub(super) fn connect(netns: &Netns, service: SocketAddr) -> (Self, SocketAddr) {
         let stream = netns.connect(service, SOON).unwrap_or_else(|error| panic!("{service}: {error:#}"));
         stream.set_read_timeout(Some(SOON)).unwrap();
         stream.set_write_timeout(Some(SOON)).unwrap();
@@ -67,6 +67,11 @@ impl Connection {
         BufReader::new(&stream).read_line(&mut line).unwrap_or_else(|error| panic!("{service}: {error}"));
         let (backend, client) = line.trim().split_once(' ').expect("two addresses");
         (Self { backend: backend.parse().unwrap(), stream }, client.parse().unwrap())
+    }
+
+    /// The client's own address and port.
+    pub(super) fn client(&self) -> SocketAddr {
+        self.stream.local_addr().unwrap()
     }
 
     /// Opens connections until one reaches `backend`.

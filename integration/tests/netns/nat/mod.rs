@@ -1,4 +1,4 @@
-//! Method `nat` from end to end, with the kernel's sockets as clients and servers. Each cluster serves both address
+//! Methods `nat` and `snat` from end to end, with the kernel's sockets as clients and servers. Each cluster serves both address
 //! families.
 
 mod echo;
@@ -7,6 +7,7 @@ mod gateway;
 mod host_setup;
 mod host_traffic;
 pub(crate) mod network;
+mod source_nat;
 mod translation;
 
 use std::net::{IpAddr, SocketAddr};

@@ -28,7 +28,16 @@ fn pin_earlier_maps(tables: &Path) {
     }
     backends.pin(tables.join("BACKENDS")).expect("pin");
 
-    for added in ["EXTENSIONS", "PORT_RANGES", "SOURCES", "NAT_REPLIES", "FRONT_REPLIES", "OWN_ADDRESSES"] {
+    for added in [
+        "EXTENSIONS",
+        "PORT_RANGES",
+        "SOURCES",
+        "NAT_REPLIES",
+        "FRONT_REPLIES",
+        "OWN_ADDRESSES",
+        "SOURCE_POOLS",
+        "SOURCE_INDEX",
+    ] {
         take(added);
     }
 

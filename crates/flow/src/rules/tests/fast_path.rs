@@ -125,6 +125,8 @@ fn new_flow_equals_the_full_decision() {
                         let expected = Decision {
                             verdict: Verdict::Forward(found.entry.backend),
                             outcome: Outcome::New,
+                            has_source: false,
+                            source: 0,
                             key: packet.key,
                             hash: found.hash,
                             slot: found.slot,

@@ -6,11 +6,11 @@ use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Action, Decision, DropReason, Outcome};
-use phalanx_flow::rules::{gather, resolve};
+use phalanx_flow::rules::{gather, may_be_reply, needs_claim, resolve};
 use phalanx_flow::{Verdict, syn_flood};
 
 use super::{count, counters, drop, header, shared_vip, tail_call, work};
-use crate::abi::{CpuCounters, HAS_NAT_REPLIES, Header, drops, punt, stage};
+use crate::abi::{CpuCounters, HAS_NAT_REPLIES, HAS_SOURCE_POOLS, Header, drops, punt, stage};
 use crate::decision_tables::{View, coarse_ms};
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::Work;
@@ -40,6 +40,9 @@ pub fn phalanx_gather(ctx: XdpContext) -> u32 {
             return XDP_PASS;
         }
     }
+    if header.flags & HAS_SOURCE_POOLS != 0 && may_be_reply(&work.packet, &work.decision) {
+        return tail_call(&ctx, counters, stage::GATHER_REPLY);
+    }
     finish(&ctx, counters, work)
 }
 
@@ -56,6 +59,9 @@ pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
     let work = black_box(work);
     if syn_flood::creates_record(&work.packet, &work.decision) {
         guard_syn(header, work);
+    }
+    if needs_claim(&work.packet, &work.decision) {
+        return tail_call(&ctx, counters, stage::CLAIM);
     }
     finish(&ctx, counters, work)
 }
@@ -75,7 +81,7 @@ fn guard_syn(header: &'static Header, work: &mut Work) {
 
 /// Counts a complete decision. [`super::write_flow_record`] writes it to the flow tables if it changes them.
 #[inline(always)]
-fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
+pub(super) fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     count(counters, work.decision.outcome);
     if needs_recording(&work.decision, &work.lookups) {
         // Erasing takes a lock even if the cache lacks the flow, as it does for nearly every SYN.
@@ -103,6 +109,7 @@ pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut W
     match work.decision.verdict {
         Verdict::Forward(_) => tail_call(ctx, counters, stage::FORWARD),
         Verdict::HandOff(_) => tail_call(ctx, counters, stage::HAND_OFF),
+        Verdict::ToClient => tail_call(ctx, counters, stage::TO_CLIENT),
         Verdict::EchoReply if work.bare == 0 => tail_call(ctx, counters, stage::REPLY),
         Verdict::EchoReply => {
             work.why = punt::ECHO;

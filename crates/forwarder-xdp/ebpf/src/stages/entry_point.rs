@@ -128,7 +128,8 @@ fn fast_path(
     if let Some(backend) = backend(plan, found.backend)
         && backend.hop.is_direct()
         && let Some(method) = Method::from_u8(backend.method)
-        && (!method.translates() || is_translatable(&XdpFrame { ctx }, packet, words))
+        && (!method.translates()
+            || method == Method::Nat && is_translatable(&XdpFrame { ctx }, packet, words))
     {
         let port = u16::from_be_bytes(backend.port_be);
         let (source, destination) = (read(&backend.source), read(&backend.address));

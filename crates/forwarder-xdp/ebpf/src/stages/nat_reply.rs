@@ -93,7 +93,10 @@ pub fn phalanx_nat(ctx: XdpContext) -> u32 {
     let words = in_map(&work.packet.key);
     if ctx.ingress_ifindex() as u32 != LOOPBACK
         && is_translatable(&XdpFrame { ctx: &ctx }, &work.packet, words)
-        && let Some(route) = find_route(&ctx, header, work, source, coarse_ms(counters))
+        && let ends = [&source.address, &work.packet.key.destination]
+        && let scope = cache_scope(source, work.packet.key.protocol)
+        // The fast path has just looked in the cache.
+        && let Some(route) = find_route(&ctx, counters, header, work, ends, scope, work.is_foreign != 0)
         && let Some(action) = send(&ctx, counters, &work.packet, &endpoint(source), route)
     {
         return action;
@@ -213,27 +216,24 @@ fn endpoint(source: &ReplySource) -> Endpoint {
     Endpoint { address: read(&source.address), port: source.port_be }
 }
 
-/// Returns the next hop towards the client, from the cache or else from the kernel's FIB.
+/// Returns the next hop from the VIP to the client, from the cache or else from the kernel's FIB.
 #[inline(always)]
-fn find_route(
+pub(super) fn find_route(
     ctx: &XdpContext,
+    counters: &mut CpuCounters,
     header: &Header,
     work: &Work,
-    source: &ReplySource,
-    now_ms: u64,
+    [vip, client]: [&[u8; 16]; 2],
+    scope: u32,
+    may_be_cached: bool,
 ) -> Option<Route> {
-    let key = &work.packet.key;
-    let [_, _, c, d, _] = in_map(key);
-    let addresses = [halves(&read(&source.address)).into(), [c, d]];
-    let mut place =
-        Place::of(header, work.plans, now_ms, key.family, addresses, cache_scope(source, key.protocol))?;
-    // The fast path has just looked.
-    if work.is_foreign != 0
-        && let Some(route) = place.get()
-    {
+    let (family, now_ms) = (work.packet.key.family, coarse_ms(counters));
+    let addresses = [halves(&read(vip)).into(), halves(&read(client)).into()];
+    let mut place = Place::of(header, work.plans, now_ms, family, addresses, scope)?;
+    if may_be_cached && let Some(route) = place.get() {
         return Some(route);
     }
-    let lookup = fib_lookup(ctx, key.family, &read(&source.address), &read(&key.destination))?;
+    let lookup = fib_lookup(ctx, family, &read(vip), &read(client))?;
     let is_egress = EXTENSIONS.get(work.plan)?.egresses.contains(&lookup.interface);
     let route = Route::new(&lookup.hop(is_egress));
     if place.put(route, now_ms) {
@@ -245,17 +245,14 @@ fn find_route(
 
 /// Translates and sends the reply. Returns `None`, with the frame unchanged, if the daemon must do that.
 #[inline(always)]
-fn send(
+pub(super) fn send(
     ctx: &XdpContext,
     counters: &mut CpuCounters,
     packet: &Packet,
     vip: &Endpoint,
     route: Route,
 ) -> Option<u32> {
-    let interface = route.interface() & !BY_DAEMON;
-    if interface != route.interface() && interface != ctx.ingress_ifindex() as u32 {
-        return None;
-    }
+    let interface = egress(ctx, route)?;
     let frame = &mut XdpFrame { ctx };
     match nat::forward(frame, packet, Side::Source, vip, Checksum::Complete, route.mtu(), &route.link()) {
         Ok(()) => Some(transmit_on(ctx, interface)),
@@ -264,8 +261,15 @@ fn send(
     }
 }
 
+/// Returns the route's interface, if the program can transmit on it.
 #[inline(always)]
-fn punt(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work, why: u8) -> u32 {
+pub(super) fn egress(ctx: &XdpContext, route: Route) -> Option<u32> {
+    let interface = route.interface() & !BY_DAEMON;
+    (interface == route.interface() || interface == ctx.ingress_ifindex() as u32).then_some(interface)
+}
+
+#[inline(always)]
+pub(super) fn punt(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work, why: u8) -> u32 {
     // After the fast path, the verdict is still that of an earlier packet.
     work.decision.verdict = phalanx_flow::Verdict::Pass;
     work.why = why;

@@ -164,6 +164,7 @@ unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut Pu
         (*head).bypassed = u16::MAX;
         (*head).hops = work.arrival.hops;
         (*head).why = work.why;
+        (*head).source = work.decision.source;
         (*head).bare = work.bare as u8;
         let mut known = work.arrival.known;
         let mut wire_version = work.arrival.wire_version;

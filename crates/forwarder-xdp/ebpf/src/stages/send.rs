@@ -8,10 +8,11 @@ use aya_ebpf::programs::XdpContext;
 use phalanx_flow::checksum::fold;
 use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, ecmp_bucket, encapsulate, hand_off};
 use phalanx_flow::key::TCP;
+use phalanx_flow::nat::{Checksum, Side, clamp_mss};
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdict};
 
-use super::{counters, drop, header, stats, tail_call, work};
+use super::{counters, drop, header, source_nat, stats, tail_call, work};
 use crate::abi::{
     BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member,
     backend_key, drops, ecmp_key, punt, stage,
@@ -50,9 +51,19 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
         work.why = punt::NAT_REQUEST;
         return tail_call(&ctx, counters, stage::PUNT);
     }
+    let mut frame = XdpFrame { ctx: &ctx };
+    if method == Method::Snat {
+        // The service may have lost the prefix that the connection uses.
+        let Some(source) = source_nat::source_of(header, work) else {
+            return drop(counters, drops::NO_SERVICE);
+        };
+        if let Err(error) = source_nat::translate(&mut frame, &work.packet, Side::Source, &source, hop.mtu) {
+            return sent(&ctx, counters, work, &hop, Err(error));
+        }
+        clamp_mss(&mut frame, &work.packet, hop.mtu, Checksum::Complete);
+    }
     let port = u16::from_be_bytes(backend.port_be);
     let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);
-    let mut frame = XdpFrame { ctx: &ctx };
     let wrapped = encapsulate(&mut frame, &work.packet, &outer, hop.mtu, &link(&hop));
     // A punted packet is counted by the daemon.
     if let Some(stats) = stats

@@ -14,13 +14,10 @@ use super::decide::execute;
 use super::{NO_WAKEUP, counters, header, line, work};
 use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, Header, Ports, RawEvent};
 use crate::decision_tables::coarse_ms;
-use crate::flow_tables;
+use crate::flow_tables::{self, ANY};
 use crate::half_open_table::{self, Changed};
 use crate::lookup_results::FoundIn;
 use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
-
-/// `BPF_ANY`: insert or overwrite.
-const ANY: u64 = 0;
 
 /// Writes the decision to the flow tables, and then carries out its verdict.
 #[xdp]

@@ -55,6 +55,7 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
             allowed_sources: service.allowed_sources.as_slice().into(),
             denied_sources: service.denied_sources.as_slice().into(),
             direct_clients: service.direct_clients.as_slice().into(),
+            source: service.source,
             is_stateless: service.is_stateless,
             has_picks: service.balance == Balance::LeastConnections
                 && config.cluster.owner_site != OwnerSite::Entry,

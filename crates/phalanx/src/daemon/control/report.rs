@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_advertise::Advertisements;
 use phalanx_config::{Config, ServiceSpec};
-use phalanx_control::PinCounts;
+use phalanx_control::Control;
 use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -17,13 +17,14 @@ use phalanx_status::{
 
 use super::events::{about, summarize};
 use super::links::Links;
+use crate::daemon::policy::{pins, sources};
 
 /// Reports what the view, the paths and the counters show.
 pub(crate) struct Monitors {
     local: MemberId,
     view_reporter: Reporter,
     path_reporter: Reporter,
-    pin_reporter: Reporter,
+    service_reporter: Reporter,
     /// When the services from Kubernetes last changed.
     kubernetes_changed_at: Option<Instant>,
     table_full: TableFullMonitor,
@@ -38,7 +39,7 @@ impl Monitors {
             local,
             view_reporter: problems.reporter(),
             path_reporter: problems.reporter(),
-            pin_reporter: problems.reporter(),
+            service_reporter: problems.reporter(),
             kubernetes_changed_at: None,
             table_full: TableFullMonitor::new(problems),
             syn_flood: SynFloodMonitor::new(problems),
@@ -58,18 +59,15 @@ impl Monitors {
     }
 
     /// Returns true while replication is behind.
-    pub(super) fn check_load(
-        &mut self,
-        now: Instant,
-        core: &phalanx_control::Control,
-        links: &Links,
-    ) -> bool {
+    pub(super) fn check_load(&mut self, now: Instant, core: &Control, links: &Links) -> bool {
         self.overload.update(now, core.is_behind(now), links.is_any_silent(now, core))
     }
 
-    /// Reports the services whose hash slots are mostly pinned.
-    pub(super) fn check_pins(&self, now: Instant, services: &[ServiceSpec], counts: &PinCounts) {
-        self.pin_reporter.report(now, crate::daemon::policy::pins::conditions(services, counts));
+    /// Reports the services whose hash slots are mostly pinned, and the backends that are running out of sources.
+    pub(super) fn check_services(&self, now: Instant, services: &[ServiceSpec], core: &Control) {
+        let mut conditions = pins::conditions(services, core.pin_counts());
+        conditions.extend(sources::conditions(services, core.source_usage()));
+        self.service_reporter.report(now, conditions);
     }
 
     /// Reports each peer that QUIC does not reach, or whose path MTU is too small for hand-offs of full-size

@@ -92,6 +92,7 @@ mod tests {
                 hooks_pending_on: Vec::new(),
                 address,
                 gateway: false,
+                source_prefix: None,
                 answered_by,
                 routed_by: Vec::new(),
                 advertised: false,

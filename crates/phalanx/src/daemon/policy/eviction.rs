@@ -113,8 +113,9 @@ pub(crate) fn dead_machines(
 
 /// Returns the service's backends whose drain deadline has passed.
 pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
+    let translating = if service.method == Method::Snat { Method::Snat } else { Method::Nat };
     let id = |BackendKey { address, port }| match port {
-        Some(port) => Some(BackendId::new(address, Method::Nat, port)),
+        Some(port) => Some(BackendId::new(address, translating, port)),
         None => {
             (!service.method.translates()).then(|| BackendId::new(address, service.method, service.gue_port))
         }

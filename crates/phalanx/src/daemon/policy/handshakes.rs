@@ -158,6 +158,13 @@ const fn likely_causes(method: Method, is_whole_service: bool) -> &'static str {
             "it has no route to the clients, lacks the tunnel or the VIP, or does not listen; its firewall or rp_filter \
              drops the tunnel's packets; its network filters source addresses"
         }
+        (Method::Snat, true) => {
+            "the backends cannot reach the source prefix, or their firewall does not admit it; the network filters source \
+             addresses; another host has addresses of the prefix; the members have no route to the clients"
+        }
+        (Method::Snat, false) => {
+            "it has no route to the source prefix, or its firewall does not admit the prefix; it does not listen"
+        }
         (Method::Nat, true) => {
             "the backends' route to the clients bypasses the members, or the members have no route to the clients; the \
              network filters source addresses; the backends do not listen, or a firewall drops the packets"

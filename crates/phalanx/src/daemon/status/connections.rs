@@ -1,10 +1,11 @@
 //! Connects the list of the cluster's connections to the forwarder and the peers.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use phalanx_admin::{ConnectionQuery, Connections, Refusal, TopClients, TopQuery};
-use phalanx_flow::MemberId;
-use phalanx_forwarder::Forwarder;
+use phalanx_admin::{ConnectionQuery, Connections, FlowQuery, Refusal, TopClients, TopQuery};
+use phalanx_flow::{FlowKey, MemberId};
+use phalanx_forwarder::{BackendKey, Forwarder};
 use phalanx_status::{Absence, Grouping, RowTable, Scanner, Selection, Share, Tally};
 
 use super::services::service_directory;
@@ -13,12 +14,14 @@ use crate::daemon::peer_rpc::{self, Responder};
 
 /// Starts the scanner of this member's flow table.
 pub(super) fn scanner(local: MemberId, forwarder: Arc<dyn Forwarder>, shared: Arc<DaemonState>) -> Scanner {
+    let reader = Arc::clone(&forwarder);
     let rows = move || {
-        let status = shared.status.load_full();
+        let (status, plan) = (shared.status.load_full(), reader.read(&FlowKey::NONE).plan);
         RowTable {
             settled_view: status.settled_view(),
             services: service_directory(&status),
             holders: Box::new(move |record| status.holders(record)),
+            source: Box::new(move |record| plan.source_socket(record)),
         }
     };
     Scanner::start(local, move |cursor, visitor| forwarder.visit_slice(cursor, visitor), rows)
@@ -32,11 +35,18 @@ impl Source {
         let status = self.shared.status.load_full();
         let services = service_directory(&status);
         let selection = Selection::new(query, &services, |id| status.view.get(id).is_some())?;
+        let has_sources =
+            selection.source.is_some() || status.services.iter().any(|service| service.source.is_some());
         let ask = |id: MemberId, absent: Vec<MemberId>| {
             let (source, selection) = (Arc::clone(&self), selection.clone());
             async move {
                 let share = if id == source.local {
                     source.scanner.share(selection, absent).await
+                } else if has_sources {
+                    let (absent, wanted) = (absent.iter().map(|id| id.0).collect(), selection.source);
+                    let request = peer_rpc::SourcedConnections(absent, selection, wanted);
+                    let reply = source.ask_peer(id, request, Scanner::TIMEOUT).await?;
+                    reply.map(|(sources, share)| share.with_sources(sources))
                 } else {
                     let request = peer_rpc::Connections(absent.iter().map(|id| id.0).collect(), selection);
                     source.ask_peer(id, request, Scanner::TIMEOUT).await?
@@ -81,6 +91,37 @@ impl Source {
         self.runtime.spawn(async move {
             reply.send(&source.scanner.search(selection, absent, Some(grouping)).await)
         });
+    }
+
+    /// Answers a peer's [`peer_rpc::SourcedConnections`] in the background.
+    pub(in crate::daemon) fn answer_sourced_connections(
+        self: &Arc<Self>,
+        peer_rpc::SourcedConnections(absent, mut selection, wanted): peer_rpc::SourcedConnections,
+        reply: Responder<Option<(Vec<Option<SocketAddr>>, Share)>>,
+    ) {
+        selection.source = wanted;
+        let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
+        self.runtime.spawn(async move {
+            reply.send(&source.scanner.share(selection, absent).await.map(|share| (share.sources(), share)));
+        });
+    }
+
+    /// Finds the connection that a backend sees as `flow`, in either direction. Returns any other flow unchanged.
+    pub(super) async fn untranslate(self: Arc<Self>, flow: FlowQuery) -> FlowQuery {
+        let services = Arc::clone(&self.shared.status.load().services);
+        let is_source = |end: SocketAddr| {
+            services.iter().any(|one| one.source.is_some_and(|net| net.contains(&end.ip())))
+        };
+        let ends = [(flow.source, flow.destination), (flow.destination, flow.source)];
+        let Some((source, backend)) = ends.into_iter().find(|(end, _)| is_source(*end)) else { return flow };
+        let backend = Some(BackendKey { address: backend.ip(), port: Some(backend.port()) });
+        let query = ConnectionQuery { source: Some(source), backend, limit: 1, ..ConnectionQuery::default() };
+        let found = self.list_connections(query).await.ok().and_then(|mut list| list.connections.pop());
+        found.map_or(flow, |found| FlowQuery {
+            source: SocketAddr::new(found.client.address, found.client.port),
+            destination: SocketAddr::new(found.service.address, found.service.port),
+            ..flow
+        })
     }
 
     /// Answers a peer's [`peer_rpc::Connections`] in the background.

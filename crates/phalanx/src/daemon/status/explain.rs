@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use phalanx_admin::{Explain, FlowQuery, Holder};
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::overrides::{Overrides, Subject};
-use phalanx_flow::{FlowKey, FlowState, MemberId};
+use phalanx_flow::{FlowKey, FlowState, MemberId, Method};
 use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::FlowSnapshot;
 use tokio::sync::oneshot;
@@ -48,6 +48,7 @@ impl Source {
             deviates: false,
             spares: Vec::new(),
             translated_to: None,
+            translated_from: None,
             previous: None,
             holders: Vec::new(),
             silent: Vec::new(),
@@ -102,8 +103,9 @@ impl Source {
             .into_iter()
             .flatten()
             .chain(held.keys().copied())
-            .find_map(|id| held.get(&id))
-            .map(|held| held.backend);
+            .find_map(|id| held.get(&id));
+        let (recorded, source_number) =
+            (recorded.map(|held| held.backend), recorded.map_or(0, |held| held.source));
         explain.recorded_backend = recorded;
         explain.deviates = recorded.is_some() && recorded != facts.consistent;
         let status = self.shared.status.load_full();
@@ -142,6 +144,9 @@ impl Source {
         explain.consistent_backend = facts.consistent;
         if let Some(service) = service {
             add_settings(&mut explain, service, &reading, &key);
+            explain.translated_from = reading.plan.socket_of_source(&key, source_number);
+            // The source is chosen when the SYN arrives.
+            explain.translated_to.take_if(|_| service.method == Method::Snat && recorded.is_none());
             if explain.source_allowed == Some(false) {
                 explain.source_denial = denial(&status.overrides, service, flow.source.ip());
             }

@@ -56,6 +56,11 @@ pub(super) fn describe(
     if let Some(reply) = describe_nat_reply(reading, key).filter(|_| next.0.verdict == Verdict::Pass) {
         return reply;
     }
+    if [key.source, key.destination].iter().any(|address| reading.plan.pool_size(address) != 0) {
+        return "no connection has this source address and port on this backend now: a record ends soon after its \
+                connection, so find earlier clients in the client's or the application's own logs"
+            .to_owned();
+    }
     let is_stateless = reading.plan.service_of(key).is_some_and(|service| service.is_stateless);
     if is_stateless
         && let Verdict::Forward(to) = next.0.verdict
@@ -172,14 +177,17 @@ fn describe_action(
             }
         }
         .to_owned(),
+        (Verdict::Reset(BackendIndex::NONE), _) => {
+            "with source NAT, a connection without a record cannot go on: this member sends the client a TCP reset".to_owned()
+        }
         (Verdict::Reset(_), _) => {
             "the flow's backend has failed or reached its drain deadline, or a rebalance has evicted the flow: this member \
              sends both ends a TCP reset"
                 .to_owned()
         }
         (Verdict::Pass, _) => "the destination is not a VIP: packets are passed to the kernel".to_owned(),
-        // These verdicts cannot occur, because the synthetic packet is never a ping or a fragment.
-        (Verdict::EchoReply | Verdict::Hold, _) => "this member handles the packet itself".to_owned(),
+        // These verdicts cannot occur, because the synthetic packet is never a ping, a fragment or a reply.
+        (Verdict::EchoReply | Verdict::Hold | Verdict::ToClient, _) => "this member handles the packet itself".to_owned(),
     }
 }
 

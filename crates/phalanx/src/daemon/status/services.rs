@@ -103,6 +103,7 @@ impl Source {
             last_port: (service.last_port != service.port).then_some(service.last_port),
             active_members: service.on_members.as_ref().map(|settings| settings.active.as_str().to_owned()),
             gateway: service.gateway,
+            source_prefix: service.source,
             affinity_prefix: service.affinity,
             affinity_timeout_ms: service.affinity_timeout.map(|timeout| timeout.as_millis() as u64),
             least_connections: service.balance == phalanx_config::Balance::LeastConnections,

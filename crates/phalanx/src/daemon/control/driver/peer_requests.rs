@@ -93,6 +93,9 @@ impl ControlDriver {
             Incoming::TopClients(request, reply) => {
                 self.source.answer_top_clients(request.0, (request.1, request.2), reply)
             }
+            Incoming::SourcedConnections(request, reply) => {
+                self.source.answer_sourced_connections(request, reply)
+            }
             Incoming::Handshakes(request, reply) => self.source.handshakes.answer(request.0, reply),
             Incoming::Forget(request, reply) => reply.send(&self.forget(MemberId(request.0))),
             Incoming::CountFlows(request, reply) => self.source.answer_count_flows(request.0, reply),

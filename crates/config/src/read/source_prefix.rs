@@ -1,0 +1,112 @@
+//! Reads `service.source`: the addresses from which backends are reached with source NAT.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use phalanx_flow::Method;
+use phalanx_forwarder::source_addresses;
+use toml::de::DeValue;
+
+use crate::error::ConfigErrorKind as Kind;
+use crate::host::checks::HostChecks;
+use crate::read::client_settings::parse_prefix;
+use crate::syntax::toml_reader::{At, Section};
+use crate::syntax::values::{self, Read};
+use crate::{Protocol, ServiceSpec};
+
+const FIELD: &str = "source";
+
+/// Returns the prefix if the service has a valid one. All other fields of `service` have been read.
+pub(crate) fn read(
+    section: &mut Section<'_, '_>,
+    service: &ServiceSpec,
+    host: &HostChecks<'_>,
+) -> Option<IpNet> {
+    let At { value: prefix, line } = if service.method == Method::Snat && service.on_members.is_none() {
+        let example = if service.address.is_ipv4() { "\"10.0.2.224/28\"" } else { "\"2001:db8:2::e0/124\"" };
+        section.require(FIELD, example, prefix)?
+    } else {
+        section.take(FIELD, prefix)?
+    };
+    let vip = service.address;
+    let message = if service.protocol == Protocol::Udp {
+        "source NAT needs TCP, because only a handshake shows that a port is free: use method \"nat\""
+            .to_owned()
+    } else if service.previous.is_some() {
+        "source NAT cannot be combined with previous, because it resets connections that have no record: finish the \
+         takeover with another method first"
+            .to_owned()
+    } else if service.on_members.is_some() {
+        "does not apply with backends = \"members\": remove it".to_owned()
+    } else if values::families_differ(prefix.addr(), vip) {
+        format!("{prefix} is not in the address family of VIP {vip}: use a prefix of the other family")
+    } else if let Some((address, role)) =
+        source_addresses(Some(prefix)).find_map(|address| Some((address, host.role_of(address)?)))
+    {
+        format!("{prefix} contains {address}, which is {role}: use a prefix in which all addresses are spare")
+    } else {
+        return Some(prefix);
+    };
+    section.fail(line, FIELD, Kind::Conflict, message);
+    None
+}
+
+fn prefix(value: &DeValue<'_>) -> Read<IpNet> {
+    const EXPECTED: &str = "a prefix of 8 or 16 addresses (/29 or /28, and for IPv6 /125 or /124)";
+    let text = value.as_str().ok_or_else(|| values::wrong(EXPECTED.to_owned(), value))?;
+    let written: Option<IpNet> = text.parse().ok();
+    let has_size = |prefix: &IpNet| matches!(prefix.max_prefix_len() - prefix.prefix_len(), 3 | 4);
+    if !written.as_ref().is_some_and(has_size) {
+        return Err((Kind::Range, format!("expected {EXPECTED}, not {}", values::show(value))));
+    }
+    let prefix = parse_prefix(text).map_err(|_| {
+        let aligned = written.map(|prefix| prefix.trunc().to_string()).unwrap_or_default();
+        (
+            Kind::Range,
+            format!("{text} has host bits set: write \"{aligned}\", if all of its addresses are spare"),
+        )
+    })?;
+    let first = prefix.addr();
+    let is_link_local = matches!(first, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    if first.is_unspecified() || first.is_loopback() || first.is_multicast() || is_link_local {
+        return Err((Kind::Range, format!("backends cannot reply to {prefix}: use spare unicast addresses")));
+    }
+    Ok(prefix)
+}
+
+/// Rejects a prefix with an address that has another role, or that is in a different prefix too.
+pub(crate) fn check_across(root: &Section<'_, '_>, services: &[ServiceSpec], lines: &[usize]) {
+    let mut sources: HashMap<IpAddr, (IpNet, usize)> = HashMap::new();
+    let fail = |line, message| root.fail(line, "service.source", Kind::Conflict, message);
+    for (index, service) in services.iter().enumerate() {
+        let Some(prefix) = service.source else { continue };
+        let mut earlier =
+            source_addresses(Some(prefix)).map(|address| *sources.entry(address).or_insert((prefix, index)));
+        if let Some((other, at)) = earlier.find(|(other, _)| *other != prefix) {
+            let name = &services[at].name;
+            fail(
+                lines[index],
+                format!(
+                    "{prefix} overlaps {other} of service {name}: use the same prefix, or a separate one"
+                ),
+            );
+        }
+    }
+    for service in services.iter().filter(|_| !sources.is_empty()) {
+        let backends = service.backends.iter().map(|backend| (backend.address, "a backend"));
+        let gateway = service.gateway.map(|gateway| (gateway, "the gateway"));
+        let previous = service.previous.map(|previous| (previous.address, "the previous load balancer"));
+        let mut roles =
+            [(service.address, "the VIP")].into_iter().chain(backends).chain(gateway).chain(previous);
+        if let Some((address, role, (prefix, at))) =
+            roles.find_map(|(address, role)| Some((address, role, *sources.get(&address)?)))
+        {
+            let message = format!(
+                "{prefix} contains {address}, which is {role} of service {}: use a prefix in which all addresses are spare",
+                service.name
+            );
+            fail(lines[at], message);
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Rule 14: gives a source to a new connection with source NAT, and claims the source of any other record that is stored.
+
+use super::apply_rule::Resolution;
+use super::packet_context::PacketContext;
+use super::record_lookup::Source;
+use super::select_rule::Step;
+use crate::decide::{Action, Arrival, Decision, DropReason, SourceTables, Verdict};
+use crate::packet::{Packet, PacketKind};
+use crate::source_nat::{Claim, MAX_POOL_SIZE, OCCUPIED, Precedence, SourceKey, number_of};
+use crate::{FlowState, MemberId};
+
+/// Whether [`claim_source`] must complete this decision before it is recorded.
+#[inline(always)]
+pub const fn needs_claim(packet: &Packet, decision: &Decision) -> bool {
+    let forwards_syn =
+        matches!(packet.kind, PacketKind::TcpSyn) && matches!(decision.verdict, Verdict::Forward(_));
+    decision.has_source && (matches!(decision.action, Action::Insert) || forwards_syn)
+}
+
+/// Completes a decision that [needs a claim](needs_claim). Takes the arguments that it was made with. Returns whether the
+/// caller must write the flow's key to the source index, under `claim.source`.
+#[inline(always)]
+pub fn claim_source<T: SourceTables>(
+    context: &PacketContext,
+    claim: &mut Claim,
+    decision: &mut Decision,
+    packet: &Packet,
+    arrival: &Arrival,
+    tables: &T,
+) -> bool {
+    let resolution = Resolution::new(context, packet, arrival, tables);
+    let (env, newest) = (&resolution.facts.env, &context.records.newest);
+    if decision.action != Action::Insert {
+        // Replication has overtaken the SYN, but does not carry its sequence number.
+        if context.step != Step::TakeOver || newest.source != Source::FlowTable || !newest.awaits_answer() {
+            return false;
+        }
+        decision.insert(newest.entry);
+    }
+    // The connection may be from before the service changed its method.
+    let Some(backend) = tables.snat_backend(decision.entry.backend) else { return false };
+    claim.source = SourceKey::new(backend, env.row_number(0) as u16, decision.source);
+    if context.step == Step::Begin {
+        if !allocate(context, claim, decision, tables) {
+            return withdraw(decision, DropReason::NoBackend);
+        }
+        resolution.complete_hand_off(decision);
+    } else if claim.look_up(tables) {
+        if claim.key == decision.key {
+            // The answer may have overtaken a retransmitted SYN.
+            decision.entry.update = decision.entry.update.max(u32::from(!claim.entry.awaits_answer()));
+        } else if Precedence::of_entry(&claim.entry) >= Precedence::of_entry(&decision.entry) {
+            return env.is_syn() && withdraw(decision, DropReason::NotJoined);
+        }
+    }
+    if env.is_syn() && decision.entry.awaits_answer() {
+        decision.entry.requester = MemberId(packet.tcp_sequence);
+    }
+    true
+}
+
+/// Drops the SYN, and records nothing.
+#[inline(always)]
+const fn withdraw(decision: &mut Decision, reason: DropReason) -> bool {
+    (decision.action, decision.event) = (Action::Keep, None);
+    decision.refuse(reason);
+    false
+}
+
+/// Chooses the source number of the record that a SYN has created. Returns false if all are taken.
+///
+/// A client that reuses its tuple keeps its source, and so meets its own socket at the backend, as it would without NAT.
+/// A retransmitted SYN keeps it too, because the answer to the first may be on its way, unless the source is
+/// [occupied](OCCUPIED).
+#[inline(always)]
+fn allocate<T: SourceTables>(
+    context: &PacketContext,
+    claim: &mut Claim,
+    decision: &mut Decision,
+    tables: &T,
+) -> bool {
+    let newest = &context.records.newest;
+    let size = tables.source_pool(decision.service).size;
+    let held = number_of(newest.entry.created_at);
+    claim.source.number = held;
+    let holds = newest.is_some()
+        && newest.entry.backend == decision.entry.backend
+        && held < size
+        && claim.look_up(tables)
+        && claim.key == decision.key;
+    if holds && !newest.awaits_answer() {
+        decision.entry.update = decision.entry.update.max(1);
+    } else {
+        (decision.entry.state, decision.entry.update) = (FlowState::HalfOpen as u8, 0);
+        let first = if holds {
+            held.wrapping_add(u8::from(claim.entry.token == OCCUPIED))
+        } else {
+            (decision.hash >> 40) as u8
+        };
+        if !find_free(claim, decision, first, size, tables) {
+            return false;
+        }
+    }
+    decision.source = claim.source.number;
+    decision.entry.created_at |= u64::from(claim.source.number);
+    true
+}
+
+/// Sets the claim's number to the first one from `first` on that no other flow has. `size` is a power of two.
+#[inline(always)]
+fn find_free<T: SourceTables>(
+    claim: &mut Claim,
+    decision: &Decision,
+    first: u8,
+    size: u8,
+    tables: &T,
+) -> bool {
+    for step in 0..MAX_POOL_SIZE {
+        claim.source.number = first.wrapping_add(step) & size.wrapping_sub(1);
+        if step < size && claim.source.number != 0 && (!claim.look_up(tables) || claim.key == decision.key) {
+            return true;
+        }
+    }
+    false
+}
+
+impl Claim {
+    /// Finds the flow that has the source. An entry of the source index counts only if the flow's record agrees with it.
+    #[inline(always)]
+    pub(super) fn look_up<T: SourceTables>(&mut self, tables: &T) -> bool {
+        tables.read_claim(self)
+            && number_of(self.entry.created_at) == self.source.number
+            && tables.snat_backend(self.entry.backend) == Some(self.source.backend)
+    }
+}

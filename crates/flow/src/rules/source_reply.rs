@@ -1,0 +1,138 @@
+//! Rule 15: decides on a backend's reply to a source address.
+//!
+//! The reply takes the route of rule 2 to a member whose record is current. It never changes an answered record, because
+//! its tuple is easy to guess.
+
+use super::apply_rule::Resolution;
+use super::classify_packet::Env;
+use super::packet_context::PacketContext;
+use super::record_lookup::{Candidate, Source};
+use super::select_rule::Step;
+use crate::decide::{Arrival, Decision, DropReason, Outcome, ServiceMatch, SourceTables, Verdict};
+use crate::key::TCP;
+use crate::nat::Side;
+use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
+use crate::source_nat::{Claim, OCCUPIED, SourceKey};
+use crate::{FlowEntry, FlowState, MemberId, MemberSlot, flow_hash};
+
+/// The most data in a SYN that its answer may acknowledge (TCP Fast Open, RFC 7413).
+const MAX_SYN_DATA: u32 = 1 << 14;
+
+const SYN_ACK: u8 = tcp_flags::SYN | tcp_flags::ACK;
+
+/// Whether the decision has refused a packet that may be a reply to a source address.
+#[inline(always)]
+pub const fn may_be_reply(packet: &Packet, decision: &Decision) -> bool {
+    matches!(decision.verdict, Verdict::Drop(DropReason::NoService))
+        && packet.key.protocol == TCP
+        && matches!(packet.kind, PacketKind::Tcp { .. } | PacketKind::IcmpError)
+        && matches!(packet.fragment, Fragment::Whole)
+}
+
+/// Finds the record and the holders for a packet that [may be a reply](may_be_reply). Takes the arguments that the
+/// decision was made with. Returns whether it is a reply, and [`resolve_reply`] must follow.
+#[inline(always)]
+pub fn gather_reply<T: SourceTables>(
+    context: &mut PacketContext,
+    claim: &mut Claim,
+    decision: &mut Decision,
+    packet: &Packet,
+    arrival: &Arrival,
+    tables: &T,
+) -> bool {
+    let Some(source) = SourceKey::of_reply(&packet.key, tables.pool_size(&packet.key.destination)) else {
+        return false;
+    };
+    claim.source = source;
+    let PacketContext { input, records, holders, .. } = context;
+    (records.newest.source, records.backend_unknown) = (Source::None, false);
+    if claim.look_up(tables) && has_destination(claim, packet, tables) {
+        decision.key = claim.key;
+        if admits(&claim.entry, packet) {
+            records.newest = Candidate { entry: claim.entry, source: Source::FlowTable, idle_time_ms: 0 };
+        } else if claim.entry.awaits_answer()
+            && packet.tcp_flags() & (SYN_ACK | tcp_flags::RST) == tcp_flags::ACK
+        {
+            decision.insert(FlowEntry { token: OCCUPIED, ..claim.entry });
+        }
+    }
+    records.own.source = records.newest.source;
+    decision.hash = flow_hash(input.local.seed, &decision.key);
+    // A row's number is the low bits of its flows' hashes.
+    input.hash = claim.source.row.into();
+    holders.find(&Env { tables, packet, arrival, input }, records);
+    true
+}
+
+/// Whether the reply is sent to the flow's source. It is not if the service's pool has changed.
+#[inline(always)]
+fn has_destination<T: SourceTables>(claim: &Claim, packet: &Packet, tables: &T) -> bool {
+    let ServiceMatch::Service(service) = tables.service(&claim.key) else { return false };
+    let source = tables.source_pool(service.index).source(claim.source.row, claim.source.number);
+    source == Some(Side::Destination.of(&packet.key))
+}
+
+/// Whether the reply can belong to the record's connection. An unanswered record takes only the answer to its own SYN.
+#[inline(always)]
+const fn admits(entry: &FlowEntry, packet: &Packet) -> bool {
+    let flags = packet.tcp_flags();
+    if !entry.awaits_answer() {
+        return entry.flow_state().is_live() || flags & tcp_flags::SYN == 0;
+    }
+    let acknowledged = packet.tcp_acknowledgment.wrapping_sub(entry.requester.0).wrapping_sub(1);
+    flags & tcp_flags::ACK != 0
+        && flags & (tcp_flags::SYN | tcp_flags::RST) != 0
+        && acknowledged <= MAX_SYN_DATA
+}
+
+/// Completes the decision on a reply. Takes the arguments that [`gather_reply`] was called with.
+#[inline(always)]
+pub fn resolve_reply<T: SourceTables>(
+    context: &mut PacketContext,
+    decision: &mut Decision,
+    packet: &Packet,
+    arrival: &Arrival,
+    tables: &T,
+) {
+    context.step = Step::None;
+    context.route = Resolution::new(context, packet, arrival, tables).facts.route();
+    // The barrier lets the verifier merge the paths through the route.
+    Resolution::new(core::hint::black_box(context), packet, arrival, tables).apply_to_reply(decision);
+}
+
+impl<T: SourceTables> Resolution<'_, T> {
+    #[inline(always)]
+    fn apply_to_reply(&self, decision: &mut Decision) {
+        let (env, holders, newest) = (&self.facts.env, self.facts.holders, &self.facts.records.newest);
+        // Both holders must see the answer, because either may have to go on alone.
+        let is_answer = newest.is_some()
+            && env.packet.tcp_flags() & (SYN_ACK | tcp_flags::RST) == SYN_ACK
+            && newest.entry.flow_state() == FlowState::HalfOpen;
+        if is_answer && newest.awaits_answer() {
+            decision.insert(FlowEntry { update: 1, token: 0, requester: MemberId(0), ..newest.entry });
+        }
+        // The hand-off does not carry the client's tuple, so it names the last member that could translate the reply.
+        let fallback = match env.arrival.bypassed {
+            Some(id) if env.arrival.known => env.tables.slot_of(id),
+            _ => MemberSlot::NONE,
+        };
+        let is_current = holders.is_holder && self.route.has_authority && !newest.is_stale() && !is_answer;
+        let is_last = !self.route.next.is_some() || env.is_local(fallback);
+        if newest.is_some() && (is_current || is_last) {
+            return decision.end(Verdict::ToClient, Outcome::NatReply);
+        }
+        let to = if is_last { fallback } else { self.route.next.to };
+        if !to.is_some() || env.is_local(to) || env.arrival.hops > super::MAX_HAND_OFFS {
+            return self.end_unknown(decision, DropReason::NoService);
+        }
+        let outcome =
+            if holders.is_holder && !newest.is_some() { Outcome::Asked } else { Outcome::HandedOff };
+        self.hand_off(decision, to, outcome);
+        self.complete_hand_off(decision);
+        if let Verdict::HandOff(hand_off) = &mut decision.verdict
+            && !newest.is_some()
+        {
+            (hand_off.bypassed, hand_off.known) = (fallback, fallback.is_some());
+        }
+    }
+}

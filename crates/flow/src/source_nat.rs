@@ -1,0 +1,179 @@
+//! The sources that source NAT gives to flows (docs/contributing/design/source-nat.md).
+//!
+//! A flow's source port is the number of its row, so any member finds the holders of a reply's record. The flows of one
+//! row and backend differ by their *source number*, which selects an address of the service's [`SourcePool`].
+
+use crate::entry::{FlowEntry, FlowState, NO_ENTRY, site_of};
+use crate::nat::{Endpoint, Side};
+use crate::{FlowKey, Record};
+
+/// The ports below this one are privileged, and some servers trust them.
+const FIRST_PORT: u16 = 1 << 10;
+
+/// The largest pool.
+pub const MAX_POOL_SIZE: u8 = 16;
+
+/// The [`FlowEntry::token`] of an unanswered record whose backend has another connection's socket at that source.
+pub(crate) const OCCUPIED: u16 = 1;
+
+/// A service's source addresses: an aligned block of 8 or 16.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(C, align(8))]
+pub struct SourcePool {
+    /// The first address, IPv4-mapped for IPv4.
+    pub first: [u8; 16],
+    /// The number of addresses, or 0 if the service has no pool.
+    pub size: u8,
+    /// Padding, always zero.
+    pub reserved: [u8; 7],
+}
+
+impl SourcePool {
+    /// The pool of a service without source NAT.
+    pub const NONE: Self = Self::new([0; 16], 0);
+
+    /// The pool of `size` addresses from `first` on.
+    pub const fn new(first: [u8; 16], size: u8) -> Self {
+        Self { first, size, reserved: [0; 7] }
+    }
+
+    /// The source of the flow with this row and source number, if the pool has that number.
+    ///
+    /// A row that would get a privileged port uses the first address instead, and has the number in its port.
+    #[inline(always)]
+    pub const fn source(&self, row: u16, number: u8) -> Option<Endpoint> {
+        if number == 0 || number >= self.size {
+            return None;
+        }
+        let (offset, port) = if row < FIRST_PORT { (0, row | (number as u16) << 10) } else { (number, row) };
+        let mut address = self.first;
+        address[15] |= offset;
+        Some(Endpoint { address, port: port.to_be_bytes() })
+    }
+}
+
+/// A source on one backend, which at most one flow may use: the key of a forwarder's *source index*.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[repr(C, align(8))]
+pub struct SourceKey {
+    /// The backend's address and port.
+    pub backend: Endpoint,
+    /// The flow's row.
+    pub row: u16,
+    /// The flow's source number.
+    pub number: u8,
+    /// Padding, always zero.
+    pub reserved: [u8; 3],
+}
+
+const _: () = assert!(size_of::<SourceKey>() == 24 && size_of::<SourcePool>() == 24);
+
+impl SourceKey {
+    /// The key of this source.
+    #[inline(always)]
+    pub const fn new(backend: Endpoint, row: u16, number: u8) -> Self {
+        Self { backend, row, number, reserved: [0; 3] }
+    }
+
+    /// The source that a reply is sent to, whose destination is in a pool of `pool_size` addresses. This inverts
+    /// [`SourcePool::source`].
+    #[inline(always)]
+    pub const fn of_reply(reply: &FlowKey, pool_size: u8) -> Option<Self> {
+        let port = u16::from_be_bytes(reply.destination_port);
+        let (row, number) = match reply.destination[15] & pool_size.wrapping_sub(1) {
+            0 => (port & (FIRST_PORT - 1), (port >> 10) as u8),
+            offset => (port, offset),
+        };
+        if port < FIRST_PORT || number >= pool_size {
+            return None;
+        }
+        Some(Self::new(Side::Source.of(reply), row, number))
+    }
+}
+
+/// The source number in a record's creation time, or 0 if it has none. The bits are those that name a site with
+/// `owner_site = "entry"`, which rules source NAT out.
+#[inline(always)]
+pub const fn number_of(created_at: u64) -> u8 {
+    site_of(created_at)
+}
+
+/// Whether a backend has answered the SYN of a record with this state and update counter. Until it has, the socket at the
+/// record's source may be an earlier connection's.
+#[inline(always)]
+pub const fn is_answered(state: FlowState, update: u32) -> bool {
+    !matches!(state, FlowState::HalfOpen) || update != 0
+}
+
+/// Orders the flows that claim one source. The greater one has it: an answered flow, and of two such the later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Precedence(bool, u64);
+
+impl Precedence {
+    /// The precedence of a flow table entry.
+    #[inline(always)]
+    pub const fn of_entry(entry: &FlowEntry) -> Self {
+        Self(is_answered(entry.flow_state(), entry.update), entry.created_at)
+    }
+
+    /// The precedence of a record.
+    pub const fn of_record(record: &Record) -> Self {
+        Self(is_answered(record.state, record.update), record.created_at)
+    }
+}
+
+/// A source, and the flow that the source index names for it. It is scratch memory, like a
+/// [`PacketContext`](crate::rules::PacketContext).
+#[derive(Clone, Copy, Debug)]
+#[repr(C)]
+pub struct Claim {
+    /// The source.
+    pub source: SourceKey,
+    /// The flow.
+    pub key: FlowKey,
+    /// The flow's entry in the flow table.
+    pub entry: FlowEntry,
+}
+
+impl Claim {
+    /// A claim that has not been looked up.
+    pub const NEW: Self = Self {
+        source: SourceKey::new(Endpoint { address: [0; 16], port: [0; 2] }, 0, 0),
+        key: FlowKey::NONE,
+        entry: NO_ENTRY,
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+    use crate::key::{TCP, mapped};
+
+    #[test]
+    fn each_source_is_unique_and_unprivileged_and_a_reply_names_it() {
+        let backend = Endpoint { address: mapped([10, 0, 2, 21]), port: [0, 80] };
+        for (last, size) in [(8, 8), (240, 16)] {
+            let pool = SourcePool::new(mapped([10, 0, 3, last]), size);
+            let mut seen = HashSet::new();
+            for (row, number) in (0..=u16::MAX).flat_map(|row| (1..size).map(move |number| (row, number))) {
+                let source = pool.source(row, number).unwrap();
+                assert!(seen.insert(source) && u16::from_be_bytes(source.port) >= 1024);
+                assert!((last..=last + (size - 1)).contains(&source.address[15]));
+                let reply = FlowKey {
+                    source: backend.address,
+                    source_port: backend.port,
+                    destination: source.address,
+                    destination_port: source.port,
+                    protocol: TCP,
+                    ..FlowKey::NONE
+                };
+                assert_eq!(SourceKey::of_reply(&reply, size), Some(SourceKey::new(backend, row, number)));
+                assert_eq!(SourceKey::of_reply(&reply, 0), None);
+                assert_eq!(SourceKey::of_reply(&FlowKey { destination_port: [0, 22], ..reply }, size), None);
+            }
+            assert_eq!([0, size].map(|number| pool.source(2000, number)), [None; 2]);
+        }
+    }
+}

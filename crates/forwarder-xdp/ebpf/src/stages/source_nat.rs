@@ -1,0 +1,159 @@
+//! The stages of source NAT: the claim of a record's source, and the decision on a reply.
+
+use core::hint::black_box;
+
+use aya_ebpf::bindings::xdp_action::XDP_DROP;
+use aya_ebpf::macros::xdp;
+use aya_ebpf::programs::XdpContext;
+use phalanx_flow::decide::{SourceTables, Tables as _};
+use phalanx_flow::encap::{EncapError, check_mtu_and_ttl};
+use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
+use phalanx_flow::packet::Packet;
+use phalanx_flow::rules::{claim_source, gather_reply, resolve_reply};
+use phalanx_flow::source_nat::{Claim, SourcePool};
+use phalanx_flow::{BackendIndex, Method};
+
+use super::decide::finish;
+use super::nat_reply::{egress, find_route, punt, send};
+use super::send::{backend, is_translatable};
+use super::{counters, header, tail_call, work};
+use crate::abi::{Header, LOOPBACK, picks_key, punt, stage};
+use crate::decision_tables::View;
+use crate::flow_keys::in_map;
+use crate::maps::{SOURCE_INDEX, SOURCE_POOLS, Work};
+use crate::packet_access::{XdpFrame, read};
+use crate::{flow_tables, half_open_table, services};
+
+/// Keeps these routes apart from those of NAT replies, whose presence in the cache says that the destination is a client.
+const CACHE_SCOPE: u32 = u32::MAX;
+
+/// Completes a decision that needs a claim.
+#[xdp]
+#[inline(always)]
+pub fn phalanx_claim(ctx: XdpContext) -> u32 {
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
+    if claim_source(&work.context, &mut work.claim, &mut work.decision, &work.packet, &work.arrival, &view)
+        && SOURCE_INDEX.insert(&work.claim.source, &work.decision.key, flow_tables::ANY).is_err()
+    {
+        counters.table_full = counters.table_full.wrapping_add(1);
+    }
+    // The barrier lets the verifier merge the paths through the claim.
+    finish(&ctx, counters, black_box(work))
+}
+
+/// Runs the first half of the decision on a packet that may be a reply.
+#[xdp]
+#[inline(always)]
+pub fn phalanx_gather_reply(ctx: XdpContext) -> u32 {
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
+    if gather_reply(
+        &mut work.context,
+        &mut work.claim,
+        &mut work.decision,
+        &work.packet,
+        &work.arrival,
+        &view,
+    ) {
+        return tail_call(&ctx, counters, stage::RESOLVE_REPLY);
+    }
+    finish(&ctx, counters, work)
+}
+
+/// Runs the second half.
+#[xdp]
+#[inline(always)]
+pub fn phalanx_resolve_reply(ctx: XdpContext) -> u32 {
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
+    resolve_reply(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view);
+    // The barrier lets the verifier merge the paths through the decision.
+    finish(&ctx, counters, black_box(work))
+}
+
+/// Translates a reply, and sends it to the client of the decision's key.
+#[xdp]
+#[inline(always)]
+pub fn phalanx_to_client(ctx: XdpContext) -> u32 {
+    // SAFETY: the program has taken no other reference.
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (frame, packet, flow) = (&mut XdpFrame { ctx: &ctx }, &work.packet, &work.decision.key);
+    if ctx.ingress_ifindex() as u32 != LOOPBACK
+        && is_translatable(frame, packet, in_map(&packet.key))
+        && let ends = [&flow.destination, &flow.source]
+        && let Some(route) = find_route(&ctx, counters, header, work, ends, CACHE_SCOPE, true)
+        && egress(&ctx, route).is_some()
+        && translate(frame, packet, Side::Destination, &Side::Source.of(flow), route.mtu()).is_ok()
+        && let Some(action) = send(&ctx, counters, packet, &Side::Destination.of(flow), route)
+    {
+        return action;
+    }
+    punt(&ctx, counters, work, punt::TO_CLIENT)
+}
+
+/// Translates the first of a packet's two sides. If the packet cannot be forwarded, it fails with the frame unchanged.
+#[inline(always)]
+pub(super) fn translate(
+    frame: &mut XdpFrame<'_>,
+    packet: &Packet,
+    side: Side,
+    to: &Endpoint,
+    mtu: u16,
+) -> Result<(), EncapError> {
+    check_mtu_and_ttl(packet, mtu)?;
+    nat::translate(frame, packet, side, to, Checksum::Complete)
+}
+
+/// Returns the source that the packet gets on its way to the backend.
+#[inline(always)]
+pub(super) fn source_of(header: &'static Header, work: &Work) -> Option<Endpoint> {
+    let (view, decision) = (View::<false>::new(header, work.plan, 0, [0; 5], &work.lookups), &work.decision);
+    let row = view.row_of(&decision.key, decision.hash, 0);
+    view.source_pool(decision.service).source(row as u16, decision.source)
+}
+
+impl SourceTables for View<'_, false> {
+    #[inline(always)]
+    fn source_pool(&self, service: u32) -> SourcePool {
+        // SAFETY: the active plan's entries are never changed.
+        unsafe { SOURCE_POOLS.get(&picks_key(self.plan, service)) }.copied().unwrap_or(SourcePool::NONE)
+    }
+
+    #[inline(always)]
+    fn pool_size(&self, address: &[u8; 16]) -> u8 {
+        services::find_address(address, self.plan).map_or(0, |value| value.index as u8)
+    }
+
+    #[inline(always)]
+    fn snat_backend(&self, index: BackendIndex) -> Option<Endpoint> {
+        let backend = backend(self.plan, index).filter(|backend| backend.method == Method::Snat as u8)?;
+        Some(Endpoint { address: read(&backend.address), port: backend.port_be })
+    }
+
+    /// Unlike [`flow`](phalanx_flow::decide::Tables::flow), this leaves the lookup results of the packet's own flow alone.
+    #[inline(always)]
+    fn read_claim(&self, claim: &mut Claim) -> bool {
+        // SAFETY: the kernel keeps the element's memory valid. If it is reused during the read, the key names no flow
+        // that has this source.
+        let Some(key) = (unsafe { SOURCE_INDEX.get(&claim.source) }) else { return false };
+        claim.key = *key;
+        if let Some(entry) = flow_tables::find_in_map(&claim.key) {
+            // SAFETY: the kernel keeps the element's memory valid. Other CPUs may write individual fields concurrently.
+            claim.entry = unsafe { *entry };
+        } else {
+            let Some((entry, _)) = half_open_table::find(self.header, &claim.key) else { return false };
+            claim.entry = entry;
+        }
+        // The barrier lets the verifier merge the paths through the tables.
+        black_box(claim);
+        true
+    }
+}

@@ -1,0 +1,65 @@
+//! The daemon's side of the source index in the kernel: claims for replicated records, and the scan for unused entries.
+
+use std::sync::atomic::Ordering;
+
+use phalanx_flow::source_nat::SourceKey;
+use phalanx_flow::{FlowKey, Record};
+use phalanx_forwarder::FlowTable as _;
+use phalanx_forwarder::engine::SourceIndex;
+
+use crate::maps::now_ms;
+use crate::{XdpForwarder, lock};
+
+/// The pause after a batch with few unused entries.
+const BATCH_PAUSE_MS: u64 = 1_000;
+/// The pause after a scan. The sources of ended connections are free in the meantime.
+const SCAN_PAUSE_MS: u64 = 5_000;
+
+/// The position of the scan.
+#[derive(Debug, Default)]
+pub(crate) struct SourceScan {
+    cursor: Option<u32>,
+    next_ms: u64,
+}
+
+impl SourceIndex for XdpForwarder {
+    fn indexed(&self, source: &SourceKey) -> Option<FlowKey> {
+        self.maps.source_index.get(source).ok().flatten()
+    }
+
+    fn index(&self, source: &SourceKey, key: &FlowKey) {
+        if self.maps.source_index.put(source, key).is_err() {
+            self.table_full.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn take_indexed(&self, source: &SourceKey) -> Option<FlowKey> {
+        self.maps.source_index.take(source).ok().flatten()
+    }
+
+    fn stored(&self, key: &FlowKey) -> Option<Record> {
+        self.get(key)
+    }
+}
+
+impl XdpForwarder {
+    /// Removes the unused entries from one batch, if one is due.
+    pub(crate) fn scan_sources(&self) {
+        let (mut scan, plan, now_ms) = (lock(&self.source_scan), self.engine.plan(), now_ms());
+        if now_ms < scan.next_ms || !plan.has_sources() || !self.installed.load(Ordering::Relaxed) {
+            return;
+        }
+        let (mut entries, mut removed) = (0_u32, 0_u32);
+        let next = self.maps.source_index.batch(scan.cursor, &mut |source, key| {
+            entries += 1;
+            removed += u32::from(self.remove_unused(&plan, source, key));
+        });
+        scan.cursor = next.ok().flatten();
+        scan.next_ms = match scan.cursor {
+            None => now_ms + SCAN_PAUSE_MS,
+            // The scan keeps up with short connections.
+            Some(_) if removed > entries / 4 => now_ms,
+            Some(_) => now_ms + BATCH_PAUSE_MS,
+        };
+    }
+}

@@ -1,0 +1,124 @@
+//! The source index, which leads from a source on a backend to the flow that has it.
+//!
+//! An entry counts only while the flow's record agrees with it. Removing a record therefore needs no change here, and a
+//! scan removes the unused entries later.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use hashbrown::HashMap;
+use phalanx_flow::source_nat::{Precedence, SourceKey};
+use phalanx_flow::{FlowKey, Record, Upserted};
+
+use super::{CompiledPlan, Engine, lock};
+
+const SHARDS: usize = 64;
+
+/// The time between the scans of two shards.
+const SCAN_STEP_MS: u64 = 250;
+
+/// A forwarder's source index and flow table, as the daemon changes them. Packets may change both at any time.
+pub trait SourceIndex {
+    /// The flow that the source index names.
+    fn indexed(&self, source: &SourceKey) -> Option<FlowKey>;
+    /// Inserts or replaces an entry.
+    fn index(&self, source: &SourceKey, key: &FlowKey);
+    /// Removes an entry, and returns it.
+    fn take_indexed(&self, source: &SourceKey) -> Option<FlowKey>;
+    /// The flow table's record of a flow.
+    fn stored(&self, key: &FlowKey) -> Option<Record>;
+
+    /// The flow's record, if it has this source.
+    fn user(&self, plan: &CompiledPlan, source: &SourceKey, key: &FlowKey) -> Option<Record> {
+        self.stored(key).filter(|record| plan.source_key(record) == Some(*source))
+    }
+
+    /// Claims the sources of those records that the flow table has just stored.
+    fn claim_all(&self, plan: &CompiledPlan, records: &[Record], results: &[Upserted]) {
+        for (record, _) in records.iter().zip(results).filter(|(_, result)| **result == Upserted::Applied) {
+            self.claim(plan, record);
+        }
+    }
+
+    /// Claims a record's source, unless a flow with a higher precedence has it.
+    fn claim(&self, plan: &CompiledPlan, record: &Record) {
+        let Some(source) = plan.source_key(record) else { return };
+        let indexed = self.indexed(&source);
+        if indexed == Some(record.key) {
+            return;
+        }
+        let rival = indexed.and_then(|key| self.user(plan, &source, &key));
+        if rival.is_none_or(|rival| Precedence::of_record(&rival) < Precedence::of_record(record)) {
+            self.index(&source, &record.key);
+        }
+    }
+
+    /// Removes an entry that a scan has read, unless its flow has the source. Returns whether it was unused.
+    fn remove_unused(&self, plan: &CompiledPlan, source: &SourceKey, key: &FlowKey) -> bool {
+        let is_unused = self.user(plan, source, key).is_none();
+        // A SYN may claim the source between the test and the removal.
+        if is_unused
+            && let Some(record) = self.take_indexed(source).and_then(|key| self.user(plan, source, &key))
+        {
+            self.claim(plan, &record);
+        }
+        is_unused
+    }
+}
+
+/// The source index in user space.
+#[derive(Debug)]
+pub(super) struct SourceShards {
+    shards: [Mutex<HashMap<SourceKey, FlowKey>>; SHARDS],
+    /// The last step of the scan, in [`SCAN_STEP_MS`].
+    scanned: AtomicU64,
+}
+
+impl SourceShards {
+    pub(super) fn new() -> Self {
+        Self { shards: std::array::from_fn(|_| Mutex::default()), scanned: AtomicU64::new(0) }
+    }
+
+    fn of(&self, source: &SourceKey) -> &Mutex<HashMap<SourceKey, FlowKey>> {
+        &self.shards[usize::from(source.row) % SHARDS]
+    }
+}
+
+impl SourceIndex for Engine {
+    #[inline]
+    fn indexed(&self, source: &SourceKey) -> Option<FlowKey> {
+        lock(self.sources.of(source)).get(source).copied()
+    }
+
+    fn index(&self, source: &SourceKey, key: &FlowKey) {
+        lock(self.sources.of(source)).insert(*source, *key);
+    }
+
+    fn take_indexed(&self, source: &SourceKey) -> Option<FlowKey> {
+        lock(self.sources.of(source)).remove(source)
+    }
+
+    fn stored(&self, key: &FlowKey) -> Option<Record> {
+        self.get(key)
+    }
+}
+
+impl Engine {
+    /// Removes the unused entries from the shards that are due.
+    pub(super) fn scan_sources(&self) {
+        let (step, plan) = (self.now_ms() / SCAN_STEP_MS, self.plan());
+        let last = self.sources.scanned.swap(step, Ordering::Relaxed);
+        for step in (last + 1..=step).take(SHARDS) {
+            let shard = &self.sources.shards[step as usize % SHARDS];
+            let entries: Vec<_> = lock(shard).iter().map(|(source, key)| (*source, *key)).collect();
+            for (source, key) in &entries {
+                self.remove_unused(&plan, source, key);
+            }
+        }
+    }
+
+    /// The number of entries in the source index, including unused ones.
+    pub fn indexed_sources(&self) -> usize {
+        self.sources.shards.iter().map(|shard| lock(shard).len()).sum()
+    }
+}

@@ -61,6 +61,10 @@ pub fn gather_reply<T: SourceTables>(
     // A row's number is the low bits of its flows' hashes.
     input.hash = claim.source.row.into();
     holders.find(&Env { tables, packet, arrival, input }, records);
+    // Half-open records do not move with their row, so the holders may not know of this one.
+    if claim.entry.flow_state() == FlowState::HalfOpen && !holders.is_holder && arrival.hops == 0 {
+        (records.newest.source, records.own.source) = (Source::None, Source::None);
+    }
     true
 }
 

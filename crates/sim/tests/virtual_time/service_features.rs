@@ -1,4 +1,4 @@
-//! Random seeds with NAT and with client affinity.
+//! Random seeds with both kinds of NAT and with client affinity.
 
 use phalanx_sim::fault_detection;
 use phalanx_sim::faults::Fault;
@@ -19,6 +19,28 @@ fn every_planted_fault_is_caught() {
     let nat = Fault::NAT.map(|fault| (fault, "translates", Options { nat: true, ..Options::default() }));
     let affinity = (Fault::AffinityIgnored, "affinity", Options { affinity: true, ..Options::default() });
     for (fault, checker, options) in nat.into_iter().chain([affinity]) {
+        let shows = |seed| fault_detection::caught_in(seed, fault, options).contains(checker);
+        assert!((0..50).any(shows), "{} passes {checker}", fault.name());
+    }
+}
+
+#[test]
+fn source_nat_passes_all_checkers() {
+    let plain = Options { snat: true, ..Options::default() };
+    assert_no_violations(0..20, plain);
+    assert_no_violations(20..30, Options { affinity: true, mixed: true, ..plain });
+    // A SYN-ACK enters at a member that has kept the half-open record from before a partition healed.
+    assert_no_violations(638..639, plain);
+}
+
+#[test]
+fn every_planted_fault_of_source_nat_is_caught() {
+    let plain = Options { snat: true, ..Options::default() };
+    for (fault, checker, options) in [
+        (Fault::AnswerNotAwaited, "private", Options { harsh: true, ..plain }),
+        (Fault::SourceNotClaimed, "sticky", plain),
+        (Fault::SynSkipsBackup, "sticky", Options { calm: true, ..plain }),
+    ] {
         let shows = |seed| fault_detection::caught_in(seed, fault, options).contains(checker);
         assert!((0..50).any(shows), "{} passes {checker}", fault.name());
     }

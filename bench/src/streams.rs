@@ -74,14 +74,15 @@ impl Testbed {
             }
             Balancer::Haproxy => helper = Some(start_haproxy(&site)?),
             Balancer::Phalanx { method } => {
-                if method == "nat" {
+                if method.ends_with("nat") {
                     route_replies(&site)?;
                 } else if method == "gue" {
                     let mut decap = Command::new(program);
                     helper = Some(KillOnDrop(site.world.backends[0].netns.spawn(decap.arg("decap"))?));
                 }
+                let source = if method == "snat" { "source = \"192.0.2.224/28\"" } else { "" };
                 site.start(
-                    &site.service("stream", SERVICE_PORT, "").replace("\"l2\"", &format!("{method:?}")),
+                    &site.service("stream", SERVICE_PORT, source).replace("\"l2\"", &format!("{method:?}")),
                 );
             }
         }
@@ -105,6 +106,13 @@ impl Testbed {
         let cpu = (self.cpu()? - before) / times.len() as u32;
         times.sort_unstable();
         Ok((times, cpu))
+    }
+
+    /// Opens one connection after another for `time`, each for one round trip. Returns the CPU time for each.
+    pub fn connections(&self, time: Duration) -> Result<Duration> {
+        let (before, target) = (self.cpu()?, self.target);
+        let count = self.site.client().enter(|| endpoints::connections(target, time))??;
+        Ok((self.cpu()? - before) / count)
     }
 
     fn connect(&self) -> Result<TcpStream> {

@@ -13,7 +13,7 @@ const REFERENCES: [(&str, Balancer); 3] =
 /// The positions of the references among the rows.
 const WIRES: usize = 0;
 const DNAT: usize = 1;
-const METHODS: [&str; 3] = ["l2", "nat", "gue"];
+const METHODS: [&str; 4] = ["l2", "nat", "snat", "gue"];
 
 /// The results of one turn.
 struct Turn {
@@ -22,6 +22,7 @@ struct Turn {
     /// The sorted round-trip times.
     times: Vec<Duration>,
     cpu_per_round_trip: Duration,
+    cpu_per_connection: Duration,
 }
 
 pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
@@ -62,6 +63,7 @@ fn compare(options: &Options, candidates: &[Candidate]) -> Result<()> {
         "added RTT, µs: p50",
         "p99",
         "CPU µs/round trip",
+        "CPU µs/connection",
     ];
     table::print(
         &format!("streams: one TCP connection, in the network for {}", forwarder.as_str()),
@@ -75,7 +77,7 @@ fn turn(testbed: &Testbed, time: Duration) -> Result<Turn> {
     let transfers =
         [testbed.transfer(Direction::Upload, time)?, testbed.transfer(Direction::Download, time)?];
     let (times, cpu_per_round_trip) = testbed.round_trips(time)?;
-    Ok(Turn { transfers, times, cpu_per_round_trip })
+    Ok(Turn { transfers, times, cpu_per_round_trip, cpu_per_connection: testbed.connections(time)? })
 }
 
 /// Each figure is the median of the rounds, and a comparison is made within each round.
@@ -95,5 +97,6 @@ fn row(name: &str, at: usize, rounds: &[Vec<Turn>]) -> Vec<String> {
         row.push(figure(0, &|round| micros(&round[at]) - micros(&round[WIRES])));
     }
     row.push(figure(0, &|round| round[at].cpu_per_round_trip.as_secs_f64() * 1e6));
+    row.push(figure(0, &|round| round[at].cpu_per_connection.as_secs_f64() * 1e6));
     row
 }

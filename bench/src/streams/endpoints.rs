@@ -1,7 +1,7 @@
 //! The client and the server. The client's first byte selects what the server does.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 /// The size of each read and write, as with iperf3.
@@ -93,4 +93,17 @@ pub(super) fn round_trips(mut stream: TcpStream, time: Duration) -> io::Result<V
         std::thread::sleep(PAUSE);
     }
     Ok(times)
+}
+
+/// Opens and closes connections without a pause, each with one round trip. Returns their number, which is at least one.
+pub(super) fn connections(server: SocketAddr, time: Duration) -> io::Result<u32> {
+    let (start, mut count) = (Instant::now(), 0);
+    while count == 0 || start.elapsed() < time {
+        let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(&[ECHO])?;
+        stream.read_exact(&mut [0])?;
+        count += 1;
+    }
+    Ok(count)
 }

@@ -104,8 +104,13 @@ async fn is_closed(address: SocketAddr, timeout: Duration) -> bool {
 /// Lists why a running backend may not answer on the VIP. From a member, these causes all look the same.
 pub fn silent_vip_causes(backend: BackendId) -> String {
     let missing = if backend.method == Method::L2 as u8 { "the VIP" } else { "the VIP or its tunnel" };
+    let decap = if backend.method == Method::L2 as u8 {
+        ""
+    } else {
+        ", or `phalanx decap` where the kernel has no tunnel"
+    };
     format!(
-        "if it lacks {missing}, run `phalanx backend-setup` on it; if that changes nothing, a firewall drops the packets, \
+        "if it lacks {missing}, run `phalanx backend-setup` on it{decap}; if that changes nothing, a firewall drops the packets, \
          the network filters replies from the VIP, or the backend has no route for them"
     )
 }

@@ -122,7 +122,7 @@ fn terms_of_keepalived_and_ipvs_are_translated() {
         ("ipip", "gatewaying", "write \"l2\"."),
         ("ipip", "NAT", "write \"nat\""),
         ("ipip", "masq", "write \"nat\"."),
-        ("ipip", "FULLNAT", "source NAT is not supported"),
+        ("ipip", "FULLNAT", "write \"snat\"."),
         ("port = 80", "port = 80\npersistence_timeout = 50", "\"client\" and affinity_timeout"),
         ("port = 80", "port = 80\nbalance = \"leastconn\"", "least_connections"),
         ("port = 80", "port = 80\naffinity = \"ClientIP\"", "write \"client\"."),

@@ -373,3 +373,51 @@ fn settings_that_spread_load_are_refused_where_they_cannot_work() {
         assert_refused(&[&lines.join("\n")], field, words);
     }
 }
+
+const SNAT: &str = "method = \"snat\"\nsource = \"10.0.2.224/28\"\nbackend = [{ address = \"10.0.2.21\" }]";
+
+#[test]
+fn source_nat_services_may_share_their_prefix_and_their_backends() {
+    let services = good(&file(&[SNAT, &format!("address = \"192.0.2.2\"\n{SNAT}")])).services;
+    assert_eq!(
+        services[1].backend_id(&services[1].backends[0]),
+        BackendId::new([10, 0, 2, 21].into(), Method::Snat, 80)
+    );
+    assert_eq!(services[0].source_addresses().count(), 16);
+    let capacity = services[0].describe_source_capacity().unwrap();
+    assert!(capacity.ends_with("about 310000 open connections, or 4070 new ones per second"), "{capacity}");
+    // The prefix keeps the open connections after a change of method.
+    assert_eq!(service(&SNAT.replace("snat", "l2")).describe_source_capacity(), None);
+}
+
+#[test]
+fn unusable_source_prefix_is_refused() {
+    for (from, to, words) in [
+        ("source = \"10.0.2.224/28\"", "", "10.0.2.224/28"),
+        ("/28", "/27", "8 or 16 addresses"),
+        ("/28", "", "8 or 16 addresses"),
+        ("224/28", "230/28", "write \"10.0.2.224/28\""),
+        ("10.0.2.224/28", "127.0.0.16/28", "cannot reply"),
+        ("10.0.2.224/28", "2001:db8::/124", "address family"),
+        ("10.0.2.224/28", "10.0.1.8/29", "a member's address"),
+        ("10.0.2.224/28", "10.0.2.16/29", "10.0.2.21, which is a backend"),
+        ("10.0.2.224/28", "192.0.2.0/29", "the VIP of service s0"),
+        ("backend =", "protocol = \"udp\"\nbackend =", "needs TCP"),
+        ("backend =", "previous = \"10.0.1.9\"\nbackend =", "previous"),
+    ] {
+        assert_refused(&[&SNAT.replace(from, to)], "source", words);
+    }
+    assert_refused(
+        &[SNAT, &format!("port = 81\n{}", SNAT.replace("224/28", "232/29"))],
+        "source",
+        "overlaps",
+    );
+    for (lines, words) in [
+        ("scoring = \"crc8-highest\"", "256 rows"),
+        ("owner_site = \"entry\"\nsites = [\"default\"]", "where its connection entered"),
+    ] {
+        let errors =
+            parse(&file(&[SNAT]).replace("[cluster]", &format!("[cluster]\n{lines}"))).expect_err(words);
+        assert!(errors.iter().any(|error| error.message.contains(words)), "{errors:?}");
+    }
+}

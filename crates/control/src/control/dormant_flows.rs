@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx_flow::Record;
+use phalanx_flow::{Method, Record};
 use phalanx_membership::MemberView;
 
 use super::Control;
@@ -94,9 +94,13 @@ impl Control {
         if is_complete {
             *scan = None;
         }
-        // A connection on its hashed backend survives the loss of its record.
+        // A connection on its hashed backend survives the loss of its record, unless it has a translated source.
         let is_hashed = |record: &Record| {
-            self.planner.hashed_backend(&record.key).is_some_and(|(_, hashed)| hashed == Some(record.backend))
+            !record.backend.uses(Method::Snat)
+                && self
+                    .planner
+                    .hashed_backend(&record.key)
+                    .is_some_and(|(_, hashed)| hashed == Some(record.backend))
         };
         candidates.sort_by_cached_key(|record| (is_hashed(record), record.idle_ms, record.key));
         true

@@ -40,6 +40,7 @@ mod record_aging;
 mod removed_backends;
 mod service_changes;
 mod short_connections;
+mod source_usage;
 mod stale_records;
 mod takeover;
 mod terminated_backends;

@@ -75,3 +75,28 @@ fn packet_without_a_flow_is_refused() {
         Err(EncapError::NoRoom)
     );
 }
+
+#[test]
+fn mss_of_a_syn_leaves_room_for_a_hand_off() {
+    use etherparse::TcpOptionElement::{MaximumSegmentSize, Noop};
+
+    let room = 1500 - 40 - hand_off_overhead(6);
+    for (options, mtu, expected) in [
+        (&[MaximumSegmentSize(1460)][..], 1500, [MaximumSegmentSize(room)].to_vec()),
+        (&[MaximumSegmentSize(1460)], 1600, [MaximumSegmentSize(1460)].to_vec()),
+        (&[MaximumSegmentSize(536)], 1500, [MaximumSegmentSize(536)].to_vec()),
+        (&[Noop, Noop, Noop, Noop], 1500, [Noop, Noop, Noop, Noop].to_vec()),
+    ] {
+        let syn = |options: &[_]| {
+            let builder =
+                etherparse::PacketBuilder::ipv4([10, 0, 0, 1], [10, 0, 0, 2], 64).tcp(1234, 80, 7, 1000);
+            let mut bytes = Vec::new();
+            builder.syn().options(options).unwrap().write_to_vec(&mut bytes, &[]).unwrap();
+            bytes
+        };
+        let mut bytes = syn(options);
+        let (packet, length) = (parse(&bytes[..], Link::Ip).unwrap(), bytes.len());
+        clamp_mss(&mut FrameBuf::new(&mut bytes, 0, length).unwrap(), &packet, mtu, Checksum::Complete);
+        assert_eq!(bytes, syn(&expected), "{options:?} with MTU {mtu}");
+    }
+}

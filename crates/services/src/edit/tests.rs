@@ -250,6 +250,18 @@ fn nat_backend_of_another_service_is_refused_and_moving_it_is_a_risk() {
 }
 
 #[test]
+fn new_source_prefix_is_a_risk_and_a_new_method_is_not() {
+    let mut member = Member::new(1);
+    let snat = MAIL.replace("\"ipip\"", "\"snat\"\nsource = \"10.0.2.224/28\"");
+    assert_eq!(member.risks(apply(&snat, false)), []);
+    member.commit(apply(&snat, false));
+    assert_eq!(member.risks(apply(&snat.replace("snat", "ipip"), false)), []);
+    for changed in [&*snat.replace("/28", "/29"), MAIL] {
+        assert_eq!(member.risks(apply(changed, false)), [Risk::SourceChanged]);
+    }
+}
+
+#[test]
 fn range_keeps_its_identity_and_must_not_overlap_either_source() {
     let mut member = Member::new(1);
     let range = |ports: &str| MAIL.replace("25", &format!("\"{ports}\""));

@@ -4,7 +4,7 @@ mod checks;
 pub(crate) mod connections;
 mod failures;
 mod kinds;
-mod postgresql;
+pub(crate) mod postgresql;
 mod protocols;
 mod reloads;
 mod spares;

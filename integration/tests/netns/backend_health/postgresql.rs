@@ -21,10 +21,10 @@ const CHECK_PORT: u16 = 8008;
 const SLACK: Duration = Duration::from_secs(2);
 
 /// A server that trusts all clients. It stops when dropped.
-struct Server(Child);
+pub(crate) struct Server(Child);
 
 impl Server {
-    fn start(netns: &Netns, directory: &Path) -> Self {
+    pub(crate) fn start(netns: &Netns, directory: &Path) -> Self {
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed");
         let programs: PathBuf =
             versions.flatten().map(|version| version.path().join("bin")).max().expect("a version");

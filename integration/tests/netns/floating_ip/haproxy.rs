@@ -168,13 +168,22 @@ fn keepalived(pair: &Pair, id: u32) -> KillOnDrop {
 }
 
 pub(super) fn start_keepalived(pair: &Pair, id: u32, configuration: &str) -> KillOnDrop {
-    let path = |ending: &str| pair.directory.path().join(format!("keepalived{id}.{ending}"));
+    keepalived_on(pair.host(id), pair.directory.path(), id, configuration)
+}
+
+pub(crate) fn keepalived_on(
+    host: &Netns,
+    directory: &std::path::Path,
+    id: u32,
+    configuration: &str,
+) -> KillOnDrop {
+    let path = |ending: &str| directory.join(format!("keepalived{id}.{ending}"));
     std::fs::write(path("conf"), configuration).unwrap();
     let mut command = Command::new("keepalived");
     command.args(["--dont-fork", "--vrrp", "--no-syslog", "--log-console", "--use-file"]).arg(path("conf"));
     command.arg("--pid").arg(path("pid")).arg("--vrrp_pid").arg(path("vrrp.pid"));
     command.stdout(Stdio::null()).stderr(std::fs::File::create(path("log")).unwrap());
-    KillOnDrop(pair.host(id).spawn(&mut command).expect("keepalived"))
+    KillOnDrop(host.spawn(&mut command).expect("keepalived"))
 }
 
 /// The comparison in the README. It also shows that the clients notice broken connections.

@@ -2,7 +2,7 @@
 //! Their hosts get no setup by hand, and have a strict reverse path filter.
 
 mod firewall;
-mod haproxy;
+pub(crate) mod haproxy;
 mod hooks;
 mod imported;
 mod scripts;

@@ -7,6 +7,7 @@ mod gateway;
 mod host_setup;
 mod host_traffic;
 pub(crate) mod network;
+mod pgbench;
 mod source_nat;
 mod translation;
 

@@ -1,0 +1,45 @@
+//! Tests of the estimate of a backend's sources, and of the eviction of dormant flows when they run low.
+
+use super::*;
+
+const DORMANT: u16 = 1_000;
+
+/// Returns two members that hold `count` records with source NAT, of which the first are dormant, after two scans.
+fn holding(count: u16) -> Cluster {
+    let backend = BackendId::new(backend().ip(), phalanx_flow::Method::Snat, 80);
+    let hour = Duration::from_secs(3_600);
+    let settings = ServiceSettings {
+        source: "10.0.3.16/29".parse().ok(),
+        idle: hour,
+        dormant: hour,
+        ..service().settings
+    };
+    let service = Service { settings, backends: vec![backend], ..service() };
+    let mut cluster = Cluster::with_capacity(&[1, 2], 1, 100_000);
+    for id in [1, 2] {
+        cluster.reload(id, std::slice::from_ref(&service));
+        cluster.forwarder(id).renew_lease(hour);
+    }
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.pass(LINGER + 20 * TICK);
+    let flags = |n| FlowFlags::default().with(FlowFlags::DORMANT, n < DORMANT);
+    let records: Vec<Record> = (0..count).map(|n| Record { backend, flags: flags(n), ..record(n) }).collect();
+    for id in [1, 2] {
+        cluster.forwarder(id).upsert(&records);
+    }
+    cluster.pass(Duration::from_secs(20));
+    cluster
+}
+
+#[test]
+fn each_member_estimates_the_total_and_dormant_flows_yield_above_half() {
+    for (count, is_high) in [(20_000, false), (40_000, true)] {
+        let cluster = holding(count);
+        for (id, (control, _)) in &cluster.members {
+            let usage = *control.source_usage().values().next().expect("an estimate");
+            assert!(usage.records.abs_diff(count.into()) < u64::from(count) / 10, "{usage:?}");
+            assert_eq!(usage.is_high(), is_high);
+            assert!((0..DORMANT).all(|n| cluster.has(*id, n) != is_high) && cluster.has(*id, DORMANT));
+        }
+    }
+}

@@ -117,7 +117,7 @@ export function settings(service) {
   return [
     `${endpoint(service)} via ${service.method}`,
     service.gateway !== undefined && `gateway ${service.gateway}`,
-    service.source_prefix !== undefined && `source ${service.source_prefix}`,
+    service.source_prefix !== undefined && `source prefix ${service.source_prefix}`,
     service.affinity_prefix !== undefined && `client affinity by /${service.affinity_prefix}`,
     service.affinity_timeout_ms !== undefined && `clients keep their backend for ${Math.round(service.affinity_timeout_ms / 1000)} s`,
     service.least_connections === true && "least connections",

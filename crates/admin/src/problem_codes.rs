@@ -131,7 +131,7 @@ codes! {
     /// See [address conflicts](../set-up/lan.md#address-conflicts).
     VipConflict = "vip_conflict" Critical
         "A host that is no member claims a VIP or a NAT gateway, so clients may bypass the cluster"
-        "Run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it";
+        "Run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it, or give the service another VIP or source prefix";
     /// See [address conflicts](../set-up/lan.md#address-conflicts).
     VipOnInterface = "vip_on_interface" Warning
         "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"

@@ -100,9 +100,9 @@ impl Advertisements {
         !self.disabled
     }
 
-    /// The VIPs and gateways of all services, in order.
+    /// The VIPs and gateways of all services, in order, without the source addresses.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> + '_ {
-        self.vips.keys().copied()
+        self.vips.iter().filter(|(_, vip)| vip.source_prefix.is_none()).map(|(address, _)| *address)
     }
 
     /// The addresses for which this member is configured to answer ARP or NDP, each with whether it is a gateway.

@@ -33,10 +33,10 @@ pub struct Services {
 /// The arguments of `phalanx explain`.
 #[derive(Debug, clap::Args)]
 pub struct Explain {
-    /// The client's address and port.
+    /// The client's address and port, or with source NAT those that the backend sees.
     #[arg(value_name = "SRC", value_parser = endpoint)]
     source: SocketAddr,
-    /// The service's VIP and port.
+    /// The service's VIP and port, or in that case the backend's address and port.
     #[arg(value_name = "DST", value_parser = endpoint)]
     destination: SocketAddr,
     /// The transport protocol.

@@ -267,7 +267,7 @@ fn settings(service: &ServiceStatus) -> Vec<String> {
             .as_ref()
             .map(|active| format!("on the members, {active} active; priorities: {}", priorities.join(", "))),
         service.gateway.map(|gateway| format!("gateway {gateway}")),
-        service.source_prefix.map(|prefix| format!("source {prefix}")),
+        service.source_prefix.map(|prefix| format!("source prefix {prefix}")),
         service.affinity_prefix.map(|length| format!("client affinity by /{length}")),
         service.affinity_timeout_ms.map(|ms| {
             let pinned = service

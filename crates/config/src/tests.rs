@@ -10,6 +10,7 @@ use crate::fixtures::{FakeHost, SMALL, good, parse};
 use crate::*;
 
 mod bgp;
+mod combinations;
 mod counting_allocator;
 mod definitions;
 mod health_checks;

@@ -58,8 +58,11 @@ pub struct LabArgs {
     /// The members' forwarder; xdp needs root.
     #[arg(long, default_value = "rawsock", value_parser = parse_forwarder, value_name = "rawsock|xdp")]
     forwarder: ForwarderKind,
-    /// Forwarding method to backends; default: l2 for lan, ipip for routed. With nat, backends listen on another port
-    /// and route their replies through the members.
+    /// With xdp, give every second member raw sockets instead.
+    #[arg(long)]
+    mixed_forwarders: bool,
+    /// Forwarding method to backends; default: l2 for lan, ipip for routed. With nat and snat, backends listen on another
+    /// port, and their replies pass the members.
     #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue|nat|snat")]
     method: Option<Method>,
     /// Give the service client affinity, connect from 250 addresses, and fail if a client reaches two backends while the
@@ -262,6 +265,7 @@ impl LabArgs {
             bfd: !self.no_bfd,
             advertisement_interval: self.advertisement_interval,
             forwarder: self.forwarder,
+            mixed_forwarders: self.mixed_forwarders,
             method: self.method,
             affinity: self.affinity,
             members,

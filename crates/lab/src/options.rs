@@ -52,6 +52,8 @@ pub struct LabOptions {
     pub advertisement_interval: Duration,
     /// The members' forwarder.
     pub forwarder: ForwarderKind,
+    /// The members with even IDs use raw sockets instead.
+    pub mixed_forwarders: bool,
     /// The forwarding method to backends. `None` means `l2` on a single segment and `ipip` otherwise.
     pub method: Option<Method>,
     /// Gives the service client affinity and the clients many addresses, and verifies that each keeps its backend.
@@ -146,6 +148,7 @@ impl Default for LabOptions {
             bfd: true,
             advertisement_interval: Duration::from_secs(15),
             forwarder: ForwarderKind::Rawsock,
+            mixed_forwarders: false,
             method: None,
             affinity: false,
             members: 3,
@@ -195,6 +198,11 @@ impl LabOptions {
         self.method.unwrap_or(if self.is_routed() { Method::IpIp } else { Method::L2 })
     }
 
+    /// The forwarder of the member with this ID.
+    pub(crate) const fn forwarder_of(&self, id: u32) -> ForwarderKind {
+        if self.mixed_forwarders && id.is_multiple_of(2) { ForwarderKind::Rawsock } else { self.forwarder }
+    }
+
     /// Returns true if there are routers between members and backends.
     const fn is_routed(&self) -> bool {
         self.sites > 1 || matches!(self.topology, Topology::Routed | Topology::Fabric)
@@ -233,6 +241,10 @@ impl LabOptions {
             self.advertisement_interval.subsec_nanos() == 0 && self.advertisement_interval <= MAX_INTERVAL,
             "the advertisement interval must be a whole number of seconds, up to {}",
             MAX_INTERVAL.as_secs()
+        );
+        ensure!(
+            !self.mixed_forwarders || self.forwarder == ForwarderKind::Xdp,
+            "--mixed-forwarders needs --forwarder xdp"
         );
         ensure!(!(self.uses_nat() && self.direct), "method nat needs members to translate the addresses");
         ensure!(

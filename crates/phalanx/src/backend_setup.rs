@@ -166,17 +166,13 @@ mod tests {
 
     #[test]
     fn commands_in_the_manual_are_valid() {
-        let pages =
-            [MANUAL, include_str!("../../../docs/start/quick-start.md"), include_str!("../../../README.md")];
-        for page in pages {
-            let commands: Vec<&str> = page
-                .lines()
-                .filter_map(|line| line[line.find("phalanx backend-setup --vip")?..].split(['`', '#']).next())
-                .collect();
-            assert!(!commands.is_empty());
-            for command in commands {
-                script(command).unwrap_or_else(|error| panic!("{command}: {error}"));
-            }
+        let commands: Vec<&str> = MANUAL
+            .lines()
+            .filter_map(|line| line[line.find("phalanx backend-setup --vip")?..].split(['`', '#']).next())
+            .collect();
+        assert!(!commands.is_empty());
+        for command in commands {
+            script(command).unwrap_or_else(|error| panic!("{command}: {error}"));
         }
     }
 

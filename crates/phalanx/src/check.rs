@@ -338,10 +338,15 @@ mod tests {
 
     #[test]
     fn services_in_the_manual_are_valid() {
-        for page in [include_str!("../../../README.md"), include_str!("../../../docs/start/quick-start.md")] {
-            let example = page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-            let validated = Validator::default().services(example, DocumentFormat::Toml).unwrap();
-            assert_eq!((validated.value.len(), validated.warnings), (1, vec![]));
+        for page in [
+            include_str!("../../../README.md"),
+            include_str!("../../../docs/start/quick-start.md"),
+            include_str!("../../../docs/set-up/from-haproxy.md"),
+        ] {
+            let examples: Vec<&str> =
+                page.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+            let validated = Validator::default().services(&examples.concat(), DocumentFormat::Toml).unwrap();
+            assert!(!validated.value.is_empty() && validated.warnings.is_empty(), "{:?}", validated.warnings);
         }
     }
 

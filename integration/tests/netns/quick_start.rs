@@ -21,7 +21,7 @@ fn commands_work_and_print_what_the_page_shows() {
 #[test]
 fn page_with_a_wrong_command_or_output_fails() {
     for (from, to, reported) in [
-        ("--method l2", "--method l3", "exit status 2 on backend-1"),
+        ("--answer-arp\n", "--answer-rarp\n", "exit status 2 on lb1"),
         ("\nHello from", "\nGoodbye from", "the page shows other output of: curl"),
     ] {
         assert!(PAGE.contains(from), "the page lacks {from}");

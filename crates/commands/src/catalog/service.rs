@@ -45,7 +45,7 @@ pub struct AddService {
     #[arg(long, value_name = "ADDR")]
     gateway: Option<IpAddr>,
     /// With method snat, a prefix of 8 or 16 spare addresses from which the backends are reached.
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", required_if_eq("method", "snat"))]
     source: Option<String>,
     /// Send all connections of a client to the same backend.
     #[arg(long, value_name = "KIND", value_parser = ["none", "client"])]

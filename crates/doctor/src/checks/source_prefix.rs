@@ -1,19 +1,20 @@
-//! Tests that each backend with source NAT can reply to its source prefix.
+//! Tests that each backend with source NAT can reply to each address of its source prefix.
 //!
 //! The probe is a SYN from a source address, with a record in this member's flow table. The backend's SYN-ACK takes the
 //! path of all replies, and marks the record as answered.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use phalanx_admin::Subject;
-use phalanx_config::ServiceSpec;
+use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_flow::decide::{ServiceMatch, Tables as _};
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::entry::SITES;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
-use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, Method, Record, flow_hash};
+use phalanx_flow::{FlowFlags, FlowKey, FlowState, Method, Record, flow_hash};
 use phalanx_forwarder::Forwarder;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_netlink::{Lookup, RoutedSender};
@@ -26,12 +27,14 @@ use crate::routes::Routes;
 /// The check's name.
 pub(crate) const NAME: &str = "source_prefix";
 
-/// The client ports that are tried for a probe, until one is in a row that this member owns.
-const PORT_TRIES: usize = 4096;
+/// The client ports of the probes' records. Real connections of this host have higher ones.
+const PORTS: Range<u16> = 1024..1 << 15;
 
+/// One source address on one backend.
 struct Target<'a> {
     service: &'a ServiceSpec,
-    backend: BackendId,
+    backend: &'a BackendSpec,
+    source: IpAddr,
     /// This member's address, which is the client in the probes' records.
     client: Option<IpAddr>,
     /// The records of the probes, each with the tuple that the backend sees.
@@ -43,48 +46,60 @@ struct Syns<'a> {
     targets: Vec<Target<'a>>,
     forwarder: &'a dyn Forwarder,
     sender: RoutedSender,
+    /// The client port that was tried last. No two probes in progress may share one.
+    port: u16,
 }
 
 pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Findings) -> anyhow::Result<()> {
-    let backends = || facts.backends().filter(|(service, _)| service.method == Method::Snat);
-    let mut routes = Routes::open()?;
-    let targets = backends().map(|(service, backend)| Target {
-        service,
-        backend: service.backend_id(backend),
-        client: routes.netlink.lookup(&Lookup::to(backend.address)).ok().and_then(|hop| hop.source),
-        sent: Vec::new(),
-        is_answered: false,
-    });
-    let mut syns = Syns { targets: targets.collect(), forwarder, sender: RoutedSender::open()? };
-    let count = syns.targets.len();
+    let (mut routes, mut targets) = (Routes::open()?, Vec::new());
+    for (service, backend) in facts.backends().filter(|(service, _)| service.method == Method::Snat) {
+        let client = routes.netlink.lookup(&Lookup::to(backend.address)).ok().and_then(|hop| hop.source);
+        let target =
+            |source| Target { service, backend, source, client, sent: Vec::new(), is_answered: false };
+        targets.extend(service.source_addresses().map(target));
+    }
+    let count = targets.len();
+    let mut syns =
+        Syns { targets, forwarder, sender: RoutedSender::open()?, port: rand::random_range(PORTS) };
     let has_result = rounds::run(&mut syns, count);
-    for ((target, (service, backend)), has_result) in syns.targets.iter().zip(backends()).zip(has_result) {
-        for (record, tuple) in &target.sent {
-            let _ = syns.sender.send(&segment(*tuple, 1, tcp_flags::RST));
-            forwarder.remove(&record.key, record.created_at, Duration::ZERO);
-        }
-        let (subject, prefix) =
-            (Subject::backend(&service.name, backend.key()), service.source.unwrap_or_default());
-        let name = format!("backend {} of service {}", backend.label(), service.name);
-        if target.is_answered {
-            findings.pass(subject, format!("{name} answers a SYN from {prefix}"));
-        } else if !has_result {
-            findings.untested(subject, format!("{name} was not probed"), NOT_PROBED);
-        } else if target.sent.is_empty() {
-            let detail = format!("this member cannot open a connection to {name}");
-            let remedy = "the test needs an active member with a route to the backend, whose address the service allows";
-            findings.untested(subject, detail, remedy);
-        } else {
-            let remedy = "if the backend passes its health checks, route the prefix from its network to the members, and let \
-                          its firewall admit the prefix";
-            findings.fail(
-                subject,
-                format!("{name} does not answer a SYN from {prefix}, or its answer reaches no member"),
-                remedy,
-            );
-        }
+    for (record, tuple) in syns.targets.iter().flat_map(|target| &target.sent) {
+        let _ = syns.sender.send(&segment(*tuple, 1, tcp_flags::RST));
+        forwarder.remove(&record.key, record.created_at, Duration::ZERO);
+    }
+    let results: Vec<_> = syns.targets.iter().zip(has_result).collect();
+    for of_backend in results.chunk_by(|(one, _), (next, _)| std::ptr::eq(one.backend, next.backend)) {
+        report(of_backend, findings);
     }
     Ok(())
+}
+
+/// Adds the finding of one backend. Each of its targets has whether it was probed to the end.
+fn report(results: &[(&Target<'_>, bool)], findings: &mut Findings) {
+    let Target { service, backend, .. } = results[0].0;
+    let (subject, prefix) =
+        (Subject::backend(&service.name, backend.key()), service.source.unwrap_or_default());
+    let name = format!("backend {} of service {}", backend.label(), service.name);
+    let silent =
+        results.iter().filter(|(target, is_done)| *is_done && !target.is_answered && !target.sent.is_empty());
+    let silent: Vec<String> = silent.map(|(target, _)| target.source.to_string()).collect();
+    if !silent.is_empty() {
+        let sources = if silent.len() == results.len() { prefix.to_string() } else { silent.join(", ") };
+        let remedy = "check that its server listens, that its firewall admits the whole prefix, and that its network routes \
+                      the prefix to the members";
+        findings.fail(
+            subject,
+            format!("{name} accepts no SYN from {sources}, or its answer reaches no member"),
+            remedy,
+        );
+    } else if results.iter().all(|(target, _)| target.is_answered) {
+        findings.pass(subject, format!("{name} accepts a SYN from each address of {prefix}"));
+    } else if results.iter().any(|(_, is_done)| !is_done) {
+        findings.untested(subject, format!("{name} was not probed"), NOT_PROBED);
+    } else {
+        let remedy =
+            "the test needs an active member with a route to the backend, whose address the service allows";
+        findings.untested(subject, format!("this member cannot open a connection to {name}"), remedy);
+    }
 }
 
 fn segment(key: FlowKey, sequence: u32, flags: u8) -> Vec<u8> {
@@ -92,37 +107,45 @@ fn segment(key: FlowKey, sequence: u32, flags: u8) -> Vec<u8> {
 }
 
 impl Syns<'_> {
-    /// Builds an unanswered record in a row that this member owns, and the tuple that the backend sees for it.
-    fn probe(&self, target: &Target<'_>) -> Option<(Record, FlowKey)> {
-        let (client, vip) = (target.client?, (target.service.address, target.service.port));
-        let tables = self.forwarder.read(&FlowKey::NONE);
-        let local = tables.local();
-        let is_own = |key: &FlowKey| {
-            tables.row(tables.row_of(key, flow_hash(local.seed, key), 0)).owner() == local.slot
-        };
-        // Real connections of this host have higher ports.
-        let ports = std::iter::repeat_with(|| rand::random_range(1024..1 << 15)).take(PORT_TRIES);
-        let key = ports.filter_map(|port| FlowKey::new(TCP, (client, port), vip)).find(is_own)?;
-        let ServiceMatch::Service(_) = tables.service(&key) else { return None };
-        let number = rand::random_range(1..target.service.source_addresses().count() as u64);
-        let record = Record {
-            key,
-            backend: target.backend,
-            created_at: self.forwarder.timestamp() & !u64::from(SITES) | number,
-            update: 0,
-            state: FlowState::HalfOpen,
-            flags: FlowFlags(0),
-            idle_ms: 0,
-        };
-        let source: SocketAddr = tables.plan.source_socket(&record)?;
-        let backend = (target.backend.ip(), u16::from_be_bytes(target.backend.port));
-        Some((record, FlowKey::new(TCP, (source.ip(), source.port()), backend)?))
+    /// Builds an unanswered record with the target's source in a row that this member owns, and the tuple that the backend
+    /// sees for it.
+    fn probe(&mut self, index: usize) -> Option<(Record, FlowKey)> {
+        let Target { service, backend, source, client, .. } = self.targets[index];
+        let (client, tables) = (client?, self.forwarder.read(&FlowKey::NONE));
+        let (local, backend) = (tables.local(), service.backend_id(backend));
+        // Every number leads to the first address, in some rows.
+        let number = service.source_addresses().position(|address| address == source)?.max(1) as u8;
+        for _ in PORTS {
+            self.port = if PORTS.contains(&(self.port + 1)) { self.port + 1 } else { PORTS.start };
+            let key = FlowKey::new(TCP, (client, self.port), (service.address, service.port))?;
+            let ServiceMatch::Service(_) = tables.service(&key) else { return None };
+            let seen = tables.plan.socket_of_source(&key, number)?;
+            if seen.ip() == source
+                && tables.row(tables.row_of(&key, flow_hash(local.seed, &key), 0)).owner() == local.slot
+            {
+                let created_at = self.forwarder.timestamp() & !u64::from(SITES) | u64::from(number);
+                // A guess replaces no connection's record, and does not count as a client's handshake.
+                let flags = FlowFlags(FlowFlags::RECOVERED);
+                let record = Record {
+                    key,
+                    backend,
+                    created_at,
+                    update: 0,
+                    state: FlowState::HalfOpen,
+                    flags,
+                    idle_ms: 0,
+                };
+                let server = (backend.ip(), u16::from_be_bytes(backend.port));
+                return Some((record, FlowKey::new(TCP, (source, seen.port()), server)?));
+            }
+        }
+        None
     }
 }
 
 impl Probes for Syns<'_> {
     fn send(&mut self, index: usize, _round: usize) {
-        let Some((record, tuple)) = self.probe(&self.targets[index]) else { return };
+        let Some((record, tuple)) = self.probe(index) else { return };
         // A connection that has the source keeps it, and its server ignores a SYN or a RST outside its window.
         self.forwarder.upsert(&[record]);
         // A stored record awaits the answer to sequence number 0.

@@ -76,11 +76,12 @@ fn has_destination<T: SourceTables>(claim: &Claim, packet: &Packet, tables: &T) 
     source == Some(Side::Destination.of(&packet.key))
 }
 
-/// Whether the reply can belong to the record's connection. An unanswered record takes only the answer to its own SYN.
+/// Whether the reply can belong to the record's connection. An unanswered record takes only the answer to its own SYN,
+/// and ICMP errors, which quote a packet that has just been forwarded.
 #[inline(always)]
 const fn admits(entry: &FlowEntry, packet: &Packet) -> bool {
     let flags = packet.tcp_flags();
-    if !entry.awaits_answer() {
+    if !entry.awaits_answer() || matches!(packet.kind, PacketKind::IcmpError) {
         return entry.flow_state().is_live() || flags & tcp_flags::SYN == 0;
     }
     let acknowledged = packet.tcp_acknowledgment.wrapping_sub(entry.requester.0).wrapping_sub(1);

@@ -69,7 +69,7 @@ impl Lab {
             member_lines: [routes, arp].concat(),
             service_lines: self.options.service_lines(&self.services),
             cluster_lines: self.options.cluster_lines(),
-            forwarder: self.options.forwarder,
+            forwarder: self.options.forwarder_of(member.id),
             interfaces: host.interfaces(),
             forwarder_lines: self.options.forwarder_lines.clone(),
             pin_dir: self.pins.as_ref().map(|pins| pins.of(member.id)),

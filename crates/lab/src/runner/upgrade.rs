@@ -22,7 +22,7 @@ impl Lab {
             }
             let program = self.program.clone();
             self.member(id)?.1.set_program(&program);
-            match self.options.forwarder {
+            match self.options.forwarder_of(id) {
                 // The pinned flow tables survive the restart.
                 ForwarderKind::Xdp => self.carry_out(Action::Restart(id))?,
                 ForwarderKind::Rawsock => self.leave_and_join(id)?,

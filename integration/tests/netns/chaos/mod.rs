@@ -76,6 +76,17 @@ fn chaos_with_xdp_and_routed_source_nat_breaks_nothing() {
 }
 
 #[test]
+fn chaos_with_both_forwarders_source_nat_and_least_connections_breaks_nothing() {
+    breaks_nothing(LabOptions {
+        method: Some(Method::Snat),
+        mixed_forwarders: true,
+        ipv6: true,
+        service_lines: "balance = \"least_connections\"\n".to_owned(),
+        ..chaos(ForwarderKind::Xdp, Topology::Lan)
+    });
+}
+
+#[test]
 fn chaos_with_raw_sockets_and_affinity_breaks_nothing() {
     breaks_nothing(LabOptions { affinity: true, ..chaos(ForwarderKind::Rawsock, Topology::Lan) });
 }

@@ -136,7 +136,7 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
         _ if !strangers.is_empty() => findings.fail(
             subject,
             format!("{hosts} answers for {name} and is no member, so clients may bypass the cluster"),
-            "run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it",
+            "run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it, or give the service another VIP or source prefix",
         ),
         (_, Some(id)) => findings.fail(
             subject,

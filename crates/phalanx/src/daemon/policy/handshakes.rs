@@ -159,8 +159,8 @@ const fn likely_causes(method: Method, is_whole_service: bool) -> &'static str {
              drops the tunnel's packets; its network filters source addresses"
         }
         (Method::Snat, true) => {
-            "the backends cannot reach the source prefix, or their firewall does not admit it; the network filters source \
-             addresses; another host has addresses of the prefix; the members have no route to the clients"
+            "the backends do not listen, cannot reach the source prefix, or have a firewall that does not admit it; the network \
+             filters source addresses; another host has addresses of the prefix; the members have no route to the clients"
         }
         (Method::Snat, false) => {
             "it has no route to the source prefix, or its firewall does not admit the prefix; it does not listen"

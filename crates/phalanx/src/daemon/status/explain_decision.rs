@@ -57,8 +57,8 @@ pub(super) fn describe(
         return reply;
     }
     if [key.source, key.destination].iter().any(|address| reading.plan.pool_size(address) != 0) {
-        return "no connection has this source address and port on this backend now: a record ends soon after its \
-                connection, so find earlier clients in the client's or the application's own logs"
+        return "no connection has this source on this backend: the other address must be the backend's, and a record ends \
+                soon after its connection"
             .to_owned();
     }
     let is_stateless = reading.plan.service_of(key).is_some_and(|service| service.is_stateless);

@@ -134,6 +134,8 @@ export interface VipStatus {
   address: string;
   /** True if the address is the floating gateway of NAT backends. */
   gateway: boolean;
+  /** Present if the address is a source address of source NAT: its prefix. Since version 0.5. */
+  source_prefix?: string;
   /** True if a hook advertises the VIP instead of ARP or NDP. `answered_by` is then the member that runs it. */
   by_hook: boolean;
   /** True while that hook has not succeeded. */
@@ -164,12 +166,14 @@ export interface ServiceStatus {
   last_port?: number;
   /** `tcp` or `udp`. */
   protocol: string;
-  /** `l2`, `ipip`, `gue` or `nat`. */
+  /** `l2`, `ipip`, `gue`, `nat` or `snat`. */
   method: string;
   /** `all` or `one`: the members that take new connections. Present only if the backends are the members. */
   active_members?: string;
   /** The floating gateway of the NAT backends, if there is one. */
   gateway?: string;
+  /** The service's `source`: the addresses from which backends are reached with source NAT. Since version 0.5. */
+  source_prefix?: string;
   /** The length of the client's prefix that selects the backend. Present only with client affinity. */
   affinity_prefix?: number;
   /** The service's `affinity_timeout`, if it has one. Since version 0.5. */
@@ -334,6 +338,8 @@ export interface Explain {
   spares?: string[];
   /** With NAT, the destination to which the flow's packets are translated. Replies get `destination` as their source. */
   translated_to?: string;
+  /** With source NAT, the address and port that the backend sees in place of `source`. Since version 0.5. */
+  translated_from?: string;
   /** The previous load balancer, which receives the TCP segments of connections without a record. Present only with `previous`. */
   previous?: string;
   /** The members that have a record of the flow. */
@@ -686,6 +692,8 @@ export interface EditResult {
   warnings: string[];
   /** The same warnings, each with its line as a field. */
   warning_details?: EditWarning[];
+  /** The capacity of each changed service with source NAT, in one sentence each. Since version 0.5. */
+  notes?: string[];
   /** The cluster's problems that are critical, or are about a changed service. The change may not have affected them yet. */
   problems?: ClusterProblem[];
 }
@@ -924,6 +932,8 @@ export interface ConnectionStatus {
   service: ConnectionService;
   /** The backend that receives the client's packets. */
   backend: ConnectionBackend;
+  /** With source NAT, the address and port that the backend sees in place of the client's. Since version 0.5. */
+  source?: ConnectionClient;
   /** The connection's state. */
   state: ConnectionState;
   /** The time since the reporting member last saw a packet of the connection, or was notified of one. */

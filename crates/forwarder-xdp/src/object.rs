@@ -138,7 +138,11 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
         ("FLOWS6", limit(limits.flows)),
         ("HALF_OPEN", limit(limits.half_open.div_ceil(SET_FLOWS))),
         ("CACHE", limit(limits.cached)),
-        ("SOURCE_INDEX", limit(limits.flows.saturating_add(limits.half_open))),
+        // The kernel allocates a power of two of buckets anyway.
+        (
+            "SOURCE_INDEX",
+            limit(limits.flows.max(limits.half_open).checked_next_power_of_two().unwrap_or(usize::MAX)),
+        ),
         (slot_table::NAME, slot_blocks * BLOCK_WORDS),
         // In each forwarding plan, a service has one key of its own and one for its VIP.
         ("SERVICES", crate::abi::PLANS * 2 * limit(phalanx_forwarder::MAX_XDP_SERVICES)),

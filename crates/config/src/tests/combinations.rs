@@ -14,14 +14,14 @@ const FEATURES: [Feature; 13] = [
     ("`stateless`", "protocol = \"udp\"\nstateless = true", ""),
     ("a range of ports", "port = \"80-90\"", ""),
     ("backends of the other family", "backend = [{ address = \"OTHER\" }]", ""),
-    ("`affinity`", "affinity = \"client\"", ""),
+    ("`affinity` alone", "affinity = \"client\"", ""),
     ("`affinity_timeout`", "affinity = \"client\"\naffinity_timeout = \"1m\"", ""),
     ("`least_connections`", "balance = \"least_connections\"", ""),
     ("`slow_start`", "slow_start = \"30s\"", ""),
     ("`eject_for`", "eject_for = \"1m\"", ""),
     ("`previous`", "previous = \"OLD\"", ""),
     ("`backends = \"members\"`", "backends = \"members\"", ""),
-    ("`owner_site = \"entry\"`", "", "owner_site = \"entry\"\nsites = [\"default\", \"other\"]"),
+    ("`owner_site = \"entry\"`", "", "owner_site = \"entry\"\nsites = [\"a\", \"b\"]"),
     ("the `crc8` scores", "", "scoring = \"crc8-highest\""),
 ];
 
@@ -47,7 +47,7 @@ fn file(method: &str, features: &[Feature], [vip, backend, other, old, source]: 
     }
     let cluster: Vec<&str> = features.iter().map(|feature| feature.2).collect();
     let head = SMALL[..SMALL.find("[[service]]").unwrap()]
-        .replace("[cluster]", &format!("[cluster]\n{}", cluster.join("\n")));
+        .replace("[cluster]", &format!("site = \"a\"\n[cluster]\n{}", cluster.join("\n")));
     format!("{head}[[service]]\nname = \"web\"\naddress = \"{vip}\"\nmethod = \"{method}\"\n{service}\n")
 }
 

@@ -77,6 +77,12 @@ backend = [
     { address = "10.0.2.25", health = { kind = "grpc", port = 123, tls = true, grpc_service = "a.B", host = "x.example" } },
 ]
 [[service]]
+name = "unchanged"
+address = "192.0.2.4"
+port = 80
+method = "snat"
+source = "10.0.2.224/28"
+[[service]]
 name = "members"
 address = "192.0.2.2"
 port = 80

@@ -57,8 +57,8 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_record",
     "phalanx_nat",
     "phalanx_claim",
-    "phalanx_gather_reply",
-    "phalanx_resolve_reply",
+    "phalanx_reply_gather",
+    "phalanx_reply_resolve",
     "phalanx_to_client",
 ];
 /// The program that is attached to the interfaces.

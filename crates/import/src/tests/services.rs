@@ -201,7 +201,7 @@ fn firewall_marks_need_their_addresses() {
 fn what_cannot_be_expressed_is_left_out_with_its_reason() {
     let with = |other: &str| accepted(format!("{other}\n{}", real_server("")));
     for (other, reason) in [
-        ("virtual_server 192.0.2.2 80 {\nlb_kind FNAT\n}", "no full NAT"),
+        ("virtual_server 192.0.2.2 80 {\nlb_kind FNAT\n}", "full NAT needs a prefix"),
         ("virtual_server 192.0.2.2 80 {\nprotocol SCTP\n}", "only TCP and UDP"),
         ("virtual_server 192.0.2.2 0 {\nreal_server 10.0.2.1 0\n}", "NAT needs a single port"),
         ("virtual_server 127.0.0.1 80 {\nreal_server 10.0.2.1 80\n}", "loopback"),

@@ -6,7 +6,7 @@ const DORMANT: u16 = 1_000;
 
 /// Returns two members that hold `count` records with source NAT, of which the first are dormant, after two scans.
 fn holding(count: u16) -> Cluster {
-    let backend = BackendId::new(backend().ip(), phalanx_flow::Method::Snat, 80);
+    let backend = BackendId::new(backend().ip(), Method::Snat, 80);
     let hour = Duration::from_secs(3_600);
     let settings = ServiceSettings {
         source: "10.0.3.16/29".parse().ok(),

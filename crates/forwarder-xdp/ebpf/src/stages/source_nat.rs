@@ -47,7 +47,7 @@ pub fn phalanx_claim(ctx: XdpContext) -> u32 {
 /// Runs the first half of the decision on a packet that may be a reply.
 #[xdp]
 #[inline(always)]
-pub fn phalanx_gather_reply(ctx: XdpContext) -> u32 {
+pub fn phalanx_reply_gather(ctx: XdpContext) -> u32 {
     // SAFETY: the program has taken no other reference.
     let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
@@ -68,7 +68,7 @@ pub fn phalanx_gather_reply(ctx: XdpContext) -> u32 {
 /// Runs the second half.
 #[xdp]
 #[inline(always)]
-pub fn phalanx_resolve_reply(ctx: XdpContext) -> u32 {
+pub fn phalanx_reply_resolve(ctx: XdpContext) -> u32 {
     // SAFETY: the program has taken no other reference.
     let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };

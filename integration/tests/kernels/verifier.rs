@@ -45,9 +45,15 @@ fn a_refusal_names_the_running_kernel_and_the_verifiers_objection() {
     /// `exit`, and an opcode that does not exist (RFC 9669 §7.4).
     const EXIT: [u8; 8] = [0x95, 0, 0, 0, 0, 0, 0, 0];
     const INVALID_OPCODE: u8 = 0xff;
+    /// The magic number, version, flags and length of a BTF header (Documentation/bpf/btf.rst).
+    const BTF_HEADER: [u8; 8] = [0x9f, 0xeb, 1, 0, 24, 0, 0, 0];
     let site = GuestSite::with_veth();
     let mut object = OBJECT.to_vec();
-    for instruction in object.chunks_exact_mut(EXIT.len()).filter(|instruction| **instruction == EXIT) {
+    // The type information follows the code, and may contain the same bytes.
+    let end =
+        object.windows(BTF_HEADER.len()).position(|bytes| bytes == BTF_HEADER).expect("type information");
+    for instruction in object[..end].chunks_exact_mut(EXIT.len()).filter(|instruction| **instruction == EXIT)
+    {
         instruction[0] = INVALID_OPCODE;
     }
     let path = site.path().join("damaged.o");

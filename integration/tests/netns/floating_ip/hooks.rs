@@ -122,7 +122,9 @@ fn hook_alone_moves_a_routed_address_and_a_leaving_member_waits_for_it() {
         until_reaches(&pair.network.client, vip, &[1]);
     };
     until_in_place(&pair);
-    assert!(pair.run_ok(2, &["status"]).contains("member lb1 (hook)"));
+    until("the peer knows that the hook has succeeded", || {
+        pair.run_ok(2, &["status"]).contains("member lb1 (hook)")
+    });
     assert_eq!(pair.problems(1), [""; 0]);
 
     pair.run_ok(1, &["drain", "--member", "lb1", "--wait"]);

@@ -16,7 +16,7 @@ mod transmit;
 mod worker;
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -154,7 +154,9 @@ impl RawsockForwarder {
             });
         }
         let (address, port) = (config.data_address, handoff_port);
-        let hand_offs = phalanx_netlink::tunnel_socket(address, port);
+        // A tunnel's socket accepts an address that this host lacks.
+        let hand_offs =
+            UdpSocket::bind((address, 0)).and_then(|_| phalanx_netlink::tunnel_socket(address, port));
         workers[0].reassembled =
             Some(hand_offs.map_err(|source| StartError::DataAddress { address, port, source })?);
 

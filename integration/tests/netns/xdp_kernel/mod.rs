@@ -394,7 +394,9 @@ fn half_open_flows_survive_a_daemon_restart() {
     // Events for the previous daemon must be discarded. They may be minutes old, but would get the current time.
     assert_eq!(events(&site.forwarder), []);
     site.process((0..5).map(ack));
-    site.open(4..21);
+    // A SYN renews a half-open record that has been idle for a second, so the others get none.
+    site.open(4..5);
+    site.open(20..21);
     assert!(!events(&site.forwarder).is_empty());
     let counters = site.forwarder.counters();
     assert_eq!((counters.flows, counters.half_open, counters.half_open_evicted), (5, 16, 0));

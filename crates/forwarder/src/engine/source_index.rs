@@ -116,9 +116,4 @@ impl Engine {
             }
         }
     }
-
-    /// The number of entries in the source index, including unused ones.
-    pub fn indexed_sources(&self) -> usize {
-        self.sources.shards.iter().map(|shard| lock(shard).len()).sum()
-    }
 }

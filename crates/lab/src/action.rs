@@ -226,7 +226,7 @@ impl Action {
 
     /// Returns the kind of an action from its [`fmt::Display`] text.
     pub fn kind_of(words: &str) -> Option<&'static str> {
-        const KINDS: [&str; 33] = [
+        const KINDS: [&str; 34] = [
             "kill",
             "cut client link",
             "cut site",
@@ -260,6 +260,7 @@ impl Action {
             "fail backend",
             "mend backend",
             "change catalog",
+            "change balance",
         ];
         // The descriptions of these actions do not start with the name of their kind.
         match words {

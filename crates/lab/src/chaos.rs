@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::action::{Action, Mistake};
+use super::draw::LONG_RUNNING;
 use super::services::{OnFailure, ServiceChange, Services};
 use super::topology::Topology;
 
@@ -23,12 +24,19 @@ pub struct ChaosSite {
     pub members: u32,
     /// Backends at the start, at least 3.
     pub backends: u32,
+    /// The run has drawn services, and its first members never restart.
+    pub is_drawn: bool,
 }
 
 impl ChaosSite {
     /// Returns the number of a member's site.
     const fn site_of(&self, member: u32) -> u32 {
         (member - 1) % self.sites + 1
+    }
+
+    /// Returns true if chaos may end the member's process.
+    const fn may_stop(&self, member: u32) -> bool {
+        !self.is_drawn || member > LONG_RUNNING
     }
 
     /// The number of member hosts: one more than the initial members.
@@ -247,16 +255,17 @@ impl Schedule {
         let owners = self.owners();
         let seconds = |rng: &mut SplitMix64, from: u64, to: u64| Duration::from_millis(rng.between(from, to));
         let enough = owners.len() >= MIN_OWNERS;
+        let stoppable: Vec<u32> = owners.iter().copied().filter(|id| self.site.may_stop(*id)).collect();
         match kind {
-            Kind::Kill if enough => self.rng.pick(&owners).map(Action::Kill),
-            Kind::Crash if enough => self.rng.pick(&owners).map(Action::Crash),
-            Kind::Restart if enough => self.rng.pick(&owners).map(Action::Restart),
+            Kind::Kill if enough => self.rng.pick(&stoppable).map(Action::Kill),
+            Kind::Crash if enough => self.rng.pick(&stoppable).map(Action::Crash),
+            Kind::Restart if enough => self.rng.pick(&stoppable).map(Action::Restart),
             // Longer than `cluster.bootstrap_wait`, after which the member would form a cluster of its own.
             Kind::RestartWith(mistake) if enough => {
-                let id = self.rng.pick(&owners)?;
+                let id = self.rng.pick(&stoppable)?;
                 Some(Action::RestartWith(mistake, id, seconds(&mut self.rng, 7000, 9000)))
             }
-            Kind::Leave if enough => self.rng.pick(&owners).map(Action::Leave),
+            Kind::Leave if enough => self.rng.pick(&stoppable).map(Action::Leave),
             Kind::Drain if enough && self.drained.is_empty() => self.rng.pick(&owners).map(Action::Drain),
             Kind::Undrain => {
                 // A drained member may have crashed with its site.
@@ -337,7 +346,9 @@ impl Schedule {
                 let goes = |id: &u32, number: u32| self.site.site_of(*id) == number;
                 let leaves_enough = |number: &u32| {
                     let left = owners.iter().filter(|id| !goes(id, *number)).count();
-                    left < owners.len() && left >= MIN_OWNERS_AFTER_SITE_CRASH
+                    let spares =
+                        (1..=self.site.members).any(|id| goes(&id, *number) && !self.site.may_stop(id));
+                    left < owners.len() && left >= MIN_OWNERS_AFTER_SITE_CRASH && !spares
                 };
                 let sites: Vec<u32> = (1..=self.site.sites).filter(leaves_enough).collect();
                 self.rng.pick(&sites).map(Action::CrashSite)
@@ -483,6 +494,9 @@ impl Iterator for Schedule {
                 if self.site.sites > 1 {
                     self.due.extend(SITE_KINDS);
                 }
+                if self.site.is_drawn {
+                    self.due.extend([Kind::Services(ServiceChange::ChangeBalance); 3]);
+                }
                 self.draw(|_| true)?
             }
         };
@@ -527,6 +541,10 @@ impl SplitMix64 {
         from + self.next() % (to - from + 1)
     }
 
+    pub(crate) const fn toss(&mut self) -> bool {
+        self.between(0, 1) == 1
+    }
+
     pub(crate) fn pick<T: Copy>(&mut self, among: &[T]) -> Option<T> {
         if among.is_empty() { None } else { Some(among[(self.next() % among.len() as u64) as usize]) }
     }
@@ -537,7 +555,7 @@ mod tests {
     use super::*;
 
     const fn site(topology: Topology) -> ChaosSite {
-        ChaosSite { topology, sites: 1, members: 4, backends: 3 }
+        ChaosSite { topology, sites: 1, members: 4, backends: 3, is_drawn: false }
     }
 
     fn steps(seed: u64, topology: Topology) -> Vec<Step> {
@@ -642,6 +660,25 @@ mod tests {
                 round.sort();
                 assert_eq!(round, expected);
             }
+        }
+    }
+
+    #[test]
+    fn drawn_run_changes_the_balance_and_never_stops_its_first_members() {
+        for site in [site(Topology::Arp), SITES].map(|site| ChaosSite { is_drawn: true, ..site }) {
+            let actions: Vec<Action> =
+                Schedule::new(1, site).take(600).flat_map(|step| step.actions).collect();
+            assert!(actions.contains(&Action::ChangeServices(ServiceChange::ChangeBalance)));
+            let stopped = actions.iter().filter_map(|action| match action {
+                Action::Kill(id)
+                | Action::Crash(id)
+                | Action::Leave(id)
+                | Action::Restart(id)
+                | Action::RestartWith(_, id, _)
+                | Action::CrashSite(id) => Some(*id),
+                _ => None,
+            });
+            assert_eq!(stopped.min(), Some(LONG_RUNNING + 1));
         }
     }
 

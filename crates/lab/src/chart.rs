@@ -24,7 +24,7 @@ fn row(kind: &str) -> usize {
         "kill" | "crash" | "pause" | "restart" | "wrong key" | "firewall" | "hang router" => 0,
         "partition" | "split" | "cut client link" | "cut upstream" | "shut uplink" => 1,
         "join" | "leave" | "drain" | "undrain" | "drain site" => 2,
-        "reload" | "loss" => 3,
+        "reload" | "loss" | "change balance" => 3,
         _ if ServiceChange::ALL.iter().any(|change| change.as_str() == kind) => 3,
         _ => 4,
     }

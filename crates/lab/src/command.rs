@@ -139,6 +139,11 @@ pub struct LabArgs {
     /// Apply random changes from this seed, one or two at a time, within the limits that Phalanx guarantees to survive.
     #[arg(long, value_name = "SEED", conflicts_with_all = ["scenario", "no_events", "direct", "upgrade_from", "ScenarioArgs"])]
     chaos: Option<u64>,
+    /// With --chaos, draw the network and further services from the seed: each method, each way to balance, a service on
+    /// the members and stateless UDP. Fail on a problem without a cause, and in a run of an hour or more if memory,
+    /// descriptors or the state directory keep growing. Most draws need root.
+    #[arg(long, requires = "chaos", conflicts_with_all = ["topology", "sites", "members", "forwarder", "mixed_forwarders", "method", "ipv6", "catalog", "affinity"])]
+    draw: bool,
     /// Apply random faults of the environment from this seed, one at a time. Implies --check-problems.
     #[arg(long, value_name = "SEED", conflicts_with_all = ["chaos", "scenario", "no_events", "direct", "upgrade_from", "ScenarioArgs"])]
     environment: Option<u64>,
@@ -299,6 +304,7 @@ impl LabArgs {
             udp: false,
             log_level: self.log_level.clone(),
             chaos: None,
+            drawn: Vec::new(),
             environment: self.environment,
             checks_problems: false,
             health_checks: self.health_checks || needs_initial_check(&events),
@@ -314,6 +320,7 @@ impl LabArgs {
         };
         let has_faults = options.events.iter().any(|event| matches!(event.action, Action::Environment(..)));
         Ok(match self.chaos {
+            Some(seed) if self.draw => options.with_draw(seed).with_chaos(seed),
             Some(seed) => options.with_chaos(seed),
             None if self.check_problems || self.environment.is_some() || has_faults => {
                 options.with_problem_check()
@@ -374,6 +381,9 @@ fn prepare(args: &LabArgs) -> Result<LabOptions> {
         bail!("FRR cannot change to its own user in a user namespace: run the fabric topology as root");
     }
     privilege::become_root()?;
+    if args.draw && !args.quiet {
+        print_error(&format!("drawn: {}", options.describe_draw()));
+    }
     // The first signal ends the run gracefully. A second one exits immediately.
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM, signal_hook::consts::SIGHUP] {
         let twice = options.interrupt.clone();

@@ -23,6 +23,7 @@ pub mod chaos;
 pub mod chaos_report;
 pub mod chart;
 mod command;
+pub mod draw;
 pub mod environment;
 mod event_report;
 mod failover_report;

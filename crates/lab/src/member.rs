@@ -294,6 +294,21 @@ impl Member {
         !matches!(self.process_state, ProcessState::Down)
     }
 
+    /// The process's ID, if it exists.
+    pub(crate) fn pid(&self) -> Option<u32> {
+        match &self.process_state {
+            ProcessState::Running(child) | ProcessState::Paused(child) | ProcessState::Leaving(child) => {
+                Some(child.id())
+            }
+            ProcessState::Down => None,
+        }
+    }
+
+    /// The time since the latest start.
+    pub(crate) fn uptime(&self) -> Option<Duration> {
+        self.started.map(|at| at.elapsed())
+    }
+
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<()> {
         if let ProcessState::Running(mut child)

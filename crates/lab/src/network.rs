@@ -33,6 +33,7 @@ use fabric::{RackRouter, UPLINKS};
 
 mod client_addresses;
 mod client_lan;
+mod drawn_servers;
 pub(crate) mod fabric;
 mod inter_site;
 mod nat_gateway;

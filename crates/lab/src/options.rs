@@ -10,6 +10,7 @@ use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 
 use super::action::{Action, Event};
+use super::draw::DrawnService;
 use super::services::Services;
 use super::topology::{INNER_MTU, Topology};
 use super::{affinity, member};
@@ -110,6 +111,8 @@ pub struct LabOptions {
     pub events: Vec<Event>,
     /// The seed of a chaos schedule, which replaces `events`.
     pub chaos: Option<u64>,
+    /// Further services, which [`Self::with_draw`] has drawn.
+    pub drawn: Vec<DrawnService>,
     /// The seed of a random sequence of faults of the environment, which replaces `events`.
     pub environment: Option<u64>,
     /// Compares the members' problems with the faults and with the clients' failures. See [`Self::with_problem_check`].
@@ -177,6 +180,7 @@ impl Default for LabOptions {
             log_level: "info".to_owned(),
             events: Vec::new(),
             chaos: None,
+            drawn: Vec::new(),
             environment: None,
             checks_problems: false,
             health_checks: false,
@@ -198,13 +202,18 @@ impl LabOptions {
         self.method.unwrap_or(if self.is_routed() { Method::IpIp } else { Method::L2 })
     }
 
+    /// The methods of all services.
+    pub(crate) fn methods(&self) -> impl Iterator<Item = Method> {
+        self.drawn.iter().map(|service| service.method).chain([self.method()])
+    }
+
     /// The forwarder of the member with this ID.
     pub(crate) const fn forwarder_of(&self, id: u32) -> ForwarderKind {
         if self.mixed_forwarders && id.is_multiple_of(2) { ForwarderKind::Rawsock } else { self.forwarder }
     }
 
     /// Returns true if there are routers between members and backends.
-    const fn is_routed(&self) -> bool {
+    pub(crate) const fn is_routed(&self) -> bool {
         self.sites > 1 || matches!(self.topology, Topology::Routed | Topology::Fabric)
     }
 
@@ -215,7 +224,7 @@ impl LabOptions {
 
     /// Returns true if the members answer the backends' ARP requests, for their gateway or for the source addresses.
     pub(crate) fn answers_backends(&self) -> bool {
-        self.uses_nat() && !(self.method() == Method::Snat && self.uses_bgp())
+        self.methods().any(|method| method == Method::Nat || method == Method::Snat && !self.uses_bgp())
     }
 
     /// Rejects combinations of options that cannot work.
@@ -343,16 +352,14 @@ impl LabOptions {
             (self.uses_bgp() || self.uses_fabric() || self.uses_arp()) && services.check().is_some();
         let withdrawn = if withdraws { WITHDRAWN } else { "" };
         let affinity = if self.affinity { AFFINITY } else { "" };
-        let source = (self.method() == Method::Snat).then(|| {
-            let first = crate::topology::first_source(self.ipv6, self.uses_bgp());
-            format!("source = \"{first}/{}\"\n", if self.ipv6 { 124 } else { 28 })
-        });
-        format!(
-            "{}{}{affinity}{withdrawn}{}",
-            source.unwrap_or_default(),
-            self.service_lines,
-            services.check_lines()
-        )
+        let source = if self.method() == Method::Snat { self.source_line() } else { String::new() };
+        format!("{source}{}{affinity}{withdrawn}{}", self.service_lines, services.check_lines())
+    }
+
+    /// Returns the line with the source prefix of method `snat`.
+    pub(crate) fn source_line(&self) -> String {
+        let first = crate::topology::first_source(self.ipv6, self.uses_bgp());
+        format!("source = \"{first}/{}\"\n", if self.ipv6 { 124 } else { 28 })
     }
 
     /// Turns the run into a chaos run, with idle and half-closed connections and with health checks.

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::affinity::AffinityReport;
 use super::chaos_report::ChaosReport;
+use super::draw::{ResourceReport, ServiceReport};
 use super::environment::ProblemCheck;
 pub use super::event_report::EventReport;
 use super::event_report::{millis, share};
@@ -79,6 +80,12 @@ pub struct Report {
     /// Results by kind of change, for a chaos run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chaos: Option<ChaosReport>,
+    /// The connections of each drawn service. The totals include them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub drawn_services: Vec<ServiceReport>,
+    /// What the members that never restarted held, for a run with drawn services.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub resources: Vec<ResourceReport>,
     /// The members' own summaries of their failovers, except those of the last 7 s.
     pub failovers: Vec<FailoverReport>,
     /// What followed each fault of the environment, for a run that checks the members' problems.
@@ -174,6 +181,12 @@ impl fmt::Display for Report {
                 f,
                 "affinity:             {split} of {clients} clients reached two backends; {compared} connections compared"
             )?;
+        }
+        for service in &self.drawn_services {
+            writeln!(f, "{service}")?;
+        }
+        for resource in &self.resources {
+            writeln!(f, "{resource}")?;
         }
         for problem in &self.problems {
             writeln!(f, "problem:              {problem}")?;

@@ -1,7 +1,7 @@
 //! Builds and supervises a running lab. The submodules apply actions to it and collect the results.
 
 use std::collections::{BTreeSet, HashSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::thread::sleep;
@@ -39,6 +39,7 @@ mod config_rollout;
 mod configuration;
 mod decapsulator;
 mod deviating_connections;
+mod drawn;
 mod environment;
 mod fabric;
 mod mistakes;
@@ -106,6 +107,7 @@ pub struct Lab {
     unhealthy: BTreeSet<String>,
     backend_changes: BackendChanges,
     chaos: chaos::State,
+    drawn: drawn::State,
     environment: environment::State,
     problems: Vec<String>,
     windows: Vec<EventReport>,
@@ -114,8 +116,8 @@ pub struct Lab {
     start: Instant,
     shown: Option<Instant>,
     last_event: String,
-    /// The broken connections that have already been printed.
-    printed_broken: HashSet<u64>,
+    /// The broken connections that have already been printed, by service and ID.
+    printed_broken: HashSet<(SocketAddr, u64)>,
     explain_requests: Vec<broken_connections::ExplainRequest>,
 }
 
@@ -123,7 +125,9 @@ impl Lab {
     /// Builds the namespaces, links, servers and decapsulators. Starts no members.
     pub fn new(options: LabOptions) -> Result<Self> {
         options.validate()?;
-        privilege::raise_file_limit(2 * options.long_lived() + SPARE_FILES)?;
+        privilege::raise_file_limit(
+            2 * options.long_lived() * (1 + options.drawn.len() as u64) + SPARE_FILES,
+        )?;
         let mut highest = (options.members, options.backends);
         for event in &options.events {
             match event.action {
@@ -234,6 +238,7 @@ impl Lab {
             unhealthy: BTreeSet::new(),
             backend_changes: BackendChanges::default(),
             chaos: chaos::State::default(),
+            drawn: drawn::State::default(),
             environment: environment::State::default(),
             problems: Vec::new(),
             windows: Vec::new(),
@@ -248,6 +253,7 @@ impl Lab {
         };
         lab.backends = (1..=lab.options.backends).map(|number| lab.backend_line(number)).collect();
         lab.start_decapsulators()?;
+        lab.start_drawn_servers()?;
         Ok(lab)
     }
 
@@ -267,9 +273,13 @@ impl Lab {
     }
 
     fn backend_address(&self, number: u32) -> IpAddr {
+        self.backend_address_for(number, self.options.method())
+    }
+
+    fn backend_address_for(&self, number: u32, method: Method) -> IpAddr {
         // Without a tunnel the backend needs the VIP's address family. Tunnels carry either family, and always run over IPv4
         // here.
-        let v6 = self.options.ipv6 && !self.options.method().is_tunnel();
+        let v6 = self.options.ipv6 && !method.is_tunnel();
         let host = self.world.backends.get(number as usize - 1);
         host.map_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), |host| host.address(v6))
     }
@@ -441,6 +451,7 @@ impl Lab {
         self.end_fabric_faults(now)?;
         self.poll_withdrawals()?;
         self.poll_environment(now)?;
+        self.poll_drawn(now);
         self.returning.retain(|(at, _)| *at > now);
         let mut ended = Vec::new();
         for (index, member) in self.members.iter_mut().enumerate() {
@@ -512,7 +523,7 @@ fn start_servers(world: &World, options: &LabOptions) -> Result<Traffic> {
     Traffic::new(listeners)
 }
 
-const fn method_name(method: Method) -> &'static str {
+pub(crate) const fn method_name(method: Method) -> &'static str {
     match method {
         Method::L2 => "l2",
         Method::IpIp => "ipip",

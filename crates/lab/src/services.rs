@@ -32,10 +32,12 @@ pub enum ServiceChange {
     ChangeCheck,
     /// Removes the health check from the members' configuration.
     RemoveCheck,
+    /// Gives each drawn service its next way to balance.
+    ChangeBalance,
 }
 
 impl ServiceChange {
-    /// Every kind of change to the services.
+    /// The changes that need no drawn services.
     pub const ALL: [Self; 8] = [
         Self::AddVip,
         Self::AddPort,
@@ -58,6 +60,7 @@ impl ServiceChange {
             Self::AddResetCheck => "add reset check",
             Self::ChangeCheck => "change check",
             Self::RemoveCheck => "remove check",
+            Self::ChangeBalance => "change balance",
         }
     }
 }
@@ -79,6 +82,7 @@ pub struct Services {
     renames: u32,
     check: Option<OnFailure>,
     check_changes: u32,
+    balance_changes: u32,
 }
 
 impl Services {
@@ -98,6 +102,7 @@ impl Services {
                 (self.has_added_vip, self.has_added_port) = (false, false);
             }
             ServiceChange::Rename => self.renames += 1,
+            ServiceChange::ChangeBalance => self.balance_changes += 1,
             ServiceChange::AddCheck => self.check = Some(OnFailure::Keep),
             ServiceChange::AddResetCheck => self.check = Some(OnFailure::Reset),
             ServiceChange::ChangeCheck => {
@@ -121,6 +126,11 @@ impl Services {
     /// The health check's `on_failure`, or `None` if there is no check.
     pub const fn check(&self) -> Option<OnFailure> {
         self.check
+    }
+
+    /// How often the drawn services' way to balance has changed.
+    pub(crate) const fn balance_changes(&self) -> u32 {
+        self.balance_changes
     }
 
     /// Returns the names and addresses of the added services. `target` is the service that carries the traffic.

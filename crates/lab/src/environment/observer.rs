@@ -50,6 +50,11 @@ impl Observer {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Removes the responses so far, and returns their problems.
+    pub(crate) fn take(&self) -> Vec<ClusterProblem> {
+        self.samples().iter_mut().flat_map(std::mem::take).flat_map(|sample| sample.problems).collect()
+    }
+
     /// Returns the problems in the latest response of each member.
     pub(crate) fn current(&self) -> Vec<ClusterProblem> {
         self.samples().iter().filter_map(|own| own.last()).flat_map(|last| last.problems.clone()).collect()

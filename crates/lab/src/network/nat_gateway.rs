@@ -22,11 +22,13 @@ impl Builder<'_> {
         let v6 = self.options.ipv6;
         *(if v6 { &mut backend.gateway_v6 } else { &mut backend.gateway_v4 }) = nat_gateway(v6);
         backend.restore()?;
-        let address = backend.address(v6);
-        let route =
-            Route { kind: RouteKind::Blackhole, ..Route::new(address, host_prefix(address), Vec::new()) };
-        Ok(self.netlink.add_route(&route)?)
+        Ok(self.netlink.add_route(&blackhole(backend.address(v6)))?)
     }
+}
+
+/// Returns a route that discards the packets to one address.
+pub(super) fn blackhole(address: IpAddr) -> Route {
+    Route { kind: RouteKind::Blackhole, ..Route::new(address, host_prefix(address), Vec::new()) }
 }
 
 impl World {

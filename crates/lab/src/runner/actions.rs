@@ -160,6 +160,7 @@ impl Lab {
         let traffic = self.traffic.as_ref().context("the lab's built-in backend servers are not running")?;
         for number in number.map_or(1..=count, |number| number..=number) {
             traffic.set_failing_checks(number, fails);
+            self.drawn.set_failing_checks(number, fails);
             if fails {
                 self.failing.insert(number);
             } else {

@@ -1,5 +1,6 @@
 //! Asks the members to explain a broken connection immediately, before its records expire.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use phalanx_admin::Explain;
 
 use super::super::metrics;
+use super::super::traffic::Broken;
 use super::Lab;
 
 /// Further broken connections are only counted, because they usually have the same cause.
@@ -28,35 +30,39 @@ impl Lab {
         {
             self.print_explanation(request_thread);
         }
-        let Some(traffic) = self.traffic.as_ref().filter(|_| self.options.progress) else { return };
-        if traffic.ledger().counts().broken as usize <= self.printed_broken.len()
-            || self.printed_broken.len() >= MAX_LISTED
-        {
+        if !self.options.progress || self.printed_broken.len() >= MAX_LISTED {
             return;
         }
-        for broken in traffic.ledger().broken() {
-            if self.printed_broken.len() >= MAX_LISTED || !self.printed_broken.insert(broken.id) {
-                continue;
+        let first = self.traffic.iter().filter(|traffic| traffic.ledger().counts().broken > 0);
+        let first = first.flat_map(|traffic| traffic.ledger().broken()).map(|it| (self.world.target(), it));
+        let drawn = self.drawn.broken().map(|(service, it)| (service.target(self.options.ipv6), it));
+        for (target, broken) in first.chain(drawn).collect::<Vec<_>>() {
+            if self.printed_broken.len() < MAX_LISTED && self.printed_broken.insert((target, broken.id)) {
+                self.explain(target, &broken);
             }
-            let kind = broken.live.map_or("connecting", |live| live.kind.name());
-            let backend = broken.backend.map_or_else(|| "none".to_owned(), |backend| backend.to_string());
-            self.print_progress(&format!(
-                "broken: connection {} ({kind}, backend {backend}): {}",
-                broken.id, broken.cause
-            ));
-            let Some(live) = broken.live else { continue };
-            let path = format!("/v1/explain?src={}&dst={}&protocol=tcp", live.source, self.world.target());
-            for (index, member) in self.members.iter().enumerate().filter(|(_, member)| member.has_process())
-            {
-                let (netns, path) = (Arc::clone(&self.world.members[index].netns), path.clone());
-                let (connection, member) = (broken.id, member.id);
-                self.explain_requests.push(thread::spawn(move || {
-                    let answer: Option<Explain> = metrics::ask_within(&netns, &path, EXPLAINED_WITHIN);
-                    let explanation =
-                        answer.as_ref().map_or_else(|| "no response".to_owned(), format_explanation);
-                    format!("  member {member} on connection {connection}: {explanation}")
-                }));
-            }
+        }
+    }
+
+    fn explain(&mut self, target: SocketAddr, broken: &Broken) {
+        let kind = broken.live.map_or("connecting", |live| live.kind.name());
+        let backend = broken.backend.map_or_else(|| "none".to_owned(), |backend| backend.to_string());
+        let port =
+            if target == self.world.target() { String::new() } else { format!(" to port {}", target.port()) };
+        self.print_progress(&format!(
+            "broken: connection {}{port} ({kind}, backend {backend}): {}",
+            broken.id, broken.cause
+        ));
+        let Some(live) = broken.live else { return };
+        let path = format!("/v1/explain?src={}&dst={target}&protocol=tcp", live.source);
+        for (index, member) in self.members.iter().enumerate().filter(|(_, member)| member.has_process()) {
+            let (netns, path) = (Arc::clone(&self.world.members[index].netns), path.clone());
+            let (connection, member) = (broken.id, member.id);
+            self.explain_requests.push(thread::spawn(move || {
+                let answer: Option<Explain> = metrics::ask_within(&netns, &path, EXPLAINED_WITHIN);
+                let explanation =
+                    answer.as_ref().map_or_else(|| "no response".to_owned(), format_explanation);
+                format!("  member {member} on connection {connection}: {explanation}")
+            }));
         }
     }
 

@@ -75,7 +75,7 @@ impl Lab {
     }
 
     fn apply_request(&self) -> Edit {
-        Edit::apply(self.cluster_file(0).services_toml())
+        Edit::apply(self.cluster_file(0).services_toml() + &self.drawn_services_toml())
     }
 
     fn edit_and_verify(&mut self, edit: &Edit) -> Result<()> {

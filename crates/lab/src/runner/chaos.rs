@@ -60,6 +60,7 @@ impl Lab {
             sites: options.sites,
             members: options.members,
             backends: options.backends,
+            is_drawn: !options.drawn.is_empty(),
         }
     }
 

@@ -26,8 +26,10 @@ impl Lab {
         };
         let text = if self.options.uses_catalog() {
             member.with_state_dir(&text)
-        } else if self.options.checks_problems && self.options.upgrade_from.is_none() {
-            member.with_state_dir(&text) + &file.services_toml()
+        } else if (self.options.checks_problems || !self.options.drawn.is_empty())
+            && self.options.upgrade_from.is_none()
+        {
+            member.with_state_dir(&text) + &file.services_toml() + &self.drawn_services_toml()
         } else {
             text + &file.services_toml()
         };
@@ -46,8 +48,9 @@ impl Lab {
         } else {
             ""
         };
-        let arp =
-            if self.options.uses_arp() || self.options.answers_backends() { member::ANSWER_ARP } else { "" };
+        // Members answer for a gateway without that setting, and BGP carries the other addresses.
+        let answers = self.options.uses_arp() || self.options.answers_backends() && !self.options.uses_bgp();
+        let arp = if answers { member::ANSWER_ARP } else { "" };
         ClusterFile {
             seeds: self
                 .world

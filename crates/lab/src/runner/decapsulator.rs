@@ -31,7 +31,7 @@ impl Drop for Decapsulator {
 
 impl Lab {
     pub(super) fn start_decapsulators(&mut self) -> Result<()> {
-        if self.options.direct || !matches!(self.options.method(), Method::IpIp | Method::Gue) {
+        if self.options.direct || !self.options.methods().any(Method::is_tunnel) {
             return Ok(());
         }
         for host in &self.world.backends {

@@ -16,7 +16,7 @@ const WRONG_KEY: &str = "wrong.key";
 /// A member that runs with a mistake, and when that is corrected.
 #[derive(Debug)]
 pub(super) struct ActiveMistake {
-    member: u32,
+    pub(super) member: u32,
     mistake: Mistake,
     until: Instant,
 }

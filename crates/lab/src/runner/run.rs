@@ -37,6 +37,7 @@ impl Lab {
                 traffic.start_clients(client, options.share(place, sites))?;
             }
         }
+        self.start_drawn_clients(options)?;
         self.start = Instant::now();
         self.open_window("opening");
         // A connect that fails takes 30 s to be declared broken.
@@ -142,9 +143,10 @@ impl Lab {
         if let Some(traffic) = &self.traffic {
             traffic.stop();
         }
+        self.drawn.stop();
         let stopping = Instant::now();
         while let Some(traffic) = &self.traffic {
-            if traffic.is_finished() || self.is_interrupted() {
+            if traffic.is_finished() && self.drawn.is_finished() || self.is_interrupted() {
                 break;
             }
             if stopping.elapsed() > FINISH_TIMEOUT {

@@ -73,6 +73,7 @@ impl Lab {
         for broken in ledger.broken() {
             *report.broken_causes.entry(broken.cause).or_default() += 1;
         }
+        self.report_drawn(&mut report, duration);
         report.affinity = self.options.affinity.then(|| self.backend_changes.check(&ledger.assignments()));
         report.problems.extend(report.affinity.as_ref().and_then(AffinityReport::problem));
         report.problems.extend(self.long_waits(&ledger.failures()));

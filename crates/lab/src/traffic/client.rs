@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::byte_pattern::{self, mix};
 use super::protocol::{BANNER_BYTES, Banner, Hello, MAX_LENGTH, REPLY_BYTES, Request, TRICKLE_BYTES, reply};
 use super::server::describe;
-use super::{Assignment, Broken, Kind, Ledger, TrafficOptions};
+use super::{Assignment, Broken, Kind, Ledger, TrafficOptions, datagrams};
 use crate::topology::client_address;
 
 /// A connection that makes no progress for this long counts as broken.
-const NO_PROGRESS: Duration = Duration::from_secs(30);
+pub(super) const NO_PROGRESS: Duration = Duration::from_secs(30);
 /// The number of requests that a short connection sends.
 const SHORT_REQUESTS: u64 = 4;
 /// Sizes as (minimum, range). Requests have 32 to 511 bytes. Replies have up to 1,535, so that some need two segments.
@@ -38,6 +38,7 @@ const _: () = assert!((PIECES.0 + PIECES.1) as u32 * TRICKLE_BYTES <= MAX_LENGTH
 /// sockets in that thread's namespace.
 pub(super) fn run(
     options: TrafficOptions,
+    short: Kind,
     ledger: Arc<Ledger>,
     ids: Arc<AtomicU64>,
     stop: watch::Receiver<bool>,
@@ -78,7 +79,11 @@ pub(super) fn run(
         if options.short_rate > 0 {
             let gap = Duration::from_secs(1) / options.short_rate;
             while !*stop.borrow() {
-                tasks.spawn(connection(new_id(), Kind::Short, options, ledger.clone(), stop.clone()));
+                if short == Kind::Datagram {
+                    tasks.spawn(datagrams::exchange(new_id(), options.target, ledger.clone()));
+                } else {
+                    tasks.spawn(connection(new_id(), short, options, ledger.clone(), stop.clone()));
+                }
                 // Reap finished tasks, so that they do not accumulate in a long run.
                 while tasks.try_join_next().is_some() {}
                 next = (next + gap).max(Instant::now());
@@ -191,7 +196,7 @@ async fn converse(
         let random = mix(own ^ number.wrapping_mul(3));
         let request = match kind {
             Kind::Upload => Request { length: UPLOAD_BYTES, reply: 16, pause_ms: 0 },
-            Kind::Long | Kind::Short | Kind::Idle | Kind::HalfClosed => Request {
+            Kind::Long | Kind::Short | Kind::Idle | Kind::HalfClosed | Kind::Datagram => Request {
                 length: (SMALL_REQUEST.0 + random % SMALL_REQUEST.1) as u32,
                 reply: (SMALL_REPLY.0 + (random >> 32) % SMALL_REPLY.1) as u32,
                 pause_ms: 0,

@@ -20,6 +20,8 @@ pub enum Kind {
     Idle,
     /// A connection whose client closes its side and then receives for several seconds.
     HalfClosed,
+    /// One UDP request and its reply.
+    Datagram,
 }
 
 impl Kind {
@@ -27,7 +29,7 @@ impl Kind {
     pub const fn is_long_lived(self) -> bool {
         match self {
             Self::Long | Self::Upload | Self::Idle => true,
-            Self::Short | Self::HalfClosed => false,
+            Self::Short | Self::HalfClosed | Self::Datagram => false,
         }
     }
 
@@ -39,6 +41,7 @@ impl Kind {
             Self::Short => "short",
             Self::Idle => "idle",
             Self::HalfClosed => "half-closed",
+            Self::Datagram => "datagram",
         }
     }
 }
@@ -56,14 +59,16 @@ pub struct Broken {
     pub backend: Option<u32>,
     /// The start of the wait that failed. If `None`, the failure is attributed to the time at which it was detected.
     pub since: Option<Instant>,
+    /// The time at which the failure was detected.
+    pub at: Instant,
     /// The connection's details, if it was open. They are filled in when the failure is recorded.
     pub live: Option<Live>,
 }
 
 impl Broken {
     /// Describes a failure of connection `id` that was detected just now.
-    pub const fn new(id: u64, cause: String, by_server: bool, backend: Option<u32>) -> Self {
-        Self { id, cause, by_server, backend, since: None, live: None }
+    pub fn new(id: u64, cause: String, by_server: bool, backend: Option<u32>) -> Self {
+        Self { id, cause, by_server, backend, since: None, at: Instant::now(), live: None }
     }
 }
 

@@ -15,10 +15,11 @@
 mod byte_pattern;
 mod client;
 mod connection_log;
+mod datagrams;
 mod protocol;
 mod server;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::thread::{self, JoinHandle};
@@ -84,11 +85,22 @@ pub struct Traffic {
     /// The source of connection IDs, which are unique across sites.
     ids: Arc<AtomicU64>,
     server: Option<JoinHandle<std::io::Result<()>>>,
+    /// The kind of the clients that `short_rate` counts.
+    short: Kind,
 }
 
 impl Traffic {
     /// Starts the servers, but no clients. Each listener is paired with its backend's number.
     pub fn new(listeners: Vec<(u32, TcpListener)>) -> Result<Self> {
+        Self::start(listeners, Vec::new(), Kind::Short)
+    }
+
+    /// Starts servers that echo UDP datagrams. Clients send `short_rate` requests per second, and must have no connections.
+    pub fn with_datagrams(sockets: Vec<UdpSocket>) -> Result<Self> {
+        Self::start(Vec::new(), sockets, Kind::Datagram)
+    }
+
+    fn start(listeners: Vec<(u32, TcpListener)>, sockets: Vec<UdpSocket>, short: Kind) -> Result<Self> {
         let ledger = Arc::new(Ledger::new());
         let (stop_clients, _) = watch::channel(false);
         let (stop_servers, stopped) = watch::channel(false);
@@ -96,7 +108,7 @@ impl Traffic {
         let (book, failing_backends) = (ledger.clone(), failing.clone());
         let server = thread::Builder::new()
             .name("lab-server".to_owned())
-            .spawn(move || server::serve(listeners, book, failing_backends, stopped))?;
+            .spawn(move || server::serve(listeners, sockets, book, failing_backends, stopped))?;
         Ok(Self {
             ledger,
             failing,
@@ -105,6 +117,7 @@ impl Traffic {
             clients: Vec::new(),
             ids: Arc::default(),
             server: Some(server),
+            short,
         })
     }
 
@@ -112,7 +125,8 @@ impl Traffic {
     pub fn start_clients(&mut self, client: &Netns, options: TrafficOptions) -> Result<()> {
         let (ledger, stop) = (self.ledger.clone(), self.stop_clients.subscribe());
         let ids = self.ids.clone();
-        self.clients.push(client.spawn_thread(move || client::run(options, ledger, ids, stop))?);
+        let short = self.short;
+        self.clients.push(client.spawn_thread(move || client::run(options, short, ledger, ids, stop))?);
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 
 use super::byte_pattern;
@@ -18,7 +18,7 @@ use super::protocol::{
     BANNER_BYTES, Banner, HEADER_BYTES, HEALTH_CHECK, HELLO_BYTES, Hello, REPLY_BYTES, Request,
     TRICKLE_BYTES, reply,
 };
-use super::{Broken, Ledger};
+use super::{Broken, Ledger, datagrams};
 
 /// The maximum initial size of a connection's buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -29,6 +29,7 @@ pub(super) type FailingBackends = Arc<Mutex<BTreeSet<u32>>>;
 /// Serves on the calling thread until `stop` is set.
 pub(super) fn serve(
     listeners: Vec<(u32, StdListener)>,
+    sockets: Vec<std::net::UdpSocket>,
     ledger: Arc<Ledger>,
     failing: FailingBackends,
     mut stop: watch::Receiver<bool>,
@@ -38,6 +39,10 @@ pub(super) fn serve(
         for (backend, listener) in listeners {
             let listener = TcpListener::from_std(listener)?;
             tokio::spawn(accept(backend, listener, ledger.clone(), failing.clone()));
+        }
+        for socket in sockets {
+            socket.set_nonblocking(true)?;
+            tokio::spawn(datagrams::echo(UdpSocket::from_std(socket)?));
         }
         let _ = stop.wait_for(|stop| *stop).await;
         Ok(())

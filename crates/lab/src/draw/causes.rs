@@ -1,0 +1,175 @@
+//! Decides whether chaos has caused a problem that a member reports, or a broken connection to a member's server.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{ClusterProblem, Code};
+
+use crate::environment::CLEARED_WITHIN;
+use crate::traffic::Broken;
+
+/// The time in which a member rejoins, or a backend passes its checks again.
+const RECOVERY: Duration = Duration::from_secs(15);
+/// The time around a member's stop in which a client can connect to its server, and get no banner.
+const UNDETECTED: Duration = Duration::from_secs(3);
+
+/// A part of the lab that chaos disturbs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    /// A member is stopped, paused or misconfigured, or its link has a fault.
+    Member(u32),
+    /// The backend with this address fails its checks.
+    Backend(IpAddr),
+    /// All members lose packets.
+    Loss,
+    /// Sites are partitioned.
+    Sites,
+    /// The router has a static route to the VIP, and the members answer ARP for the source addresses.
+    RoutedVip,
+}
+
+/// When each part was last disturbed.
+#[derive(Debug, Default)]
+pub(crate) struct Disturbances(BTreeMap<Scope, Instant>);
+
+impl Disturbances {
+    pub(crate) fn note(&mut self, scope: Scope, now: Instant) {
+        self.0.insert(scope, now);
+    }
+
+    /// Returns true if the problem follows from a current or recent disturbance.
+    pub(crate) fn explain(&self, problem: &ClusterProblem, now: Instant) -> bool {
+        let Some(code) = Code::ALL.iter().copied().find(|code| code.name() == problem.code) else {
+            return false;
+        };
+        let linger = match code {
+            Code::MemberUnstable | Code::LinkUnstable => CLEARED_WITHIN,
+            _ => code.definition().clear_after + RECOVERY,
+        };
+        self.0.iter().any(|(scope, at)| now <= *at + linger && follows_from(*scope, code, problem))
+    }
+}
+
+fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
+    let is_instability = matches!(code, Code::MemberUnstable | Code::LinkUnstable | Code::PeerSlow);
+    let is_unreachability = is_instability
+        || matches!(
+            code,
+            Code::BackendUnhealthy
+                | Code::BackendsUnreachable
+                | Code::BfdDown
+                | Code::BgpPeeringDown
+                | Code::CatalogLags
+                | Code::InterfaceUnavailable
+                | Code::MemberCannotJoin
+                | Code::MemberDown
+                | Code::MemberIsolated
+                | Code::NoNextHop
+                | Code::PeerIncompatible
+                | Code::SeedSilent
+                | Code::SplitBrain
+                | Code::TransferIncomplete
+        );
+    match scope {
+        // These name their hosts only in the sentence.
+        Scope::Member(_) if matches!(code, Code::NoNextHop | Code::SeedSilent) => true,
+        Scope::Member(id) => {
+            is_unreachability && (problem.subject.member == Some(id) || problem.seen_by.contains(&id))
+        }
+        Scope::Backend(address) => code == Code::BackendUnhealthy && backend_of(problem) == Some(address),
+        Scope::RoutedVip => code == Code::VipOffLink,
+        Scope::Loss => is_instability,
+        Scope::Sites => is_unreachability,
+    }
+}
+
+fn backend_of(problem: &ClusterProblem) -> Option<IpAddr> {
+    let name = problem.subject.backend.as_ref()?;
+    name.parse().ok().or_else(|| name.parse().ok().map(|with_port: SocketAddr| with_port.ip()))
+}
+
+/// The time for which a member was out of the cluster, and its server with it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stop {
+    pub(crate) member: u32,
+    pub(crate) from: Instant,
+    pub(crate) until: Option<Instant>,
+}
+
+/// Returns true if a connection to a member's server failed while that member was stopped.
+pub(crate) fn is_lost_with_its_server(broken: &Broken, stops: &[Stop]) -> bool {
+    let since = broken.since.unwrap_or(broken.at);
+    stops.iter().any(|stop| match broken.backend {
+        Some(member) => {
+            member == stop.member && stop.from <= broken.at && stop.until.is_none_or(|until| since <= until)
+        }
+        None => since <= stop.from + UNDETECTED && stop.from <= broken.at.min(since + UNDETECTED),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_admin::Subject;
+
+    use super::*;
+
+    #[test]
+    fn problem_needs_a_recent_disturbance_of_its_subject() {
+        let failing = Scope::Backend("10.0.1.101".parse().unwrap());
+        let backend = |name: &str| Subject { backend: Some(name.to_owned()), ..Subject::default() };
+        for (scope, seconds, code, subject, is_explained) in [
+            (Scope::Member(3), 5, Code::MemberDown, Subject::member(3), true),
+            (Scope::Member(3), 20, Code::MemberDown, Subject::member(3), false),
+            (Scope::Member(3), 70, Code::MemberUnstable, Subject::member(3), true),
+            (Scope::Member(4), 5, Code::MemberDown, Subject::member(3), false),
+            (Scope::Member(1), 5, Code::MemberDown, Subject::member(3), true),
+            (Scope::Member(1), 5, Code::VipConflict, Subject::default(), false),
+            (Scope::Loss, 5, Code::MemberDown, Subject::member(3), false),
+            (Scope::Sites, 5, Code::MemberDown, Subject::member(3), true),
+            (failing, 5, Code::BackendUnhealthy, backend("10.0.1.101:84"), true),
+            (failing, 5, Code::BackendUnhealthy, backend("10.0.1.102"), false),
+            (failing, 5, Code::BackendHandshakesFail, backend("10.0.1.101"), false),
+        ] {
+            let start = Instant::now();
+            let mut disturbances = Disturbances::default();
+            disturbances.note(scope, start);
+            let problem = ClusterProblem {
+                code: code.name().to_owned(),
+                severity: code.definition().severity,
+                seen_by: vec![1],
+                subject,
+                since_ms: 0,
+                detail: String::new(),
+                remedy: String::new(),
+            };
+            let now = start + Duration::from_secs(seconds);
+            assert_eq!(
+                disturbances.explain(&problem, now),
+                is_explained,
+                "{scope:?}, {seconds} s: {problem:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn connection_is_lost_only_while_its_own_server_is_stopped() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let stops = [Stop { member: 3, from: at(10), until: Some(at(50)) }];
+        for (backend, since, detected, is_lost) in [
+            (Some(3), 9, 39, true),
+            (Some(3), 45, 52, true),
+            (Some(3), 5, 6, false),
+            (Some(3), 51, 52, false),
+            (Some(4), 9, 39, false),
+            (None, 10, 40, true),
+            (None, 20, 50, false),
+            (None, 1, 31, false),
+        ] {
+            let broken = Broken::new(1, String::new(), false, backend);
+            let broken = Broken { since: Some(at(since)), at: at(detected), ..broken };
+            assert_eq!(is_lost_with_its_server(&broken, &stops), is_lost, "{backend:?}, {since} s");
+        }
+    }
+}

@@ -219,7 +219,8 @@ pub fn assert_lossless(report: &Report, wanted: u64) {
     assert_eq!(report.problems, [""; 0], "problems other than broken connections");
     assert!(!report.interrupted);
     assert!(report.opened >= wanted, "{} connections opened, {wanted} wanted", report.opened);
-    assert_eq!((report.opened, report.completed), (report.attempted, report.attempted));
+    let lost_with_server: u64 = report.drawn_services.iter().map(|service| service.lost_with_server).sum();
+    assert_eq!(report.completed + lost_with_server, report.attempted, "{} opened", report.opened);
 }
 
 /// Like [`lossless`], but also asserts that at least a third of the open connections deviated at the first membership

@@ -60,7 +60,12 @@ impl LabOptions {
         } else {
             &[Method::L2, Method::IpIp, Method::Gue]
         };
-        let translating: &[Method] = if options.is_routed() { &[] } else { &[Method::Nat, Method::Snat] };
+        let translating: &[Method] = match topology {
+            _ if options.is_routed() => &[],
+            // Its members advertise nothing, and so no source addresses.
+            Topology::Lan => &[Method::Nat],
+            _ => &[Method::Nat, Method::Snat],
+        };
         options.method = rng.pick(direct);
         let local = if options.is_routed() || rng.toss() { Method::Gue } else { Method::L2 };
         let stateless = rng.pick(direct).unwrap_or(Method::Gue);

@@ -120,7 +120,12 @@ mod tests {
         let live: Vec<Live> = (2000..5000)
             .map(|port| {
                 let source = SocketAddr::from(([198, 18, 0, 2], port));
-                Live { kind: Kind::Long, source, backend: before.backend_of(source) }
+                Live {
+                    kind: Kind::Long,
+                    source,
+                    backend: before.backend_of(source),
+                    since: std::time::Instant::now(),
+                }
             })
             .collect();
         assert_eq!(before.deviating_share(&live), Some(0.0));

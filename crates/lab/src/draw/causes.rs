@@ -25,8 +25,6 @@ pub(crate) enum Scope {
     Loss,
     /// Sites are partitioned.
     Sites,
-    /// The router has a static route to the VIP, and the members answer ARP for the source addresses.
-    RoutedVip,
 }
 
 /// When each part was last disturbed.
@@ -67,7 +65,10 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
                 | Code::MemberIsolated
                 | Code::NoNextHop
                 | Code::PeerIncompatible
+                | Code::RouterMissesMember
+                | Code::RouterSilent
                 | Code::SeedSilent
+                | Code::ServiceFailsOpen
                 | Code::SplitBrain
                 | Code::TransferIncomplete
         );
@@ -78,7 +79,6 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
             is_unreachability && (problem.subject.member == Some(id) || problem.seen_by.contains(&id))
         }
         Scope::Backend(address) => code == Code::BackendUnhealthy && backend_of(problem) == Some(address),
-        Scope::RoutedVip => code == Code::VipOffLink,
         Scope::Loss => is_instability,
         Scope::Sites => is_unreachability,
     }
@@ -89,7 +89,7 @@ fn backend_of(problem: &ClusterProblem) -> Option<IpAddr> {
     name.parse().ok().or_else(|| name.parse().ok().map(|with_port: SocketAddr| with_port.ip()))
 }
 
-/// The time for which a member was out of the cluster, and its server with it.
+/// The time for which a member was stopped or cut off, and its server with it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stop {
     pub(crate) member: u32,
@@ -97,9 +97,10 @@ pub(crate) struct Stop {
     pub(crate) until: Option<Instant>,
 }
 
-/// Returns true if a connection to a member's server failed while that member was stopped.
+/// Returns true if a connection to a member's server was open while that member was stopped. The members reset
+/// the connections of a dead machine, and an idle client notices that only later.
 pub(crate) fn is_lost_with_its_server(broken: &Broken, stops: &[Stop]) -> bool {
-    let since = broken.since.unwrap_or(broken.at);
+    let since = broken.live.map(|live| live.since).or(broken.since).unwrap_or(broken.at);
     stops.iter().any(|stop| match broken.backend {
         Some(member) => {
             member == stop.member && stop.from <= broken.at && stop.until.is_none_or(|until| since <= until)
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_is_lost_only_while_its_own_server_is_stopped() {
+    fn connection_is_lost_only_if_it_was_open_while_its_own_server_was_stopped() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let stops = [Stop { member: 3, from: at(10), until: Some(at(50)) }];

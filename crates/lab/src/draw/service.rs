@@ -121,7 +121,7 @@ pub struct ServiceReport {
     pub attempted: u64,
     /// Connections that broke although their server was in the cluster.
     pub broken: u64,
-    /// Connections to the server of a member that was stopped meanwhile.
+    /// Connections to the server of a member that was stopped or cut off meanwhile.
     pub lost_with_server: u64,
 }
 

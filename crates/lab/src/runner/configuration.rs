@@ -48,8 +48,9 @@ impl Lab {
         } else {
             ""
         };
-        // Members answer for a gateway without that setting, and BGP carries the other addresses.
-        let answers = self.options.uses_arp() || self.options.answers_backends() && !self.options.uses_bgp();
+        // Members answer for a gateway without that setting. With it, they report a routed VIP as a problem.
+        let answers =
+            self.options.uses_arp() || self.options.answers_backends() && self.options.drawn.is_empty();
         let arp = if answers { member::ANSWER_ARP } else { "" };
         ClusterFile {
             seeds: self

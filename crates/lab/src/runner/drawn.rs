@@ -11,10 +11,10 @@ use super::super::draw::{
     is_lost_with_its_server,
 };
 use super::super::environment::Observer;
+use super::super::fault_injection::LinkFault;
 use super::super::member::{BackendLine, ProcessState};
 use super::super::network::client_address;
 use super::super::report::Report;
-use super::super::topology::Topology;
 use super::super::traffic::{Broken, Traffic, TrafficOptions};
 use super::Lab;
 
@@ -194,15 +194,15 @@ impl Lab {
         if !self.site_faults.is_empty() {
             scopes.push(Scope::Sites);
         }
-        if self.options.topology == Topology::Lan {
-            scopes.push(Scope::RoutedVip);
-        }
         scopes
     }
 
     fn note_stops(&mut self, now: Instant) {
         for member in &self.members {
-            let is_stopped = matches!(member.process_state, ProcessState::Down | ProcessState::Leaving(_));
+            let is_cut_off =
+                self.link_faults.iter().any(|it| it.fault == LinkFault::Cut && it.member == Some(member.id));
+            let is_stopped =
+                is_cut_off || matches!(member.process_state, ProcessState::Down | ProcessState::Leaving(_));
             let stops = &mut self.drawn.stops;
             match stops.iter_mut().rfind(|stop| stop.member == member.id).filter(|stop| stop.until.is_none())
             {

@@ -81,6 +81,8 @@ pub struct Live {
     pub source: SocketAddr,
     /// The backend that serves the connection, if known.
     pub backend: Option<u32>,
+    /// The time at which the client began to connect.
+    pub since: Instant,
 }
 
 /// The backend that a new connection reached.
@@ -230,7 +232,7 @@ impl Ledger {
         let mut state = self.state();
         state.opened += 1;
         state.failures.extend((took >= FAILURE).then(|| start..start + took));
-        state.live.insert(id, Live { kind, source, backend: None });
+        state.live.insert(id, Live { kind, source, backend: None, since: start });
         let window = state.window_of(start, took);
         if let Some(connects) = state.connects.get_mut(window) {
             connects.push(took);

@@ -1,6 +1,7 @@
 //! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links, with both kinds of NAT and with affinity.
 //! XDP needs real root.
 
+mod drawn;
 mod fabric;
 
 use std::time::Duration;

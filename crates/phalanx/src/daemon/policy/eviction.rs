@@ -111,14 +111,16 @@ pub(crate) fn dead_machines(
     members.filter(|member| view.get(*member).is_none()).collect()
 }
 
-/// Returns the service's backends whose drain deadline has passed.
+/// Returns the service's backends whose drain deadline has passed, with each method that they may have. A connection keeps
+/// its method when the service gets another one.
 pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
-    let translating = if service.method == Method::Snat { Method::Snat } else { Method::Nat };
-    let id = |BackendKey { address, port }| match port {
-        Some(port) => Some(BackendId::new(address, translating, port)),
-        None => {
-            (!service.method.translates()).then(|| BackendId::new(address, service.method, service.gue_port))
-        }
+    let ids = |BackendKey { address, port }| {
+        let methods: &[Method] = if port.is_some() {
+            &[Method::Nat, Method::Snat]
+        } else {
+            &[Method::L2, Method::IpIp, Method::Gue]
+        };
+        methods.iter().map(move |method| BackendId::new(address, *method, port.unwrap_or(service.gue_port)))
     };
     let is_due = |member: MemberId| {
         overrides.get(now, &Subject::Member(member.0)).and_then(|set| set.resets).is_some_and(|at| at <= now)
@@ -128,6 +130,6 @@ pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides
         .overdue(now, service.key())
         .into_iter()
         .chain(of_members.map(BackendSpec::key))
-        .filter_map(id)
+        .flat_map(ids)
         .collect()
 }

@@ -11,8 +11,8 @@ use phalanx_config::{BackendSpec, Config, OnMembers, OnMove, OnRecovery, Service
 use phalanx_control::overrides::{
     Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
 };
-use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
+use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::BackendKey;
 use phalanx_health::{Health, HealthTable};
 use phalanx_membership::{Digest, MemberState, MemberView, Metadata, View};
@@ -588,6 +588,35 @@ fn drained_server_keeps_its_connections_until_the_deadline() {
     overrides.set(cluster.now, 1, LOCAL, drain);
     let after = |seconds| grounds(&cluster, &overrides, cluster.now + SECOND * seconds, &[]);
     assert_eq!([after(4), after(5)], [vec![], vec![Ground::Standby]]);
+}
+
+#[test]
+fn deadline_of_a_drain_also_ends_the_connections_of_an_earlier_method() {
+    use Method::{Gue, IpIp, L2, Nat, Snat};
+    for (method, earlier, port) in
+        [(Snat, Nat, Some(8080)), (Nat, Snat, Some(8080)), (Gue, L2, None), (L2, Gue, None), (L2, IpIp, None)]
+    {
+        let cluster = Cluster::with("..", ".", |service| {
+            service.method = method;
+            service.backends.iter_mut().for_each(|backend| backend.port = port);
+        });
+        let service = cluster.service();
+        let drain = OverrideRequest {
+            subject: Subject::Backend(service.key(), service.backends[0].key()),
+            value: OverrideValue::Drain,
+            author: "alice".to_owned(),
+            lasts: None,
+            deadline: Some(SECOND),
+        };
+        let mut overrides = Overrides::clone(cluster.exchange.overrides());
+        overrides.set(cluster.now, 1, LOCAL, drain);
+        let overdue = eviction::overdue(cluster.now + SECOND, service, &overrides);
+        let is_overdue = |method, index: usize| {
+            overdue.contains(&ServiceSpec { method, ..service.clone() }.backend_id(&service.backends[index]))
+        };
+        assert!(is_overdue(method, 0) && is_overdue(earlier, 0), "from {earlier:?} to {method:?}");
+        assert!(!is_overdue(method, 1) && !is_overdue(earlier, 1));
+    }
 }
 
 #[test]

@@ -26,9 +26,9 @@ use phalanx_host::pool_blackhole::PoolBlackhole;
 use phalanx_host::{NextHopDriver, drop_after_leave};
 use phalanx_membership::{Digest, Event as MemberEvent, Metadata, View};
 use phalanx_services::{CatalogHandle, Effective};
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
+use super::alarm::Alarm;
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::peer_rpc;
 use super::policy::gossiped_weight::{WeightInputs, gossiped_weight};
@@ -121,17 +121,14 @@ pub(super) struct ControlDriver {
 }
 
 impl ControlDriver {
-    /// Runs until the member has left or is refused. `clock` is the runtime that the calling thread drives.
-    pub(super) async fn run(mut self, mut inboxes: Inboxes, clock: &Handle) -> Ended {
+    /// Runs until the member has left or is refused.
+    pub(super) async fn run(mut self, mut inboxes: Inboxes, alarm: &Alarm) -> Ended {
         let mut ran_at = Instant::now();
         let (mut status_at, mut metadata_at) = (ran_at, ran_at);
         let mut advertised = self.shared.advertiser.subscribe();
         self.start(ran_at);
         loop {
-            let sleep = {
-                let _clock = clock.enter();
-                tokio::time::sleep_until((ran_at + self.core.poll_interval()).into())
-            };
+            let sleep = alarm.sleep_until(ran_at + self.core.poll_interval());
             tokio::select! {
                 Some(event) = inboxes.membership.recv() => {
                     let events = with_waiting(event, || inboxes.membership.try_recv()).collect();

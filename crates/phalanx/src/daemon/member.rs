@@ -22,9 +22,9 @@ use phalanx_membership::{Digest, KeyRing, Metadata};
 use phalanx_replication::Replicator;
 use phalanx_services::Effective;
 use phalanx_status::{Lease, Problems, Readiness};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+use super::alarm::Alarm;
 use super::control::advertising::Advertising;
 use super::control::backends::Backends;
 use super::control::events::EventLog;
@@ -71,7 +71,7 @@ impl Member {
         planner: Planner,
         stored: StoredState,
         requesters: Requesters<'_>,
-        clock: &Handle,
+        alarm: &Alarm,
     ) -> anyhow::Result<Ended> {
         let Self { file, effective, keys, forwarder, .. } = &self;
         let StoredState {
@@ -209,7 +209,7 @@ impl Member {
             checkpoint: restart_checkpoint::Writer::default(),
             finished: senders.finished,
         };
-        Ok(control.run(inboxes, clock).await)
+        Ok(control.run(inboxes, alarm).await)
     }
 
     fn start_membership(

@@ -3,6 +3,7 @@
 //! [`run`] starts the forwarder, the next-hop driver, QUIC, the membership, the health checks and the admin API, in
 //! that order. It then runs the control task, which connects them, until the member has left.
 
+mod alarm;
 mod clock_steps;
 mod compatibility;
 mod config_map;
@@ -38,8 +39,8 @@ use phalanx_host::drop_after_leave;
 use phalanx_membership::KeyRing;
 use phalanx_services::{KubernetesServices, StateDirectory};
 use phalanx_status::Problems;
-use tokio::runtime::Handle;
 
+use self::alarm::Alarm;
 pub use self::config_map::ConfigMap;
 pub use self::control::Ended;
 pub use self::forwarder::{detach, pin_directory};
@@ -63,22 +64,16 @@ pub fn run(config: Config, config_map: Option<ConfigMap>) -> anyhow::Result<Ende
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
-    // The control task wakes many times per second and may scan tables for a long time. It gets its own timer runtime
-    // on this thread, so that its timers wake no other thread.
-    let clock = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let ended = clock.block_on(async {
+    let alarm = Alarm::default();
+    let ended = {
         let _tasks = runtime.enter();
-        run_in_runtime(config, config_map, clock.handle()).await
-    });
+        alarm.block_on(run_in_runtime(config, config_map, &alarm))
+    };
     runtime.shutdown_timeout(Duration::from_millis(200));
     ended
 }
 
-async fn run_in_runtime(
-    file: Config,
-    config_map: Option<ConfigMap>,
-    clock: &Handle,
-) -> anyhow::Result<Ended> {
+async fn run_in_runtime(file: Config, config_map: Option<ConfigMap>, alarm: &Alarm) -> anyhow::Result<Ended> {
     let mut termination = Termination::listen()?;
     let (file, stored, kubernetes) = tokio::select! {
         loaded = load(file, config_map) => loaded?,
@@ -86,7 +81,7 @@ async fn run_in_runtime(
     };
     let requesters = Requesters { termination, kubernetes: kubernetes.as_ref() };
     let file = Arc::new(file);
-    let ended = run_forwarder(Arc::clone(&file), stored, requesters, clock).await;
+    let ended = run_forwarder(Arc::clone(&file), stored, requesters, alarm).await;
     if let Some(kubernetes) = kubernetes {
         kubernetes.shutdown().await;
     }
@@ -115,7 +110,7 @@ async fn run_forwarder(
     file: Arc<Config>,
     stored: StoredState,
     requesters: Requesters<'_>,
-    clock: &Handle,
+    alarm: &Alarm,
 ) -> anyhow::Result<Ended> {
     let keys = KeyRing::new(file.cluster.keys.iter().map(|key| key.0).collect())
         .with_context(|| format!("cluster.key_file {}", file.cluster.key_file.display()))?;
@@ -151,7 +146,7 @@ async fn run_forwarder(
         phalanx_control::mark_all_stale(&*started.forwarder);
     }
     let member = Member { file, effective, keys, forwarder: Arc::clone(&started.forwarder), resumed };
-    let ended = member.run(planner, stored, requesters, clock).await;
+    let ended = member.run(planner, stored, requesters, alarm).await;
     // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
     // running as they did before this start.
     (started.end)(adopted && !matches!(ended, Ok(Ended::Left { .. })));

@@ -8,9 +8,10 @@ use phalanx_flow::decide::{DropReason, OUTCOMES, Outcome};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Drop {
-    /// The packet is for a VIP, but no service has its port and protocol.
+    /// The packet is for a VIP, but no service has its port and protocol. Or it is for a source address, and no connection has
+    /// its port.
     NoService = 0,
-    /// The service has no backends, or all are drained or have weight 0.
+    /// The service has no backends, or all are drained or have weight 0. Or source NAT has no free source.
     NoBackend,
     /// The packet is for a VIP, but is neither TCP nor UDP.
     Protocol,

@@ -101,10 +101,12 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
     print(&(output_lines.join("\n") + "\n"))
 }
 
-/// Returns a line with the capacity of each service that has source NAT.
+/// Returns a line with the capacity of each of the first services that have source NAT.
 fn capacities(file: &str, services: &[phalanx_config::ServiceSpec]) -> Vec<String> {
+    /// Further services mostly share a prefix with these.
+    const MAX_NOTES: usize = 20;
     let capacities = services.iter().filter_map(|service| service.describe_source_capacity());
-    first(capacities.map(|capacity| format!("{file}: note: {capacity}.")))
+    capacities.take(MAX_NOTES).map(|capacity| format!("{file}: note: {capacity}.")).collect()
 }
 
 /// Returns warnings about settings that are valid but risky. Each is one sentence without the final full stop.

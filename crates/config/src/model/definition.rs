@@ -31,7 +31,7 @@ pub struct ServiceDefinition {
     /// Value: a name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The VIP. Except with `nat`, backends must have it on a loopback or tunnel device.
+    /// The VIP. Except with `nat` and `snat`, backends must have it on a loopback or tunnel device.
     ///
     /// Value: an IPv4 or IPv6 address.
     #[schema(value_type = String, example = "192.0.2.1")]
@@ -119,8 +119,8 @@ pub struct ServiceDefinition {
     /// Default: `6080`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gue_port: Option<u16>,
-    /// `nat` only: a free address in the backends' subnet, which they use as their gateway. One member answers ARP or
-    /// NDP for it. Several services may share it.
+    /// For `nat`: a free address in the backends' subnet, which they use as their gateway. One member answers ARP or
+    /// NDP for it. Several services may share it. After a change to `snat`, it keeps the open connections.
     ///
     /// Value: an address of the VIP's family. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -132,7 +132,7 @@ pub struct ServiceDefinition {
     /// Value: a /28 or /29, or for IPv6 a /124 or /125. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// `nat` only: the hosts to which a backend's packets are routed without translation, because they connect to the
+    /// For `nat`: the hosts to which a backend's packets are routed without translation, because they connect to the
     /// backend's own address. A prefix of length 0 is an error.
     ///
     /// Value: a list of addresses and prefixes of the VIP's family. Default: none.
@@ -231,7 +231,7 @@ pub struct ServiceDefinition {
     pub local_percent: Option<u32>,
     /// What happens when no backend is healthy. With `use`, all backends are used (fail open). With `withdraw`, the VIP
     /// is also withdrawn, and packets that still arrive go to all backends, or are refused with `backends = "members"`. It is also withdrawn when all backends are
-    /// drained or removed and the last connection has ended.
+    /// drained or removed and the last connection has ended. With `refuse`, members reject new connections.
     ///
     /// Default: `"use"`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -265,13 +265,13 @@ pub struct HealthDefinition {
     /// The address to check: the VIP on the backend, or the backend's own address. With `backend`, a script gets no VIP
     /// and no port, and runs once for all services that have the same check.
     ///
-    /// Default: `"vip"`; with `nat`, only `"backend"`.
+    /// Default: `"vip"`; with `nat` and `snat`, only `"backend"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<CheckTarget>,
     /// The port to check. Required for a service with several ports, unless `kind` is `script`. Also required if the
     /// check uses TCP and the service UDP, or the reverse.
     ///
-    /// Default: the service's port; with `nat`, the backend's.
+    /// Default: the service's port; with `nat` and `snat`, the backend's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// HTTP and HTTPS only: what to request.
@@ -417,7 +417,7 @@ pub struct BackendDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, example = "10.0.2.21")]
     pub address: Option<IpAddr>,
-    /// `nat` only: the port to which packets are translated. Commands name such a backend as `10.0.2.21:8080`.
+    /// `nat` and `snat` only: the port to which packets are translated. Commands name such a backend as `10.0.2.21:8080`.
     ///
     /// Default: the service's port.
     #[serde(skip_serializing_if = "Option::is_none")]

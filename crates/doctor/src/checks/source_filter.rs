@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::Subject;
 use phalanx_config::source_address::outside;
-use phalanx_flow::MemberId;
+use phalanx_flow::{MemberId, Method};
 use phalanx_netlink::{FrameSender, Mac};
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +69,8 @@ struct Neighbour<'a> {
 pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Findings) -> anyhow::Result<()> {
     let mut routes = Routes::open()?;
     let neighbours = neighbours(facts, &mut routes);
-    let unchanged = facts.backends().filter(|(service, _)| !service.method.is_tunnel());
+    let unchanged =
+        facts.backends().filter(|(service, _)| matches!(service.method, Method::L2 | Method::Nat));
     let backends: BTreeSet<_> =
         unchanged.map(|(service, backend)| (backend.address, service.address.is_ipv6())).collect();
     // Each interface and address family on which clients' packets leave with their own source address.
@@ -98,7 +99,7 @@ pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Finding
         match (arrived, optional.is_some()) {
             (Some([_, true]), _) => findings.pass(subject, format!("the network passes {packets}")),
             (Some([true, false]), true) => findings
-                .pass(subject, format!("the network drops {packets}, which does not matter with gue and ipip")),
+                .pass(subject, format!("the network drops {packets}, which does not matter with gue and ipip, or with snat if it passes the VIPs and the source prefix")),
             (Some([true, false]), false) => findings.fail(
                 subject,
                 format!("the network drops {packets}, so clients' packets do not reach l2 and nat backends"),

@@ -406,7 +406,13 @@ impl Control {
             self.view_changes += 1;
             self.events.push_back(Event::ViewChanged);
         }
-        self.install();
+        if change.is_some()
+            || !still.is_empty()
+            || resumed.is_some()
+            || !view.differs_only_in_reports(&before)
+        {
+            self.install();
+        }
         self.apply_pins(now);
         let slots =
             view.members.iter().map(|member| (member.id, self.planner.rows.slot_of(member.id))).collect();

@@ -239,7 +239,9 @@ impl Planner {
 
     /// Sets a service's backends for new flows. Hash slots that change count as remapped for [`REMAPPED`] from `now`.
     pub fn set_usable(&mut self, service: usize, usable: &[RankedBackend], now: Instant) {
-        if let Some(plan) = self.services.get_mut(service).filter(|plan| !plan.is_built_from(usable)) {
+        if self.services.get(service).is_some_and(|plan| !plan.is_built_from(usable))
+            && let Some(plan) = self.services.get_mut(service)
+        {
             for backend in usable {
                 self.backends.register(backend.id);
             }

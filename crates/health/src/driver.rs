@@ -88,8 +88,8 @@ pub struct HealthDriver {
     scripts: Scripts,
     running: HashMap<Arc<CheckKey>, Running>,
     tracked: HashMap<TargetId, Tracked>,
-    /// The backends without a check. They stay in use if a reload adds one.
-    unchecked: HashSet<TargetId>,
+    /// The backends of each service that have no check, sorted. They stay in use if a reload adds one.
+    unchecked: HashMap<ServiceKey, Vec<BackendId>>,
     /// The states in `tracked`, in configuration order.
     ordered: Vec<Arc<Mutex<BackendCheck>>>,
     /// Takes precedence over `tracked`, but only for `servers`.
@@ -122,7 +122,7 @@ impl HealthDriver {
             scripts: Scripts::default(),
             running: HashMap::new(),
             tracked: HashMap::new(),
-            unchecked: HashSet::new(),
+            unchecked: HashMap::new(),
             ordered: Vec::new(),
             reported: Reported::default(),
             servers: Vec::new(),
@@ -276,21 +276,23 @@ impl HealthDriver {
         }
         (self.ordered, self.servers) = (board, reported::servers(services));
         self.publish();
-        self.unchecked = services
-            .iter()
-            .flat_map(|service| {
-                let unchecked =
-                    service.backends.iter().filter(|backend| service.health_of(backend).is_none());
-                unchecked.map(|backend| (service.key(), service.backend_id(backend)))
-            })
-            .collect();
+        let unchecked = |service: &ServiceSpec| {
+            let backends = service.backends.iter().filter(|backend| service.health_of(backend).is_none());
+            let mut ids: Vec<BackendId> = backends.map(|backend| service.backend_id(backend)).collect();
+            ids.sort_unstable();
+            (service.key(), ids)
+        };
+        self.unchecked = services.iter().map(unchecked).collect();
         Ok(())
     }
 
     /// Returns the state with which a reload starts `target`. A backend that was checked before keeps its counters.
     fn status_after_reload(&self, target: &Target) -> BackendCheck {
         let Some(tracked) = self.tracked.get(&target.id) else {
-            let tracker = match (self.is_joining, self.unchecked.contains(&target.id)) {
+            let (service, backend) = target.id;
+            let was_unchecked =
+                self.unchecked.get(&service).is_some_and(|ids| ids.binary_search(&backend).is_ok());
+            let tracker = match (self.is_joining, was_unchecked) {
                 (true, _) => Tracker::AT_START,
                 (false, true) => Tracker::IN_USE,
                 (false, false) => Tracker::ADDED,

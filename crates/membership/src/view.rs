@@ -106,6 +106,25 @@ impl MemberView {
 }
 
 impl View {
+    /// Whether the members have only gossiped new counts of their flows, or new digests of their services. That happens every
+    /// second under traffic, and after every edit.
+    pub fn differs_only_in_reports(&self, other: &Self) -> bool {
+        let without_reports = |member: &MemberView| {
+            let metadata = Metadata {
+                flows: 0,
+                unprotected: 0,
+                backends: Digest::default(),
+                catalog: None,
+                offer: None,
+                ..Metadata::clone(&member.metadata)
+            };
+            MemberView { metadata: Arc::new(metadata), serial: 0, ..member.clone() }
+        };
+        let Self { members, digest, pending, assumes_isolated } = self;
+        (*digest, *pending, *assumes_isolated) == (other.digest, other.pending, other.assumes_isolated)
+            && members.iter().map(without_reports).eq(other.members.iter().map(without_reports))
+    }
+
     /// Returns the member with this ID.
     pub fn get(&self, id: MemberId) -> Option<&MemberView> {
         self.members.binary_search_by_key(&id, |member| member.id).ok().and_then(|at| self.members.get(at))

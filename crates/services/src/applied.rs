@@ -51,7 +51,8 @@ impl Applied {
         problems.extend(phalanx_config::first(
             catalog.conflicts().map(|conflict| history::describe(&catalog, &conflict)),
         ));
-        let mut services: Vec<ServiceSpec> = parsed.values().filter_map(|one| one.spec.clone()).collect();
+        let mut services = Vec::with_capacity(parsed.len());
+        services.extend(parsed.values().filter_map(|one| one.spec.clone()));
         problems.extend(make_names_unique(&mut services));
         Self { catalog, services: Arc::new(services), problems, parsed_at: Instant::now(), parsed }
     }
@@ -119,7 +120,7 @@ pub(crate) fn name_in(settings: &str) -> String {
 /// Gives a distinct name to each service whose name an earlier one has, and returns a sentence for each. Both sides of
 /// a partition can use one name, and so can a file and the catalog.
 pub(crate) fn make_names_unique(services: &mut [ServiceSpec]) -> Vec<String> {
-    let (mut taken, mut renamed) = (HashSet::new(), Vec::new());
+    let (mut taken, mut renamed) = (HashSet::with_capacity(services.len()), Vec::new());
     for service in services {
         if !taken.insert(service.name.clone()) {
             let shown = distinct_name(service);

@@ -23,7 +23,7 @@ pub type PeerServers = BTreeMap<ServiceKey, Vec<BackendSpec>>;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Configured {
     /// The file's services, followed by the applied and then the Kubernetes ones that are in force.
-    pub services: Vec<ServiceSpec>,
+    pub services: Arc<Vec<ServiceSpec>>,
     /// The member's weight in the configuration file.
     pub weight: u32,
     /// The member's site.
@@ -59,7 +59,7 @@ impl Configured {
         conflicts.extend(make_names_unique(&mut services));
         Self {
             backends_digest: backends_digest(&services),
-            services,
+            services: Arc::new(services),
             weight: file.member.weight,
             site: file.member.site.clone(),
             rows: (file.cluster.owner_site, file.cluster.scoring),
@@ -79,7 +79,9 @@ impl Configured {
     #[must_use]
     pub fn with_peer_servers(mut self, file: &Config, peers: Arc<PeerServers>) -> Self {
         let own = &file.member;
-        for service in self.services.iter_mut().filter(|service| service.on_members.is_some()) {
+        for service in
+            Arc::make_mut(&mut self.services).iter_mut().filter(|service| service.on_members.is_some())
+        {
             let mut servers = peers.get(&service.key()).cloned().unwrap_or_default();
             servers.push(BackendSpec::of_member(own.id, own.address, &own.name, &own.site));
             servers.sort_by_key(|server| server.address);
@@ -111,14 +113,26 @@ impl Configured {
 
     /// Returns the services with the active overrides applied. Kubernetes services also drain the nodes of the members
     /// with the addresses `lost`.
-    pub(crate) fn effective(&self, overrides: &Overrides, now: Instant, lost: &[IpAddr]) -> Vec<ServiceSpec> {
+    pub(crate) fn effective(
+        &self,
+        overrides: &Overrides,
+        now: Instant,
+        lost: &[IpAddr],
+    ) -> Arc<Vec<ServiceSpec>> {
+        let may_differ = |service: &ServiceSpec| service.on_members.is_some() || self.is_foreign(service);
+        if lost.is_empty()
+            && !overrides.active(now).any(|(subject, _)| matches!(subject, Subject::Backend(..)))
+            && !self.services.iter().any(may_differ)
+        {
+            return Arc::clone(&self.services);
+        }
         let mut services = with_overrides(overrides, now, &self.services);
         self.kubernetes.drain_lost_nodes(&mut services[self.first_of_kubernetes..], lost);
         for service in services.iter_mut().filter(|service| self.is_foreign(service)) {
             service.health = None;
             service.backends.iter_mut().for_each(|backend| backend.health = None);
         }
-        services
+        Arc::new(services)
     }
 
     /// Returns true if this member only backs up the service's flows, and so need not reach its backends.
@@ -212,6 +226,24 @@ mod tests {
     }
 
     #[test]
+    fn services_are_copied_only_for_an_override_of_a_backend() {
+        let now = Instant::now();
+        let configured = Configured::new(&small(""), Arc::default(), Arc::default());
+        let mut overrides = Overrides::default();
+        assert!(Arc::ptr_eq(&configured.effective(&overrides, now, &[]), &configured.services));
+        let web = &configured.services[0];
+        let drain = OverrideRequest {
+            subject: Subject::Backend(web.key(), web.backends[0].key()),
+            value: OverrideValue::Drain,
+            author: "alice".to_owned(),
+            lasts: None,
+            deadline: None,
+        };
+        overrides.set(now, 1, MemberId(1), drain);
+        assert!(configured.effective(&overrides, now, &[])[0].backends[0].drain);
+    }
+
+    #[test]
     fn file_wins_an_identity_and_keeps_a_name() {
         let file = small("");
         let web = &file.services[0];
@@ -275,7 +307,7 @@ mod tests {
         let node = service.backends[0].address;
         service.backends.push(BackendSpec { address: [10, 0, 2, 22].into(), ..service.backends[0].clone() });
         let mut configured = with_kubernetes(vec![service.clone()], vec![vec![node]]);
-        configured.services[0].backends = service.backends;
+        Arc::make_mut(&mut configured.services)[0].backends = service.backends;
         let effective = configured.effective(&Overrides::default(), Instant::now(), &[node]);
         assert_eq!([0, 2].map(|index| effective[index].backends[0].drain), [false, true]);
     }

@@ -1,6 +1,7 @@
 //! Validates an operator's edit, and computes the catalog that results from it. Nothing here changes any state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
 use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, EditWarning, FieldError, Refusal, Tags};
 use phalanx_catalog::{Author, Stamp, Statement, Version};
@@ -269,9 +270,12 @@ impl Editor<'_> {
             }
             self.check_against_kubernetes(service, warnings)?;
         }
-        let in_force = |applied: &Applied| -> Vec<ServiceSpec> {
+        let in_force = |applied: &Applied| -> Arc<Vec<ServiceSpec>> {
+            if self.file.is_empty() {
+                return Arc::clone(&applied.services);
+            }
             let applied = applied.services.iter().filter(|service| !in_file.contains(&service.key()));
-            self.file.iter().chain(applied).cloned().collect()
+            Arc::new(self.file.iter().chain(applied).cloned().collect())
         };
         let (after, before) = (in_force(applied), || self.validator.together(&in_force(self.applied)));
         let only_removes = desired.values().all(Option::is_none);

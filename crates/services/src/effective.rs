@@ -32,7 +32,7 @@ impl Effective {
         lost: &[IpAddr],
     ) -> Self {
         Self {
-            services: Arc::new(configured.effective(overrides, now, lost)),
+            services: configured.effective(overrides, now, lost),
             weight: if overrides.is_site_drained(now, &configured.site) {
                 0
             } else {

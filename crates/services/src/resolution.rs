@@ -3,8 +3,6 @@
 //! An edit that causes a conflict is refused, but a reload of the file or a concurrent write on another member can
 //! still cause one. The result depends only on the file and the services' content, so all members agree on it.
 
-use std::collections::HashMap;
-
 use phalanx_config::{Claims, Config, ServiceSpec, check_limits};
 
 use crate::applied::{definition, describe, identity};
@@ -18,7 +16,7 @@ use crate::protocol::LeftOut;
 pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpec>, Vec<String>, LeftOut) {
     let all: Vec<&ServiceSpec> = file.services.iter().chain(applied).collect();
     let mut resolver = Resolver { file, all: &all, claims: Claims::default(), conflicts: Vec::new() };
-    let (mut admitted, mut left_out) = (HashMap::new(), LeftOut::new());
+    let mut left_out = LeftOut::new();
     for (holder, service) in file.services.iter().enumerate() {
         // A valid file has no conflicts of its own.
         let _ = resolver.claims.claim_ports(service, holder);
@@ -26,12 +24,14 @@ pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpe
             let _ = resolver.claims.claim_backend(service, backend, holder);
         }
     }
-    let holders = file.services.len()..all.len();
-    let mut by_priority: Vec<usize> = holders.clone().collect();
+    let mut services: Vec<Option<ServiceSpec>> = Vec::with_capacity(all.len());
+    services.extend(file.services.iter().cloned().map(Some));
+    services.resize(all.len(), None);
+    let mut by_priority: Vec<usize> = (file.services.len()..all.len()).collect();
     by_priority.sort_by_key(|holder| (all[*holder].address, all[*holder].port));
     for &holder in &by_priority {
         let known = resolver.conflicts.len();
-        admitted.extend(resolver.admit(holder).map(|service| (holder, service)));
+        services[holder] = resolver.admit(holder);
         // While a service moves to the catalog, the file has it with the same definition.
         let is_twin = |other: &ServiceSpec| {
             other.key() == all[holder].key() && definition(other) == definition(all[holder])
@@ -40,8 +40,8 @@ pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpe
             left_out.push((identity(all[holder]), reason.clone()));
         }
     }
-    let mut services = file.services.clone();
-    services.extend(holders.filter_map(|holder| admitted.remove(&holder)));
+    #[expect(clippy::filter_map_identity, reason = "unlike `flatten`, it reuses the allocation")]
+    let mut services: Vec<ServiceSpec> = services.into_iter().filter_map(|service| service).collect();
     // Each side of a partition may have applied as much as fits.
     if let Some((surplus, error)) = cut_to_limits(file, &mut services, file.services.len()) {
         let reason = format!(

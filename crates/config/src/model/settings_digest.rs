@@ -6,7 +6,7 @@ use std::hash::Hasher;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
-use crate::{AllDown, BackendSpec, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
+use crate::{AllDown, BackupSite, Config, OwnerSite, Previous, ServiceSpec, method_name};
 
 /// The digests of a configuration, which members exchange by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,25 +102,29 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
     // This hashes the sorted lines of all backends. Each begins with its service's text, so services are sorted first.
     let mut services: Vec<(String, &ServiceSpec)> = services.iter().map(|of| (service(of), of)).collect();
     services.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-    let mut text = String::new();
+    let mut hasher = hasher_of("backends");
+    let mut separator = "";
+    let mut endings: Vec<String> = Vec::new();
     for (service, of) in services {
-        let ending = |backend: &BackendSpec| {
-            let (port, weight) =
-                (u16::from_be_bytes(of.backend_id(backend).port), backend.effective_weight());
+        // The strings keep their memory from one service to the next.
+        endings.resize_with(of.backends.len().max(1), String::new);
+        endings.iter_mut().for_each(String::clear);
+        for (ending, backend) in endings.iter_mut().zip(&of.backends) {
+            let port = u16::from_be_bytes(of.backend_id(backend).port);
+            let weight = backend.effective_weight();
             // Without spares, the digest is that of earlier releases.
             let spare = if backend.spare { " spare" } else { "" };
-            // `format!` would grow the string three times.
-            let mut ending = String::with_capacity(64);
             let _ =
                 write!(ending, " {} {} {port:04x} {weight}{spare}", backend.address, method_name(of.method));
-            ending
-        };
-        let mut endings: Vec<String> = of.backends.iter().map(ending).collect();
+        }
         endings.sort_unstable();
-        endings.extend(of.backends.is_empty().then(String::new));
-        endings.iter().for_each(|ending| text.extend([&*service, ending, "\n"]));
+        for ending in &endings {
+            for part in [std::mem::replace(&mut separator, "\n"), &service, ending] {
+                hasher.write(part.as_bytes());
+            }
+        }
     }
-    digest("backends", text.trim_end_matches('\n'))
+    hasher.finish()
 }
 
 /// Describes a service without its backends. The text is that of earlier releases unless the service has a
@@ -205,9 +209,14 @@ fn lines(lines: impl Iterator<Item = String>) -> String {
 }
 
 fn digest(name: &str, value: &str) -> u64 {
+    let mut hasher = hasher_of(name);
+    hasher.write(value.as_bytes());
+    hasher.finish()
+}
+
+fn hasher_of(name: &str) -> SipHasher24 {
     let mut hasher = SipHasher24::new_with_keys(0, 0);
     hasher.write(name.as_bytes());
     hasher.write_u8(0);
-    hasher.write(value.as_bytes());
-    hasher.finish()
+    hasher
 }

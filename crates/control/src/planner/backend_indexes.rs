@@ -2,6 +2,7 @@
 //! more.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use foldhash::HashMap;
 use phalanx_flow::{BackendId, BackendIndex};
@@ -14,14 +15,15 @@ use super::Destination;
 pub(super) struct Backends {
     /// Our address, the source of tunnel packets.
     address: IpAddr,
-    positions: Vec<PlanBackend>,
-    indexes: HashMap<BackendId, BackendIndex>,
+    /// A [checkpoint](super::Checkpoint) shares these two until they change.
+    positions: Arc<Vec<PlanBackend>>,
+    indexes: Arc<HashMap<BackendId, BackendIndex>>,
     vacant: Vec<BackendIndex>,
 }
 
 impl Backends {
     pub(super) fn new(address: IpAddr) -> Self {
-        Self { address, positions: Vec::new(), indexes: HashMap::default(), vacant: Vec::new() }
+        Self { address, positions: Arc::default(), indexes: Arc::default(), vacant: Vec::new() }
     }
 
     /// Gives a backend an index in the forwarding plan. Returns whether it is new.
@@ -35,20 +37,21 @@ impl Backends {
             (IpAddr::V4(_), _) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             (IpAddr::V6(_), _) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
+        let positions = Arc::make_mut(&mut self.positions);
         let index = self.vacant.pop().unwrap_or_else(|| {
-            self.positions.push(PlanBackend::VACANT);
-            BackendIndex(self.positions.len() as u32 - 1)
+            positions.push(PlanBackend::VACANT);
+            BackendIndex(positions.len() as u32 - 1)
         });
-        self.positions[index.0 as usize] = PlanBackend { id, source };
-        self.indexes.insert(id, index);
+        positions[index.0 as usize] = PlanBackend { id, source };
+        Arc::make_mut(&mut self.indexes).insert(id, index);
         true
     }
 
     /// Frees the indexes of the backends that `over` selects, and returns their number.
     pub(super) fn forget(&mut self, over: impl Fn(&BackendId, BackendIndex) -> bool) -> usize {
         let before = self.indexes.len();
-        let (positions, vacant) = (&mut self.positions, &mut self.vacant);
-        self.indexes.retain(|id, index| {
+        let (positions, vacant) = (Arc::make_mut(&mut self.positions), &mut self.vacant);
+        Arc::make_mut(&mut self.indexes).retain(|id, index| {
             let stays = !over(id, *index);
             if !stays {
                 positions[index.0 as usize] = PlanBackend::VACANT;
@@ -75,7 +78,7 @@ impl Backends {
     }
 
     pub(super) fn to_plan(&self) -> Vec<PlanBackend> {
-        self.positions.clone()
+        self.positions.to_vec()
     }
 
     /// The backends' destinations. Only those that belong to a service need a next hop.

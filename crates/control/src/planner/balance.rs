@@ -132,7 +132,7 @@ impl Planner {
     pub(crate) fn end_lent_picks(&mut self, now: Instant) -> bool {
         let ended = self
             .services
-            .iter_mut()
+            .selected_mut(|plan| plan.balance.picks_until.is_some())
             .filter_map(|plan| plan.balance.picks_until.take_if(|until| *until <= now));
         ended.count() > 0
     }
@@ -163,7 +163,9 @@ impl Planner {
     ) -> bool {
         let is_suspended = self.services.has_older_member;
         let mut needs_rebuild = false;
-        for plan in self.services.iter_mut() {
+        let may_pin =
+            |plan: &ServicePlan| plan.config.slot_space().is_some() || !plan.balance.pins.is_empty();
+        for plan in self.services.selected_mut(may_pin) {
             let pins = match plan.config.slot_space().filter(|_| !is_suspended) {
                 Some(space) => pins_of(&space),
                 None => (!plan.balance.pins.is_empty()).then(BTreeMap::new),

@@ -232,6 +232,14 @@ impl ServicePlan {
         }
     }
 
+    /// Whether anything of the service expires.
+    fn has_history(&self) -> bool {
+        !self.previous_slots.is_empty()
+            || self.preferences.has_earlier()
+            || self.is_frozen()
+            || self.remapped.is_some()
+    }
+
     pub(super) const fn is_frozen(&self) -> bool {
         self.frozen.is_some()
     }
@@ -344,8 +352,9 @@ fn excluded_ports(service: &Service, all: &[Service]) -> Vec<(u16, u16)> {
 /// All services, in the order of the configuration.
 #[derive(Clone, Default)]
 pub(super) struct Services {
-    plans: Vec<ServicePlan>,
-    indexes: ServiceLookup,
+    /// A [checkpoint](super::Checkpoint) shares the services that do not change.
+    plans: Vec<Arc<ServicePlan>>,
+    indexes: Arc<ServiceLookup>,
     /// The backends of all services, including those that take no new flows, and the previous load balancers.
     backends: Arc<foldhash::HashSet<BackendId>>,
     /// The time when the latest suspected or lost member was last reachable, and the time when that expires.
@@ -363,19 +372,20 @@ pub(super) struct Services {
 impl Services {
     /// Applies the services of a configuration, whose backends must be in `backends`.
     pub(super) fn set(&mut self, configs: &[Service], seed: FlowSeed, backends: &Backends) {
-        let mut old: HashMap<ServiceKey, ServicePlan> =
+        let mut old: foldhash::HashMap<ServiceKey, Arc<ServicePlan>> =
             self.plans.drain(..).map(|plan| (plan.config.key(), plan)).collect();
         for config in configs {
             let excluded = excluded_ports(config, configs);
             self.plans.push(match old.remove(&config.key()) {
+                Some(plan) if plan.config == *config && plan.excluded == excluded => plan,
                 Some(mut plan) => {
-                    plan.reconfigure(config.clone(), excluded, backends);
+                    Arc::make_mut(&mut plan).reconfigure(config.clone(), excluded, backends);
                     plan
                 }
-                None => ServicePlan::new(config.clone(), seed, excluded, backends),
+                None => Arc::new(ServicePlan::new(config.clone(), seed, excluded, backends)),
             });
         }
-        self.indexes = configs.iter().map(|config| (config.key(), config.last_port)).collect();
+        self.indexes = Arc::new(configs.iter().map(|config| (config.key(), config.last_port)).collect());
         self.backends = Arc::new(configs.iter().flat_map(Service::destinations).collect());
         self.positions = Arc::new(configs.iter().map(|config| config.key()).zip(0..).collect());
         let mut pinning = BTreeMap::<_, Vec<usize>>::new();
@@ -387,20 +397,24 @@ impl Services {
         self.pinning = Arc::new(pinning);
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ServicePlan> {
-        self.plans.iter_mut()
+    /// The services that `select` accepts.
+    pub(super) fn selected_mut(
+        &mut self,
+        select: impl Fn(&ServicePlan) -> bool,
+    ) -> impl Iterator<Item = &mut ServicePlan> {
+        self.plans.iter_mut().filter(move |plan| select(plan)).map(Arc::make_mut)
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&ServicePlan> {
-        self.plans.get(index)
+        self.plans.get(index).map(Arc::as_ref)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ServicePlan> {
-        self.plans.iter()
+        self.plans.iter().map(Arc::as_ref)
     }
 
     pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut ServicePlan> {
-        self.plans.get_mut(index)
+        self.plans.get_mut(index).map(Arc::make_mut)
     }
 
     /// The service of a flow, and its position in the service list.
@@ -444,7 +458,10 @@ impl Services {
         for (index, plan) in plans.filter(|(_, plan)| plan.config.protocol == TCP) {
             let lists = usable.iter().map(|of_site| of_site.get(index).map_or(&[][..], Vec::as_slice));
             let ranked = lists.map(|list| Candidates::new(plan.seed, &plan.config, list).rank(rankings));
-            plan.preferences.set(now, ranked.collect());
+            let ranked: Vec<_> = ranked.collect();
+            if plan.preferences.latest() != ranked {
+                Arc::make_mut(plan).preferences.push(now, ranked);
+            }
         }
     }
 
@@ -458,14 +475,14 @@ impl Services {
     /// [`Planner::note_lost_site`](super::Planner::note_lost_site).
     pub(super) fn lose_site(&mut self, site: u8, backends: &Backends) {
         let Some((last_contact, _)) = self.last_contact else { return };
-        for plan in &mut self.plans {
+        for plan in self.selected_mut(|_| true) {
             plan.lose_site(site, last_contact, backends);
         }
     }
 
     /// Drops the lost site's slot tables. They apply only while its loss is the latest one.
     fn forget_lost_site(&mut self) {
-        self.plans.iter_mut().for_each(|plan| plan.lost_slots = None);
+        self.selected_mut(|plan| plan.lost_slots.is_some()).for_each(|plan| plan.lost_slots = None);
     }
 
     /// Notes that members are suspected or lost. See [`Planner::note_missing`](super::Planner::note_missing).
@@ -483,7 +500,7 @@ impl Services {
     /// See [`Planner::freeze_slots`](super::Planner::freeze_slots).
     pub(super) fn freeze_slots(&mut self, now: Instant) {
         let Some((last_contact, _)) = self.last_contact else { return };
-        self.plans.iter_mut().for_each(|plan| plan.freeze(last_contact, now));
+        self.selected_mut(|_| true).for_each(|plan| plan.freeze(last_contact, now));
     }
 
     /// See [`Planner::set_flooded`](super::Planner::set_flooded).
@@ -502,7 +519,7 @@ impl Services {
         let counts_from = self.last_contact.map(|(at, _)| at);
         let counts =
             |until: Instant| until + SUSPICION_DELAY > now || counts_from.is_some_and(|from| until > from);
-        for plan in &mut self.plans {
+        for plan in self.selected_mut(ServicePlan::has_history) {
             plan.previous_slots.retain(|(_, until)| counts(*until));
             plan.preferences.expire(counts);
             changed |=

@@ -14,10 +14,12 @@ type BySite = Vec<ServiceRanking>;
 pub(super) struct Preferences(VecDeque<(Instant, BySite)>);
 
 impl Preferences {
-    pub(super) fn set(&mut self, now: Instant, lists: BySite) {
-        if self.latest() != lists {
-            self.0.push_back((now, lists));
-        }
+    pub(super) fn push(&mut self, now: Instant, lists: BySite) {
+        self.0.push_back((now, lists));
+    }
+
+    pub(super) fn has_earlier(&self) -> bool {
+        self.0.len() > 1
     }
 
     /// The rankings that are in effect now.

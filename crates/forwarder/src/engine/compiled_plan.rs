@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use hashbrown::{HashMap, HashSet};
 use phalanx_flow::decide::{Admission, Began, Choice, Service, ServiceMatch};
@@ -42,7 +42,7 @@ pub struct CompiledPlan {
     pub(super) picks: PickLists,
     local_address: ([u8; 16], u8),
     slots: HashMap<MemberId, MemberSlot>,
-    backends: HashMap<BackendId, BackendIndex>,
+    backends: Arc<HashMap<BackendId, BackendIndex>>,
     /// Backends by their short name in hand-offs, built on first use. A name that several backends share maps to
     /// [`BackendIndex::NONE`].
     named: OnceLock<HashMap<u32, BackendIndex>>,
@@ -53,6 +53,11 @@ pub struct CompiledPlan {
 impl CompiledPlan {
     /// Validates a forwarding plan and builds its lookup maps.
     pub fn new(plan: Plan) -> Result<Self, InstallError> {
+        Self::replacing(plan, None)
+    }
+
+    /// Like [`Self::new`], but shares the map of the backends with `old` if they are the same.
+    pub(super) fn replacing(plan: Plan, old: Option<&Self>) -> Result<Self, InstallError> {
         let wrong = |what: &str| Err(InstallError::Inconsistent(what.to_owned()));
         let Some(local) = plan.members.get(usize::from(plan.local.0)) else {
             return wrong("the local member is missing");
@@ -91,8 +96,15 @@ impl CompiledPlan {
         drop(filter_of);
         let slots =
             (0_u16..).zip(&plan.members).map(|(slot, member)| (member.id, MemberSlot(slot))).collect();
-        let backends = (0_u32..).zip(&plan.backends).filter(|(_, backend)| !backend.is_vacant());
-        let backends = backends.map(|(index, backend)| (backend.id, BackendIndex(index))).collect();
+        let backends = match old {
+            Some(old) if old.plan.backends == plan.backends => Arc::clone(&old.backends),
+            _ => {
+                let used = (0_u32..).zip(&plan.backends).filter(|(_, backend)| !backend.is_vacant());
+                let mut backends = HashMap::with_capacity(plan.backends.len());
+                backends.extend(used.map(|(index, backend)| (backend.id, BackendIndex(index))));
+                Arc::new(backends)
+            }
+        };
         let shortest_lifetime_ms = shortest_lifetimes(&plan.services);
         let named = OnceLock::new();
         Ok(Self {
@@ -179,7 +191,7 @@ impl CompiledPlan {
     pub fn backend_by_name(&self, name: u32) -> BackendIndex {
         let named = self.named.get_or_init(|| {
             let mut named = HashMap::new();
-            for (id, index) in &self.backends {
+            for (id, index) in self.backends.iter() {
                 let place = named.entry(id.short_name());
                 place.and_modify(|named| *named = BackendIndex::NONE).or_insert(*index);
             }

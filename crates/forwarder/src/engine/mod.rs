@@ -211,7 +211,7 @@ impl Engine {
                     .to_owned(),
             ));
         }
-        let compiled = CompiledPlan::new(plan)?;
+        let compiled = CompiledPlan::replacing(plan, Some(old))?;
         if !self.keeps_backends(&old.plan.backends, &compiled.plan.backends) {
             return Err(InstallError::Inconsistent(
                 "the index of a backend that is still in use changed".to_owned(),

@@ -29,6 +29,22 @@ fn poll_interval_is_short_only_during_flow_activity() {
 }
 
 #[test]
+fn gossiped_counts_install_no_plan() {
+    let mut cluster = Cluster::new(&[1, 2]);
+    cluster.see(&[1, 2], &[], 1, None);
+    let mut installs_after = |change: &dyn Fn(&mut Metadata)| {
+        let control = &mut cluster.members.get_mut(&1).expect("the member exists").0;
+        let mut view = View::clone(control.view());
+        view.members[1].serial += 1;
+        change(Arc::make_mut(&mut view.members[1].metadata));
+        control.handle_view(cluster.now, Arc::new(view));
+        std::iter::from_fn(|| control.poll_event()).any(|event| matches!(event, Event::Installed(_)))
+    };
+    assert!(!installs_after(&|metadata| metadata.flows = 7));
+    assert!(installs_after(&|metadata| metadata.version = "0.4.0".to_owned()));
+}
+
+#[test]
 fn ten_thousand_services_change_their_backends_at_once() {
     let mut cluster = Cluster::new(&[1, 2]);
     cluster.see(&[1, 2], &[], 1, None);

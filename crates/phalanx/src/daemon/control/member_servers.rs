@@ -259,6 +259,9 @@ impl MemberServers {
 
     /// Drains the servers of leaving members. Where one member is active, the others' servers become spares.
     pub(super) fn assign_roles(&self, mut effective: Effective) -> Effective {
+        if on_members(&effective.services).next().is_none() {
+            return effective;
+        }
         let Roles { leaving, preference } = &self.roster.roles;
         for service in Arc::make_mut(&mut effective.services) {
             let Some(settings) = &service.on_members else { continue };

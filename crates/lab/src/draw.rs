@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     fn draws() -> impl Iterator<Item = LabOptions> {
-        (0..200).map(|seed| LabOptions::default().with_draw(seed))
+        (0..1000).map(|seed| LabOptions::default().with_draw(seed))
     }
 
     #[test]

@@ -99,6 +99,14 @@ impl ConflictDetector {
         }
     }
 
+    /// Attributes the claims from `mac` to the member whose hellos have begun to come from there. A member that resumes
+    /// after a pause answers its queued requests before it sends a hello.
+    pub(super) fn handle_new_member(&mut self, mac: Mac, member: MemberId) {
+        for (_, claims) in self.claims.iter_mut().filter(|((_, from), _)| *from == mac) {
+            claims.member = Some(member);
+        }
+    }
+
     /// Discounts the announcements so far of the members that `is_responsive` selects.
     pub(super) fn excuse_members(&mut self, now: Instant, is_responsive: impl Fn(MemberId) -> bool) {
         for claims in self.claims.values_mut() {
@@ -131,14 +139,15 @@ impl ConflictDetector {
                 (Claimant::Member(_), ClaimKind::Reply) if claims.has_announced => ClaimKind::Announcement,
                 (_, kind) => kind,
             };
+            let is_repeated = claims.last >= claims.first + HANDOVER;
             let (is_certain, expiry) = match (claimant, kind) {
                 (_, ClaimKind::Request) | (Claimant::Host(_), ClaimKind::Reply) => (true, HOST_EXPIRY),
                 (Claimant::Host(_), ClaimKind::Announcement) => (now >= claims.first + HANDOVER, HOST_EXPIRY),
                 // A member that holds the VIP would soon announce it. Otherwise it is its kernel that replies.
-                (Claimant::Member(_), ClaimKind::Reply) => (now >= claims.first + MEMBER_EXPIRY, HOST_EXPIRY),
-                (Claimant::Member(_), ClaimKind::Announcement) => {
-                    (claims.last >= claims.first + HANDOVER, MEMBER_EXPIRY)
+                (Claimant::Member(_), ClaimKind::Reply) => {
+                    (is_repeated && now >= claims.first + MEMBER_EXPIRY, HOST_EXPIRY)
                 }
+                (Claimant::Member(_), ClaimKind::Announcement) => (is_repeated, MEMBER_EXPIRY),
             };
             let is_recent = now < claims.last + expiry;
             if is_recent && is_certain && conflicts.len() < MAX_REPORTED {
@@ -273,6 +282,19 @@ mod tests {
             assert_eq!(warnings(&mut detector, now + HANDOVER), "");
             detector.handle_claim(now + HANDOVER, VIP, MAC, second, Some(PEER));
             assert!(warnings(&mut detector, now + MEMBER_EXPIRY).contains(cause));
+        }
+    }
+
+    #[test]
+    fn member_that_held_the_vip_for_a_moment_is_no_conflict() {
+        // Its reply comes before its first hello, or after it.
+        for member in [None, Some(PEER)] {
+            let (mut detector, now) = holder();
+            detector.handle_claim(now, VIP, MAC, ClaimKind::Reply, member);
+            detector.handle_new_member(MAC, PEER);
+            for later in [Duration::ZERO, HANDOVER, MEMBER_EXPIRY] {
+                assert_eq!(warnings(&mut detector, now + later), "", "{member:?} after {later:?}");
+            }
         }
     }
 

@@ -192,6 +192,9 @@ impl Speaker {
         if let Some(hello) = Hello::parse(packet).filter(|hello| hello.cluster == self.cluster) {
             if let Some(lan) = self.lans.get_mut(&index).filter(|lan| lan.segment.mac != from) {
                 let changes = lan.adjacencies.handle_hello(now, from, &hello);
+                if changes.senders {
+                    self.conflicts.handle_new_member(received.from, hello.member);
+                }
                 self.apply(now, index, changes);
             }
             return;
@@ -446,13 +449,16 @@ mod tests {
     #[test]
     fn member_whose_kernel_answers_announcements_and_probes_is_a_vip_conflict() {
         let mut pair = Pair::settled("office");
-        for requester in [VIP, Ipv4Addr::UNSPECIFIED.into()] {
-            let query = Query { address: VIP, requester, mac: [1; 6] };
-            let mut reply = packets::reply(&query, [2; 6], false);
-            reply[..6].fill(1);
-            pair.deliver(0, &reply, &Offering(2));
+        // The holder probes every 30 s, and the second reply decides.
+        for seconds in [30, 1] {
+            for requester in [VIP, Ipv4Addr::UNSPECIFIED.into()] {
+                let query = Query { address: VIP, requester, mac: [1; 6] };
+                let mut reply = packets::reply(&query, [2; 6], false);
+                reply[..6].fill(1);
+                pair.deliver(0, &reply, &Offering(2));
+            }
+            pair.run(seconds, true);
         }
-        pair.run(26, true);
         let conflicts = &mut pair.members[0].conflicts;
         conflicts.excuse_members(pair.now, |_| true);
         let found = conflicts.poll_conflicts(pair.now, |_| unreachable!("the member sends hellos"));

@@ -36,12 +36,14 @@ fn least_connections_breaks_no_connection_without_a_flood() {
 
 #[test]
 fn crash_breaks_connections_if_a_picked_syn_skips_the_backup() {
-    let broken = |fault| -> u64 {
+    let breaks = |seed, fault| {
         let options = Options { trial: Trial::named("crash"), fault, ..with(LEAST) };
-        (0..4).map(|seed| runner::run(seed, options).broken_since(Duration::ZERO)).sum()
+        runner::run(seed, options).broken_since(Duration::ZERO) > 0
     };
-    assert_eq!(broken(None), 0);
-    assert!(broken(Some(Fault::SynNotPassedOn)) > 0);
+    // In about one seed of twelve, the crash falls into a handshake that needs the backup.
+    let exposed =
+        (0..64).find(|seed| breaks(*seed, Some(Fault::SynNotPassedOn))).expect("a broken connection");
+    assert!((0..=exposed.max(3)).all(|seed| !breaks(seed, None)));
 }
 
 #[test]

@@ -1,4 +1,5 @@
 //! Short runs of `phalanx lab --chaos SEED --draw`. Together the seeds draw every topology, forwarder and address family.
+//! They need a release build in `PHALANX_PROGRAM`.
 
 use std::time::Duration;
 

@@ -283,7 +283,7 @@ codes! {
         "A member's host no longer has `member.address`"
         "Restore the address; the member rejoins by itself";
     /// See [XDP's modes](../set-up/xdp.md#native-and-generic-mode).
-    SlowForwarding = "slow_forwarding" Warning
+    SlowForwarding = "slow_forwarding" Warning raise_after 2
         "An interface has a setting or a driver that slows forwarding"
         "Change what the problem names";
     /// See [NAT](../set-up/nat.md#warnings).

@@ -332,6 +332,7 @@ impl Lab {
                 ));
                 if self.options.uses_catalog() {
                     self.apply_services().context("cannot apply the services")?;
+                    self.wait_for_first_checks()?;
                 }
                 self.wait_until_answered()?;
                 self.wait_until_converged()?;

@@ -25,7 +25,7 @@ impl Lab {
         // A backend that was mended a moment ago still counts as unhealthy, and its connections would rightly be reset.
         if change == ServiceChange::AddResetCheck
             && self.failing.is_empty()
-            && !self.wait_for(|lab| !lab.has_unhealthy_backend())?
+            && !self.wait_for(|lab| !lab.has_backend_that_is("unhealthy"))?
         {
             bail!("a backend that passes its checks is still unhealthy after {APPLIED_WITHIN:?}");
         }
@@ -52,6 +52,15 @@ impl Lab {
         if late.is_empty() { Ok(()) } else { bail!("{}", late.join("; ")) }
     }
 
+    /// Waits until the members use all backends of the services that were just applied, which first need a passed check.
+    pub(super) fn wait_for_first_checks(&mut self) -> Result<()> {
+        let has_checks = self.services.check().is_some() && self.traffic.is_some();
+        if has_checks && !self.wait_for(|lab| !lab.has_backend_that_is("unchecked"))? {
+            bail!("a backend has no result of its health check after {APPLIED_WITHIN:?}");
+        }
+        Ok(())
+    }
+
     /// Keeps the lab running until `is_done` or an interrupt. Returns `false` on a timeout.
     fn wait_for(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<bool> {
         let begun = Instant::now();
@@ -69,13 +78,13 @@ impl Lab {
         metrics::samples(&text).find(|(name, _)| *name == RELOADS).map(|(_, value)| value)
     }
 
-    fn has_unhealthy_backend(&self) -> bool {
+    fn has_backend_that_is(&self, health: &str) -> bool {
         (0..self.members.len()).filter(|index| self.scraper.is_ready(*index)).any(|index| {
             let answer = metrics::ask::<serde_json::Value>(&self.world.members[index].netns, "/v1/services");
             answer.is_none_or(|answer| {
                 let services = answer["services"].as_array().into_iter().flatten();
                 let mut backends = services.filter_map(|service| service["backends"].as_array()).flatten();
-                backends.any(|backend| backend["health"] == "unhealthy")
+                backends.any(|backend| backend["health"] == health)
             })
         })
     }

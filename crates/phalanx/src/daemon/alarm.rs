@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Instant;
@@ -19,12 +20,15 @@ impl Alarm {
     /// Runs `task` to its end.
     pub(super) fn block_on<T>(&self, task: impl Future<Output = T>) -> T {
         let mut task = pin!(task);
-        let waker = Waker::from(Arc::new(Unparker(thread::current())));
+        let unparker = Arc::new(Unparker { thread: thread::current(), is_woken: AtomicBool::new(false) });
+        let waker = Waker::from(Arc::clone(&unparker));
         loop {
+            unparker.is_woken.swap(false, Ordering::AcqRel);
             if let Poll::Ready(result) = task.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return result;
             }
             match self.0.take() {
+                _ if unparker.is_woken.load(Ordering::Acquire) => {}
                 Some(deadline) => thread::park_timeout(deadline.saturating_duration_since(Instant::now())),
                 None => thread::park(),
             }
@@ -44,11 +48,16 @@ impl Alarm {
     }
 }
 
-struct Unparker(Thread);
+struct Unparker {
+    thread: Thread,
+    /// The thread's own token is not enough, because a blocking call in the task may consume it.
+    is_woken: AtomicBool,
+}
 
 impl Wake for Unparker {
     fn wake(self: Arc<Self>) {
-        self.0.unpark();
+        self.is_woken.store(true, Ordering::Release);
+        self.thread.unpark();
     }
 }
 
@@ -74,6 +83,28 @@ mod tests {
             tokio::select! {
                 () = alarm.sleep_until(never) => panic!("the deadline came before the message"),
                 message = receiver => assert_eq!(message, Ok(7)),
+            }
+        });
+    }
+
+    #[test]
+    fn wake_up_survives_a_task_that_parks_its_thread() {
+        let alarm = Alarm::default();
+        let limit = Instant::now() + Duration::from_secs(60);
+        let mut is_first = true;
+        let task = poll_fn(|context| {
+            if !std::mem::take(&mut is_first) {
+                return Poll::Ready(());
+            }
+            context.waker().wake_by_ref();
+            thread::park_timeout(Duration::ZERO);
+            Poll::Pending
+        });
+        alarm.block_on(async {
+            tokio::select! {
+                biased;
+                () = alarm.sleep_until(limit) => panic!("the wake-up was lost"),
+                () = task => {}
             }
         });
     }

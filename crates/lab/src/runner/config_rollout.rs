@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+use super::super::draw::{DrawnService, Role};
 use super::super::metrics;
 use super::super::services::ServiceChange;
 use super::Lab;
@@ -78,11 +79,15 @@ impl Lab {
         metrics::samples(&text).find(|(name, _)| *name == RELOADS).map(|(_, value)| value)
     }
 
+    /// Leaves out the servers on the members, which are unhealthy for as long as their member is down.
     fn has_backend_that_is(&self, health: &str) -> bool {
+        let on_members = self.options.drawn.iter().find(|service| service.role == Role::OnMembers);
+        let on_members = on_members.map(DrawnService::name);
         (0..self.members.len()).filter(|index| self.scraper.is_ready(*index)).any(|index| {
             let answer = metrics::ask::<serde_json::Value>(&self.world.members[index].netns, "/v1/services");
             answer.is_none_or(|answer| {
                 let services = answer["services"].as_array().into_iter().flatten();
+                let services = services.filter(|service| service["name"].as_str() != on_members.as_deref());
                 let mut backends = services.filter_map(|service| service["backends"].as_array()).flatten();
                 backends.any(|backend| backend["health"] == health)
             })

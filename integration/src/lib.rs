@@ -220,7 +220,7 @@ pub fn assert_lossless(report: &Report, wanted: u64) {
     assert!(!report.interrupted);
     assert!(report.opened >= wanted, "{} connections opened, {wanted} wanted", report.opened);
     let lost_with_server: u64 = report.drawn_services.iter().map(|service| service.lost_with_server).sum();
-    assert_eq!(report.completed + lost_with_server, report.attempted, "{} opened", report.opened);
+    assert_eq!((report.opened, report.completed + lost_with_server), (report.attempted, report.attempted));
 }
 
 /// Like [`lossless`], but also asserts that at least a third of the open connections deviated at the first membership

@@ -99,7 +99,7 @@ pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Finding
         match (arrived, optional.is_some()) {
             (Some([_, true]), _) => findings.pass(subject, format!("the network passes {packets}")),
             (Some([true, false]), true) => findings
-                .pass(subject, format!("the network drops {packets}, which does not matter with gue and ipip, or with snat if it passes the VIPs and the source prefix")),
+                .pass(subject, format!("the network drops {packets}, which does not matter with gue and ipip; with snat, the filter must allow the VIPs and the source prefix")),
             (Some([true, false]), false) => findings.fail(
                 subject,
                 format!("the network drops {packets}, so clients' packets do not reach l2 and nat backends"),

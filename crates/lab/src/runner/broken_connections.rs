@@ -33,7 +33,8 @@ impl Lab {
         if !self.options.progress || self.printed_broken.len() >= MAX_LISTED {
             return;
         }
-        let first = self.traffic.iter().filter(|traffic| traffic.ledger().counts().broken > 0);
+        let printed = self.printed_broken.iter().filter(|(target, _)| *target == self.world.target()).count();
+        let first = self.traffic.iter().filter(|traffic| traffic.ledger().counts().broken > printed as u64);
         let first = first.flat_map(|traffic| traffic.ledger().broken()).map(|it| (self.world.target(), it));
         let drawn = self.drawn.broken().map(|(service, it)| (service.target(self.options.ipv6), it));
         for (target, broken) in first.chain(drawn).collect::<Vec<_>>() {

@@ -79,7 +79,8 @@ impl Lab {
         metrics::samples(&text).find(|(name, _)| *name == RELOADS).map(|(_, value)| value)
     }
 
-    /// Leaves out the servers on the members, which are unhealthy for as long as their member is down.
+    /// Returns true if a member reports this health for a backend. It ignores the servers on the members, which
+    /// are unhealthy for as long as their member is down.
     fn has_backend_that_is(&self, health: &str) -> bool {
         let on_members = self.options.drawn.iter().find(|service| service.role == Role::OnMembers);
         let on_members = on_members.map(DrawnService::name);

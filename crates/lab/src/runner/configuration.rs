@@ -48,7 +48,8 @@ impl Lab {
         } else {
             ""
         };
-        // Members answer for a gateway without that setting. With it, they report a routed VIP as a problem.
+        // A NAT gateway does not need `answer_arp`. With it, members report a routed VIP as a problem, which would fail a
+        // drawn run.
         let answers =
             self.options.uses_arp() || self.options.answers_backends() && self.options.drawn.is_empty();
         let arp = if answers { member::ANSWER_ARP } else { "" };

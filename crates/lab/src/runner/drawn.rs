@@ -35,10 +35,11 @@ pub(super) struct State {
     disturbances: Disturbances,
     stops: Vec<Stop>,
     false_problems: BTreeSet<(String, Subject)>,
-    /// The connections that have broken, and that were lost with a member's server.
+    /// The connections that have broken although their server was in the cluster.
     broken: Vec<(DrawnService, Broken)>,
+    /// The number of connections that ended because their member's server was stopped or cut off.
     lost: u64,
-    /// The port and ID of each of those.
+    /// The service's port and the ID of each connection in `broken` or `lost`.
     failed: BTreeSet<(u16, u64)>,
     usage: BTreeMap<u32, Vec<Usage>>,
     measured: Option<Instant>,

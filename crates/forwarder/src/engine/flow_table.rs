@@ -24,6 +24,9 @@ const SHARDS: usize = 64;
 /// Preallocating for fewer flows than this takes only milliseconds, so the caller's thread does it.
 const BACKGROUND_THRESHOLD: usize = 1 << 16;
 
+/// A shard compacts its queue of half-open flows when that is longer than twice their number, by this many keys.
+const MAX_STALE_KEYS: usize = 64;
+
 /// The capacities of the flow table and the flow cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableLimits {
@@ -220,6 +223,13 @@ impl Shard {
                 free.insert((key, hash, entry));
             }
         }
+        if self.half_open_order.len() > 2 * self.half_open.len() + MAX_STALE_KEYS {
+            // The queue may still have this key from earlier connections.
+            let is_live = |(other, hash): &(FlowKey, u64)| {
+                *other != key && self.half_open.find(*hash, |slot| slot.0 == *other).is_some()
+            };
+            self.half_open_order.retain(is_live);
+        }
         self.half_open_order.push_back((key, hash));
         let mut evicted = false;
         while self.half_open.len() > self.max_half_open {
@@ -231,10 +241,6 @@ impl Shard {
             } else if let Some(removed) = self.remove_half_open(hash, &oldest) {
                 evicted |= !removed.has_ended_young();
             }
-        }
-        if self.half_open_order.len() > 2 * self.max_half_open + 64 {
-            let half_open = &self.half_open;
-            self.half_open_order.retain(|(key, hash)| half_open.find(*hash, |slot| slot.0 == *key).is_some());
         }
         if evicted { Put::Evicted } else { Put::Done }
     }
@@ -536,6 +542,21 @@ mod tests {
             std::thread::yield_now();
         }
         assert!(table.shards().all(|shard| shard.flows.capacity() >= share));
+    }
+
+    #[test]
+    fn queue_of_half_open_flows_does_not_grow_with_the_connections_that_have_ended() {
+        let entry = FlowEntry { state: FlowState::HalfOpen as u8, ..Decision::PASS.entry };
+        for ports in [1, 2, 1000] {
+            let mut shard = Shard::new(TableLimits::default(), &Pages::default());
+            for port in (0..1000_u16).map(|number| number % ports) {
+                let key = FlowKey { source_port: port.to_be_bytes(), ..Decision::PASS.key };
+                shard.put(port.into(), key, entry);
+                assert_eq!(shard.half_open_order.back(), Some(&(key, port.into())));
+                shard.remove(port.into(), &key);
+            }
+            assert!(shard.half_open_order.len() < 2 * MAX_STALE_KEYS, "{ports} ports");
+        }
     }
 
     #[test]

@@ -92,6 +92,10 @@ impl ConflictDetector {
         if is_conflict && (self.claims.len() < MAX_CLAIMS || self.claims.contains_key(&(vip, mac))) {
             let new = Claims { first: now, last: now, kind, has_announced: false, member };
             let claims = self.claims.entry((vip, mac)).or_insert(new);
+            if claims.last < claims.first {
+                // All earlier claims are excused, so this one repeats none.
+                claims.first = now;
+            }
             claims.last = now;
             claims.kind = claims.kind.max(kind);
             claims.has_announced |= kind == ClaimKind::Announcement;
@@ -271,6 +275,17 @@ mod tests {
             let (_, text) = detector.poll_conflicts(now, |_| identity)[0].describe(false);
             assert!(text.starts_with("member 2 ") && text.contains("partitioned"), "{text}");
             assert_eq!(detector.poll_conflicts(now + MEMBER_EXPIRY, |_| identity), []);
+        }
+    }
+
+    #[test]
+    fn excused_claim_does_not_make_the_next_one_a_repetition() {
+        let (mut detector, now) = holder();
+        detector.handle_claim(now, VIP, MAC, ClaimKind::Announcement, Some(PEER));
+        detector.excuse_members(now + HANDOVER, |_| true);
+        for (later, is_reported) in [(3 * HANDOVER, false), (4 * HANDOVER, true)] {
+            detector.handle_claim(now + later, VIP, MAC, ClaimKind::Announcement, Some(PEER));
+            assert_eq!(warnings(&mut detector, now + later).contains("partitioned"), is_reported);
         }
     }
 

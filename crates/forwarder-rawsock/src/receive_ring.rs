@@ -308,26 +308,7 @@ pub(crate) fn is_ethernet(socket: &OwnedFd) -> bool {
 
 /// Sets a `SOL_PACKET` option.
 pub(crate) fn set_option<T>(socket: &OwnedFd, name: c_int, value: &T) -> io::Result<()> {
-    set_option_at(socket, libc::SOL_PACKET, name, value)
-}
-
-pub(crate) fn set_option_at<T>(
-    socket: &impl AsRawFd,
-    level: c_int,
-    name: c_int,
-    value: &T,
-) -> io::Result<()> {
-    // SAFETY: the pointer and length are those of `value`, a plain C structure.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            level,
-            name,
-            std::ptr::from_ref(value).cast::<c_void>(),
-            size_of::<T>() as socklen_t,
-        )
-    };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    phalanx_netlink::set_option(socket, libc::SOL_PACKET, name, value)
 }
 
 /// Reads a `SOL_PACKET` option.
@@ -352,7 +333,7 @@ pub(crate) fn attach_filter(socket: &OwnedFd, program: &[BpfInstruction]) -> io:
         program.iter().map(|i| libc::sock_filter { code: i.code, jt: i.jt, jf: i.jf, k: i.k }).collect();
     let length = u16::try_from(program.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len: length, filter: program.as_mut_ptr() };
-    set_option_at(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program).map_err(|error| {
+    phalanx_netlink::set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program).map_err(|error| {
         if error.kind() != io::ErrorKind::OutOfMemory {
             return error;
         }

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd as _;
 
 use phalanx_flow::packet::{Link, PacketKind, parse};
 use rustix::net::RecvFlags;
@@ -89,18 +88,7 @@ fn report_all_icmp_errors(socket: &UdpSocket, server: SocketAddr) -> io::Result<
         SocketAddr::V4(_) => (libc::SOL_IP, libc::IP_RECVERR),
         SocketAddr::V6(_) => (libc::SOL_IPV6, libc::IPV6_RECVERR),
     };
-    let on: libc::c_int = 1;
-    // SAFETY: the descriptor is open, and the pointer and the length describe `on`, which the kernel only reads.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            level,
-            name,
-            (&raw const on).cast(),
-            size_of_val(&on) as libc::socklen_t,
-        )
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    phalanx_netlink::set_option(socket, level, name, &1_i32)
 }
 
 /// Builds an IP packet. Both addresses must be of one family.

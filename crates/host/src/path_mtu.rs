@@ -14,6 +14,8 @@ use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use phalanx_netlink::set_option;
+
 /// Probes are sent to the discard port (RFC 863), where they disturb no application.
 const DISCARD: u16 = 9;
 
@@ -32,7 +34,7 @@ pub fn probe(source: IpAddr, destination: IpAddr, size: u16) -> io::Result<u32> 
     } else {
         (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_MTU, 48)
     };
-    set_option(&socket, level, discover, &[libc::IP_PMTUDISC_DO.cast_unsigned()])?;
+    set_option(&socket, level, discover, &libc::IP_PMTUDISC_DO)?;
     socket.connect((destination, DISCARD))?;
     let payload = vec![0; usize::from(size.saturating_sub(headers))];
     // The send fails at once if the local interface's MTU is too small. A router's ICMP error arrives a little later.
@@ -41,14 +43,6 @@ pub fn probe(source: IpAddr, destination: IpAddr, size: u16) -> io::Result<u32> 
     let _ = socket.send(&payload);
     let path = option(&socket, level, mtu)?;
     Ok(u32::try_from(path).unwrap_or(0))
-}
-
-/// Sets a socket option whose value is an array of 32-bit words.
-pub fn set_option(socket: &impl AsRawFd, level: i32, name: i32, value: &[u32]) -> io::Result<()> {
-    let length = size_of_val(value) as u32;
-    // SAFETY: the descriptor is open for as long as `socket` is borrowed, and the kernel reads at most the bytes of `value`.
-    let status = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value.as_ptr().cast(), length) };
-    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 fn option(socket: &impl AsRawFd, level: i32, name: i32) -> io::Result<i32> {

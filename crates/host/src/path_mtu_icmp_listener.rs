@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_control::Destinations;
+use phalanx_netlink::set_option;
 use phalanx_netlink::{Family, Waker};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
@@ -21,7 +22,6 @@ use tokio::task::JoinHandle;
 use super::next_hops::NextHopDriver;
 use crate::path_mtu::cache::{KEPT, PathMtus};
 use crate::path_mtu::icmp_error::TooBig;
-use crate::path_mtu::set_option;
 use phalanx_config::Config;
 use phalanx_status::{Code, Problems, Severity, condition, lock};
 
@@ -152,7 +152,7 @@ fn open(family: Family) -> io::Result<UdpSocket> {
     };
     let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
     if family == Family::V4 {
-        set_option(&socket, SOL_RAW, ICMP_FILTER, &[!(1 << UNREACHABLE)])?;
+        set_option(&socket, SOL_RAW, ICMP_FILTER, &!(1_u32 << UNREACHABLE))?;
     } else {
         let mut blocked = [u32::MAX; 8];
         blocked[0] = !(1 << PACKET_TOO_BIG);

@@ -164,22 +164,11 @@ fn extended_hint(payload: &[u8]) -> Option<String> {
 }
 
 pub(crate) fn set_receive_timeout(socket: &Socket, timeout: Duration) -> io::Result<()> {
-    use std::os::fd::AsRawFd;
     let value = libc::timeval {
         tv_sec: timeout.as_secs() as libc::time_t,
         tv_usec: timeout.subsec_micros() as libc::suseconds_t,
     };
-    // SAFETY: the descriptor is open while `socket` is borrowed, and `value` is a live `timeval` of the given length.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_RCVTIMEO,
-            std::ptr::from_ref(&value).cast(),
-            size_of::<libc::timeval>() as libc::socklen_t,
-        )
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    crate::set_option(socket, libc::SOL_SOCKET, libc::SO_RCVTIMEO, &value)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 use crate::Family;
+use crate::set_option;
 
 /// include/uapi/linux/udp.h
 const UDP_NO_CHECK6_RX: libc::c_int = 102;
@@ -24,7 +25,7 @@ pub fn tunnel_socket(address: IpAddr, port: u16) -> io::Result<UdpSocket> {
     if address.is_ipv6() {
         socket.set_freebind_v6(true)?;
         socket.set_only_v6(false)?;
-        set(&socket, libc::SOL_UDP, UDP_NO_CHECK6_RX, 1)?;
+        set_option(&socket, libc::SOL_UDP, UDP_NO_CHECK6_RX, &1)?;
     } else {
         socket.set_freebind_v4(true)?;
     }
@@ -60,15 +61,15 @@ impl TunnelReceiver {
         let socket = match tunnel_socket(Ipv6Addr::UNSPECIFIED.into(), port) {
             Ok(socket) => {
                 let socket = Socket::from(socket);
-                set(&socket, libc::SOL_IPV6, libc::IPV6_RECVTCLASS, 1)?;
+                set_option(&socket, libc::SOL_IPV6, libc::IPV6_RECVTCLASS, &1)?;
                 socket
             }
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
             Err(_) => tunnel_socket(Ipv4Addr::UNSPECIFIED.into(), port)?.into(),
         };
-        set(&socket, libc::SOL_IP, libc::IP_RECVTOS, 1)?;
+        set_option(&socket, libc::SOL_IP, libc::IP_RECVTOS, &1)?;
         // Without this option, the kernel splits the datagrams that GRO or the sender has merged.
-        let _ = set(&socket, libc::SOL_UDP, UDP_GRO, 1);
+        let _ = set_option(&socket, libc::SOL_UDP, UDP_GRO, &1);
         Ok(Self { socket, has_ipv4_header: false })
     }
 
@@ -79,7 +80,7 @@ impl TunnelReceiver {
             Family::V6 => (Domain::IPV6, libc::SOL_IPV6, libc::IPV6_RECVTCLASS),
         };
         let socket = open(domain, Type::RAW, Protocol::from(inner))?;
-        set(&socket, level, option, 1)?;
+        set_option(&socket, level, option, &1)?;
         Ok(Self { socket, has_ipv4_header: outer == Family::V4 })
     }
 
@@ -148,16 +149,8 @@ unsafe fn tos_and_segment_size(message: &libc::msghdr) -> (u8, Option<usize>) {
 fn open(domain: Domain, kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(domain, kind.nonblocking(), Some(protocol))?;
     // Exceeding the system's limit requires CAP_NET_ADMIN in the initial user namespace. Without it, accept the limit.
-    if set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, RECEIVE_BYTES).is_err() {
+    if set_option(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &RECEIVE_BYTES).is_err() {
         socket.set_recv_buffer_size(RECEIVE_BYTES as usize)?;
     }
     Ok(socket)
-}
-
-fn set(socket: &Socket, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    let size = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the pointer and length are those of `value`, which lives through the call.
-    let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), size) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use phalanx_config::Password;
 use phalanx_netlink::classic_bpf::{JGE, LD_B_ABS, RET};
+use phalanx_netlink::set_option;
 use phalanx_netlink::{Link, Lookup, Netlink, RouteKind};
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
@@ -179,14 +179,6 @@ fn sign(socket: &Socket, router: SocketAddr, Password(password): &Password) -> i
     };
     signature.key.get_mut(..password.len()).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(password);
     set_option(socket, libc::IPPROTO_TCP, libc::TCP_MD5SIG, &signature)
-}
-
-fn set_option<T>(socket: &Socket, level: libc::c_int, name: libc::c_int, value: &T) -> io::Result<()> {
-    let size = size_of::<T>() as libc::socklen_t;
-    // SAFETY: the pointer and length are those of `value`, which lives through the call.
-    let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, std::ptr::from_ref(value).cast(), size) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 fn context(what: &str, error: &io::Error) -> io::Error {

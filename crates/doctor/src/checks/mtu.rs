@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use phalanx_admin::Subject;
 use phalanx_flow::encap::{hand_off_overhead, overhead};
-use phalanx_host::path_mtu::set_option;
 use phalanx_netlink::classic_bpf::RET;
+use phalanx_netlink::set_option;
 use phalanx_status::named;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
@@ -193,8 +193,8 @@ fn open(is_ipv6: bool) -> io::Result<Socket> {
     };
     let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
     socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
-    set_option(&socket, level, option, &[libc::IP_PMTUDISC_DO.cast_unsigned()])?;
-    if set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &[SEND_BUFFER]).is_err() {
+    set_option(&socket, level, option, &libc::IP_PMTUDISC_DO)?;
+    if set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER).is_err() {
         socket.set_send_buffer_size(SEND_BUFFER as usize)?;
     }
     Ok(socket)

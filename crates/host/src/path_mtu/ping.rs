@@ -5,10 +5,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use phalanx_netlink::set_option;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::{option, set_option};
+use super::option;
 use crate::ip_packet::{echo_reply_body, echo_request, header_bytes};
 
 /// The time to wait for each reply. It exceeds the round-trip time of any path between sites.
@@ -58,7 +59,7 @@ fn open(source: IpAddr, destination: IpAddr) -> io::Result<(UdpSocket, u16)> {
         (Domain::IPV6, Protocol::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_MTU)
     };
     let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
-    set_option(&socket, level, discover, &[libc::IP_PMTUDISC_DO.cast_unsigned()])?;
+    set_option(&socket, level, discover, &libc::IP_PMTUDISC_DO)?;
     socket.bind(&SocketAddr::new(source, 0).into())?;
     socket.connect(&SocketAddr::new(destination, 0).into())?;
     socket.set_nonblocking(true)?;

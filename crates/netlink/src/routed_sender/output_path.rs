@@ -6,6 +6,8 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use socket2::{Domain, MsgHdr, Protocol, SockAddr, Socket, Type};
 
+use crate::set_option;
+
 /// The size of a send buffer. It holds the bursts of segments that wait in an interface's queue.
 const SEND_BUFFER_BYTES: libc::c_int = 32 << 20;
 
@@ -90,23 +92,10 @@ fn raw_socket(domain: Domain) -> io::Result<Socket> {
 }
 
 pub(super) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
+    let socket = &socket.as_fd();
     // Exceeding the system's limit needs CAP_NET_ADMIN in the initial user namespace.
-    set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, SEND_BUFFER_BYTES)
-        .or_else(|_| set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUF, SEND_BUFFER_BYTES))
-}
-
-fn set_option(
-    socket: &impl AsFd,
-    level: libc::c_int,
-    name: libc::c_int,
-    value: libc::c_int,
-) -> io::Result<()> {
-    let length = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the pointer and length are those of `value`.
-    let result = unsafe {
-        libc::setsockopt(socket.as_fd().as_raw_fd(), level, name, (&raw const value).cast(), length)
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES)
+        .or_else(|_| set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &SEND_BUFFER_BYTES))
 }
 
 /// The source and destination of an IP packet.

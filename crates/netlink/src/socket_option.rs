@@ -1,0 +1,14 @@
+//! Sets the socket options that neither the standard library nor `socket2` knows.
+
+use std::io;
+use std::os::fd::AsRawFd;
+
+use libc::c_int;
+
+/// Calls `setsockopt`. `value` must have the C type that the option takes.
+pub fn set_option<T: ?Sized>(socket: &impl AsRawFd, level: c_int, name: c_int, value: &T) -> io::Result<()> {
+    let (pointer, length) = (std::ptr::from_ref(value).cast(), size_of_val(value) as libc::socklen_t);
+    // SAFETY: the pointer and length are those of `value`, which lives through the call and which the kernel only reads.
+    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, pointer, length) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}

@@ -13,6 +13,8 @@ use crate::traffic::Broken;
 const RECOVERY: Duration = Duration::from_secs(15);
 /// The time around a member's stop in which a client can connect to its server, and get no banner.
 const UNDETECTED: Duration = Duration::from_secs(3);
+/// The time after a partition in which both sides may take connections (docs/on-call/limits.md).
+const MERGE: Duration = Duration::from_secs(1);
 
 /// A part of the lab that chaos disturbs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,15 +97,18 @@ pub(crate) struct Stop {
     pub(crate) member: u32,
     pub(crate) from: Instant,
     pub(crate) until: Option<Instant>,
+    pub(crate) is_partition: bool,
 }
 
-/// Returns true if a connection to a member's server was open while that member was stopped. The members reset
-/// the connections of a dead machine, and an idle client notices that only later.
+/// Returns true if a connection to a member's server was open while that member was stopped, or opened before a member
+/// that was cut off had rejoined. The members reset the connections of a dead machine, and an idle client notices that
+/// only later.
 pub(crate) fn is_lost_with_its_server(broken: &Broken, stops: &[Stop]) -> bool {
     let since = broken.live.map(|live| live.since).or(broken.since).unwrap_or(broken.at);
     stops.iter().any(|stop| match broken.backend {
         Some(member) => {
-            member == stop.member && stop.from <= broken.at && stop.until.is_none_or(|until| since <= until)
+            let rejoined = stop.until.map(|until| if stop.is_partition { until + MERGE } else { until });
+            member == stop.member && stop.from <= broken.at && rejoined.is_none_or(|at| since <= at)
         }
         None => since <= stop.from + UNDETECTED && stop.from <= broken.at.min(since + UNDETECTED),
     })
@@ -157,13 +162,16 @@ mod tests {
     fn connection_is_lost_only_if_it_was_open_while_its_own_server_was_stopped() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let stops = [Stop { member: 3, from: at(10), until: Some(at(50)) }];
+        let stop = Stop { member: 3, from: at(10), until: Some(at(50)), is_partition: false };
+        let stops = [stop, Stop { member: 5, is_partition: true, ..stop }];
         for (backend, since, detected, is_lost) in [
             (Some(3), 9, 39, true),
             (Some(3), 45, 52, true),
             (Some(3), 5, 6, false),
             (Some(3), 51, 52, false),
             (Some(4), 9, 39, false),
+            (Some(5), 51, 52, true),
+            (Some(5), 52, 53, false),
             (None, 10, 40, true),
             (None, 20, 50, false),
             (None, 1, 31, false),

@@ -6,10 +6,10 @@ use std::{fmt, fs};
 
 use serde::Serialize;
 
-/// In a shorter run, the flow table and the histories of events and revisions are still filling.
-const LEVELS_OFF_WITHIN: Duration = Duration::from_secs(3600);
-/// The last quarter of a run may exceed the second by this much.
-const MAX_GROWTH_PERCENT: u64 = 10;
+/// In a shorter run, the histories of events and revisions are still filling.
+const LEVELS_OFF_WITHIN: Duration = Duration::from_secs(2 * 3600);
+/// The last quarter of a run may exceed the third by this much.
+const MAX_GROWTH_PERCENT: u64 = 5;
 
 /// Something that a daemon could leak.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -80,8 +80,8 @@ pub(crate) fn growth(member: u32, samples: &[Usage]) -> Vec<ResourceReport> {
 impl ResourceReport {
     /// Returns true if the run was long enough for the resource to level off, and it has not.
     pub(crate) fn keeps_growing(&self, run: Duration) -> bool {
-        let [_, second, _, last] = self.quarters;
-        run >= LEVELS_OFF_WITHIN && last * 100 > second * (100 + MAX_GROWTH_PERCENT)
+        let [.., third, last] = self.quarters;
+        run >= LEVELS_OFF_WITHIN && last * 100 > third * (100 + MAX_GROWTH_PERCENT)
     }
 }
 

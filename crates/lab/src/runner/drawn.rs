@@ -207,7 +207,9 @@ impl Lab {
             let stops = &mut self.drawn.stops;
             match stops.iter_mut().rfind(|stop| stop.member == member.id).filter(|stop| stop.until.is_none())
             {
-                None if is_stopped => stops.push(Stop { member: member.id, from: now, until: None }),
+                None if is_stopped => {
+                    stops.push(Stop { member: member.id, from: now, until: None, is_partition: is_cut_off });
+                }
                 Some(stop) if !is_stopped => stop.until = Some(now),
                 _ => {}
             }

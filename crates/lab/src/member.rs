@@ -296,9 +296,13 @@ impl Member {
 
     /// The process's ID, if it exists.
     pub(crate) fn pid(&self) -> Option<u32> {
+        self.child().map(Child::id)
+    }
+
+    const fn child(&self) -> Option<&Child> {
         match &self.process_state {
             ProcessState::Running(child) | ProcessState::Paused(child) | ProcessState::Leaving(child) => {
-                Some(child.id())
+                Some(child)
             }
             ProcessState::Down => None,
         }
@@ -359,11 +363,7 @@ impl Member {
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        let (ProcessState::Running(child) | ProcessState::Paused(child) | ProcessState::Leaving(child)) =
-            &self.process_state
-        else {
-            return Ok(());
-        };
+        let Some(child) = self.child() else { return Ok(()) };
         // The child has not been reaped, so its PID has not been reused.
         kill_process(Pid::from_child(child), signal)
             .with_context(|| format!("cannot send signal {} to member {}", signal.as_raw(), self.id))

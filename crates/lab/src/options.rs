@@ -224,7 +224,12 @@ impl LabOptions {
 
     /// Returns true if the members answer the backends' ARP requests, for their gateway or for the source addresses.
     pub(crate) fn answers_backends(&self) -> bool {
-        self.methods().any(|method| method == Method::Nat || method == Method::Snat && !self.uses_bgp())
+        self.methods().any(|method| method == Method::Nat) || self.answers_for_sources()
+    }
+
+    /// Returns true if the members answer ARP for a source prefix. Unlike a gateway, that needs `answer_arp`.
+    pub(crate) fn answers_for_sources(&self) -> bool {
+        self.methods().any(|method| method == Method::Snat) && !self.uses_bgp()
     }
 
     /// Rejects combinations of options that cannot work.

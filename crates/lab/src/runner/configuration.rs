@@ -48,10 +48,7 @@ impl Lab {
         } else {
             ""
         };
-        // A NAT gateway does not need `answer_arp`. With it, members report a routed VIP as a problem, which would fail a
-        // drawn run.
-        let answers =
-            self.options.uses_arp() || self.options.answers_backends() && self.options.drawn.is_empty();
+        let answers = self.options.uses_arp() || self.options.answers_for_sources();
         let arp = if answers { member::ANSWER_ARP } else { "" };
         ClusterFile {
             seeds: self

@@ -416,6 +416,14 @@ mod tests {
     }
 
     #[test]
+    fn capacities_are_noted_for_twenty_services() {
+        use phalanx_testkit::config::{SMALL, good};
+        let service =
+            good(&SMALL.replace("\"ipip\"", "\"snat\"\nsource = \"10.0.3.16/29\"")).services.remove(0);
+        assert_eq!(capacities("a.toml", &vec![service; 21]).len(), 20);
+    }
+
+    #[test]
     fn warnings_are_truncated_after_twenty() {
         let lines = |count: usize| first((0..count).map(|line| line.to_string()));
         assert_eq!(lines(20).len(), 20);

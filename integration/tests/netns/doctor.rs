@@ -281,6 +281,11 @@ fn source_filter_fails_only_where_it_matters(forwarder: ForwarderKind) {
         &format!("ether saddr {} ip saddr != 10.0.1.0/24 drop", mac(&site.host(2).netns)),
     );
     Report::of(&site, 1).has("source_filter", "passed", 2, "does not matter");
+
+    let source = if ipv6 { "fd00:9::/125" } else { "10.0.9.0/29" };
+    let snat = site.web().replace("\"l2\"", &format!("\"snat\"\nsource = \"{source}\""));
+    site.ids().for_each(|id| site.reload(id, &snat));
+    Report::of(&site, 1).has("source_filter", "passed", 2, "with snat, the filter must allow");
 }
 
 fn other_hosts_that_answer_for_a_vip_fail(forwarder: ForwarderKind) {

@@ -1,15 +1,14 @@
-//! Compares an incremental change among 1,000 members or backends with a full rebuild: `cargo xtask bench ranking`.
+//! Compares an incremental change among 1,000 members with a full rebuild: `cargo xtask bench ranking`.
 //!
 //! The limit is 10 ms for a change.
 
 use std::hint::black_box;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use phalanx_flow::{
-    BackendId, BackendIndex, BackendTable, FlowKey, FlowSeed, MemberId, MemberSlot, Method, RankedBackend,
-    RankedMember, RowTable, Scoring, SiteRule, flow_hash,
+    FlowKey, FlowSeed, MemberId, MemberSlot, RankedMember, RowTable, Scoring, SiteRule, flow_hash,
 };
 
 const COUNT: u32 = 1000;
@@ -18,14 +17,6 @@ const KEY: [u64; 2] = [1, 2];
 
 fn members(weight: fn(u32) -> u32) -> Vec<RankedMember> {
     (1..=COUNT).map(|n| RankedMember { id: MemberId(n), weight: weight(n), site: n % 3 }).collect()
-}
-
-fn backends(weight: fn(u32) -> u32) -> Vec<RankedBackend> {
-    (1..=COUNT).map(|n| RankedBackend { id: backend(n), weight: weight(n) }).collect()
-}
-
-fn backend(n: u32) -> BackendId {
-    BackendId::new(IpAddr::V4(Ipv4Addr::from_bits(0x0a00_0000 | n)), Method::IpIp, 0)
 }
 
 fn member_table(members: &[RankedMember], rule: SiteRule) -> RowTable {
@@ -78,33 +69,6 @@ fn row_table(criterion: &mut Criterion) {
     }
 }
 
-fn backend_table(criterion: &mut Criterion) {
-    for (weights, weight) in WEIGHTS {
-        let mut group = criterion.benchmark_group(format!("1000 backends, {weights} weights"));
-        let list = backends(weight);
-        let table = BackendTable::new(KEY, &list);
-        let newcomer = RankedBackend { id: backend(5000), weight: weight(500) };
-        let changes: [Change<'_, BackendTable>; 5] = [
-            ("add", &|table| table.add(newcomer)),
-            ("remove", &|table| assert!(table.remove(&backend(500)))),
-            ("double weight", &|table| assert!(table.reweight(&backend(500), 2 * weight(500)))),
-            ("raise weight to more than all others'", &|table| {
-                assert!(table.reweight(&backend(500), 1 << 20))
-            }),
-            ("drain", &|table| assert!(table.reweight(&backend(500), 0))),
-        ];
-        for (name, change) in changes {
-            group.bench_function(name, |bencher| {
-                bencher.iter_batched_ref(|| table.clone(), change, BatchSize::PerIteration);
-            });
-        }
-        group.bench_function("to_indexes", |bencher| {
-            bencher.iter(|| table.to_indexes(|id| BackendIndex(u32::from(id.port[0]))));
-        });
-        group.bench_function("rebuild", |bencher| bencher.iter(|| BackendTable::new(KEY, &list)));
-    }
-}
-
 fn hash(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("flow_hash");
     for (name, client, service) in [("IPv4", "10.0.0.1", "192.0.2.1"), ("IPv6", "2001:db8::1", "2001:db8::2")]
@@ -124,6 +88,6 @@ criterion_group! {
         .warm_up_time(Duration::from_millis(200))
         .measurement_time(Duration::from_millis(1000))
         .without_plots();
-    targets = row_table, backend_table, hash
+    targets = row_table, hash
 }
 criterion_main!(benches);

@@ -8,10 +8,10 @@ mod whole_table;
 
 use alloc::vec::Vec;
 
+use crate::BackendId;
 use crate::rendezvous_ranking::{Candidate, Ranking};
 use crate::score::Scorer;
 use crate::siphash::siphash;
-use crate::{BackendId, BackendIndex};
 pub use on_demand::BackendList;
 pub use whole_table::{Contest, WholeTable, Winners};
 
@@ -67,30 +67,6 @@ impl BackendTable {
         self.ranking.reweight(*id, weight)
     }
 
-    /// Replaces the backend list, by incremental changes or by a rebuild if that is cheaper.
-    pub fn set_backends(&mut self, backends: &[RankedBackend]) {
-        let wanted = by_id(backends);
-        let present = self.backends();
-        let find = |list: &[RankedBackend], id: BackendId| -> Option<RankedBackend> {
-            list.binary_search_by_key(&id, |backend| backend.id).ok().and_then(|at| list.get(at).copied())
-        };
-        let gone: Vec<BackendId> =
-            present.iter().map(|backend| backend.id).filter(|id| find(&wanted, *id).is_none()).collect();
-        let changed: Vec<RankedBackend> =
-            wanted.iter().copied().filter(|backend| find(&present, backend.id) != Some(*backend)).collect();
-        // Per slot, a change costs one or two hashes, and a rebuild one hash for each backend.
-        if gone.len().saturating_add(changed.len()) > wanted.len() {
-            *self = Self::new(self.key, &wanted);
-            return;
-        }
-        for id in gone {
-            self.remove(&id);
-        }
-        for backend in changed {
-            self.add(backend);
-        }
-    }
-
     /// The backend of a hash slot; `None` if no backend has a weight.
     pub fn best(&self, slot: u16) -> Option<BackendId> {
         let [best] = self.ranking.best(slot.into());
@@ -111,18 +87,6 @@ impl BackendTable {
     /// The hash slots whose backend differs between the two backend tables.
     pub fn changed_slots<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u16> + 'a {
         (0..=u16::MAX).filter(|slot| self.best(*slot) != other.best(*slot))
-    }
-
-    /// The [`SLOTS`] slots as a forwarder reads them. `index_of` returns a backend's index in the forwarding plan, and
-    /// is called once per backend. A slot without a backend gets [`BackendIndex::NONE`].
-    pub fn to_indexes(&self, index_of: impl Fn(&BackendId) -> BackendIndex) -> Vec<BackendIndex> {
-        let indexes = self.ranking.map_positions(|id| index_of(&id), || BackendIndex::NONE);
-        (0..SLOTS)
-            .map(|slot| {
-                let [position] = self.ranking.positions(slot);
-                indexes.get(position as usize).copied().unwrap_or(BackendIndex::NONE)
-            })
-            .collect()
     }
 }
 

@@ -61,8 +61,7 @@ pub struct Outer {
     pub method: Method,
     /// The family of both addresses, 4 or 6.
     pub family: u8,
-    /// This member's address, IPv4-mapped for IPv4. [`Method::IpIp`] has no ports, so [`spread_source`] may vary this
-    /// address instead.
+    /// This member's address, IPv4-mapped for IPv4.
     pub source: [u8; 16],
     /// The address of the backend or member, IPv4-mapped for IPv4.
     pub destination: [u8; 16],
@@ -165,17 +164,6 @@ pub const ECMP_BUCKETS: u32 = 16;
 #[inline(always)]
 pub const fn ecmp_bucket(flow_hash: u64) -> u32 {
     (flow_hash >> 32) as u32 & (ECMP_BUCKETS - 1)
-}
-
-/// Replaces the low `bits` (0 to 16) of `source` with bits of the flow hash, so that tunnels without ports still spread
-/// over receive queues. Use it only if this host may send from all of these addresses, and nothing filters them.
-#[inline(always)]
-pub const fn spread_source(source: [u8; 16], bits: u32, flow_hash: u64) -> [u8; 16] {
-    let mask = if bits >= 16 { 0xffff } else { (1u16 << bits).wrapping_sub(1) };
-    let low = u16::from_be_bytes([source[14], source[15]]) & !mask | (flow_hash >> 32) as u16 & mask;
-    let mut spread = source;
-    [spread[14], spread[15]] = low.to_be_bytes();
-    spread
 }
 
 /// Prepares a packet for its backend: decrements the TTL, encapsulates it by `outer.method`, and adds the Ethernet

@@ -93,7 +93,7 @@ const SLOW_ANSWERS: u8 = 8;
 ///   [`incompatible_peers`](Self::incompatible_peers), [`differing`](Self::differing), [`join_wait`](Self::join_wait).
 /// - Inputs: `handle_*`; each takes the time, which must not go backwards.
 /// - Commands: [`update_metadata`](Self::update_metadata), [`set_keys`](Self::set_keys), [`set_shared`](Self::set_shared),
-///   [`change_address`](Self::change_address), [`set_forwarder_alive`](Self::set_forwarder_alive), [`activate`](Self::activate),
+///   [`set_forwarder_alive`](Self::set_forwarder_alive), [`activate`](Self::activate),
 ///   [`begin_leave`](Self::begin_leave), [`leave`](Self::leave), [`report_table_reserved`](Self::report_table_reserved),
 ///   [`report_done`](Self::report_done), [`push_pull_request`](Self::push_pull_request), [`set_entropy_source`](Self::set_entropy_source),
 ///   [`renew`](Self::renew).
@@ -459,20 +459,6 @@ impl Membership {
         self.shared_digest = shared.digest(self.timing_digest);
         self.config.shared = shared;
         self.warned_shared.clear();
-    }
-
-    /// Changes the data address. The member keeps its ID and its state.
-    pub fn change_address(&mut self, now: Instant, address: SocketAddr) -> Result<(), ConfigError> {
-        if address.ip().is_unspecified() || address.port() == 0 {
-            return Err(ConfigError::Address(address));
-        }
-        if address != self.config.address {
-            self.config.address = address;
-            let renewed = Identity { address, ..self.identity().renewed_beyond(0) };
-            self.change_identity(now, renewed);
-            self.update(now);
-        }
-        Ok(())
     }
 
     /// Reports whether the local forwarder is responding. While it is not, this member neither sends nor receives

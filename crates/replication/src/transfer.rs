@@ -19,7 +19,7 @@
 //! | \[754\] | F, M | M, y | y, as backup | [`LocalAction::Promote`] |
 //!
 //! In case \[652\] the document does not specify what x does. It loses the row and keeps its record as a previous
-//! holder. Unlike in \[656\], the record is not deleted at once but kept until the handover ends ([`orphaned_keys`]).
+//! holder. Unlike in \[656\], the record is not deleted at once but kept until the handover ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -250,7 +250,8 @@ pub fn cache_entries_of_departed(
 
 /// Selects the flows, given by key and creation time, of which `local` is neither owner nor backup in `ranking`. A
 /// previous holder drops them when the handover ends.
-pub fn orphaned_keys(
+#[cfg(test)]
+pub(crate) fn orphaned_keys(
     local: MemberId,
     ranking: &dyn Ranking,
     flows: impl IntoIterator<Item = (FlowKey, u64)>,

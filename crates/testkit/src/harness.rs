@@ -234,14 +234,6 @@ impl Cluster {
         }
     }
 
-    /// Changes the data address of a running node.
-    pub fn change_address(&mut self, node: usize, address: SocketAddr) -> Result<(), ConfigError> {
-        let old = std::mem::replace(&mut self.nodes[node].config.address, address);
-        self.by_address.remove(&old);
-        self.by_address.insert(address, node);
-        self.with(node, |membership, now| membership.change_address(now, address)).unwrap_or(Ok(()))
-    }
-
     /// Returns the state machine of `node`, if it is running.
     pub fn membership(&self, node: usize) -> Option<&Membership> {
         self.nodes[node].membership.as_ref()

@@ -39,7 +39,8 @@ impl ClusterDigests {
     }
 
     /// The names of the fields in which `other` differs.
-    pub fn differences(&self, other: &Self) -> Vec<&'static str> {
+    #[cfg(test)]
+    pub(crate) fn differences(&self, other: &Self) -> Vec<&'static str> {
         let theirs =
             |name| other.must_match.iter().find(|field| field.name == name).map(|field| field.digest);
         self.must_match

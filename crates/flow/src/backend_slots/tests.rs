@@ -141,31 +141,10 @@ fn the_order_in_the_configuration_does_not_matter() {
 }
 
 #[test]
-fn setting_the_backends_equals_a_rebuild() {
-    let base: Vec<RankedBackend> = backends(&[1; 20]);
-    for wanted in [
-        backends(&[]),
-        backends(&[1; 21]),
-        backends(&[1; 19]),
-        backends(&[5, 4, 3, 2, 1, 0]),
-        base.iter()
-            .copied()
-            .map(|b| RankedBackend { weight: if b.id == id(7) { 3 } else { 1 }, ..b })
-            .collect(),
-    ] {
-        let mut table = BackendTable::new(KEY, &base);
-        table.set_backends(&wanted);
-        assert_eq!(slots(&table), slots(&BackendTable::new(KEY, &wanted)));
-        assert_eq!(table.backends(), wanted);
-    }
-}
-
-#[test]
 fn a_service_without_backends_has_none() {
     for list in [backends(&[]), backends(&[0, 0])] {
         let table = BackendTable::new(KEY, &list);
         assert!(slots(&table).iter().all(Option::is_none));
-        assert!(table.to_indexes(|_| BackendIndex(1)).iter().all(|index| *index == BackendIndex::NONE));
     }
 }
 
@@ -178,16 +157,6 @@ fn backend_listed_twice_gets_the_larger_weight() {
     ];
     let table = BackendTable::new(KEY, &twice);
     assert_eq!(table.backends(), backends(&[5, 1]));
-}
-
-#[test]
-fn indexes_match_the_hashed_backends() {
-    let table = BackendTable::new(KEY, &backends(&[1, 2, 3]));
-    let indexes = table.to_indexes(|id| BackendIndex(u32::from(id.address[15]) + 100));
-    assert_eq!(indexes.len(), SLOTS);
-    for (slot, index) in (0..=u16::MAX).zip(indexes) {
-        assert_eq!(index.0, u32::from(table.best(slot).unwrap().address[15]) + 100);
-    }
 }
 
 #[test]

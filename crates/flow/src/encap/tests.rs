@@ -515,17 +515,7 @@ fn a_ping_is_answered() {
 }
 
 #[test]
-fn sources_spread_within_their_bits_only() {
-    let source = mapped([10, 0, 0xff, 0xff]);
-    assert_eq!(spread_source(source, 0, HASH), source);
-    for bits in 1..=16 {
-        let low = |address: [u8; 16]| u16::from_be_bytes([address[14], address[15]]);
-        let spread = spread_source(source, bits, HASH);
-        assert_eq!(spread[..14], source[..14]);
-        assert_eq!(u32::from(low(spread)) >> bits, 0xffff >> bits);
-        assert_eq!(u32::from(low(spread)) % (1 << bits), (HASH >> 32) as u32 % (1 << bits));
-    }
-    assert_eq!(spread_source(source, 99, HASH), spread_source(source, 16, HASH));
+fn source_port_is_dynamic_and_varies_with_the_flow() {
     for hash in [0, HASH, u64::MAX] {
         assert!(source_port(hash) >= 49_152);
     }

@@ -77,11 +77,6 @@ impl ServiceSettings {
     pub fn slot(&self, seed: FlowSeed, key: &FlowKey) -> u16 {
         self.slot_affinity().slot(seed, key, flow_hash(seed, key))
     }
-
-    /// Whether the service takes the ports that no other service of its VIP and protocol has.
-    pub const fn takes_all_ports(&self) -> bool {
-        self.port == 0 && self.last_port == u16::MAX
-    }
 }
 
 /// The number of records that a [source prefix](ServiceSettings::source) allows for each backend.

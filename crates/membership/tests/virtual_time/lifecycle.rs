@@ -526,25 +526,6 @@ fn a_clock_that_ran_backwards_does_not_keep_a_member_out() {
 }
 
 #[test]
-fn address_change_keeps_membership() {
-    for seed in seeds(0..10) {
-        let mut cluster = started(5, seed);
-        let before = cluster.membership(0).unwrap().view().digest;
-        let moved = ([10, 9, 9, 9], 7946).into();
-        cluster.change_address(4, moved).unwrap();
-        agrees_within(&mut cluster, 5 * SECOND);
-        cluster.run_for(5 * SECOND);
-        assert!(!emitted(&cluster, 0..5, down), "seed {seed}");
-        for node in 0..5 {
-            let view = cluster.membership(node).unwrap().view();
-            assert_eq!(view.digest, before);
-            assert_eq!(view.get(MemberId(5)).unwrap().address, moved);
-        }
-        assert!(all_emitted(&cluster, 0..4, |event| *event == Event::MemberChanged(MemberId(5))));
-    }
-}
-
-#[test]
 fn graceful_leave_is_reported_promptly_as_leave() {
     let mut slowest = Duration::ZERO;
     for seed in seeds(0..20) {

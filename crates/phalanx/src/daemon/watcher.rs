@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use phalanx_flow::member::Liveness;
+use phalanx_advertise::Advertisements;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_health::HealthStatusHandle;
+use phalanx_health::{BackendCheck, HealthStatusHandle};
 use phalanx_services::CatalogHandle;
 use phalanx_status::Reporter;
 
-use super::policy::status_problems::{FailedBackend, Snapshot, conditions};
+use super::policy::status_problems::{FailedBackend, Snapshot, Witness, conditions};
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status};
 use super::status::Source;
@@ -42,7 +42,7 @@ impl Watcher {
         let catalog = self.catalog.status(&status.configured);
         let refused = self.reloader.latest().filter(|reload| !reload.applied);
         let expiry = self.reloader.credentials().and_then(|in_force| in_force.certificate_expiry());
-        let failed = failed_backends(&status, &self.shared.checks);
+        let failed = failed_backends(&status, &self.shared.checks, &advertisements);
         let snapshot = Snapshot {
             wall_clock: SystemTime::now(),
             view: &status.view,
@@ -67,7 +67,11 @@ impl Watcher {
 }
 
 /// Lists the backends that fail this member's health checks, in the order of the configuration.
-fn failed_backends(status: &Status, checks: &HealthStatusHandle) -> Vec<FailedBackend> {
+fn failed_backends(
+    status: &Status,
+    checks: &HealthStatusHandle,
+    offers: &Advertisements,
+) -> Vec<FailedBackend> {
     let mut failed = Vec::new();
     let checks = std::cell::LazyCell::new(|| {
         let checks = checks.statuses().into_iter();
@@ -79,12 +83,17 @@ fn failed_backends(status: &Status, checks: &HealthStatusHandle) -> Vec<FailedBa
             if !status.health.is_unhealthy(key, id) {
                 continue;
             }
-            // A failed member is one problem, also if it is a backend.
-            let is_absent = |id| status.view.get(id).is_none_or(|member| member.liveness != Liveness::Alive);
-            if backend.member.is_some_and(is_absent) {
+            let check = checks.get(&(key, id));
+            let witness = match backend.member {
+                Some(member) => Witness::Member(
+                    status.view.get(member).map(|member| member.liveness),
+                    offers.servers(member).and_then(|offer| offer.states.get(&key)),
+                ),
+                None => Witness::Check(check.map(BackendCheck::health)),
+            };
+            if !witness.confirms_failure() {
                 continue;
             }
-            let check = checks.get(&(key, id));
             let since = check.and_then(|check| check.down_since?.duration_since(SystemTime::UNIX_EPOCH).ok());
             failed.push(FailedBackend {
                 service: (key, service.name.clone()),

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::LaggingMember;
+use phalanx_advertise::ServerState;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{self, Overrides};
+use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_health::HealthTable;
+use phalanx_health::{Health, HealthTable};
 use phalanx_membership::View;
 use phalanx_status::host_events::{FEW_BACKENDS, SETTLE_TIME};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
@@ -46,6 +48,28 @@ pub(in crate::daemon) struct FailedBackend {
     pub(in crate::daemon) is_drained: bool,
     pub(in crate::daemon) reason: String,
     pub(in crate::daemon) since_ms: u64,
+}
+
+/// The source of a backend's entry in the health table, which follows it with a delay.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::daemon) enum Witness<'a> {
+    /// This member's check of the backend.
+    Check(Option<Health>),
+    /// The liveness of the member that runs the server, and what that member says of it.
+    Member(Option<Liveness>, Option<&'a ServerState>),
+}
+
+impl Witness<'_> {
+    /// Returns true if an unhealthy backend is a problem of its own. A failed member is one problem, not two.
+    pub(in crate::daemon) fn confirms_failure(self) -> bool {
+        match self {
+            Self::Check(health) => health != Some(Health::Healthy),
+            Self::Member(liveness, state) => {
+                liveness == Some(Liveness::Alive)
+                    && matches!(state, Some(ServerState::Unhealthy(_) | ServerState::Unreachable(_)))
+            }
+        }
+    }
 }
 
 pub(in crate::daemon) fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
@@ -161,4 +185,27 @@ fn lacks_backends(health: &HealthTable, service: &ServiceSpec) -> bool {
     service.previous.is_none()
         && !health.refuses(service.key())
         && service.backends.iter().all(|backend| backend.effective_weight() == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_counts_only_while_its_source_reports_it() {
+        let (alive, failing) = (Some(Liveness::Alive), ServerState::Unhealthy(String::new()));
+        for (witness, counts) in [
+            (Witness::Check(Some(Health::Unhealthy)), true),
+            (Witness::Check(Some(Health::Healthy)), false),
+            (Witness::Member(alive, Some(&failing)), true),
+            (Witness::Member(alive, Some(&ServerState::Unreachable(String::new()))), true),
+            // The member was suspected a moment ago.
+            (Witness::Member(alive, Some(&ServerState::Healthy)), false),
+            (Witness::Member(alive, None), false),
+            (Witness::Member(Some(Liveness::Suspect), Some(&failing)), false),
+            (Witness::Member(None, Some(&failing)), false),
+        ] {
+            assert_eq!(witness.confirms_failure(), counts, "{witness:?}");
+        }
+    }
 }

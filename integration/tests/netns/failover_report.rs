@@ -6,6 +6,8 @@ use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
 
 const CONNECTIONS: u32 = 450;
+/// The time for which a member is suspected before it is confirmed down.
+const CONFIRMATION_MS: f64 = 2000.0;
 
 /// Crashes one of three members, and returns the members' summary and the number of connections that broke.
 fn crash(forwarder: ForwarderKind, replication: bool) -> (FailoverReport, u64) {
@@ -29,7 +31,10 @@ fn crash(forwarder: ForwarderKind, replication: bool) -> (FailoverReport, u64) {
     // 300 ms, and then for a retransmission timer that starts at 200 ms and doubles.
     let outage_ms = failover.resumed_after_ms.expect("a duration") as f64;
     let stall_ms = report.events.iter().find(|event| event.what == "crash 2").and_then(|it| it.stall_max_ms);
-    let expected = outage_ms - 150.0..=2.0 * outage_ms.max(300.0) + 300.0;
+    // The handover of the members' start is still running. If member 2 is a previous holder in it, which depends on the order
+    // in which they met, a segment without a record goes there until the member is confirmed down.
+    let wait_ms = if replication { outage_ms.max(300.0) } else { outage_ms + CONFIRMATION_MS };
+    let expected = outage_ms - 150.0..=2.0 * wait_ms + 300.0;
     assert!(outage_ms >= 100.0 && expected.contains(&stall_ms.expect("a stall")), "{failover}; {stall_ms:?}");
     (failover, report.broken)
 }

@@ -238,7 +238,10 @@ fn member_with_a_lossy_link_is_named_and_gives_up_its_vip(forwarder: ForwarderKi
         assert_no_split_brain();
         lan.problems(other, "member_unstable").iter().map(|one| &one["subject"]["member"]).eq([holder].iter())
     });
-    until("it gives up the VIP", || lan.site.answered_by(holder).is_some_and(|id| id != holder));
+    // The link may lose the gossip that tells a peer.
+    until("it gives up the VIP", || {
+        [holder, other].into_iter().all(|asked| lan.site.answered_by(asked).is_some_and(|id| id != holder))
+    });
     for _ in 0..50 {
         sleep(Duration::from_millis(200));
         assert_no_split_brain();

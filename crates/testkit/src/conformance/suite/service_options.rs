@@ -66,7 +66,8 @@ pub(super) fn affinity(start: &mut Start<'_>) {
 }
 
 pub(super) fn affinity_in_a_syn_flood(start: &mut Start<'_>) {
-    const SYNS: u16 = 128;
+    // With XDP, each CPU records a batch of SYNs before it notices the flood, and starts again in a new period.
+    const SYNS: u16 = 512;
     for family in FAMILIES {
         let mut harness = begin_with(start, &World::default(), spread(true));
         harness.forwarder().set_syn_flood_rate(1);

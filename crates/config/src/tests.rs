@@ -459,11 +459,15 @@ fn digests_identify_the_differing_field() {
         assert!(EXAMPLE.contains(from));
         good(&EXAMPLE.replacen(from, to, 1)).cluster_digests()
     };
-    assert_eq!(ours.differences(&other("00112233", "10112233")), ["cluster.hash_seed"]);
-    assert_eq!(ours.differences(&other("\"rendezvous\"", "\"crc8-highest\"")), ["cluster.scoring", "rows"]);
-    assert_eq!(ours.differences(&other("backups = 1", "backups = 2")), ["cluster.backups"]);
-    assert_eq!(ours.differences(&other("port = 80", "port = 81")), ["service"]);
-    assert_eq!(ours.differences(&other("port = 53", "port = 54")), ["service"]);
+    let differences = |theirs: &ClusterDigests| -> Vec<&str> {
+        let differing = ours.must_match.iter().filter(|field| !theirs.must_match.contains(field));
+        differing.map(|field| field.name).collect()
+    };
+    assert_eq!(differences(&other("00112233", "10112233")), ["cluster.hash_seed"]);
+    assert_eq!(differences(&other("\"rendezvous\"", "\"crc8-highest\"")), ["cluster.scoring", "rows"]);
+    assert_eq!(differences(&other("backups = 1", "backups = 2")), ["cluster.backups"]);
+    assert_eq!(differences(&other("port = 80", "port = 81")), ["service"]);
+    assert_eq!(differences(&other("port = 53", "port = 54")), ["service"]);
     let (shared, sites) = (ours.shared(), other("backup_site = \"any\"", "backup_site = \"other\"").shared());
     assert_ne!(shared.backup_site, sites.backup_site);
     assert_eq!(SharedSettings { backup_site: shared.backup_site, ..sites }, shared);
@@ -476,7 +480,7 @@ fn digests_identify_the_differing_field() {
         assert_eq!(ours, other(from, to), "{from}");
     }
     let backends = other("10.0.2.21", "10.0.2.29");
-    assert_eq!(ours.differences(&backends), [""; 0]);
+    assert_eq!(differences(&backends), [""; 0]);
     assert_ne!(ours.backends, backends.backends);
     assert_ne!(ours.backends, other("drain = false", "drain = true").backends);
 }

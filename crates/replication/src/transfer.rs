@@ -248,19 +248,5 @@ pub fn cache_entries_of_departed(
     departed.map(|record| record.key)
 }
 
-/// Selects the flows, given by key and creation time, of which `local` is neither owner nor backup in `ranking`. A
-/// previous holder drops them when the handover ends.
-#[cfg(test)]
-pub(crate) fn orphaned_keys(
-    local: MemberId,
-    ranking: &dyn Ranking,
-    flows: impl IntoIterator<Item = (FlowKey, u64)>,
-) -> impl Iterator<Item = FlowKey> {
-    let holds = move |key: &FlowKey, created_at: u64| {
-        ranking.holders(ranking.row_of(key, created_at)).contains(&Some(local))
-    };
-    flows.into_iter().filter(move |(key, created_at)| !holds(key, *created_at)).map(|(key, _)| key)
-}
-
 #[cfg(test)]
 mod tests;

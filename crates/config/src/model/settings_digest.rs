@@ -37,18 +37,6 @@ impl ClusterDigests {
     pub fn shared(&self) -> SharedSettings {
         shared(&self.must_match)
     }
-
-    /// The names of the fields in which `other` differs.
-    #[cfg(test)]
-    pub(crate) fn differences(&self, other: &Self) -> Vec<&'static str> {
-        let theirs =
-            |name| other.must_match.iter().find(|field| field.name == name).map(|field| field.digest);
-        self.must_match
-            .iter()
-            .filter(|field| theirs(field.name) != Some(field.digest))
-            .map(|field| field.name)
-            .collect()
-    }
 }
 
 /// Returns [`ClusterDigests::must_match`].

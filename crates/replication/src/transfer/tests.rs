@@ -40,11 +40,6 @@ fn claim_19_case_656_the_new_member_is_backup_and_we_lose_the_flow() {
     assert_eq!(one_row([M, X], [X, N], &[M, X, N]), (vec![N], LocalAction::LoseRow));
     // As the old backup, M also loses the row, but the owner X sends.
     assert_eq!(one_row([X, M], [X, N], &[M, X, N]), (vec![], LocalAction::LoseRow));
-    let ranking = TestRanking::explicit(&[[X, N]]);
-    let dropped: Vec<_> = orphaned_keys(MemberId(M), &ranking, [(key(1), 0)]).collect();
-    assert_eq!(dropped, [key(1)]);
-    let kept: Vec<_> = orphaned_keys(MemberId(N), &ranking, [(key(1), 0)]).collect();
-    assert_eq!(kept, []);
 }
 
 #[test]
@@ -270,10 +265,7 @@ proptest! {
             );
         }
         for (&member, table) in &mut tables {
-            let dropped: Vec<_> = orphaned_keys(member, &new, table.keys().map(|key| (*key, 0)).collect::<Vec<_>>()).collect();
-            for key in dropped {
-                table.remove(&key);
-            }
+            table.retain(|key, _| new.holders(new.row_of(key, 0)).contains(&Some(member)));
         }
         for record in &records {
             let has: BTreeSet<_> = tables.iter().filter(|(_, table)| table.contains_key(&record.key)).map(|(&m, _)| m).collect();

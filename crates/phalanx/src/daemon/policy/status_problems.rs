@@ -197,6 +197,8 @@ mod tests {
         for (witness, counts) in [
             (Witness::Check(Some(Health::Unhealthy)), true),
             (Witness::Check(Some(Health::Healthy)), false),
+            // No check of this member contradicts the health table.
+            (Witness::Check(None), true),
             (Witness::Member(alive, Some(&failing)), true),
             (Witness::Member(alive, Some(&ServerState::Unreachable(String::new()))), true),
             // The member was suspected a moment ago.

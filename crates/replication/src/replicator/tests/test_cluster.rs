@@ -10,7 +10,7 @@ use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowKey, FlowState, Memb
 use super::super::*;
 use crate::ranking::{Ranking, Survivors};
 use crate::testing::{TestRanking, backend, epoch, key, mix};
-use crate::transfer::{Change, orphaned_keys, plan};
+use crate::transfer::{Change, plan};
 
 pub(super) const WALL_MS: u64 = 1_800_000_000_000;
 
@@ -522,10 +522,10 @@ impl World {
             let view = self.view(None, &live);
             self.set_view(id, view);
             let table = &mut self.nodes.get_mut(&id).unwrap().table;
-            let keys: Vec<_> = table.flows.keys().map(|key| (*key, 0)).collect();
-            for key in orphaned_keys(MemberId(id), &*self.ranking, keys) {
-                table.flows.remove(&key);
-            }
+            let ranking = &self.ranking;
+            table
+                .flows
+                .retain(|key, _| ranking.holders(ranking.row_of(key, 0)).contains(&Some(MemberId(id))));
         }
     }
 }

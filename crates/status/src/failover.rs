@@ -27,6 +27,9 @@ pub const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// after which the member where packets enter caches the flow, and the holder sees no more of them.
 const CONFIRMED_AFTER_MS: u64 = 80;
 
+/// How far the times of a record's last packet and of the takeover may differ by the clocks' resolution alone.
+const CLOCK_SLACK_MS: u64 = 20;
+
 /// The most guesses that a member lists, in about 500 kB. It only counts further ones.
 const MAX_LISTED: usize = 50_000;
 
@@ -128,7 +131,8 @@ impl FailoverShare {
                 self.unlisted = (self.unlisted.0 + 1, self.unlisted.1 + u64::from(is_silent));
             }
         } else if is_responsible && created_ms < resumed_ms {
-            let has_ended_since = !record.state.is_live() && last_packet_ms >= resumed_ms;
+            // A member that is left alone restarts the timers of closed flows as it takes over. That is not a packet.
+            let has_ended_since = !record.state.is_live() && last_packet_ms > resumed_ms + CLOCK_SLACK_MS;
             self.continued += u64::from(record.is_active() || has_ended_since);
         }
     }

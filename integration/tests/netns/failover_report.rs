@@ -3,7 +3,9 @@
 use phalanx::lab::report::FailoverReport;
 use phalanx::lab::{Action, LabOptions};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
+use phalanx_integration::{
+    at, deviating, lossless, lossless_with_a_third_deviating, lossy, site, without_replication,
+};
 
 const CONNECTIONS: u32 = 450;
 /// The time for which a member is suspected before it is confirmed down.
@@ -59,4 +61,16 @@ fn summary_agrees_with_the_clients_with_raw_sockets() {
 #[test]
 fn summary_agrees_with_the_clients_with_xdp() {
     summary_agrees_with_the_clients(ForwarderKind::Xdp);
+}
+
+/// The last member restarts the timers of closed connections, because they may be only half-closed.
+#[test]
+fn last_member_does_not_count_connections_that_had_closed() {
+    const OPEN: u32 = 40;
+    let duration = Some(std::time::Duration::from_secs(15));
+    let options = site(OPEN, &[at(6.0, Action::Crash(2))]);
+    let report = lossless(LabOptions { members: 2, short_rate: 50, duration, ..options });
+    let [failover] = report.failovers[..] else { panic!("expected one failover: {:?}", report.failovers) };
+    // Member 2 owned half of the open connections, and about 150 closed ones.
+    assert!((5..=u64::from(OPEN) + 20).contains(&failover.continued), "{failover}");
 }

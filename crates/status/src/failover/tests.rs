@@ -95,6 +95,7 @@ fn only_a_guess_after_which_the_client_fell_silent_may_have_broken() {
     assert_eq!(count(Closing, false, -60_000, 2000), [1, 0, 0]);
     assert_eq!(count(Established, true, -60_000, 2000), [1, 0, 0], "an earlier failover guessed it");
     assert_eq!(count(Closing, false, -60_000, -2000), [0, 0, 0], "it had ended");
+    assert_eq!(count(Closing, false, -60_000, 4), [0, 0, 0], "the takeover restarted its timer");
     assert_eq!(count(Established, false, 100, 4000), [0, 0, 0], "it began later");
     assert_eq!(count(Established, true, 300, 4000), [0, 1, 0]);
     assert_eq!(count(Closing, true, 300, 301), [0, 1, 0]);

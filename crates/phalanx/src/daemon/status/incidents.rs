@@ -53,7 +53,8 @@ struct OwnShare {
 }
 
 impl Source {
-    /// Handles a new view. `table` is still that of `before`, and `heard` has the time of each peer's last reply.
+    /// Handles a new view, after the switch of row tables has restarted the idle timers. `table` is that of `before`, and
+    /// `heard` has the time of each peer's last reply.
     pub(in crate::daemon) fn watch_members(
         self: &Arc<Self>,
         (before, after): (&View, &View),

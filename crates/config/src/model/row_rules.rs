@@ -23,7 +23,8 @@ pub fn conflict_with_rows(
             _ => ("the crc8 scores", "their 256 rows give too few source ports"),
         };
         let message = format!(
-            "service {name} has source NAT, which does not work with {setting}, because {reason}: use another method"
+            "service {name} has source NAT, which does not work with {setting}, because {reason}: remove source, and \
+             use another method"
         );
         Some(("service.source", message))
     })

@@ -31,7 +31,8 @@ pub(crate) fn read(
     };
     let vip = service.address;
     let message = if service.protocol == Protocol::Udp {
-        "source NAT needs TCP, because only a handshake shows that a port is free: use method \"nat\""
+        "source NAT needs TCP, because only a handshake shows that a port is free: remove source, and use \
+         another method, such as \"nat\""
             .to_owned()
     } else if service.previous.is_some() {
         "source NAT cannot be combined with previous, because it resets connections that have no record: finish the \

@@ -1,9 +1,9 @@
 //! Translates the terms of keepalived, IPVS and other load balancers. They are never accepted: the error names the
 //! counterpart, or says that there is none.
 
-/// The reason why only a NAT backend has a port.
+/// The reason why only a backend with NAT or source NAT has a port.
 pub(crate) const SAME_PORT: &str = "with direct server return (DSR) packets keep the VIP and the service's port, so \
-    only a backend of method = \"nat\" has a port of its own";
+    only a backend of method = \"nat\" or \"snat\" has a port of its own";
 
 /// Phalanx's configuration keywords, each with the names that other load balancers use for it.
 const KEYWORDS: &[(&str, &[&str])] = &[
@@ -92,7 +92,7 @@ const FIELDS: &[(&[&str], &str)] = &[
     ),
     (
         &["target_port", "targetport", "backend_port", "real_port"],
-        "write port, in a [[service.backend]] of a service with method = \"nat\"",
+        "write port, in a [[service.backend]] of a service with method = \"nat\" or \"snat\"",
     ),
     (&["allow", "source_ranges", "loadbalancersourceranges"], "write allowed_sources, in [[service]]"),
     (&["deny", "blocked_sources"], "write denied_sources, in [[service]]"),

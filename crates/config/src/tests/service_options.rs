@@ -403,6 +403,8 @@ fn unusable_source_prefix_is_refused() {
         ("10.0.2.224/28", "10.0.2.16/29", "10.0.2.21, which is a backend"),
         ("10.0.2.224/28", "192.0.2.0/29", "the VIP of service s0"),
         ("backend =", "protocol = \"udp\"\nbackend =", "needs TCP"),
+        // The refusal depends on `source`, whatever the method.
+        ("\"snat\"", "\"nat\"\nprotocol = \"udp\"", "remove source"),
         ("backend =", "previous = \"10.0.1.9\"\nbackend =", "previous"),
     ] {
         assert_refused(&[&SNAT.replace(from, to)], "source", words);
@@ -418,6 +420,7 @@ fn unusable_source_prefix_is_refused() {
     ] {
         let errors =
             parse(&file(&[SNAT]).replace("[cluster]", &format!("[cluster]\n{lines}"))).expect_err(words);
-        assert!(errors.iter().any(|error| error.message.contains(words)), "{errors:?}");
+        let explains = |message: &str| message.contains(words) && message.contains("remove source");
+        assert!(errors.iter().any(|error| explains(&error.message)), "{errors:?}");
     }
 }

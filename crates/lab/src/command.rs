@@ -9,6 +9,7 @@ use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 
 use super::action::{Action, Event};
+use super::draw::{DrawnService, Role};
 use super::scenario::{self, ScenarioArgs};
 use super::services::ServiceChange;
 use super::topology::{CLIENT_MTU, INNER_MTU, MAX_SITES, Topology};
@@ -140,7 +141,7 @@ pub struct LabArgs {
     #[arg(long, value_name = "SEED", conflicts_with_all = ["scenario", "no_events", "direct", "upgrade_from", "ScenarioArgs"])]
     chaos: Option<u64>,
     /// With --chaos, draw the network and further services from the seed: each method, each way to balance, a service on
-    /// the members and stateless UDP. Fail on a problem without a cause, and in a run of an hour or more if memory,
+    /// the members and stateless UDP. Fail on a problem without a cause, and in a run of two hours or more if memory,
     /// descriptors or the state directory keep growing. Most draws need root.
     #[arg(long, requires = "chaos", conflicts_with_all = ["topology", "sites", "members", "forwarder", "mixed_forwarders", "method", "ipv6", "catalog", "affinity"])]
     draw: bool,
@@ -370,15 +371,32 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
     Ok(Outcome { text: text + "\n", is_good })
 }
 
+/// Returns why a user namespace is not enough for this run, and what to do instead.
+fn why_root_is_needed(options: &LabOptions, can_open_tun: bool) -> Option<String> {
+    let instead = if options.drawn.is_empty() { "without --forwarder xdp" } else { "with another seed" };
+    let decapsulates =
+        |service: &DrawnService| service.role == Role::OnMembers && service.method == Method::Gue;
+    let reason = if options.forwarder == ForwarderKind::Xdp {
+        "XDP programs cannot be loaded from a user namespace"
+    } else if options.uses_fabric() {
+        return Some(
+            "FRR cannot change to its own user in a user namespace: run the fabric topology as root".into(),
+        );
+    } else if !can_open_tun && options.drawn.iter().any(decapsulates) {
+        "the drawn service on the members needs /dev/net/tun, which this user cannot open"
+    } else {
+        return None;
+    };
+    Some(format!("{reason}: run the lab as root, or {instead}"))
+}
+
 fn prepare(args: &LabArgs) -> Result<LabOptions> {
     let options = args.options()?;
-    if options.forwarder == ForwarderKind::Xdp && !rustix::process::geteuid().is_root() {
-        bail!(
-            "XDP programs cannot be loaded from a user namespace: run the lab as root, or without --forwarder xdp"
-        );
-    }
-    if options.uses_fabric() && !rustix::process::geteuid().is_root() {
-        bail!("FRR cannot change to its own user in a user namespace: run the fabric topology as root");
+    if !rustix::process::geteuid().is_root() {
+        let can_open_tun = std::fs::File::options().read(true).write(true).open("/dev/net/tun").is_ok();
+        if let Some(reason) = why_root_is_needed(&options, can_open_tun) {
+            bail!(reason);
+        }
     }
     privilege::become_root()?;
     if args.draw && !args.quiet {
@@ -420,6 +438,25 @@ mod tests {
             format!("{library:?}"),
             "all options except progress must match"
         );
+    }
+
+    #[test]
+    fn run_that_needs_root_is_refused_with_advice_that_applies() {
+        for (words, can_open_tun, expected) in [
+            ("--no-events", false, None),
+            ("--forwarder xdp", true, Some("or without --forwarder xdp")),
+            ("--topology fabric", true, Some("run the fabric topology as root")),
+            // Seed 21 draws XDP. Seed 3 draws raw sockets, and `gue` for the service on the members.
+            ("--chaos 21 --draw", true, Some("or with another seed")),
+            ("--chaos 3 --draw", true, None),
+            ("--chaos 3 --draw", false, Some("/dev/net/tun")),
+        ] {
+            let options = options(&words.split(' ').collect::<Vec<_>>()).unwrap();
+            match (why_root_is_needed(&options, can_open_tun), expected) {
+                (Some(reason), Some(part)) => assert!(reason.contains(part), "{words}: {reason}"),
+                (reason, _) => assert_eq!(reason.as_deref(), expected, "{words}"),
+            }
+        }
     }
 
     #[test]

@@ -27,9 +27,6 @@ pub const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// after which the member where packets enter caches the flow, and the holder sees no more of them.
 const CONFIRMED_AFTER_MS: u64 = 80;
 
-/// How far the times of a record's last packet and of the takeover may differ by the clocks' resolution alone.
-const CLOCK_SLACK_MS: u64 = 20;
-
 /// The most guesses that a member lists, in about 500 kB. It only counts further ones.
 const MAX_LISTED: usize = 50_000;
 
@@ -117,7 +114,9 @@ impl Departures {
 impl FailoverShare {
     /// Counts a record from a row of the departed member. `resumed` and `now` are creation timestamps. Of the members
     /// that may have the record, exactly one `is_responsible`.
-    pub fn add(&mut self, record: &Record, is_responsible: bool, resumed: u64, now: u64) {
+    ///
+    /// A member that `is_alone` has restarted the idle timers of ended flows, so it cannot tell when they ended.
+    pub fn add(&mut self, record: &Record, is_responsible: bool, is_alone: bool, resumed: u64, now: u64) {
         let [created_ms, resumed_ms, now_ms] =
             [record.created_at, resumed, now].map(|at| at >> TIMESTAMP_MS_BITS);
         let last_packet_ms = now_ms.saturating_sub(record.idle_ms.into());
@@ -131,8 +130,7 @@ impl FailoverShare {
                 self.unlisted = (self.unlisted.0 + 1, self.unlisted.1 + u64::from(is_silent));
             }
         } else if is_responsible && created_ms < resumed_ms {
-            // A member that is left alone restarts the timers of closed flows as it takes over. That is not a packet.
-            let has_ended_since = !record.state.is_live() && last_packet_ms > resumed_ms + CLOCK_SLACK_MS;
+            let has_ended_since = !is_alone && !record.state.is_live() && last_packet_ms >= resumed_ms;
             self.continued += u64::from(record.is_active() || has_ended_since);
         }
     }

@@ -281,12 +281,11 @@ impl ControlDriver {
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
             MembershipEvent::View(view, heard) => {
-                let is_cut_off = self.log.is_cut_off();
-                let (before, rows) = (Arc::clone(self.core.view()), self.core.planner().rows.current());
-                self.handle_view(view);
-                if !is_cut_off {
-                    self.source.watch_members((&before, self.core.view()), &rows, &heard);
+                if !self.log.is_cut_off() {
+                    let rows = self.core.planner().rows.current();
+                    self.source.watch_members((self.core.view(), &view), &rows, &heard);
                 }
+                self.handle_view(view);
             }
             MembershipEvent::PushPull(with, state) => {
                 self.ask(vec![with], peer_rpc::PushPull(state), Finished::PushPull)

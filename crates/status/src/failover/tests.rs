@@ -69,6 +69,16 @@ fn each_incident_has_one_departure_and_only_a_kept_flow_table_is_a_partition() {
 
 /// Counts one record 5 s after traffic resumed. The times are relative to that.
 fn count(state: FlowState, is_guess: bool, created_ms: i64, last_packet_ms: i64) -> [u64; 3] {
+    count_on_member(false, state, is_guess, created_ms, last_packet_ms)
+}
+
+fn count_on_member(
+    is_alone: bool,
+    state: FlowState,
+    is_guess: bool,
+    created_ms: i64,
+    last_packet_ms: i64,
+) -> [u64; 3] {
     let timestamp = |ms: i64| RESUMED_MS.saturating_add_signed(ms) << TIMESTAMP_MS_BITS;
     let record = Record {
         key: FlowKey::new(6, ([198, 51, 100, 7].into(), 1234), ([192, 0, 2, 1].into(), 80)).unwrap(),
@@ -80,7 +90,7 @@ fn count(state: FlowState, is_guess: bool, created_ms: i64, last_packet_ms: i64)
         idle_ms: (5000 - last_packet_ms) as u32,
     };
     let mut share = FailoverShare::default();
-    share.add(&record, true, timestamp(0), timestamp(5000));
+    share.add(&record, true, is_alone, timestamp(0), timestamp(5000));
     let summary = Departure { member: MemberId(2), is_graceful: false }
         .summary(&[share], Vec::new(), false)
         .summary
@@ -95,12 +105,17 @@ fn only_a_guess_after_which_the_client_fell_silent_may_have_broken() {
     assert_eq!(count(Closing, false, -60_000, 2000), [1, 0, 0]);
     assert_eq!(count(Established, true, -60_000, 2000), [1, 0, 0], "an earlier failover guessed it");
     assert_eq!(count(Closing, false, -60_000, -2000), [0, 0, 0], "it had ended");
-    assert_eq!(count(Closing, false, -60_000, 4), [0, 0, 0], "the takeover restarted its timer");
     assert_eq!(count(Established, false, 100, 4000), [0, 0, 0], "it began later");
     assert_eq!(count(Established, true, 300, 4000), [0, 1, 0]);
     assert_eq!(count(Closing, true, 300, 301), [0, 1, 0]);
     assert_eq!(count(HalfOpen, true, 300, 300), [0, 1, 1]);
     assert_eq!(count(Established, true, 300, 302), [0, 1, 1], "a burst of segments");
+}
+
+#[test]
+fn last_member_counts_only_open_connections() {
+    assert_eq!(count_on_member(true, FlowState::Established, false, -60_000, 2000), [1, 0, 0]);
+    assert_eq!(count_on_member(true, FlowState::Closing, false, -60_000, 2000), [0, 0, 0]);
 }
 
 #[test]

@@ -53,8 +53,7 @@ struct OwnShare {
 }
 
 impl Source {
-    /// Handles a new view, after the switch of row tables has restarted the idle timers. `table` is that of `before`, and
-    /// `heard` has the time of each peer's last reply.
+    /// Handles a new view. `table` is still that of `before`, and `heard` has the time of each peer's last reply.
     pub(in crate::daemon) fn watch_members(
         self: &Arc<Self>,
         (before, after): (&View, &View),
@@ -113,12 +112,13 @@ impl Source {
         let remains = |id: &MemberId| {
             *id != member && status.view.get(*id).is_some_and(|one| one.liveness == Liveness::Alive)
         };
+        let is_alone = status.table.table.members().len() == 1;
         let now = self.forwarder.timestamp();
         self.forwarder.visit(&RowSet::All, &mut |record: &Record| {
             let holders = table.holders(table.row_of(&record.key, record.created_at));
             let counter = || holders.into_iter().chain(status.holders(record)).flatten().find(remains);
             if holders[0] == Some(member) {
-                share.add(record, counter() == Some(self.local), resumed, now);
+                share.add(record, counter() == Some(self.local), is_alone, resumed, now);
             }
         });
         share

@@ -348,6 +348,7 @@ impl Control {
         let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
+        self.picks.note_end_of(now, &before);
         self.restart_idle_timers_if_unranked(&before);
         self.note_backend_lists(now, &before);
         self.follow_oldest_member();

@@ -49,7 +49,7 @@ impl Control {
         } else if self.planner.has_sources() || !self.source_usage().is_empty() {
             self.scan_next_slice(now, COUNT_SOURCES_EVERY);
         }
-        self.write_picks();
+        self.write_picks(now);
         self.update_pins(now);
     }
 

@@ -2,11 +2,12 @@
 //! (docs/contributing/design/balance.md).
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use phalanx_flow::source_nat::is_answered;
 use phalanx_flow::{BackendId, FlowFlags, FlowState, MemberId, Method, Record, Upserted};
 use phalanx_forwarder::{MAX_PICKS, ServiceKey};
+use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Ranking};
 
 use super::Control;
@@ -14,10 +15,15 @@ use crate::least_connections::{first_backend, next_picks};
 
 type Counts = BTreeMap<BackendId, u64>;
 
+/// The time after a suspicion in which a client repeats a SYN that it first sent during the suspicion.
+const SYN_REPEATED_WITHIN: Duration = Duration::from_secs(5);
+
 /// The state of all services that have picks.
 #[derive(Debug, Default)]
 pub(super) struct PickLists {
     services: HashMap<ServiceKey, ServicePicks>,
+    /// When this member last replaced a view that had a suspect.
+    last_suspicion: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -32,7 +38,24 @@ struct ServicePicks {
     listed_for: Counts,
 }
 
+fn has_suspect(view: &View) -> bool {
+    view.members.iter().any(|member| member.suspected) || !view.suspects().is_empty()
+}
+
 impl PickLists {
+    /// Notes that `view` has been replaced.
+    pub(super) fn note_end_of(&mut self, now: Instant, view: &View) {
+        if has_suspect(view) {
+            self.last_suspicion = Some(now);
+        }
+    }
+
+    /// Whether a SYN may have a record that only one of its holders knows. The other may get the repeated SYN, and only
+    /// the hash makes both choose the same backend.
+    fn may_miss_records(&self, now: Instant, view: &View) -> bool {
+        has_suspect(view) || self.last_suspicion.is_some_and(|at| now < at + SYN_REPEATED_WITHIN)
+    }
+
     pub(super) fn begin_scan(&mut self) {
         self.services.values_mut().for_each(|service| service.next_counts.clear());
     }
@@ -81,12 +104,15 @@ impl Control {
     }
 
     /// Replaces each list that is outdated.
-    pub(super) fn write_picks(&mut self) {
+    pub(super) fn write_picks(&mut self, now: Instant) {
         if self.picks.services.is_empty() {
             return;
         }
         // A connection off its hashed backend depends on its record, so every member must find that, and keep it.
-        let is_safe = self.all_switched() && !self.planner.is_flooded() && self.forwarder.excess() == 0;
+        let is_safe = self.all_switched()
+            && !self.picks.may_miss_records(now, &self.view)
+            && !self.planner.is_flooded()
+            && self.forwarder.excess() == 0;
         let owners: Vec<MemberId> = self.view.ranked().map(|(member, _)| member.id).collect();
         let rank = owners.iter().filter(|owner| **owner < self.settings.local).count();
         for (index, key, usable) in self.planner.services_with_picks() {

@@ -113,6 +113,28 @@ fn evictions_of_half_open_records_empty_the_lists() {
     assert_eq!(cluster.forwarder(1).picks_left(0), Some(0));
 }
 
+/// The answer to the first SYN may still reach the client, so a second backend would reset the connection.
+#[test]
+fn repeated_syn_keeps_the_backend_that_it_got_while_its_owner_was_suspected() {
+    let mut cluster = Cluster::of_three(&[least(4)]);
+    let flows: Vec<u16> = (0..200).filter(|n| cluster.holders(*n) == [3, 1]).collect();
+    let backends = |cluster: &Cluster, id| -> Vec<_> {
+        flows.iter().map(|n| cluster.forwarder(id).get(&key(*n)).map(|record| record.backend)).collect()
+    };
+    cluster.suspect(3, true);
+    cluster.step(TURN);
+    assert!(flows.len() > 10 && flows.iter().all(|n| cluster.send(1, *n, "S")));
+    let first = backends(&cluster, 1);
+    cluster.suspect(3, false);
+    cluster.pass(Duration::from_secs(1));
+    assert!(backends(&cluster, 3).iter().all(Option::is_none), "the owner has missed the SYNs");
+    assert!(flows.iter().rev().all(|n| cluster.send(3, *n, "S")));
+    assert_eq!(backends(&cluster, 3), first);
+
+    cluster.pass(Duration::from_secs(5));
+    assert_eq!(cluster.forwarder(3).picks_left(0), Some(phalanx_forwarder::MAX_PICKS), "the picks resume");
+}
+
 #[test]
 fn silent_connection_outlives_an_owner_that_never_replicated_it() {
     let mut cluster = Cluster::of_three(&[least(4)]);

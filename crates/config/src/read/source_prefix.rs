@@ -35,8 +35,8 @@ pub(crate) fn read(
          another method, such as \"nat\""
             .to_owned()
     } else if service.previous.is_some() {
-        "source NAT cannot be combined with previous, because it resets connections that have no record: finish the \
-         takeover with another method first"
+        "source NAT cannot be combined with previous, because it resets connections that have no record: remove \
+         source, and finish the takeover with another method first"
             .to_owned()
     } else if service.on_members.is_some() {
         "does not apply with backends = \"members\": remove it".to_owned()

@@ -406,6 +406,7 @@ fn unusable_source_prefix_is_refused() {
         // The refusal depends on `source`, whatever the method.
         ("\"snat\"", "\"nat\"\nprotocol = \"udp\"", "remove source"),
         ("backend =", "previous = \"10.0.1.9\"\nbackend =", "previous"),
+        ("\"snat\"", "\"nat\"\nprevious = \"10.0.1.9\"", "remove source"),
     ] {
         assert_refused(&[&SNAT.replace(from, to)], "source", words);
     }

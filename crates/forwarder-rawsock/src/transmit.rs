@@ -211,12 +211,7 @@ fn without_ethernet(offload: Offload) -> Offload {
 fn sender(has_headers: bool) -> io::Result<OwnedFd> {
     let socket = receive_ring::packet_socket()?;
     receive_ring::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
-    // Exceeding the system's limit needs CAP_NET_ADMIN in the initial user namespace. Without it, accept the limit.
-    if phalanx_netlink::set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES)
-        .is_err()
-    {
-        phalanx_netlink::set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &SEND_BUFFER_BYTES)?;
-    }
+    phalanx_netlink::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
     let timeout = libc::timeval { tv_sec: 0, tv_usec: libc::suseconds_t::from(SEND_TIMEOUT.subsec_micros()) };
     phalanx_netlink::set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDTIMEO, &timeout)?;
     Ok(socket)

@@ -393,7 +393,7 @@ fn why_root_is_needed(options: &LabOptions, can_open_tun: bool) -> Option<String
 fn prepare(args: &LabArgs) -> Result<LabOptions> {
     let options = args.options()?;
     if !rustix::process::geteuid().is_root() {
-        let can_open_tun = std::fs::File::options().read(true).write(true).open("/dev/net/tun").is_ok();
+        let can_open_tun = phalanx_netlink::Tun::check_access().is_ok();
         if let Some(reason) = why_root_is_needed(&options, can_open_tun) {
             bail!(reason);
         }

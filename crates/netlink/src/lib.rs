@@ -55,7 +55,7 @@ pub use route_probe::lacks_route;
 pub use routed_sender::{RoutedLink, RoutedSender};
 pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use socket::Netlink;
-pub use socket_option::set_option;
+pub use socket_option::{set_option, set_send_buffer};
 pub use stacked_interfaces::{nics, stack};
 pub use tc::{BpfFilter, Filter};
 pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink};

@@ -12,3 +12,9 @@ pub fn set_option<T: ?Sized>(socket: &impl AsRawFd, level: c_int, name: c_int, v
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, pointer, length) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
+
+/// Sets the size of the send buffer. Without `CAP_NET_ADMIN` in the initial user namespace, `net.core.wmem_max` limits it.
+pub fn set_send_buffer(socket: &impl AsRawFd, bytes: c_int) -> io::Result<()> {
+    set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &bytes)
+        .or_else(|_| set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &bytes))
+}

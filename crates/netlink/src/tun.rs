@@ -21,6 +21,14 @@ pub struct Tun {
     name: String,
 }
 
+fn open_clone_device() -> io::Result<File> {
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_CLOEXEC | libc::O_NONBLOCK)
+        .open("/dev/net/tun")
+}
+
 impl Tun {
     /// Creates the device, which is down. `name` is at most 15 bytes long, and the kernel replaces `%d` in it with the
     /// first free number.
@@ -34,13 +42,13 @@ impl Tun {
         Self::open_with(name, IFF_VNET_HDR)
     }
 
+    /// Checks that this process can open `/dev/net/tun`, without creating a device.
+    pub fn check_access() -> io::Result<()> {
+        open_clone_device().map(drop)
+    }
+
     fn open_with(name: &str, flags: i16) -> Result<Self> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(libc::O_CLOEXEC | libc::O_NONBLOCK)
-            .open("/dev/net/tun")
-            .map_err(Error::Tun)?;
+        let file = open_clone_device().map_err(Error::Tun)?;
         // SAFETY: `ifreq` is plain data, for which all zeros are valid.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         for (to, from) in request.ifr_name.iter_mut().zip(name.bytes().take(libc::IFNAMSIZ - 1)) {

@@ -1,7 +1,6 @@
 //! `phalanx check`: prints every error in a configuration file with its line number, then the warnings.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
@@ -229,7 +228,7 @@ fn host_warnings(config: &Config) -> Vec<String> {
         out.push(format!("the running member would refuse this file: {refusal}"));
     }
     if config.member.route_table.is_some()
-        && let Err(error) = File::options().read(true).write(true).open("/dev/net/tun")
+        && let Err(error) = phalanx_netlink::Tun::check_access()
     {
         out.push(format!(
             "member.route_table: the routes need a TUN device, and /dev/net/tun cannot be opened ({error})"

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use phalanx_admin::Subject;
 use phalanx_flow::encap::{hand_off_overhead, overhead};
 use phalanx_netlink::classic_bpf::RET;
-use phalanx_netlink::set_option;
+use phalanx_netlink::{set_option, set_send_buffer};
 use phalanx_status::named;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
@@ -185,7 +185,7 @@ impl Probes for Pings<'_> {
 /// Opens a raw ICMP socket that never fragments, and receives nothing.
 fn open(is_ipv6: bool) -> io::Result<Socket> {
     /// Pings wait in the buffer while the kernel resolves a neighbour, and must not block those to other hosts.
-    const SEND_BUFFER: u32 = 16 << 20;
+    const SEND_BUFFER: libc::c_int = 16 << 20;
     let (domain, protocol, level, option) = if is_ipv6 {
         (Domain::IPV6, Protocol::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
     } else {
@@ -194,8 +194,6 @@ fn open(is_ipv6: bool) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
     socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
     set_option(&socket, level, option, &libc::IP_PMTUDISC_DO)?;
-    if set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER).is_err() {
-        socket.set_send_buffer_size(SEND_BUFFER as usize)?;
-    }
+    set_send_buffer(&socket, SEND_BUFFER)?;
     Ok(socket)
 }

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use socket2::{Domain, MsgHdr, Protocol, SockAddr, Socket, Type};
 
-use crate::set_option;
+use crate::set_send_buffer;
 
 /// The size of a send buffer. It holds the bursts of segments that wait in an interface's queue.
 const SEND_BUFFER_BYTES: libc::c_int = 32 << 20;
@@ -92,10 +92,7 @@ fn raw_socket(domain: Domain) -> io::Result<Socket> {
 }
 
 pub(super) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
-    let socket = &socket.as_fd();
-    // Exceeding the system's limit needs CAP_NET_ADMIN in the initial user namespace.
-    set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES)
-        .or_else(|_| set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &SEND_BUFFER_BYTES))
+    set_send_buffer(&socket.as_fd(), SEND_BUFFER_BYTES)
 }
 
 /// The source and destination of an IP packet.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
+use phalanx_flow::member::Liveness;
 use phalanx_flow::source_nat::is_answered;
 use phalanx_flow::{BackendId, FlowFlags, FlowState, MemberId, Method, Record, Upserted};
 use phalanx_forwarder::{MAX_PICKS, ServiceKey};
@@ -15,8 +16,8 @@ use crate::least_connections::{first_backend, next_picks};
 
 type Counts = BTreeMap<BackendId, u64>;
 
-/// The time after a suspicion in which a client repeats a SYN that it first sent during the suspicion.
-const SYN_REPEATED_WITHIN: Duration = Duration::from_secs(5);
+/// The time after a suspicion in which a client retransmits a SYN that it first sent during the suspicion.
+const SYN_RETRANSMITTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The state of all services that have picks.
 #[derive(Debug, Default)]
@@ -39,7 +40,7 @@ struct ServicePicks {
 }
 
 fn has_suspect(view: &View) -> bool {
-    view.members.iter().any(|member| member.suspected) || !view.suspects().is_empty()
+    view.members.iter().any(|member| member.suspected || member.liveness != Liveness::Alive)
 }
 
 impl PickLists {
@@ -50,10 +51,10 @@ impl PickLists {
         }
     }
 
-    /// Whether a SYN may have a record that only one of its holders knows. The other may get the repeated SYN, and only
-    /// the hash makes both choose the same backend.
+    /// Whether a SYN may have a record that only one of its holders knows. The other may get its retransmission,
+    /// and only the hash makes both choose the same backend.
     fn may_miss_records(&self, now: Instant, view: &View) -> bool {
-        has_suspect(view) || self.last_suspicion.is_some_and(|at| now < at + SYN_REPEATED_WITHIN)
+        has_suspect(view) || self.last_suspicion.is_some_and(|at| now < at + SYN_RETRANSMITTED_WITHIN)
     }
 
     pub(super) fn begin_scan(&mut self) {

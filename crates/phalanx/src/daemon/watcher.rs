@@ -10,7 +10,7 @@ use phalanx_health::{BackendCheck, HealthStatusHandle};
 use phalanx_services::CatalogHandle;
 use phalanx_status::Reporter;
 
-use super::policy::status_problems::{FailedBackend, Snapshot, Witness, conditions};
+use super::policy::status_problems::{FailedBackend, HealthSource, Snapshot, conditions};
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status};
 use super::status::Source;
@@ -84,14 +84,14 @@ fn failed_backends(
                 continue;
             }
             let check = checks.get(&(key, id));
-            let witness = match backend.member {
-                Some(member) => Witness::Member(
+            let health_source = match backend.member {
+                Some(member) => HealthSource::Member(
                     status.view.get(member).map(|member| member.liveness),
                     offers.servers(member).and_then(|offer| offer.states.get(&key)),
                 ),
-                None => Witness::Check(check.map(BackendCheck::health)),
+                None => HealthSource::Check(check.map(BackendCheck::health)),
             };
-            if !witness.confirms_failure() {
+            if !health_source.confirms_failure() {
                 continue;
             }
             let since = check.and_then(|check| check.down_since?.duration_since(SystemTime::UNIX_EPOCH).ok());

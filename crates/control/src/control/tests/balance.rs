@@ -113,9 +113,9 @@ fn evictions_of_half_open_records_empty_the_lists() {
     assert_eq!(cluster.forwarder(1).picks_left(0), Some(0));
 }
 
-/// The answer to the first SYN may still reach the client, so a second backend would reset the connection.
+/// The first SYN-ACK may still reach the client, so a second backend would reset the connection.
 #[test]
-fn repeated_syn_keeps_the_backend_that_it_got_while_its_owner_was_suspected() {
+fn retransmitted_syn_keeps_the_backend_that_it_got_while_its_owner_was_suspected() {
     let mut cluster = Cluster::of_three(&[least(4)]);
     let flows: Vec<u16> = (0..200).filter(|n| cluster.holders(*n) == [3, 1]).collect();
     let backends = |cluster: &Cluster, id| -> Vec<_> {

@@ -52,14 +52,14 @@ pub(in crate::daemon) struct FailedBackend {
 
 /// The source of a backend's entry in the health table, which follows it with a delay.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::daemon) enum Witness<'a> {
+pub(in crate::daemon) enum HealthSource<'a> {
     /// This member's check of the backend.
     Check(Option<Health>),
     /// The liveness of the member that runs the server, and what that member says of it.
     Member(Option<Liveness>, Option<&'a ServerState>),
 }
 
-impl Witness<'_> {
+impl HealthSource<'_> {
     /// Returns true if an unhealthy backend is a problem of its own. A failed member is one problem, not two.
     pub(in crate::daemon) fn confirms_failure(self) -> bool {
         match self {
@@ -194,20 +194,20 @@ mod tests {
     #[test]
     fn failure_counts_only_while_its_source_reports_it() {
         let (alive, failing) = (Some(Liveness::Alive), ServerState::Unhealthy(String::new()));
-        for (witness, counts) in [
-            (Witness::Check(Some(Health::Unhealthy)), true),
-            (Witness::Check(Some(Health::Healthy)), false),
-            // No check of this member contradicts the health table.
-            (Witness::Check(None), true),
-            (Witness::Member(alive, Some(&failing)), true),
-            (Witness::Member(alive, Some(&ServerState::Unreachable(String::new()))), true),
+        for (health_source, counts) in [
+            (HealthSource::Check(Some(Health::Unhealthy)), true),
+            (HealthSource::Check(Some(Health::Healthy)), false),
+            // This member has no check of the backend, so the health table decides.
+            (HealthSource::Check(None), true),
+            (HealthSource::Member(alive, Some(&failing)), true),
+            (HealthSource::Member(alive, Some(&ServerState::Unreachable(String::new()))), true),
             // The member was suspected a moment ago.
-            (Witness::Member(alive, Some(&ServerState::Healthy)), false),
-            (Witness::Member(alive, None), false),
-            (Witness::Member(Some(Liveness::Suspect), Some(&failing)), false),
-            (Witness::Member(None, Some(&failing)), false),
+            (HealthSource::Member(alive, Some(&ServerState::Healthy)), false),
+            (HealthSource::Member(alive, None), false),
+            (HealthSource::Member(Some(Liveness::Suspect), Some(&failing)), false),
+            (HealthSource::Member(None, Some(&failing)), false),
         ] {
-            assert_eq!(witness.confirms_failure(), counts, "{witness:?}");
+            assert_eq!(health_source.confirms_failure(), counts, "{health_source:?}");
         }
     }
 }

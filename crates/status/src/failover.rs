@@ -115,8 +115,15 @@ impl FailoverShare {
     /// Counts a record from a row of the departed member. `resumed` and `now` are creation timestamps. Of the members
     /// that may have the record, exactly one `is_responsible`.
     ///
-    /// A member that `is_alone` has restarted the idle timers of ended flows, so it cannot tell when they ended.
-    pub fn add(&mut self, record: &Record, is_responsible: bool, is_alone: bool, resumed: u64, now: u64) {
+    /// A sole survivor has restarted the idle timers of ended flows, so it cannot tell when they ended.
+    pub fn add(
+        &mut self,
+        record: &Record,
+        is_responsible: bool,
+        is_sole_survivor: bool,
+        resumed: u64,
+        now: u64,
+    ) {
         let [created_ms, resumed_ms, now_ms] =
             [record.created_at, resumed, now].map(|at| at >> TIMESTAMP_MS_BITS);
         let last_packet_ms = now_ms.saturating_sub(record.idle_ms.into());
@@ -130,7 +137,8 @@ impl FailoverShare {
                 self.unlisted = (self.unlisted.0 + 1, self.unlisted.1 + u64::from(is_silent));
             }
         } else if is_responsible && created_ms < resumed_ms {
-            let has_ended_since = !is_alone && !record.state.is_live() && last_packet_ms >= resumed_ms;
+            let has_ended_since =
+                !is_sole_survivor && !record.state.is_live() && last_packet_ms >= resumed_ms;
             self.continued += u64::from(record.is_active() || has_ended_since);
         }
     }

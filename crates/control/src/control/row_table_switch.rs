@@ -37,9 +37,9 @@ impl Control {
         let rows = self.row_effects(table_change, &change, planned_before);
         let concerned = (0_u32..).zip(&rows).filter(|(_, effect)| **effect != RowEffect::default());
         let concerned = RowSet::from_rows(concerned.map(|(row, _)| row));
-        // A member left alone has had no updates of half-closed connections for a while, and their packets still go to
-        // the lost members for some time.
-        let is_alone = self.planner.rows.lost_half() && table_change.new.table.members().len() == 1;
+        // A sole survivor has had no updates of half-closed connections for a while, and their packets still go to the
+        // lost members for some time.
+        let is_sole_survivor = self.planner.rows.has_sole_survivor();
         let (mut lost, mut restarted) = (Vec::new(), Vec::new());
         let (mut moving, mut ahead): (Vec<Record>, Vec<FlowVersion>) = Default::default();
         self.forwarder.visit(&concerned, &mut |record| {
@@ -50,7 +50,7 @@ impl Control {
             if effect.is_lost && !record.flags.has(FlowFlags::STALE) {
                 lost.push(record.key);
             }
-            let may_live = record.is_active() || is_alone && record.state == FlowState::Closing;
+            let may_live = record.is_active() || is_sole_survivor && record.state == FlowState::Closing;
             if effect.restarts_timers && may_live {
                 record.idle_ms = 0;
                 restarted.push((record.key, 0));

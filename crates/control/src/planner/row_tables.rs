@@ -406,6 +406,11 @@ impl Rows {
         self.lost.is_half(self.boots.len())
     }
 
+    /// Whether a single owner is left after the loss of the others. A graceful leave is not a loss.
+    pub fn has_sole_survivor(&self) -> bool {
+        self.lost_half() && self.current.table.members().len() == 1
+    }
+
     /// Sets whether lost members are treated as suspected, so that unknown flows are handed off to them. Returns
     /// whether the forwarding plan changed.
     pub fn suspect_lost(&mut self, suspected: bool) -> bool {

@@ -795,6 +795,22 @@ fn graceful_leave_does_not_count_as_a_loss() {
 }
 
 #[test]
+fn last_owner_is_a_sole_survivor_only_after_a_loss() {
+    let leaving = |id| member(id, 1, MemberState::Leaving, Liveness::Alive);
+    for (views, expected) in [
+        (vec![vec![active(1)]], true),
+        (vec![vec![active(1), active(2)]], false),
+        (vec![vec![active(1), leaving(2), leaving(3)], vec![active(1)]], false),
+    ] {
+        let mut planner = of_three();
+        for (digest, members) in (2..).zip(&views) {
+            planner.rows.set_view(&view(digest, members.clone()), true).unwrap();
+        }
+        assert_eq!(planner.rows.has_sole_survivor(), expected, "{views:?}");
+    }
+}
+
+#[test]
 fn hand_offs_are_fragmented_only_without_legacy_members() {
     let running = |id, version: &str| MemberView {
         metadata: Arc::new(Metadata { version: version.to_owned(), weight: 100, ..Metadata::default() }),

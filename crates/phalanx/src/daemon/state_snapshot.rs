@@ -73,6 +73,8 @@ pub struct Status {
     pub evictions: BTreeMap<ServiceKey, u64>,
     /// The current row table, which gives the owner and backups of each hash bucket of flows.
     pub table: Arc<TableRanking>,
+    /// Whether a single owner is left after the loss of the others.
+    pub has_sole_survivor: bool,
     /// The number of flows whose records their backup has not acknowledged.
     pub unprotected: u64,
     /// Whether some of the unacknowledged flows are no longer new.
@@ -109,6 +111,7 @@ impl Status {
             pins: Arc::clone(core.pin_counts()),
             evictions: core.evictions_left(),
             table: core.planner().rows.current(),
+            has_sole_survivor: core.planner().rows.has_sole_survivor(),
             unprotected: replicator.unprotected() as u64,
             lacks_backups: replicator.lacks_backups(now),
             repair: *core.repair_counters(),

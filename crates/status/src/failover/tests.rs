@@ -73,7 +73,7 @@ fn count(state: FlowState, is_guess: bool, created_ms: i64, last_packet_ms: i64)
 }
 
 fn count_on_member(
-    is_alone: bool,
+    is_sole_survivor: bool,
     state: FlowState,
     is_guess: bool,
     created_ms: i64,
@@ -90,7 +90,7 @@ fn count_on_member(
         idle_ms: (5000 - last_packet_ms) as u32,
     };
     let mut share = FailoverShare::default();
-    share.add(&record, true, is_alone, timestamp(0), timestamp(5000));
+    share.add(&record, true, is_sole_survivor, timestamp(0), timestamp(5000));
     let summary = Departure { member: MemberId(2), is_graceful: false }
         .summary(&[share], Vec::new(), false)
         .summary
@@ -113,7 +113,7 @@ fn only_a_guess_after_which_the_client_fell_silent_may_have_broken() {
 }
 
 #[test]
-fn last_member_counts_only_open_connections() {
+fn sole_survivor_counts_only_open_connections() {
     assert_eq!(count_on_member(true, FlowState::Established, false, -60_000, 2000), [1, 0, 0]);
     assert_eq!(count_on_member(true, FlowState::Closing, false, -60_000, 2000), [0, 0, 0]);
 }

@@ -112,13 +112,12 @@ impl Source {
         let remains = |id: &MemberId| {
             *id != member && status.view.get(*id).is_some_and(|one| one.liveness == Liveness::Alive)
         };
-        let is_alone = status.table.table.members().len() == 1;
         let now = self.forwarder.timestamp();
         self.forwarder.visit(&RowSet::All, &mut |record: &Record| {
             let holders = table.holders(table.row_of(&record.key, record.created_at));
             let counter = || holders.into_iter().chain(status.holders(record)).flatten().find(remains);
             if holders[0] == Some(member) {
-                share.add(record, counter() == Some(self.local), is_alone, resumed, now);
+                share.add(record, counter() == Some(self.local), status.has_sole_survivor, resumed, now);
             }
         });
         share

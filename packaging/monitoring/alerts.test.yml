@@ -16,7 +16,7 @@ tests:
       - { series: 'phalanx_service_fail_open{instance="a", service="web"}', values: "0x40" }
       - { series: 'phalanx_backend_healthy{instance="a", service="web", backend="10.0.2.21"}', values: "0x40" }
       - { series: 'phalanx_backend_healthy{instance="b", service="web", backend="10.0.2.21"}', values: "1x40" }
-      - { series: 'phalanx_table_full_total{instance="a"}', values: "0x40" }
+      - { series: 'phalanx_table_full_total{instance="a"}', values: "0x20 1x20" }
       - { series: 'phalanx_reloads_total{instance="a", result="refused"}', values: "0x40" }
       - { series: 'phalanx_reloads_total{instance="a", result="done"}', values: "0x20 1x20" }
       - { series: 'phalanx_kubernetes_api_up{instance="a"}', values: "1x32 0x7" }

@@ -129,7 +129,8 @@ groups:
           summary: "Backend {{ $labels.backend }} of {{ $labels.service }} is unhealthy on every member"
           description: "`phalanx services` shows why the health check fails."
       - alert: PhalanxTableFull
-        expr: increase(phalanx_table_full_total[5m]) > 0
+        # With XDP, lock contention occasionally refuses a single flow.
+        expr: increase(phalanx_table_full_total[5m]) > 2
         labels: { severity: critical }
         annotations:
           summary: "The flow table of {{ $labels.instance }} is full"

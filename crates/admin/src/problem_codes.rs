@@ -261,8 +261,9 @@ codes! {
     ReplicationBehind = "replication_behind" Warning raise_after 3
         "Connections open faster than the members replicate them, so the newest have no backup"
         "Add members or CPUs";
-    /// See [the flow table](../operate/sizing.md#the-flow-table).
-    FlowTableFull = "flow_table_full" Warning clear_after 60
+    /// See [the flow table](../operate/sizing.md#the-flow-table). If the table is nearly full, the first refused flow
+    /// raises the problem at once.
+    FlowTableFull = "flow_table_full" Warning raise_after 2 clear_after 60
         "A member's flow table is full, so new connections have no record"
         "Raise `forwarder.max_flows`, and restart the member";
     /// They are the [drops](../on-call/drops.md) with the reason `ring_full`.

@@ -9,7 +9,8 @@ use crate::{Code, Problems, Reporter, Severity, Subject, condition};
 pub struct SynFloodMonitor {
     problems: Problems,
     reporter: Reporter,
-    unrecorded: u64,
+    /// The count at the last update. An adopted XDP program has counted before the first one.
+    unrecorded: Option<u64>,
     /// The count before the latest flood.
     unrecorded_before: u64,
 }
@@ -20,17 +21,16 @@ impl SynFloodMonitor {
         Self {
             problems: problems.clone(),
             reporter: problems.reporter(),
-            unrecorded: 0,
+            unrecorded: None,
             unrecorded_before: 0,
         }
     }
 
     /// `unrecorded` is the forwarder's total.
     pub fn update(&mut self, now: Instant, unrecorded: u64) {
-        let before = std::mem::replace(&mut self.unrecorded, unrecorded);
-        if unrecorded <= before {
+        let Some(before) = self.unrecorded.replace(unrecorded).filter(|before| unrecorded > *before) else {
             return;
-        }
+        };
         if !self.problems.has(Code::SynFlood, &Subject::default()) {
             self.unrecorded_before = before;
         }
@@ -61,7 +61,7 @@ mod tests {
             problems.handle_timeout(start + after);
             !problems.of(Severity::Warning).is_empty()
         };
-        assert!(!warns(Duration::ZERO, 0));
+        assert!(!warns(Duration::ZERO, 5), "a flood before the restart");
         assert!(warns(Duration::ZERO, 7));
         assert!(warns(OVER_AFTER / 2, 9));
         assert!(warns(OVER_AFTER, 9), "a pause does not end the flood");

@@ -358,7 +358,12 @@ impl ControlDriver {
 
     fn publish_metadata(&mut self) {
         let counters = self.forwarder.counters();
-        self.monitors.check_counters(Instant::now(), &counters, self.file.forwarder.kind);
+        self.monitors.check_counters(
+            Instant::now(),
+            &counters,
+            self.file.forwarder.kind,
+            self.forwarder.excess(),
+        );
         let deferred_to = self.advertising.deferred_to(self.core.view());
         self.metadata.weight = gossiped_weight(WeightInputs {
             wanted: self.effective.weight,

@@ -52,9 +52,16 @@ impl Monitors {
         self.kubernetes_changed_at = Some(now);
     }
 
-    pub(super) fn check_counters(&mut self, now: Instant, counters: &Counters, kind: ForwarderKind) {
+    /// `excess` is the number of flows above the flow table's eviction threshold.
+    pub(super) fn check_counters(
+        &mut self,
+        now: Instant,
+        counters: &Counters,
+        kind: ForwarderKind,
+        excess: usize,
+    ) {
         self.packet_loss.update(now, counters.drops[Drop::RingFull as usize], kind);
-        self.table_full.update(now, counters.table_full);
+        self.table_full.update(now, counters.table_full, excess > 0);
         self.syn_flood.update(now, counters.syns_unrecorded);
     }
 

@@ -26,8 +26,8 @@ impl TableFullMonitor {
         let has_grown = self.refused.replace(refused).is_some_and(|before| refused > before);
         let detail = "this member's flow table is full of open connections: new connections are forwarded without a record, and can break when \
                       backends or members change; raise forwarder.max_flows and restart";
-        let full = || condition!(Code::FlowTableFull, Severity::Warning, "flow table full", detail);
-        let full = has_grown.then(full);
+        let full =
+            has_grown.then(|| condition!(Code::FlowTableFull, Severity::Warning, "flow table full", detail));
         self.reporter.report(now, if is_nearly_full { full.map(Condition::at_once) } else { full });
     }
 }
@@ -45,7 +45,9 @@ mod tests {
             monitor.update(now, *refused, is_nearly_full);
             problems.handle_timeout(now);
         }
-        !problems.of(Severity::Warning).is_empty()
+        let warnings = problems.of(Severity::Warning);
+        assert!(warnings.len() <= 1, "{warnings:?}");
+        !warnings.is_empty()
     }
 
     #[test]
@@ -67,8 +69,10 @@ mod tests {
 
     #[test]
     fn warning_lasts_until_a_while_after_the_last_refusal() {
-        let counts = [(0, 0), (1, 7), (30, 9), (31, 9), (60, 9), (91, 9)];
-        assert!(warns(true, &counts[..5]));
-        assert!(!warns(true, &counts));
+        // The 60 s begin with the first update that finds no new refusal.
+        let counts = [(0, 0), (0, 7), (30, 9), (30, 9), (60, 9), (89, 9), (90, 9)];
+        for (last, expected) in [false, true, true, true, true, true, false].into_iter().enumerate() {
+            assert_eq!(warns(true, &counts[..=last]), expected, "after {:?}", counts[last]);
+        }
     }
 }

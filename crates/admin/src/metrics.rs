@@ -70,7 +70,7 @@ metrics! {
     SITE_LOSS_BREAKS = Gauge "phalanx_site_loss_breaks" ["site"] "Estimated connections that would break if all members of the site failed now";
     /// Growth means lost state or stray packets.
     RECOVERED = Counter "phalanx_recovered" [] "Packets forwarded to the hashed backend because no member had a record of the flow";
-    /// If it keeps growing, raise `max_flows`. With XDP, lock contention occasionally adds one.
+    /// If it keeps growing, raise `max_flows`. XDP also counts a flow that it could not record because another CPU held a lock.
     TABLE_FULL = Counter "phalanx_table_full" [] "Flows not recorded because the flow table was full";
     /// The cause is a SYN flood or a low `max_half_open`.
     HALF_OPEN_EVICTED = Counter "phalanx_half_open_evicted" [] "Half-open flows evicted by newer ones";

@@ -36,6 +36,19 @@ area_tests() { area_prefixes "$1" | assign "$1" | awk -v area="$2" '$1 == area {
 
 gate_tests() { gate_prefixes | assign netns | cut -d ' ' -f 2; }
 
+# Runs two tests at a time, each in a process of its own. In a shared process, a child that one test starts would keep the
+# other test's closed sockets open until its exec.
+run_gate_tests() {
+    # shellcheck disable=SC2016 # The inner shell expands the variables.
+    gate_tests | xargs --max-procs=2 --max-args=1 bash -c '
+        if output=$("$0" --exact "${1:?no test is listed}" 2>&1) && [[ $output == *"test result: ok. 1 passed"* ]]; then
+            echo "test $1 ... ok"
+        else
+            printf "%s\ntest %s ... FAILED\n" "$output" "$1"
+            exit 1
+        fi' "$programs/netns"
+}
+
 # Reads the names of the unit tests that steps run. Fails if a test belongs to no step, or if a list names no test.
 check_test_lists() {
     local run program problems

@@ -195,8 +195,9 @@ mod tests {
     async fn tcp_check_passes_only_with_a_listener() {
         let address = server("").await;
         check(&HealthKind::Tcp, "", TIMEOUT, || TcpStream::connect(address)).await.unwrap();
-        let closed_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let bad = check(&HealthKind::Tcp, "", TIMEOUT, || TcpStream::connect(closed_port)).await.unwrap_err();
+        let closed = phalanx_testkit::ClosedPort::reserve().unwrap();
+        let bad =
+            check(&HealthKind::Tcp, "", TIMEOUT, || TcpStream::connect(closed.address)).await.unwrap_err();
         assert!(matches!(bad, CheckFailure::Connect(_)), "{bad}");
     }
 

@@ -393,8 +393,8 @@ mod tests {
         let port = open(&Arc::default(), 1);
         let connect = |to: SocketAddr| TcpStream::connect_timeout(&to, Duration::from_millis(300));
         assert_eq!(connect(port.local()).unwrap_err().kind(), ErrorKind::TimedOut);
-        // Negative control: an unreserved port refuses the connection.
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        assert_eq!(connect(nobody).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        // Negative control: an ordinary closed port refuses the connection.
+        let closed = phalanx_testkit::ClosedPort::reserve().unwrap();
+        assert_eq!(connect(closed.address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
 }

@@ -200,9 +200,8 @@ fn wait_returns_at_the_requested_state_or_fails_with_the_reason() {
 
 #[test]
 fn query_without_daemon_exits_with_status_1() {
-    // A listener that is dropped at once leaves a port where nobody listens.
-    let address = std::net::TcpListener::bind("127.0.0.1:0").expect("bind").local_addr().expect("address");
-    let asked = phalanx(&["members", "--admin", &address.to_string()]);
+    let closed = phalanx_testkit::ClosedPort::reserve().expect("bind");
+    let asked = phalanx(&["members", "--admin", &closed.address.to_string()]);
     assert_eq!(asked.status.code(), Some(1));
     assert!(text(&asked.stderr).contains("is it running"), "{asked:?}");
 }

@@ -3,6 +3,7 @@
 //! Invariant: product crates list this crate only under `[dev-dependencies]`, so the program never contains it.
 
 pub mod admin;
+mod closed_port;
 pub mod config;
 pub mod conformance;
 pub mod detection_trial;
@@ -10,4 +11,5 @@ pub mod harness;
 pub mod in_memory;
 mod seeds;
 
+pub use closed_port::ClosedPort;
 pub use seeds::seeds;

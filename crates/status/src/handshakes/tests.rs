@@ -269,6 +269,14 @@ fn twentieth_of_the_real_clients_is_a_problem_and_noise_is_none() {
 }
 
 #[test]
+fn outage_of_all_backends_does_not_single_out_one_with_few_earlier_clients() {
+    let mut member = Member::new();
+    member.step(&[(1, Served, 11), (2, Served, 2), (3, Served, 10)]);
+    let outage = [(1, Patient, 3), (2, Patient, 3), (3, Patient, 3)];
+    assert_eq!(share(&mut member, &outage), Some(Verdict::Service));
+}
+
+#[test]
 fn share_is_not_judged_by_two_short_interruptions_or_old_failures() {
     let mut member = Member::new();
     for second in 0..60 {

@@ -95,10 +95,11 @@ pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> O
         let stands_out = |own: &Span| {
             let failures = if retries_fail { |tally: Tally| tally.retried } else { Tally::credible };
             let own_failures = failures(own.tally);
-            // What the siblings would have if they were as bad. A flood is hashed over all backends.
-            let expected =
-                own_failures.saturating_mul(completed - own.tally.completed) / own.tally.completed.max(1);
             let of_siblings = failures(all.tally) - own_failures;
+            let handshakes = |tally: Tally| tally.completed.saturating_add(failures(tally));
+            // The siblings' failures if the same share of their handshakes failed. A flood is hashed over all backends.
+            let expected = own_failures.saturating_mul(handshakes(all.tally) - handshakes(own.tally))
+                / handshakes(own.tally).max(1);
             if retries_fail {
                 own_failures >= FEW && expected >= FEW && prevails(expected, of_siblings)
             } else {

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Reads gate-tests.txt and areas.txt, which assign the tests of `integration` to steps. Sourced by `run` and `full`.
+# Reads gate-tests.txt and areas.txt, which assign the tests of `integration` to steps, and runs the gate's tests.
+# Sourced by `run` and `full`.
 # shellcheck disable=SC2154 # workspace.sh sets `programs`.
 
 readonly TEST_PROGRAMS=(netns kernels kubernetes)

@@ -63,7 +63,10 @@ impl BigTcp {
             _ => return None,
         };
         let [offset] = frame.read(l4 + 12)?;
-        Some(Self { is_v4, l3, options, l4, payload: l4 + usize::from(offset >> 4) * 4, merged })
+        let payload = l4 + usize::from(offset >> 4) * 4;
+        // A part holds whole segments, so `split` would make no progress if not even one fits.
+        let segment_fits = payload - options - l3 + usize::from(merged.size) <= MAX_IP_LENGTH;
+        segment_fits.then_some(Self { is_v4, l3, options, l4, payload, merged })
     }
 
     /// Splits the frame in place, and calls `visit` for each part. The next part's headers overwrite the end of the
@@ -222,6 +225,21 @@ mod tests {
             assert_eq!(have_cwr, [true, false, false]);
             assert!(payload.iter().enumerate().all(|(at, byte)| *byte == (at % 251) as u8));
             assert_eq!(payload.len(), PAYLOAD);
+        }
+    }
+
+    #[test]
+    fn frame_whose_segment_exceeds_an_ip_packet_is_not_big_tcp() {
+        for (is_v4, has_option, headers) in [(true, false, 20 + 32), (false, true, 40 + 32)] {
+            let is_big_tcp = |size| {
+                let mut storage = frame(is_v4, has_option, false);
+                let length = storage.len();
+                let whole = FrameBuf::new(&mut storage, 0, length).unwrap();
+                let merged = Some(Merged { kind: 1, size, header_length: 66 });
+                BigTcp::of(&whole, Offload { checksum: None, merged }).is_some()
+            };
+            assert!(is_big_tcp(u16::MAX - headers));
+            assert!(!is_big_tcp(u16::MAX - headers + 1));
         }
     }
 

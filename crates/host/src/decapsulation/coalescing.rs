@@ -9,6 +9,9 @@ use phalanx_forwarder::rewrite::{Merged, Offload};
 const FLAGS: usize = 13;
 const CHECKSUM: usize = 16;
 
+/// A merged packet has only its first segment's IPv4 flags, so GRO merges none with this one (`inet_gro_receive`).
+const IP_RESERVED_FLAG: u8 = 0x80;
+
 /// Collects segments. What it emits begins with a virtio header.
 #[derive(Debug, Default)]
 pub(super) struct Coalescer {
@@ -75,7 +78,12 @@ fn data_segment(bytes: &[u8]) -> Option<Packet> {
     let key = &packet.key;
     let (ip, tcp) = bytes.split_at_checked(packet.l4_offset.into())?;
     let is_plain_ip = match key.family {
-        4 => ip.len() == 20 && ip[9] == TCP && checksum::finish(checksum::of_slice(ip)) == 0,
+        4 => {
+            ip.len() == 20
+                && ip[6] & IP_RESERVED_FLAG == 0
+                && ip[9] == TCP
+                && checksum::finish(checksum::of_slice(ip)) == 0
+        }
         _ => ip.len() == 40 && ip[6] == TCP,
     };
     let is_ordinary = is_plain_ip
@@ -183,6 +191,15 @@ mod tests {
             fill_checksum(&mut input[2]).unwrap();
             assert_eq!(merge(&input), expected, "{what}");
         }
+    }
+
+    #[test]
+    fn segment_with_the_reserved_ip_flag_stays_apart() {
+        let mut input = segments(false, 450);
+        input[2][6] |= IP_RESERVED_FLAG;
+        // Segmentation recomputes the header's checksum.
+        input[2] = split(&input[2], 100).remove(0);
+        assert_eq!(merge(&input), [2, 1, 2]);
     }
 
     #[test]

@@ -1,25 +1,33 @@
 //! Whatever a router sends, a BGP session ends in the same state wherever the stream is split, and BFD does not panic.
 #![no_main]
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use libfuzzer_sys::fuzz_target;
-use phalanx_bgp::{Bfd, BfdSettings, Session, Settings};
+use phalanx_bgp::{Bfd, BfdSettings, Role, Session, Settings};
 
 const SETTINGS: Settings = Settings {
     local_asn: 1,
-    peer_asn: 0x4141,
+    peer_asn: None,
     router_id: Ipv4Addr::new(10, 0, 0, 1),
     hold_time: Duration::from_secs(30),
-    next_hop: std::net::IpAddr::V6(Ipv6Addr::LOCALHOST),
+    next_hop: IpAddr::V6(Ipv6Addr::LOCALHOST),
+    link_local: None,
+    role: None,
 };
 
 fuzz_target!(|bytes: &[u8]| {
-    let Some((&chunk, stream)) = bytes.split_first() else { return };
+    let Some((&[variant, chunk], stream)) = bytes.split_first_chunk() else { return };
+    let settings = match variant % 3 {
+        0 => SETTINGS,
+        1 => Settings { peer_asn: Some(SETTINGS.local_asn), ..SETTINGS },
+        _ => Settings { role: Some(Role::Customer), ..SETTINGS },
+    };
     let now = Instant::now();
-    let (mut whole, mut split) = (Session::new(now, SETTINGS), Session::new(now, SETTINGS));
+    let mut whole = Session::new(now, settings);
+    let mut split = Session::new(now, settings);
     let mut bfd =
         Bfd::new(BfdSettings { interval: Duration::from_millis(100), multiplier: 3 }, NonZeroU32::MIN);
     whole.handle_bytes(now, stream);
@@ -29,5 +37,6 @@ fuzz_target!(|bytes: &[u8]| {
         let _ = (bfd.poll_transmit(now, chunk), bfd.poll_timeout());
     }
     assert_eq!(whole.state(), split.state());
+    assert_eq!(whole.default_routes(), split.default_routes());
     assert_eq!(whole.poll_transmit(), split.poll_transmit());
 });

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use phalanx_config::{Config, Environment};
 use phalanx_config::keys::{ClusterKey, KeyFileError};
+use phalanx_config::{Config, Environment};
 
 /// A host that has every interface, and whose key files contain no keys.
 struct FakeHost;

@@ -6,10 +6,7 @@
 use std::time::Instant;
 
 use libfuzzer_sys::fuzz_target;
-use phalanx_membership::{
-    Membership, Timing,
-    
-};
+use phalanx_membership::{Membership, Timing};
 use phalanx_testkit::harness::{address, config};
 
 fuzz_target!(|bytes: &[u8]| {

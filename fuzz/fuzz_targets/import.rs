@@ -4,9 +4,9 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use phalanx_testkit::config::FakeHost;
 use phalanx_config::init::check_draft;
 use phalanx_import::{Input, NoFiles, Options, import};
+use phalanx_testkit::config::FakeHost;
 
 fuzz_target!(|bytes: &[u8]| {
     let options = Options {

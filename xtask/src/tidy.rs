@@ -154,6 +154,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     // These crates may depend on any other.
     ("phalanx-bench", EVERYTHING),
+    ("phalanx-fuzz", EVERYTHING),
     ("phalanx-integration", EVERYTHING),
     ("xtask", EVERYTHING),
 ];
@@ -299,7 +300,7 @@ fn manifests(sources: &[Source]) -> Result<Manifests> {
             source.text.parse().with_context(|| format!("{} is not TOML", source.path.display()))?;
         let name =
             table.get("package").and_then(|package| package.get("name")).and_then(|name| name.as_str());
-        // Separate workspaces (fuzz, the BPF programs) are exempt from the rules for manifests.
+        // Separate workspaces (the BPF programs) are exempt from the rules for manifests.
         if let Some(name) = name
             && !table.contains_key("workspace")
         {

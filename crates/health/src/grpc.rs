@@ -72,7 +72,8 @@ async fn read(response: hyper::Response<h2::RecvStream>) -> Result<Result<(), St
     Ok(verify(&body.trailers().await?.unwrap_or(head.headers), &message))
 }
 
-fn verify(trailers: &HeaderMap, message: &[u8]) -> Result<(), String> {
+/// Checks the trailers and the message of a response. The error says why they fail the check.
+pub(super) fn verify(trailers: &HeaderMap, message: &[u8]) -> Result<(), String> {
     let value =
         |name| trailers.get(name).map(|value| shown(&percent_decode(value.as_bytes()).decode_utf8_lossy()));
     let code = value("grpc-status").ok_or("HTTP/2 response has no gRPC status")?;

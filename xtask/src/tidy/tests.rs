@@ -41,8 +41,8 @@ fn dependency_of_flow_and_unlisted_crate_are_reported() {
     let dev = "[package]\nname = \"phalanx-flow\"\n[dev-dependencies]\nproptest = \"1\"\n";
     assert!(dependencies(&workspace(&[("crates/flow/Cargo.toml", dev)])).is_empty());
     assert_eq!(dependencies(&workspace(&[("x/Cargo.toml", "[package]\nname = \"phalanx-x\"\n")])).len(), 1);
-    let own = "[package]\nname = \"fuzz\"\n[workspace]\n";
-    assert!(dependencies(&workspace(&[("fuzz/Cargo.toml", own)])).is_empty());
+    let own = "[package]\nname = \"ebpf\"\n[workspace]\n";
+    assert!(dependencies(&workspace(&[("ebpf/Cargo.toml", own)])).is_empty());
 }
 
 #[test]

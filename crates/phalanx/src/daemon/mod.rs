@@ -46,6 +46,8 @@ pub use self::control::Ended;
 pub use self::forwarder::{detach, pin_directory};
 use self::kubernetes::Kubernetes;
 use self::member::{Member, Requesters};
+#[doc(hidden)]
+pub use self::peer_rpc::reencode_request;
 use self::restart_checkpoint::Resumed;
 use self::signals::Termination;
 pub use self::signals::hold_reloads;

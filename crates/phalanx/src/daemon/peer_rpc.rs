@@ -111,6 +111,12 @@ requests! {
     SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<(Vec<Option<SocketAddr>>, phalanx_status::Share)>;
 }
 
+/// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.
+#[doc(hidden)]
+pub fn reencode_request(body: &[u8]) -> postcard::Result<Vec<u8>> {
+    postcard::to_stdvec(&postcard::from_bytes::<Tagged>(body)?)
+}
+
 /// A request to another member.
 pub(super) trait Request {
     type Reply: Reply + Send + 'static;

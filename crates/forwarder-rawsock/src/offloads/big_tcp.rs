@@ -12,6 +12,9 @@ use phalanx_forwarder::rewrite::{Merged, Offload};
 /// The largest value of an IP length field.
 const MAX_IP_LENGTH: usize = u16::MAX as usize;
 
+/// The length of an IPv4 or TCP header without options.
+const MIN_HEADER: usize = 20;
+
 /// The headroom of each part, for the encapsulation and the virtio header.
 const PART_HEADROOM: usize = HEADROOM + 32;
 
@@ -64,6 +67,9 @@ impl BigTcp {
         };
         let [offset] = frame.read(l4 + 12)?;
         let payload = l4 + usize::from(offset >> 4) * 4;
+        if l4 - l3 < MIN_HEADER || payload - l4 < MIN_HEADER {
+            return None;
+        }
         // A part holds whole segments, so `split` would make no progress if not even one fits.
         let segment_fits = payload - options - l3 + usize::from(merged.size) <= MAX_IP_LENGTH;
         segment_fits.then_some(Self { is_v4, l3, options, l4, payload, merged })
@@ -240,6 +246,19 @@ mod tests {
             };
             assert!(is_big_tcp(u16::MAX - headers));
             assert!(!is_big_tcp(u16::MAX - headers + 1));
+        }
+    }
+
+    #[test]
+    fn frame_with_a_header_shorter_than_its_fixed_fields_is_not_big_tcp() {
+        // The IPv4 header length, and the TCP data offset.
+        for (at, value) in [(14, 0x44), (14 + 20 + 12, 0x40)] {
+            let mut storage = frame(true, false, false);
+            // A valid data offset where the shorter IPv4 header would have it.
+            storage[14 + 16 + 12] = 0x50;
+            storage[at] = value;
+            let length = storage.len();
+            assert_eq!(BigTcp::of(&FrameBuf::new(&mut storage, 0, length).unwrap(), merged()), None);
         }
     }
 

@@ -36,10 +36,7 @@ pub fn phalanx_open(ctx: XdpContext) -> u32 {
                 wire_version: hand_off.wire_version(),
                 meta: hand_off.meta,
                 rows: hand_off.rows,
-                ports: match hand_off.ports() {
-                    Some((source, destination)) => Some([source, destination]),
-                    None => None,
-                },
+                ports: hand_off.ports().map(|(source, destination)| [source, destination]),
                 requester: hand_off.requester(),
             };
             // The barrier lets the verifier merge the paths through the header's options.

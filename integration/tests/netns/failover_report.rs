@@ -4,7 +4,8 @@ use phalanx::lab::report::FailoverReport;
 use phalanx::lab::{Action, LabOptions};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
-    at, deviating, lossless, lossless_with_a_third_deviating, lossy, site, without_replication,
+    Site, answers, at, deviating, lossless, lossless_with_a_third_deviating, lossy, site, until,
+    without_replication,
 };
 
 const CONNECTIONS: u32 = 450;
@@ -61,6 +62,57 @@ fn summary_agrees_with_the_clients_with_raw_sockets() {
 #[test]
 fn summary_agrees_with_the_clients_with_xdp() {
     summary_agrees_with_the_clients(ForwarderKind::Xdp);
+}
+
+/// Without replication, no survivor has a record of the crashed member's connections. A survivor hashes them as soon as it
+/// suspects the member, so the clients' stall ends before the member is confirmed down.
+fn clients_resume_before_the_confirmation(forwarder: ForwarderKind) {
+    const SURVIVORS: [u32; 2] = [1, 2];
+    let mut site = Site::builder(3).forwarder(forwarder).build();
+    (0..2).for_each(|backend| site.serve(backend, 80));
+    site.file.replication = false;
+    // The confirmation follows the suspicion by 6 s, which is several retransmissions even on a busy machine.
+    site.file.profile = "wan";
+    // A handover lasts for the linger time. While it does, a segment without a record may wait for a previous holder.
+    site.spawn_all(&site.service("web", 80, "linger = \"1s\""));
+    until("the cluster has formed, and its handover is complete", || {
+        site.ids().all(|member| has_completed_handover(&site, member))
+    });
+    let connections: Vec<_> = (0..2).flat_map(|_| site.connect(80)).collect();
+    let before = answers(&connections);
+
+    site.kill(3);
+    site.route(&SURVIVORS);
+    assert_eq!(answers(&connections), before);
+    for member in SURVIVORS {
+        let view = site.ask(member, "/v1/members");
+        let crashed = view["members"].as_array().into_iter().flatten().find(|peer| peer["id"] == 3);
+        assert!(
+            crashed.is_some_and(|peer| peer["liveness"] != "down"),
+            "confirmed before the stall ended: {view}"
+        );
+    }
+    until("the survivors have hashed connections without a record", || {
+        SURVIVORS.iter().any(|member| site.metric(*member, "phalanx_recovered_total", "") > 0.0)
+    });
+}
+
+/// Returns true if a member sees all others as active, and has completed a handover since its view last changed.
+fn has_completed_handover(site: &Site, member: u32) -> bool {
+    let view = site.ask(member, "/v1/members");
+    let active = view["members"].as_array().into_iter().flatten().filter(|peer| peer["state"] == "active");
+    let log = site.log(member);
+    active.count() == site.ids().count() && log.rfind("handover complete") > log.rfind("cluster view changed")
+}
+
+#[test]
+fn clients_resume_before_the_confirmation_with_raw_sockets() {
+    clients_resume_before_the_confirmation(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn clients_resume_before_the_confirmation_with_xdp() {
+    clients_resume_before_the_confirmation(ForwarderKind::Xdp);
 }
 
 /// The last member restarts the timers of closed connections, because they may be only half-closed.

@@ -3,7 +3,9 @@
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use phalanx_forwarder::ForwarderKind;
+use aya::maps::{Array, HashMap, Map, MapData};
+use phalanx_forwarder::{ForwarderKind, MAX_PICKS};
+use phalanx_forwarder_xdp::abi::{Picks, picks_key};
 use phalanx_integration::{Site, answers, udp_answers, until};
 
 use super::{SILENCE, Source, UDP, Variant, backends_of, kill_third_member};
@@ -28,7 +30,7 @@ fn counts(backends: &[u8]) -> [usize; 4] {
     [0, 1, 2, 3].map(|backend| backends.iter().filter(|reached| **reached == backend).count())
 }
 
-/// Waits for the members' next turn, in which they fill their lists of picks. No interface shows that.
+/// Waits for the members' next turn, in which they fill their lists of picks. The admin API does not show that.
 fn until_picking(site: &Site) {
     site.until_settled();
     std::thread::sleep(SILENCE);
@@ -123,6 +125,75 @@ fn clients_keep_their_backend(variant: Variant) {
     site.run_ok(1, &["drain", "--host", &first, "--deadline", "1s", "--wait"]);
     until("the deadline has ended the pins", || (1..=2).all(|member| pinned(&site, member)[0] == 0));
     assert_eq!(counts(&backends_of(&site.connect_from(early, PORT)))[0], 0);
+}
+
+/// The daemons are paused during the burst, so no scan can miscount it and no suspicion can empty the lists of picks.
+#[test]
+fn burst_is_even_within_one_connection_per_member() {
+    const MEMBERS: u32 = 3;
+    const BACKENDS: usize = 8;
+    let mut site = Site::builder(MEMBERS).backends(BACKENDS as u32).forwarder(ForwarderKind::Xdp).build();
+    (0..BACKENDS).for_each(|backend| site.serve(backend, PORT));
+    // With this profile, members rarely suspect each other on a busy machine, which would delay the picks.
+    site.file.profile = "wan";
+    site.start(&site.service("pool", PORT, LEAST));
+    // Hashing would spread these connections as evenly in fewer than one of a thousand runs.
+    let clients = site.add_clients(20, 10);
+    // A new forwarding plan discards the picks, so only the lists of paused daemons count.
+    until("all members are paused with a full list of picks", || {
+        site.ids().for_each(|member| pause(&mut site, member));
+        let is_ready = site.ids().all(|member| has_picks(&site, member));
+        if !is_ready {
+            site.ids().for_each(|member| site.member_mut(member).resume().expect("SIGCONT"));
+            std::thread::sleep(SILENCE);
+        }
+        is_ready
+    });
+    // The XDP program takes picks only with a lease, which a paused daemon does not renew.
+    for member in site.ids() {
+        let mut lease: Array<_, u64> =
+            Map::Array(bpf_map(&site, member, "LEASE")).try_into().expect("an array");
+        lease.set(0, u64::MAX, 0).expect("a lease");
+    }
+
+    let backends = backends_of(&site.connect_from(&clients, PORT));
+    let mut counts = [0_u32; BACKENDS];
+    for backend in backends {
+        counts[usize::from(backend)] += 1;
+    }
+    counts.sort_unstable();
+    assert!(counts[BACKENDS - 1] - counts[0] <= MEMBERS, "{counts:?}");
+}
+
+/// Pauses a member's daemon, and waits until the signal has taken effect.
+fn pause(site: &mut Site, member: u32) {
+    site.member_mut(member).pause().expect("SIGSTOP");
+    let status = format!("/proc/{}/status", site.pid(member).expect("a process"));
+    until("the daemon has stopped", || {
+        std::fs::read_to_string(&status).is_ok_and(|text| text.contains("(stopped)"))
+    });
+}
+
+/// Returns true if an XDP member's active forwarding plan has a full list of picks for its first service.
+fn has_picks(site: &Site, member: u32) -> bool {
+    let active: Array<_, u32> = Map::Array(bpf_map(site, member, "ACTIVE")).try_into().expect("an array");
+    let lists: HashMap<_, u32, [u64; size_of::<Picks>() / 8]> =
+        Map::HashMap(bpf_map(site, member, "PICKS")).try_into().expect("a hash map");
+    let plan = active.get(&0, 0).expect("the number of plans") & 1;
+    lists.get(&picks_key(plan, 0), 0).is_ok_and(|[taken, count, ..]| taken == 0 && count == MAX_PICKS as u64)
+}
+
+/// Finds a BPF map among the descriptors of a member's daemon. `PICKS` is never pinned.
+fn bpf_map(site: &Site, member: u32, name: &str) -> MapData {
+    let pid = site.pid(member).expect("a process");
+    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fdinfo")).expect("the daemon's descriptors");
+    let map_of = |descriptor: std::fs::DirEntry| {
+        let text = std::fs::read_to_string(descriptor.path()).ok()?;
+        let id = text.lines().find_map(|line| line.strip_prefix("map_id:"))?;
+        MapData::from_id(id.trim().parse().ok()?).ok()
+    };
+    let mut maps = descriptors.flatten().filter_map(map_of);
+    maps.find(|map| map.info().is_ok_and(|info| info.name() == name.as_bytes())).expect(name)
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::World;
 use phalanx::lab::{Lab, LabOptions};
-use phalanx_integration::{assert_lossless, until};
+use phalanx_integration::{assert_lossless, stdout_of, until};
 use phalanx_netlink::{NextHop, Route};
 
 const PAGE: &str = include_str!("../../../../docs/set-up/sites.md");
@@ -74,13 +74,47 @@ fn key(words: &[&str], input: &str) -> String {
     String::from_utf8(output).expect("text").trim().to_owned()
 }
 
+/// nftables counters of the packets that a site's router sends to the other site.
+struct Counters(Netns);
+
+impl Counters {
+    fn install(router: &Netns, vip: IpAddr) -> Self {
+        // Packets to the VIP follow the site's routes instead of the tunnel's. They cross while the router has no ready member.
+        let rules = format!(
+            "table ip links {{
+                counter cleartext {{ }}
+                counter tunnelled {{ }}
+                chain postrouting {{
+                    type filter hook postrouting priority 0
+                    oifname \"site*\" ip daddr != {{ 198.18.0.0/16, {vip} }} counter name cleartext
+                    oifname \"phx-wg*\" counter name tunnelled
+                }}
+            }}"
+        );
+        stdout_of(router, Command::new("nft").arg(rules));
+        Self(router.try_clone().expect("the router's namespace"))
+    }
+
+    fn packets(&self, name: &str) -> u64 {
+        let text =
+            stdout_of(&self.0, Command::new("nft").args(["--json", "list", "counter", "ip", "links", name]));
+        let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        json["nftables"][1]["counter"]["packets"].as_u64().expect("a counter")
+    }
+}
+
 #[test]
 fn wireguard_carries_all_cross_site_traffic_and_breaks_nothing() {
     let lab = Lab::new(LabOptions { uploads: 20, ..super::sites(2, &[]) }).expect("a lab");
     let _tunnels = Tunnels::start(lab.world());
+    let vip = lab.world().service();
+    let counters: Vec<_> = lab.world().routers().map(|router| Counters::install(router, vip)).collect();
     let report = lab.run().expect("a run");
     println!("{report}");
     assert_lossless(&report, 420);
-    // A busy owner may be suspected for a moment, and its packets then go to the backup at the other site.
-    assert!(report.crossed.is_some_and(|crossed| crossed * 20 < report.handed_off), "{:?}", report.crossed);
+    assert!(report.handed_off > 0);
+    for router in counters {
+        assert_eq!(router.packets("cleartext"), 0);
+        assert!(router.packets("tunnelled") > 0);
+    }
 }

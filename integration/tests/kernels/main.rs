@@ -10,7 +10,6 @@ mod address_families;
 mod backend_setup;
 mod failover;
 mod interfaces;
-mod lab;
 mod many_vips;
 mod migration;
 mod network_fixture;

@@ -1,4 +1,5 @@
-//! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links, with both kinds of NAT and with affinity.
+//! Short runs of `phalanx lab --chaos` that check what the runs in `drawn` do not: XDP over routed links, affinity, source NAT
+//! under more load, and a run with its negative control.
 //! XDP needs real root.
 
 mod drawn;
@@ -41,33 +42,8 @@ fn chaos_with_raw_sockets_on_a_lan_breaks_nothing() {
 }
 
 #[test]
-fn chaos_with_raw_sockets_over_routed_links_breaks_nothing() {
-    breaks_nothing(chaos(ForwarderKind::Rawsock, Topology::Routed));
-}
-
-#[test]
-fn chaos_with_xdp_on_a_lan_breaks_nothing() {
-    breaks_nothing(chaos(ForwarderKind::Xdp, Topology::Lan));
-}
-
-#[test]
 fn chaos_with_xdp_over_routed_links_breaks_nothing() {
     breaks_nothing(chaos(ForwarderKind::Xdp, Topology::Routed));
-}
-
-#[test]
-fn chaos_with_raw_sockets_and_nat_breaks_nothing() {
-    breaks_nothing(LabOptions { method: Some(Method::Nat), ..chaos(ForwarderKind::Rawsock, Topology::Lan) });
-}
-
-#[test]
-fn chaos_with_xdp_and_nat_breaks_nothing() {
-    breaks_nothing(LabOptions { method: Some(Method::Nat), ..chaos(ForwarderKind::Xdp, Topology::Lan) });
-}
-
-#[test]
-fn chaos_with_raw_sockets_and_source_nat_breaks_nothing() {
-    breaks_nothing(LabOptions { method: Some(Method::Snat), ..chaos(ForwarderKind::Rawsock, Topology::Lan) });
 }
 
 /// The replies return through a router, which spreads them over the members.

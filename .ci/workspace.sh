@@ -3,7 +3,9 @@
 
 export PHALANX_CACHE=${PHALANX_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/phalanx}
 PHALANX_CACHE=$(realpath --canonicalize-missing "$PHALANX_CACHE")
-export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
+# The tools that Debian lacks.
+readonly tools=$PHALANX_CACHE/tools
+export PATH="$tools/nextest/bin:${CARGO_HOME:-$HOME/.cargo}/bin:$PATH:$tools/bin"
 # Either would make the steps test something other than what they have built.
 unset CARGO_TARGET_DIR PHALANX_PROGRAM
 
@@ -55,18 +57,32 @@ install_packages() {
     DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends -o DPkg::Lock::Timeout=600 "${missing[@]}" >/dev/null
 }
 
+# Installs cargo-nextest, unless there is one of a version that .config/nextest.toml accepts.
+install_nextest() {
+    ! cargo nextest show-config version &>/dev/null || return 0
+    rm -rf "$tools/nextest"
+    if ! micromamba create --yes --quiet --prefix "$tools/nextest" --override-channels --channel conda-forge \
+        'cargo-nextest>=0.9.132'; then
+        echo "micromamba did not install cargo-nextest, so cargo builds it"
+        cargo install cargo-nextest --quiet --locked --debug --version 0.9.143 --root "$tools/nextest"
+    fi
+}
+
 # Builds the programs and the integration tests. After `cargo test`, only the integration tests are left to compile.
 step_build() {
-    local executable name
+    local executable name tests=("${workspace[@]}" --locked --test netns --test kernels --test kubernetes)
     install_packages build-essential jq
+    install_nextest
     rm -rf "$programs"
     mkdir -p "$programs"
-    cargo build "${workspace[@]}" --locked --bins --test netns --test kernels --test kubernetes \
-        --example transfer --example trials --example kubernetes_scale --message-format=json-render-diagnostics |
+    cargo build "${tests[@]}" --bins --example transfer --example trials --example kubernetes_scale \
+        --message-format=json-render-diagnostics |
         jq --raw-output 'select(.executable) | "\(.target.name) \(.executable)"' |
         while read -r name executable; do cp "$executable" "$programs/$name"; done
     # The Kubernetes tests look for this program one directory above their own, where cargo puts it.
     ln -sf "$programs/kubernetes-pod" "$programs/.."
+    cargo metadata --locked --format-version 1 >"$programs/cargo.json"
+    cargo nextest list "${tests[@]}" --list-type binaries-only --message-format json >"$programs/binaries.json"
 }
 
 # guest_tests KERNEL [FILTER]...

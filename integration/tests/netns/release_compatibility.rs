@@ -21,7 +21,8 @@ const HEALTH_CHECK: &str =
 /// The file that the commands apply.
 const SERVICES: &str = "[[service]]\nname = \"api\"\naddress = \"203.0.113.99\"\nport = 80\nmethod = \"l2\"";
 
-/// Two members serve one connection. Then a backend fails, member 2 dies, and member 1 reloads and leaves.
+/// Two members serve one connection. Then a backend fails, member 2 dies and is forgotten, and member 1 reloads and
+/// leaves.
 #[test]
 fn running_cluster_keeps_the_released_interface() {
     let mut site = Site::builder(2).build();
@@ -54,6 +55,8 @@ fn running_cluster_keeps_the_released_interface() {
     let controls = ["gauge phalanx_other", "gauge phalanx_flows other", "gauge phalanx_flows state=other"];
     assert_kept("metrics", &controls, |entry| check_metric(&exposition, entry));
 
+    documents.push(("/v1/doctor".to_owned(), assert_doctor_checks(netns, directory)));
+
     // Entries are `STATUS DOCUMENT ARGUMENTS`, and run in order. `DOCUMENT` names the JSON on stdout, or is `-`.
     let backend = world.backends[1].v4.to_string();
     std::fs::write(directory.join("services.toml"), SERVICES).expect("write");
@@ -68,6 +71,11 @@ fn running_cluster_keeps_the_released_interface() {
         }
         Ok(())
     });
+
+    let history = get("/v1/history");
+    let revision = history["revisions"][0]["id"].as_str().expect("a revision");
+    let rollback = run_json(netns, directory, &format!("rollback {revision} --dry-run --json"));
+    documents.push(("/v1/history/{revision}/rollback".to_owned(), rollback));
 
     // Operators find these log events by their fields, whatever the message is.
     let log = || read_log(&directory.join("member1.log"));
@@ -92,15 +100,14 @@ fn running_cluster_keeps_the_released_interface() {
         documents.push((route.clone(), get(&route)));
     }
     documents.push(("/healthz".to_owned(), get("/healthz")));
+    documents.push(("/v1/forget".to_owned(), run_json(netns, directory, "forget 2 --json")));
 
     let reloads = || log().iter().filter(|line| line["message"] == "configuration reloaded").count();
     let earlier = reloads();
     // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID has not been reused.
     assert_eq!(unsafe { libc::kill(first.0.id().cast_signed(), libc::SIGHUP) }, 0);
     until("the reload is logged", || reloads() > earlier);
-    let left = run(netns, directory, "leave --force --json");
-    assert_eq!(left.status.code(), Some(0), "{left:?}");
-    documents.push(("/v1/leave".to_owned(), serde_json::from_slice(&left.stdout).expect("JSON")));
+    documents.push(("/v1/leave".to_owned(), run_json(netns, directory, "leave --force --json")));
     until("member 1 exits", || first.0.try_wait().expect("wait").is_some());
     assert_eq!(first.0.wait().expect("wait").code(), Some(0), "the exit code of a member that has left");
 
@@ -122,6 +129,21 @@ fn assert_hosts(netns: &Netns) {
             .expect("a response");
         assert_eq!(response.0, status, "{target} for {host}: {response:?}");
     }
+}
+
+/// Entries are the names of checks. Their outcomes depend on the host, and are ignored. Returns the report.
+fn assert_doctor_checks(netns: &Netns, directory: &Path) -> Value {
+    // The check `source_prefix` runs only while a service has source NAT.
+    let add = "service add snat 203.0.113.98:80 --method snat --source 203.0.113.224/28 --json";
+    run_json(netns, directory, add);
+    let output = run(netns, directory, "doctor --json");
+    run_json(netns, directory, "service remove snat --json");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    let checks = report["checks"].as_array().expect("checks");
+    assert_kept("doctor-checks", &["other"], |name| {
+        ensure(checks.iter().any(|check| check["name"] == name), "no check has this name")
+    });
+    report
 }
 
 fn assert_documents(documents: &[(String, Value)]) {
@@ -189,6 +211,13 @@ fn run(netns: &Netns, directory: &Path, arguments: &str) -> Output {
     command.args(arguments.split(' ')).current_dir(directory);
     command.env_remove("PHALANX_ADMIN").env("PHALANX_SOCKET", directory.join("member1.sock"));
     output(netns, &mut command)
+}
+
+/// Runs a command that must succeed, and parses its output.
+fn run_json(netns: &Netns, directory: &Path, arguments: &str) -> Value {
+    let output = run(netns, directory, arguments);
+    assert_eq!(output.status.code(), Some(0), "{arguments}: {output:?}");
+    serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
 /// Parses the complete lines of a JSON log.

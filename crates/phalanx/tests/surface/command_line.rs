@@ -10,11 +10,14 @@ use socket2::{Domain, Socket, Type};
 use super::configuration::directory;
 use super::inventory::{assert_kept, columns, ensure};
 
+/// Whether this build has `phalanx lab` with all of its flags.
+const HAS_FULL_LAB: bool = cfg!(all(feature = "lab", feature = "rawsock", feature = "xdp"));
+
 /// The releases' inventories list command lines, which this test parses but does not run.
 #[test]
 fn released_commands_and_flags_are_accepted() {
     assert_kept("commands", &["no-such-command", "run --no-such-flag", "decap --kind other"], |entry| {
-        if !cfg!(all(feature = "lab", feature = "rawsock", feature = "xdp")) && entry.starts_with("lab") {
+        if !HAS_FULL_LAB && entry.starts_with("lab") {
             return Ok(());
         }
         match Cli::try_parse_from(["phalanx"].into_iter().chain(entry.split(' '))) {
@@ -33,6 +36,9 @@ fn released_flags_keep_their_defaults_and_environment_variables() {
     let controls = ["run --config default /other", "members --admin env OTHER", "run --other default 1"];
     assert_kept("options", &controls, |entry| {
         let [command, flag, property, value] = columns(entry);
+        if !HAS_FULL_LAB && command == "lab" {
+            return Ok(());
+        }
         let command = command.split('/').try_fold(&cli, clap::Command::find_subcommand);
         let mut arguments = command.ok_or("no such command")?.get_arguments();
         let argument = arguments

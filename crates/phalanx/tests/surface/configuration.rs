@@ -41,7 +41,7 @@ fn released_fields_and_values_are_accepted() {
 }
 
 /// Entries are `PATH VALUE` in the output of `check --show --json`, for `minimal.toml` with an HTTP health check
-/// and a Kubernetes pool.
+/// and a Kubernetes pool. An entry that ends with `with ASSIGNMENTS` is for `minimal.toml` with those instead.
 #[test]
 fn released_defaults_are_unchanged() {
     let directory = directory();
@@ -50,13 +50,21 @@ fn released_defaults_are_unchanged() {
     let output = phalanx(&["check", "--show", "--json", show(&file)]);
     assert!(output.status.success(), "{output:?}");
     let mut shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    let text = minimal_with(r#"kubernetes.pool = [{ name = "lan", addresses = ["203.0.113.0/28"] }]"#);
-    let json = Config::parse(&file, &text, &WithKubernetes).expect("valid").to_json().expect("JSON");
-    shown["kubernetes"] = serde_json::from_str::<Value>(&json).expect("JSON")["kubernetes"].take();
-    assert_kept("defaults", &["member.weight 99", "member.no_such_field 1"], |entry| {
+    let shown_with = |assignments: &str| -> Value {
+        let config = Config::parse(&file, &minimal_with(assignments), &WithKubernetes).expect(assignments);
+        serde_json::from_str(&config.to_json().expect("JSON")).expect("JSON")
+    };
+    let pool = r#"kubernetes.pool = [{ name = "lan", addresses = ["203.0.113.0/28"] }]"#;
+    shown["kubernetes"] = shown_with(pool)["kubernetes"].take();
+    let controls = ["member.weight 99", "member.no_such_field 1", "member.weight 100 with member.weight = 1"];
+    assert_kept("defaults", &controls, |entry| {
+        let (entry, shown) = match entry.split_once(" with ") {
+            Some((entry, assignments)) => (entry, &shown_with(assignments)),
+            None => (entry, &shown),
+        };
         let [path, value] = columns(entry);
         let value: Value = serde_json::from_str(value).expect("a JSON value");
-        let found = select(&shown, path);
+        let found = select(shown, path);
         ensure(found.first() == Some(&Some(&value)), format!("found {found:?}"))
     });
 }

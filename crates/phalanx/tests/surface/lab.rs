@@ -2,6 +2,8 @@
 
 use phalanx::lab::affinity::AffinityReport;
 use phalanx::lab::chaos_report::{BrokenReport, ChaosReport};
+use phalanx::lab::draw::{Resource, ResourceReport, ServiceReport};
+use phalanx::lab::environment::{FaultReport, ProblemCheck};
 use phalanx::lab::{Report, scenario};
 
 use super::inventory::{JsonField, assert_kept};
@@ -24,7 +26,18 @@ fn released_report_fields_are_serialised() {
         stalls: vec![Default::default()],
         ..ChaosReport::default()
     };
-    let report = Report {
+    let fault = FaultReport {
+        at_s: 0.0,
+        what: String::new(),
+        clients_failed_s: 0.0,
+        named_after_s: Some(0.0),
+        outlasted_by_s: 0.0,
+        codes: [String::new()].into(),
+    };
+    let service = ServiceReport { name: String::new(), attempted: 0, broken: 0, lost_with_server: 0 };
+    let resources = [Resource::Memory, Resource::Descriptors, Resource::StateDirectory]
+        .map(|resource| ResourceReport { member: 1, resource, quarters: [0; 4] });
+    let mut report = Report {
         crossed: Some(0),
         events: vec![Default::default()],
         affinity: Some(AffinityReport {
@@ -32,8 +45,13 @@ fn released_report_fields_are_serialised() {
             ..Default::default()
         }),
         chaos: Some(chaos),
+        drawn_services: vec![service],
+        resources: resources.into(),
+        failovers: vec![Default::default()],
+        problem_check: Some(ProblemCheck { responses: 0, faults: vec![fault] }),
         ..Report::default()
     };
+    report.events[0].withdrawn_ms = Some(0.0);
     let report = serde_json::to_value(report).expect("JSON");
     let controls = ["lab other integer", "lab chaos.kinds[].other integer", "lab broken string"];
     assert_kept("lab-report", &controls, |entry| {

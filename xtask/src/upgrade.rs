@@ -40,6 +40,8 @@ enum Release {
     V0_3,
     #[value(name = "0.4")]
     V0_4,
+    #[value(name = "0.5")]
+    V0_5,
 }
 
 impl Release {
@@ -49,6 +51,7 @@ impl Release {
             Self::V0_2 => "c7b7256",
             Self::V0_3 => "842021d0",
             Self::V0_4 => "e44e9ec5",
+            Self::V0_5 => "d82f4eb9",
         }
     }
 }

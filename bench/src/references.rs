@@ -38,7 +38,11 @@ impl Reference {
         let layout = single_site(layout);
         let world = layout.build(1, false)?;
         let host = &world.members[0].netns;
-        install_dnat(&world, layout.backends(&world).into_iter().map(|(address, _)| address))?;
+        install_dnat(
+            &world,
+            &[SERVICE_PORT],
+            layout.backends(&world).into_iter().map(|(address, _)| address),
+        )?;
         let balancer = &world.members[0];
         if layout == Layout::Http {
             world.router.netlink()?.add_route(&Route::new(
@@ -60,15 +64,21 @@ impl Reference {
     }
 }
 
-/// Makes the first member's host balance the VIP's port over `backends`, with nftables DNAT and conntrack.
-pub(super) fn install_dnat(world: &World, backends: impl Iterator<Item = IpAddr>) -> Result<()> {
+/// Makes the first member's host balance the VIP's `ports` over `backends`, with nftables DNAT and conntrack.
+pub(super) fn install_dnat(
+    world: &World,
+    ports: &[u16],
+    backends: impl Iterator<Item = IpAddr>,
+) -> Result<()> {
     let host = &world.members[0].netns;
     let map: Vec<_> = backends.enumerate().map(|(at, address)| format!("{at} : {address}")).collect();
+    let ports: Vec<_> = ports.iter().map(u16::to_string).collect();
     let rules = format!(
         "table ip balancer {{ chain prerouting {{ type nat hook prerouting priority dstnat; \
-             ip daddr {} meta l4proto {{ tcp, udp }} th dport {SERVICE_PORT} \
+             ip daddr {} meta l4proto {{ tcp, udp }} th dport {{ {} }} \
              dnat to numgen inc mod {} map {{ {} }}; }}; }}",
         world.service(),
+        ports.join(", "),
         map.len(),
         map.join(", ")
     );

@@ -1,4 +1,4 @@
-//! One TCP connection of the kernel's through a load balancer: its rate, its round-trip time, and their CPU time.
+//! Real TCP connections through a load balancer: the rate and round-trip time of one, their CPU time, and `pgbench`.
 //!
 //! ```text
 //!   client ── router ══ bridge ══╤═ first member's host: the load balancer
@@ -16,11 +16,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use phalanx::lab::network::{INNER_MTU, INTERFACE, SERVICE_PORT, World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{KillOnDrop, Site, hosts, ip, until};
+use phalanx_integration::postgresql::{self, Server, create_pgbench_tables, pgbench};
+use phalanx_integration::{KillOnDrop, Site, hosts, ip, open_directory, stdout_of, until};
+use tempfile::TempDir;
 
 pub use self::endpoints::Direction;
 use crate::references::install_dnat;
 use crate::{SoftirqThreads, cpu};
+
+/// The name, the port and the `snat` source prefix of each service.
+const SERVICES: [(&str, u16, &str); 2] =
+    [("stream", SERVICE_PORT, "192.0.2.224/28"), ("database", postgresql::PORT, "192.0.2.208/28")];
 
 /// What lies between the client and the server.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +49,7 @@ pub enum Balancer {
 pub struct Testbed {
     /// HAProxy or the decapsulator.
     helper: Option<KillOnDrop>,
+    _database: (Server, TempDir),
     site: Site,
     target: SocketAddr,
     softirq: SoftirqThreads,
@@ -62,6 +69,9 @@ impl Testbed {
             ip(netns, &format!("link set {interface} mtu {INNER_MTU}"));
         }
         endpoints::serve(backend.listen((Ipv4Addr::UNSPECIFIED, SERVICE_PORT).into(), 16)?)?;
+        let directory = open_directory();
+        let database = (Server::start(backend, directory.path()), directory);
+        create_pgbench_tables(backend, world.backends[0].v4);
         let mut site = Site::builder(2).forwarder(forwarder).program(program).build_on(world);
         site.route(&[1]);
         let mut target = site.vip(SERVICE_PORT);
@@ -70,7 +80,11 @@ impl Testbed {
             Balancer::None => target.set_ip(site.world.backends[0].v4),
             Balancer::Dnat => {
                 route_replies(&site)?;
-                install_dnat(&site.world, [site.world.backends[0].v4].into_iter())?;
+                install_dnat(
+                    &site.world,
+                    &SERVICES.map(|(_, port, _)| port),
+                    [site.world.backends[0].v4].into_iter(),
+                )?;
             }
             Balancer::Haproxy => helper = Some(start_haproxy(&site)?),
             Balancer::Phalanx { method } => {
@@ -80,13 +94,15 @@ impl Testbed {
                     let mut decap = Command::new(program);
                     helper = Some(KillOnDrop(site.world.backends[0].netns.spawn(decap.arg("decap"))?));
                 }
-                let source = if method == "snat" { "source = \"192.0.2.224/28\"" } else { "" };
-                site.start(
-                    &site.service("stream", SERVICE_PORT, source).replace("\"l2\"", &format!("{method:?}")),
-                );
+                let services = SERVICES.map(|(name, port, source)| {
+                    let source =
+                        if method == "snat" { format!("source = {source:?}") } else { String::new() };
+                    site.service(name, port, &source).replace("\"l2\"", &format!("{method:?}"))
+                });
+                site.start(&services.concat());
             }
         }
-        let testbed = Self { helper, site, target, softirq: SoftirqThreads::find() };
+        let testbed = Self { helper, _database: database, site, target, softirq: SoftirqThreads::find() };
         until(&format!("{balancer:?} carries a connection"), || testbed.round_trips(Duration::ZERO).is_ok());
         Ok(testbed)
     }
@@ -115,6 +131,17 @@ impl Testbed {
         Ok((self.cpu()? - before) / count)
     }
 
+    /// Runs `pgbench`'s read-only transactions for `time`, which is whole seconds. Returns their number per second.
+    pub fn pgbench(&self, clients: u32, time: Duration) -> Result<f64> {
+        let clients = format!("--client={clients}");
+        let time = format!("--time={}", time.as_secs());
+        let mut command = pgbench(self.target.ip(), &["--select-only", "--no-vacuum", &clients, &time]);
+        let report = stdout_of(self.site.client(), &mut command);
+        let rate =
+            report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
+        rate.with_context(|| format!("pgbench reported no rate: {report}"))
+    }
+
     fn connect(&self) -> Result<TcpStream> {
         Ok(self
             .site
@@ -141,15 +168,15 @@ fn route_replies(site: &Site) -> Result<()> {
 
 fn start_haproxy(site: &Site) -> Result<KillOnDrop> {
     let host = &site.host(1).netns;
-    let vip = site.vip(SERVICE_PORT);
-    ip(host, &format!("address add {} dev lo", vip.ip()));
+    let vip = site.vip(SERVICE_PORT).ip();
+    let backend = site.world.backends[0].v4;
+    ip(host, &format!("address add {vip} dev lo"));
     let file = site.directory.path().join("haproxy.cfg");
-    let text = format!(
-        "global\n maxconn 100\ndefaults\n mode tcp\n timeout connect 5s\n timeout client 1m\n timeout server 1m\n\
-         listen stream\n bind {vip}\n server backend {}:{SERVICE_PORT}\n",
-        site.world.backends[0].v4
-    );
-    std::fs::write(&file, text)?;
+    let defaults = "global\n maxconn 100\ndefaults\n mode tcp\n timeout connect 5s\n timeout client 1m\n timeout server 1m\n";
+    let listeners = SERVICES.map(|(name, port, _)| {
+        format!("listen {name}\n bind {vip}:{port}\n server backend {backend}:{port}\n")
+    });
+    std::fs::write(&file, defaults.to_owned() + &listeners.concat())?;
     let mut command = Command::new("haproxy");
     command.args(["-db", "-f"]).arg(file).stdin(Stdio::null());
     Ok(KillOnDrop(host.spawn(&mut command).context("this workload needs HAProxy")?))

@@ -10,6 +10,7 @@ mod fixture;
 pub mod http;
 pub mod kubernetes;
 pub mod many_services;
+pub mod postgresql;
 pub mod veth_fixture;
 
 use std::net::TcpListener;

@@ -25,7 +25,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use crate::traffic::Traffic;
 
-/// Measures clusters of real members in network namespaces. Needs root and nft, for http also nginx and wrk, and for streams HAProxy.
+/// Measures clusters of real members in network namespaces. Needs root and nft, for http also nginx and wrk, and for streams HAProxy and PostgreSQL.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench cluster --")]
 struct Options {
@@ -39,6 +39,9 @@ struct Options {
     /// release. xtask's default is the release build.
     #[arg(long = "program", value_name = "FILE", env = "PHALANX_PROGRAM", required = true)]
     programs: Vec<PathBuf>,
+    /// The forwarding methods, for streams.
+    #[arg(long, value_delimiter = ',', default_values = streams::METHODS, value_parser = streams::METHODS)]
+    methods: Vec<String>,
     /// The number of rounds. Capacity and overload have none.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=50))]
     rounds: u16,
@@ -102,7 +105,7 @@ enum Workload {
     Dns,
     /// The same for a stateless service.
     Stateless,
-    /// The rate and the round-trip time of one TCP connection through two members, also beside HAProxy.
+    /// The rate and the round-trip time of one TCP connection through two members, and pgbench, also beside HAProxy.
     Streams,
     /// The highest connection rate at which two members keep the number of unprotected flows bounded.
     Capacity,

@@ -1,4 +1,4 @@
-//! Measures one TCP connection through two members, beside nftables DNAT and HAProxy.
+//! Measures real TCP connections and `pgbench` through two members, beside nftables DNAT and HAProxy.
 
 use std::time::Duration;
 
@@ -13,7 +13,9 @@ const REFERENCES: [(&str, Balancer); 3] =
 /// The positions of the references among the rows.
 const WIRES: usize = 0;
 const DNAT: usize = 1;
-const METHODS: [&str; 4] = ["l2", "nat", "snat", "gue"];
+const HAPROXY: usize = 2;
+pub(crate) const METHODS: [&str; 4] = ["l2", "nat", "snat", "gue"];
+const PGBENCH_CLIENTS: [u32; 2] = [1, 8];
 
 /// The results of one turn.
 struct Turn {
@@ -23,6 +25,8 @@ struct Turn {
     times: Vec<Duration>,
     cpu_per_round_trip: Duration,
     cpu_per_connection: Duration,
+    /// The transactions per second, for each of [`PGBENCH_CLIENTS`].
+    transactions: Vec<f64>,
 }
 
 pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
@@ -38,9 +42,11 @@ fn compare(options: &Options, candidates: &[Candidate]) -> Result<()> {
     let mut balancers =
         Vec::from(REFERENCES.map(|(name, balancer)| (name.to_owned(), &candidates[0].program, balancer)));
     for Candidate { name, program, .. } in candidates {
-        balancers.extend(
-            METHODS.map(|method| (format!("{name}, {method}"), program, Balancer::Phalanx { method })),
-        );
+        for method in
+            METHODS.into_iter().filter(|method| options.methods.iter().any(|wanted| wanted == method))
+        {
+            balancers.push((format!("{name}, {method}"), program, Balancer::Phalanx { method }));
+        }
     }
     let mut testbeds = Vec::new();
     for (name, program, balancer) in balancers {
@@ -62,11 +68,16 @@ fn compare(options: &Options, candidates: &[Candidate]) -> Result<()> {
         "CPU s/GB",
         "added RTT, µs: p50",
         "p99",
+        "p50 ÷ HAProxy",
         "CPU µs/round trip",
         "CPU µs/connection",
+        "pgbench, 1 client",
+        "÷ HAProxy",
+        "8 clients",
+        "÷ HAProxy",
     ];
     table::print(
-        &format!("streams: one TCP connection, in the network for {}", forwarder.as_str()),
+        &format!("streams: real TCP connections, in the network for {}", forwarder.as_str()),
         &head,
         &rows,
     );
@@ -77,7 +88,10 @@ fn turn(testbed: &Testbed, time: Duration) -> Result<Turn> {
     let transfers =
         [testbed.transfer(Direction::Upload, time)?, testbed.transfer(Direction::Download, time)?];
     let (times, cpu_per_round_trip) = testbed.round_trips(time)?;
-    Ok(Turn { transfers, times, cpu_per_round_trip, cpu_per_connection: testbed.connections(time)? })
+    let cpu_per_connection = testbed.connections(time)?;
+    let transactions =
+        PGBENCH_CLIENTS.iter().map(|clients| testbed.pgbench(*clients, time)).collect::<Result<_>>()?;
+    Ok(Turn { transfers, times, cpu_per_round_trip, cpu_per_connection, transactions })
 }
 
 /// Each figure is the median of the rounds, and a comparison is made within each round.
@@ -93,10 +107,20 @@ fn row(name: &str, at: usize, rounds: &[Vec<Turn>]) -> Vec<String> {
         row.push(figure(2, &|round| round[at].transfers[direction].1.as_secs_f64()));
     }
     for percent in [50, 99] {
-        let micros = |turn: &Turn| turn.times[turn.times.len() * percent / 100].as_secs_f64() * 1e6;
-        row.push(figure(0, &|round| micros(&round[at]) - micros(&round[WIRES])));
+        row.push(figure(0, &|round| added_micros(round, at, percent)));
     }
+    row.push(figure(2, &|round| added_micros(round, at, 50) / added_micros(round, HAPROXY, 50)));
     row.push(figure(0, &|round| round[at].cpu_per_round_trip.as_secs_f64() * 1e6));
     row.push(figure(0, &|round| round[at].cpu_per_connection.as_secs_f64() * 1e6));
+    for run in 0..PGBENCH_CLIENTS.len() {
+        row.push(figure(0, &|round| round[at].transactions[run]));
+        row.push(figure(2, &|round| round[at].transactions[run] / round[HAPROXY].transactions[run]));
+    }
     row
+}
+
+/// The microseconds that the balancer in row `at` adds to a percentile of the round-trip time.
+fn added_micros(round: &[Turn], at: usize, percent: usize) -> f64 {
+    let micros = |turn: &Turn| turn.times[turn.times.len() * percent / 100].as_secs_f64() * 1e6;
+    micros(&round[at]) - micros(&round[WIRES])
 }

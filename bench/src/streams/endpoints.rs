@@ -8,8 +8,6 @@ use std::time::{Duration, Instant};
 const CHUNK: usize = 128 << 10;
 /// A connection without progress for this long is broken.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a round trip. It is no multiple of a millisecond, so requests meet timers at every phase.
-const PAUSE: Duration = Duration::from_micros(1370);
 const ECHO: u8 = 2;
 
 /// The direction of a bulk transfer.
@@ -79,7 +77,8 @@ pub(super) fn transfer(
     Ok((bytes, start.elapsed()))
 }
 
-/// Returns the time of each round trip, of which there is at least one.
+/// Sends each request as soon as the previous reply has arrived. Returns the time of each round trip, of which there is at
+/// least one.
 pub(super) fn round_trips(mut stream: TcpStream, time: Duration) -> io::Result<Vec<Duration>> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -90,7 +89,6 @@ pub(super) fn round_trips(mut stream: TcpStream, time: Duration) -> io::Result<V
         stream.write_all(&[ECHO])?;
         stream.read_exact(&mut [0])?;
         times.push(sent.elapsed());
-        std::thread::sleep(PAUSE);
     }
     Ok(times)
 }

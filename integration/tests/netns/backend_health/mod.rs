@@ -4,7 +4,7 @@ mod checks;
 pub(crate) mod connections;
 mod failures;
 mod kinds;
-pub(crate) mod postgresql;
+mod postgresql;
 mod protocols;
 mod reloads;
 mod spares;

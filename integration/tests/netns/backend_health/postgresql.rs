@@ -2,56 +2,23 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{KillOnDrop, SOON, Site, open_directory, stdout_of, until};
+use phalanx_integration::postgresql::{PORT, Server};
+use phalanx_integration::{KillOnDrop, SOON, Site, open_directory, until};
 use phalanx_lab::netns::Netns;
 
 use super::connections::cut_power;
 
-const PORT: u16 = 5432;
 const CHECK_PORT: u16 = 8008;
 /// How much later than behind HAProxy a client may learn of the failure.
 const SLACK: Duration = Duration::from_secs(2);
-
-/// A server that trusts all clients. It stops when dropped.
-pub(crate) struct Server(Child);
-
-impl Server {
-    pub(crate) fn start(netns: &Netns, directory: &Path) -> Self {
-        let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed");
-        let programs: PathBuf =
-            versions.flatten().map(|version| version.path().join("bin")).max().expect("a version");
-        let as_postgres = |program: &str| {
-            let mut command = Command::new("setpriv");
-            command
-                .args(["--reuid=postgres", "--regid=postgres", "--clear-groups"])
-                .arg(programs.join(program));
-            command.arg("-D").arg(directory.join("data")).current_dir(directory);
-            command
-        };
-        stdout_of(netns, as_postgres("initdb").args(["--no-sync", "--auth=trust"]));
-        std::fs::write(directory.join("data/pg_hba.conf"), "host all all all trust\n")
-            .expect("the access rules");
-        let mut postgres = as_postgres("postgres");
-        postgres.args(["-h", "*", "-k", "", "-c", "fsync=off"]).stderr(Stdio::null());
-        Self(netns.spawn(&mut postgres).expect("PostgreSQL starts"))
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // Unlike SIGKILL, SIGQUIT ends the sessions' processes and frees the shared memory.
-        let _ = Command::new("kill").args(["-QUIT", &self.0.id().to_string()]).status();
-        let _ = self.0.wait();
-    }
-}
 
 /// A client of PostgreSQL's simple query protocol.
 struct Session(TcpStream);

@@ -6,12 +6,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{KillOnDrop, open_directory, output, text, until};
+use phalanx_integration::postgresql::{Server, create_pgbench_tables, pgbench};
+use phalanx_integration::{KillOnDrop, open_directory, text, until};
 use tempfile::TempDir;
 
 use super::network::{Family, ip};
 use super::{MEMBERS, NatSite};
-use crate::backend_health::postgresql::Server;
 use crate::floating_ip::haproxy::keepalived_on;
 
 const CLIENTS: usize = 20;
@@ -24,21 +24,12 @@ fn backends() -> [IpAddr; 2] {
     [Family::V4.near(), Family::V4.far()]
 }
 
-fn pgbench(host: IpAddr, arguments: &[&str]) -> Command {
-    let mut command = Command::new("pgbench");
-    // Without keep-alives, a client that awaits a reply would never learn that its connection has broken.
-    command.args(arguments).arg(format!("host={host} user=postgres keepalives_idle=2 keepalives_interval=2"));
-    command
-}
-
 /// Starts a server with pgbench's tables on each backend.
 fn start_servers(site: &NatSite) -> Vec<(Server, TempDir)> {
     let start = |(host, address)| {
         let directory = open_directory();
         let server = Server::start(host, directory.path());
-        until("the tables are filled", || {
-            output(host, &mut pgbench(address, &["--initialize"])).status.success()
-        });
+        create_pgbench_tables(host, address);
         (server, directory)
     };
     [&site.network.near, &site.network.far].into_iter().zip(backends()).map(start).collect()

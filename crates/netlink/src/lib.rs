@@ -48,14 +48,16 @@ pub use link::{Link, Mac, Veth, XdpProgram};
 pub use link_settings::SourceValidation;
 pub use nat_exemptions::{Exemptions, NatExemptions};
 pub use neighbour::{Neighbour, Reachability};
-pub use nic_offloads::{has_gro, has_lro, merge_received, prepare_xdp_peer, switch_offloads_off};
+pub use nic_offloads::{
+    has_gro, has_lro, merge_received, prepare_xdp_peer, switch_lro_off, switch_offloads_off,
+};
 pub use packet_socket::{EthernetSocket, capture_ipv4, capture_sent_resets};
 pub use route::{Family, Hop, Lookup, MAIN_TABLE, NextHop, Route, RouteKind, STATIC};
 pub use route_probe::lacks_route;
 pub use routed_sender::{RoutedLink, RoutedSender};
 pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use socket::Netlink;
-pub use socket_option::{set_option, set_send_buffer};
+pub use socket_option::{set_option, set_receive_buffer, set_send_buffer};
 pub use stacked_interfaces::{nics, stack};
 pub use tc::{BpfFilter, Filter};
 pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink};

@@ -5,9 +5,11 @@ use std::os::fd::AsRawFd as _;
 
 use socket2::{Domain, Socket, Type};
 
-/// Commands of include/uapi/linux/ethtool.h: the first two query, the others switch on (1) or off (0).
+/// Commands of include/uapi/linux/ethtool.h: the first two query, the third sets flags, and the others switch on (1) or
+/// off (0).
 const GET_FLAGS: u32 = 0x25;
 const GET_GRO: u32 = 0x2b;
+const SET_FLAGS: u32 = 0x26;
 const SET_RECEIVE_CHECKSUMS: u32 = 0x15;
 const SET_SEND_CHECKSUMS: u32 = 0x17;
 const SET_TSO: u32 = 0x1f;
@@ -34,6 +36,14 @@ pub fn has_gro(interface: &str) -> bool {
 /// Only the flag of a NIC means anything: a bond reports LRO even if none of its ports supports it.
 pub fn has_lro(interface: &str) -> bool {
     ethtool(interface, GET_FLAGS, 0).is_ok_and(|flags| flags & LRO != 0)
+}
+
+/// Switches LRO off, and keeps the interface's other offloads.
+pub fn switch_lro_off(interface: &str) -> io::Result<()> {
+    let flags = ethtool(interface, GET_FLAGS, 0)?;
+    ethtool(interface, SET_FLAGS, flags & !LRO)?;
+    // The request succeeds even if the driver then fails to apply it (`__ethtool_set_flags` in net/ethtool/ioctl.c).
+    if has_lro(interface) { Err(io::Error::other("the driver keeps it on")) } else { Ok(()) }
 }
 
 /// Switches GRO on. A veth without an XDP program needs that to accept XDP frames from its peer (`veth_xdp_xmit`).

@@ -74,11 +74,11 @@ impl AsFd for EthernetSocket {
 
 /// Opens a non-blocking socket from which each read returns one IPv4 packet that `interface` has received.
 pub fn capture_ipv4(interface: u32) -> io::Result<OwnedFd> {
-    /// Room for a burst of a few thousand packets. The kernel caps it at `net.core.rmem_max`.
-    const BUFFER_BYTES: usize = 4 << 20;
+    /// Room for a burst of a few thousand packets.
+    const BUFFER_BYTES: libc::c_int = 4 << 20;
     // With protocol 0 the socket receives nothing until it is bound.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
-    socket.set_recv_buffer_size(BUFFER_BYTES)?;
+    crate::set_receive_buffer(&socket, BUFFER_BYTES)?;
     bind(socket, interface, libc::ETH_P_IP as u16)
 }
 
@@ -90,9 +90,9 @@ pub fn capture_sent_resets(interface: u32) -> io::Result<OwnedFd> {
     const PACKET_TYPE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
     const TCP: u32 = libc::IPPROTO_TCP as u32;
     /// Room for the resets of a server that exits with thousands of connections.
-    const BUFFER_BYTES: usize = 4 << 20;
+    const BUFFER_BYTES: libc::c_int = 4 << 20;
     let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
-    socket.set_recv_buffer_size(BUFFER_BYTES)?;
+    crate::set_receive_buffer(&socket, BUFFER_BYTES)?;
     socket.attach_filter(&[
         SockFilter::new(LD_W_ABS, 0, 0, PACKET_TYPE),
         SockFilter::new(JEQ, 0, 15, libc::PACKET_OUTGOING.into()),

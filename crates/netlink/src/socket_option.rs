@@ -18,3 +18,9 @@ pub fn set_send_buffer(socket: &impl AsRawFd, bytes: c_int) -> io::Result<()> {
     set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &bytes)
         .or_else(|_| set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &bytes))
 }
+
+/// Sets the size of the receive buffer. Without `CAP_NET_ADMIN` in the initial user namespace, `net.core.rmem_max` limits it.
+pub fn set_receive_buffer(socket: &impl AsRawFd, bytes: c_int) -> io::Result<()> {
+    set_option(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &bytes)
+        .or_else(|_| set_option(socket, libc::SOL_SOCKET, libc::SO_RCVBUF, &bytes))
+}

@@ -148,9 +148,6 @@ unsafe fn tos_and_segment_size(message: &libc::msghdr) -> (u8, Option<usize>) {
 
 fn open(domain: Domain, kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(domain, kind.nonblocking(), Some(protocol))?;
-    // Exceeding the system's limit requires CAP_NET_ADMIN in the initial user namespace. Without it, accept the limit.
-    if set_option(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &RECEIVE_BYTES).is_err() {
-        socket.set_recv_buffer_size(RECEIVE_BYTES as usize)?;
-    }
+    crate::set_receive_buffer(&socket, RECEIVE_BYTES)?;
     Ok(socket)
 }

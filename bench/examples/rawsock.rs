@@ -6,9 +6,10 @@
 //!    (CPU 0)   └─ out1 ══ in1 ─ RawsockForwarder ─────────────── to1 ══ sink1 ─┘
 //!                              (both on CPU 1, alternately)
 //! ```
-//! The benchmark uses three anonymous network namespaces, which end with the process. Both forwarders have a
-//! `TPACKET_V3` ring of the same size, send in place with `sendmmsg`, and have a drop filter on tc ingress. The
-//! difference between them is therefore the cost of the decision. Packets are counted at the sink.
+//! The benchmark uses three anonymous network namespaces, which end with the process. Both forwarders send in place
+//! with `sendmmsg`, and have a drop filter on tc ingress. The reference reads a `TPACKET_V3` ring, which is the cheapest
+//! way to receive a flood. The difference between them is therefore the cost of the decision and of a ring without a timer. Packets
+//! are counted at the sink.
 //!
 //! With two CPUs the generator cannot outpace the reference, because the kernel's send and receive work costs both the
 //! same. A gate (a `SCHED_FIFO` thread that spins on CPU 1) therefore blocks the forwarder until its ring is full, so
@@ -43,7 +44,7 @@ const TARGET: f64 = 0.8;
 /// The default number of rounds. Each round measures both forwarders.
 const ROUNDS: usize = 24;
 
-/// The phases of a measurement: filling the 8 MB receive ring (50,000 frames for the reference), warming up, and
+/// The phases of a measurement: filling the receive ring (50,000 frames for the reference), warming up, and
 /// counting.
 const FILL: Duration = Duration::from_millis(200);
 const PAUSE: Duration = Duration::from_millis(5);
@@ -62,7 +63,7 @@ const FLOWS: usize = 1 << 16;
 /// Frames per `sendmmsg`.
 const BATCH: usize = 64;
 
-/// The block size and block count of the reference's receive ring, which match the forwarder's.
+/// The block size and block count of the reference's receive ring, which is as large as the forwarder's.
 const BLOCK_BYTES: usize = 256 << 10;
 const BLOCKS: usize = Config::DEFAULT_RING_BYTES / BLOCK_BYTES;
 

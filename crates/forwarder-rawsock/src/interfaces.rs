@@ -2,80 +2,78 @@
 //!
 //! The kernel binds a packet socket to an interface index. Restarting a bond, a VLAN or a driver creates a new
 //! interface with the old name, and the old sockets receive nothing. Sockets in a fanout group cannot be rebound
-//! (`packet_do_bind` in net/packet/af_packet.c), so the threads get new rings.
+//! (`packet_do_bind` in net/packet/af_packet.c), so the threads get new sockets.
 
 use std::io;
 use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc;
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_netlink::{Link, Netlink, has_lro, nics};
+use phalanx_netlink::{Link, Netlink, has_lro, nics, switch_lro_off};
+use rustix::net::sockopt::socket_recv_buffer_size;
 
 use crate::error::StartError;
 use crate::filter::Selection;
 use crate::filter::ingress::Ingress;
-use crate::receive_ring::{self, Ring};
+use crate::packet_socket;
+use crate::receive::{QUEUE_BYTES, Receiver};
 
 /// The minimum MTU of an interface, which is that of IPv6 (RFC 8200 §5).
 const MIN_MTU: u32 = 1280;
 
-/// The receive rings of one thread, each with its interface index.
-type ThreadRings = Vec<(u32, Ring)>;
-
-/// A replacement for the receive ring at `position` in a thread's list.
-pub(crate) struct NewRing {
+/// A replacement for the socket at `position` in a thread's list.
+pub(crate) struct NewReceiver {
     pub(crate) position: usize,
-    pub(crate) interface: u32,
-    pub(crate) ring: Ring,
+    pub(crate) receiver: Receiver,
 }
 
 /// One interface.
 #[derive(Debug)]
 struct Interface {
     name: String,
-    /// The index of the interface that the receive rings are bound to.
+    /// The index of the interface that the sockets are bound to.
     index: u32,
     /// One socket per thread.
     sockets: Vec<Arc<OwnedFd>>,
 }
 
-/// All ingress interfaces, in the order of the configuration. Each thread's receive rings have the same order.
+/// All ingress interfaces, in the order of the configuration. Each thread's sockets have the same order.
 #[derive(Debug)]
 pub(crate) struct Interfaces {
     all: Vec<Interface>,
     ring_bytes: usize,
-    /// Sends replacement receive rings to each thread.
-    new_rings: Vec<Sender<NewRing>>,
-    /// Receives the replaced receive rings. Closing a packet socket takes tens of milliseconds, too long for a
+    /// Sends replacement sockets to each thread.
+    new_receivers: Vec<mpsc::Sender<NewReceiver>>,
+    /// Receives the replaced sockets. Closing a packet socket takes tens of milliseconds, too long for a
     /// forwarding thread.
-    old_rings: Receiver<Ring>,
+    old_receivers: mpsc::Receiver<Receiver>,
 }
 
 impl Interfaces {
-    /// Binds to every interface. Also returns the receive rings of each thread.
+    /// Binds to every interface. Also returns the sockets of each thread.
     pub(crate) fn open(
         netlink: &mut Netlink,
         names: &[String],
         threads: NonZeroUsize,
         ring_bytes: usize,
         selection: &Selection,
-        channels: (Vec<Sender<NewRing>>, Receiver<Ring>),
-    ) -> Result<(Self, Vec<ThreadRings>), StartError> {
-        let links = names.iter().map(|name| usable(netlink, name)).collect::<Result<Vec<_>, _>>()?;
-        let mut thread_rings: Vec<ThreadRings> = (0..threads.get()).map(|_| Vec::new()).collect();
+        channels: (Vec<mpsc::Sender<NewReceiver>>, mpsc::Receiver<Receiver>),
+    ) -> Result<(Self, Vec<Vec<Receiver>>), StartError> {
+        let links = names.iter().map(|name| prepare(netlink, name)).collect::<Result<Vec<_>, _>>()?;
+        let mut thread_receivers: Vec<_> = (0..threads.get()).map(|_| Vec::new()).collect();
         let mut all = Vec::new();
         for link in links {
-            let rings = open_rings(&link, threads.get(), ring_bytes, selection)?;
-            let sockets = rings.iter().map(|ring| Arc::clone(ring.socket())).collect();
-            for (thread, ring) in thread_rings.iter_mut().zip(rings) {
-                thread.push((link.index, ring));
+            let receivers = open_receivers(&link, threads.get(), ring_bytes, selection)?;
+            let sockets = sockets_of(&receivers);
+            for (thread, receiver) in thread_receivers.iter_mut().zip(receivers) {
+                thread.push(receiver);
             }
             all.push(Interface { name: link.name, index: link.index, sockets });
         }
-        let (new_rings, old_rings) = channels;
-        Ok((Self { all, ring_bytes, new_rings, old_rings }, thread_rings))
+        let (new_receivers, old_receivers) = channels;
+        Ok((Self { all, ring_bytes, new_receivers, old_receivers }, thread_receivers))
     }
 
     /// All sockets.
@@ -123,8 +121,8 @@ impl Interfaces {
 
     /// Rebinds to interfaces that were recreated. Returns those on which the forwarder cannot receive.
     pub(crate) fn follow(&mut self, ingress: &mut Ingress, selection: &Selection) -> Vec<InterfaceFault> {
-        // Close the receive rings that the threads have replaced.
-        self.old_rings.try_iter().for_each(drop);
+        // Close the sockets that the threads have replaced.
+        self.old_receivers.try_iter().for_each(drop);
         let before: Vec<u32> = self.all.iter().map(|interface| interface.index).collect();
         let mut faults = Vec::new();
         for position in 0..self.all.len() {
@@ -152,13 +150,13 @@ impl Interfaces {
             StartError::NoInterface(_) => FaultCause::Gone,
             other => FaultCause::Unusable(other.to_string()),
         };
-        let link = usable(ingress.netlink(), &self.all[position].name).map_err(to_fault)?;
+        let link = prepare(ingress.netlink(), &self.all[position].name).map_err(to_fault)?;
         // An interface that moved to another namespace and back has its old index, but the sockets are no longer bound
         // to it.
         let is_bound = self.all[position]
             .sockets
             .iter()
-            .all(|socket| receive_ring::interface_of(socket) == Some(link.index));
+            .all(|socket| packet_socket::interface_of(socket) == Some(link.index));
         if !is_bound {
             self.rebind(position, &link, ingress, selection).map_err(to_fault)?;
             tracing::info!(
@@ -181,40 +179,55 @@ impl Interfaces {
         ingress: &mut Ingress,
         selection: &Selection,
     ) -> Result<(), StartError> {
-        let rings = open_rings(link, self.new_rings.len(), self.ring_bytes, selection)?;
+        let receivers = open_receivers(link, self.new_receivers.len(), self.ring_bytes, selection)?;
         // The sockets are already receiving. A frame may briefly reach both them and the kernel, but none is lost.
         ingress.install(link.index, selection).map_err(|source| ingress_error(&link.name, source))?;
         let interface = &mut self.all[position];
         interface.index = link.index;
-        interface.sockets = rings.iter().map(|ring| Arc::clone(ring.socket())).collect();
-        for (thread, ring) in self.new_rings.iter().zip(rings) {
+        interface.sockets = sockets_of(&receivers);
+        for (thread, receiver) in self.new_receivers.iter().zip(receivers) {
             // The send fails only if the thread has exited.
-            let _ = thread.send(NewRing { position, interface: link.index, ring });
+            let _ = thread.send(NewReceiver { position, receiver });
         }
         Ok(())
     }
 }
 
-/// Opens one receive ring per thread on an interface, in a fanout group that distributes flows among them.
-fn open_rings(
+/// Opens one socket per thread on an interface, in a fanout group that distributes flows among them.
+fn open_receivers(
     link: &Link,
     threads: usize,
     ring_bytes: usize,
     selection: &Selection,
-) -> Result<Vec<Ring>, StartError> {
+) -> Result<Vec<Receiver>, StartError> {
     let program = selection.socket_program();
     let open = |_| {
-        Ring::open(link.index, ring_bytes, &program)
+        Receiver::open(link.index, ring_bytes, &program)
             .map_err(|error| StartError::system(format!("open a packet socket on {}", link.name), error))
     };
-    let rings = (0..threads).map(open).collect::<Result<Vec<_>, _>>()?;
-    receive_ring::fan_out(&rings)
+    let receivers = (0..threads).map(open).collect::<Result<Vec<_>, _>>()?;
+    let sockets = sockets_of(&receivers);
+    packet_socket::fan_out(&sockets)
         .map_err(|error| StartError::system(format!("set up packet fanout on {}", link.name), error))?;
-    Ok(rings)
+    if let Some(Ok(granted)) = sockets.first().map(socket_recv_buffer_size)
+        && granted / 2 < QUEUE_BYTES
+    {
+        tracing::warn!(
+            interface = link.name,
+            rmem_max = granted / 2,
+            needed = QUEUE_BYTES,
+            "receive buffer is limited, so bulk transfers may lose packets; raise net.core.rmem_max on the host"
+        );
+    }
+    Ok(receivers)
 }
 
-/// Looks up an interface by name, and checks that the forwarder can use it.
-fn usable(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
+fn sockets_of(receivers: &[Receiver]) -> Vec<Arc<OwnedFd>> {
+    receivers.iter().map(|receiver| Arc::clone(&receiver.socket)).collect()
+}
+
+/// Looks up an interface by name, checks that the forwarder can use it, and turns LRO off below it.
+fn prepare(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     let link = netlink.link(name).map_err(|error| {
         if error.is_not_found() {
             StartError::NoInterface(name.to_owned())
@@ -230,10 +243,13 @@ fn usable(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     if link.mtu < MIN_MTU {
         return Err(StartError::Mtu { name: name.to_owned(), mtu: link.mtu });
     }
-    // LRO does not record how it merged packets, so they cannot be segmented again as those of GRO can.
+    // LRO does not record how it merged packets, so they cannot be segmented again as those of GRO can. The kernel
+    // turns it off for the same reason when a host becomes a router (`dev_disable_lro` in net/core/dev.c).
     let links = netlink.links().unwrap_or_else(|_| vec![link.clone()]);
-    if let Some(nic) = nics(&links, link.index).into_iter().find(|nic| has_lro(&nic.name)) {
-        return Err(StartError::LargeReceive(nic.name.clone()));
+    for nic in nics(&links, link.index).into_iter().filter(|nic| has_lro(&nic.name)) {
+        switch_lro_off(&nic.name)
+            .map_err(|source| StartError::LargeReceive { name: nic.name.clone(), source })?;
+        tracing::info!(interface = nic.name, "large receive offload (LRO) turned off");
     }
     Ok(link)
 }

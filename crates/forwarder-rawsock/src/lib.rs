@@ -11,14 +11,14 @@ mod error;
 mod filter;
 mod interfaces;
 mod offloads;
-mod receive_ring;
+mod packet_socket;
+mod receive;
 mod transmit;
 mod worker;
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::num::NonZeroUsize;
-use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
@@ -27,8 +27,8 @@ use std::time::Duration;
 use phalanx_flow::{BackendId, MemberSlot};
 use phalanx_forwarder::engine::{Engine, TableLimits};
 use phalanx_forwarder::{
-    Counters, Drop as Reason, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops,
-    Plan, SendError, delegate_flow_table, delegate_forwarder, rewrite,
+    Counters, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops, Plan, SendError,
+    delegate_flow_table, delegate_forwarder, rewrite,
 };
 use phalanx_netlink::{FrameSender, RoutedSender};
 
@@ -47,21 +47,20 @@ use worker::{Worker, WorkerState};
 pub struct Config {
     /// The interfaces to receive on. The next hops determine the interfaces to send on.
     pub interfaces: Vec<String>,
-    /// The number of forwarding threads, each with one receive ring per interface. More threads than CPUs do not help.
+    /// The number of forwarding threads, each with one socket per interface. More threads than CPUs do not help.
     pub threads: NonZeroUsize,
     /// The capacities of the flow table and the flow cache.
     pub limits: TableLimits,
     /// The local end of the hand-off tunnels. It must be an address of this host, and the local member's address in
     /// every forwarding plan.
     pub data_address: IpAddr,
-    /// The size of each receive ring, rounded up to at least four blocks of 256 kB. It must absorb the traffic of a
-    /// thread's longest pause.
+    /// The size of each socket's receive ring, rounded up to a power of two. It must absorb the traffic of a thread's
+    /// longest pause. With 0, the sockets have only their queues, as after a ring has stalled.
     pub ring_bytes: usize,
 }
 
 impl Config {
-    /// The default size of a receive ring: 8 MB, which holds 40 ms of traffic at a million packets per second and 200
-    /// bytes each.
+    /// The default size of a receive ring: 8 MB, which hold 4,096 frames, or 0.4 s of 10,000 packets per second.
     pub const DEFAULT_RING_BYTES: usize = 8 << 20;
 
     /// A configuration with one thread and default sizes.
@@ -82,8 +81,6 @@ pub struct RawsockForwarder {
     engine: Arc<Engine>,
     shared: Arc<WorkerState>,
     data_address: IpAddr,
-    /// A copy of the sockets of `reception.interfaces`, so that reading the counters does not wait for a slow rebind.
-    sockets: Mutex<Vec<Arc<OwnedFd>>>,
     frames: FrameSender,
     to_clients: Mutex<RoutedSender>,
     reception: Mutex<Reception>,
@@ -103,7 +100,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl RawsockForwarder {
-    /// Opens the sockets and receive rings, installs the drop filter on tc ingress, and starts forwarding by `plan`. It
+    /// Opens the sockets, installs the drop filter on tc ingress, and starts forwarding by `plan`. It
     /// uses the calling thread's network namespace.
     pub fn start(config: &Config, plan: Plan) -> Result<Self, StartError> {
         let local = plan.members.get(usize::from(plan.local.0));
@@ -118,16 +115,16 @@ impl RawsockForwarder {
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let mut ingress = Ingress::open(selection.hand_off)
             .map_err(|error| StartError::system("open rtnetlink", io::Error::other(error)))?;
-        let (new_rings, inboxes): (Vec<_>, Vec<_>) =
+        let (new_receivers, inboxes): (Vec<_>, Vec<_>) =
             (0..config.threads.get()).map(|_| mpsc::channel()).unzip();
-        let (outbox, old_rings) = mpsc::channel();
-        let (interfaces, rings) = Interfaces::open(
+        let (outbox, old_receivers) = mpsc::channel();
+        let (interfaces, receivers) = Interfaces::open(
             ingress.netlink(),
             &config.interfaces,
             config.threads,
             config.ring_bytes,
             &selection,
-            (new_rings, old_rings),
+            (new_receivers, old_receivers),
         )?;
         let to_clients =
             RoutedSender::open().map_err(|error| StartError::system("open raw sockets", error))?.into();
@@ -140,15 +137,15 @@ impl RawsockForwarder {
             heartbeats: (0..config.threads.get()).map(|_| AtomicU64::new(engine.now_ms())).collect(),
         });
         let mut workers = Vec::new();
-        for (index, (rings, new_rings)) in rings.into_iter().zip(inboxes).enumerate() {
+        for (index, (receivers, new_receivers)) in receivers.into_iter().zip(inboxes).enumerate() {
             let clients =
                 RoutedSender::open().map_err(|error| StartError::system("open raw sockets", error))?;
             workers.push(Worker {
                 shared: Arc::clone(&shared),
                 index,
-                rings,
-                new_rings,
-                old_rings: outbox.clone(),
+                receivers,
+                new_receivers,
+                old_receivers: outbox.clone(),
                 reassembled: None,
                 clients,
             });
@@ -177,7 +174,6 @@ impl RawsockForwarder {
             engine,
             shared,
             data_address: config.data_address,
-            sockets: Mutex::new(interfaces.sockets()),
             frames,
             to_clients,
             reception: Mutex::new(Reception { ingress, selection, interfaces }),
@@ -235,7 +231,7 @@ impl Reception {
 
     fn attach(&self, selection: &Selection) -> io::Result<()> {
         let program = selection.socket_program();
-        self.interfaces.sockets().iter().try_for_each(|socket| receive_ring::attach_filter(socket, &program))
+        self.interfaces.sockets().iter().try_for_each(|socket| packet_socket::attach_filter(socket, &program))
     }
 
     fn set_drop(&mut self, selection: &Selection) -> io::Result<()> {
@@ -297,9 +293,7 @@ impl Forwarder for RawsockForwarder {
     fn follow_interfaces(&self) -> Vec<InterfaceFault> {
         let mut reception = lock(&self.reception);
         let Reception { ingress, selection, interfaces } = &mut *reception;
-        let faults = interfaces.follow(ingress, selection);
-        *lock(&self.sockets) = interfaces.sockets();
-        faults
+        interfaces.follow(ingress, selection)
     }
 
     fn set_peer_macs(&self, peer_macs: &[[u8; 6]]) -> bool {
@@ -344,8 +338,6 @@ impl Forwarder for RawsockForwarder {
     }
 
     fn counters(&self) -> Counters {
-        let full = lock(&self.sockets).iter().map(|socket| receive_ring::take_drops(socket)).sum();
-        self.engine.counters.add_drops(Reason::RingFull, full);
         self.engine.read_counters()
     }
 }

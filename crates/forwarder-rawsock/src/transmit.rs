@@ -17,7 +17,7 @@ use phalanx_forwarder::counters::SharedCounters;
 use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Merged, Offload};
 
-use crate::receive_ring;
+use crate::packet_socket;
 
 /// The most frames per system call. Larger batches gain nothing, and delay their first frames.
 const BATCH: usize = 64;
@@ -209,8 +209,8 @@ fn without_ethernet(offload: Offload) -> Offload {
 
 /// Opens a send-only packet socket, with or without virtio headers.
 fn sender(has_headers: bool) -> io::Result<OwnedFd> {
-    let socket = receive_ring::packet_socket()?;
-    receive_ring::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
+    let socket = packet_socket::open()?;
+    packet_socket::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
     phalanx_netlink::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
     let timeout = libc::timeval { tv_sec: 0, tv_usec: libc::suseconds_t::from(SEND_TIMEOUT.subsec_micros()) };
     phalanx_netlink::set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDTIMEO, &timeout)?;
@@ -251,9 +251,9 @@ impl Queue {
     /// Binds or rebinds the sockets to an interface.
     fn bind(&mut self, interface: u32) -> io::Result<()> {
         for socket in [&self.plain, &self.with_vnet_header] {
-            receive_ring::bind(socket, interface, 0)?;
+            packet_socket::bind(socket, interface, 0)?;
         }
-        self.is_bare = !receive_ring::is_ethernet(&self.plain);
+        self.is_bare = !packet_socket::is_ethernet(&self.plain);
         self.is_lost = false;
         for (address, protocol) in self.addresses.iter_mut().zip([libc::ETH_P_IP, libc::ETH_P_IPV6]) {
             address.sll_family = libc::AF_PACKET as u16;

@@ -1,8 +1,8 @@
-//! One forwarding thread. It polls the rings, and decides, rewrites and sends their frames block by block.
+//! One forwarding thread. It waits for its sockets, and decides, rewrites and sends their frames batch by batch.
 //!
 //! ```text
-//!  ring of each interface ──► blocks ──► 64 frames a batch: rewrite::process ──► Transmit ──► sendmmsg
-//!  UDP socket of the hand-off port ──► hand-offs that the kernel reassembled ──►┘         └─► RoutedSender: ICMP, and NAT replies without a known next hop
+//!  packet socket of each interface ──► Receiver ──► rewrite::process ──► Transmit ──► sendmmsg
+//!  UDP socket of the hand-off port ──► reassembled hand-offs ──►┘    └─► RoutedSender: ICMP, and NAT replies without a known next hop
 //! ```
 
 use std::io;
@@ -10,7 +10,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
@@ -19,25 +19,28 @@ use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
 use phalanx_forwarder::{Drop as Reason, NextHop, STALE_AFTER};
 use phalanx_netlink::{RoutedLink, RoutedSender};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::sockopt::socket_error;
 
-use crate::interfaces::NewRing;
+use crate::interfaces::NewReceiver;
 use crate::offloads::big_tcp::BigTcp;
-use crate::receive_ring::{Block, Ring};
+use crate::receive::{BATCH, Batch, Buffers, Received, Receiver};
 use crate::transmit::Transmit;
 
 /// An idle thread wakes at this interval to update its heartbeat and check the stop flag.
 const WAKE_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
-/// The number of frames that share one reading of the forwarding plan, clock and lease.
-const BATCH: usize = 64;
+/// The interval at which a thread collects its sockets' drops. A stalled ring is noticed within two of them.
+const COLLECT_INTERVAL_MS: u64 = 100;
 
-/// A shorter delay never counts as a pause, however short the lease is.
+/// A shorter delay never makes a packet stale, however short the lease is.
 const STALL: Duration = Duration::from_millis(250);
 
-/// Whether a thread's queued packets are stale after it has not run for `pause`.
-fn is_stale(pause: Duration, lease: Duration) -> bool {
-    pause > lease.clamp(STALL, STALE_AFTER)
+/// The most frames that are discarded from one socket after a pause. Neither its ring nor its queue holds more, so
+/// any others have arrived since.
+const MAX_DISCARDED: usize = 32 << 10;
+
+/// The longest time for which a packet may wait. A longer delay makes it stale.
+fn max_delay(lease: Duration) -> Duration {
+    lease.clamp(STALL, STALE_AFTER)
 }
 
 /// The state that the threads share with the forwarder.
@@ -53,10 +56,9 @@ pub(crate) struct WorkerState {
 
 impl WorkerState {
     /// Updates a thread's heartbeat. Returns whether the previous one is so old that the thread must have been paused.
-    fn beat(&self, thread: usize) -> bool {
-        let now_ms = self.engine.now_ms();
+    fn beat(&self, thread: usize, now_ms: u64) -> bool {
         let before_ms = self.heartbeats[thread].swap(now_ms, Ordering::Relaxed);
-        is_stale(Duration::from_millis(now_ms.saturating_sub(before_ms)), self.engine.lease_term())
+        Duration::from_millis(now_ms.saturating_sub(before_ms)) > max_delay(self.engine.lease_term())
     }
 }
 
@@ -64,11 +66,11 @@ impl WorkerState {
 pub(crate) struct Worker {
     pub(crate) shared: Arc<WorkerState>,
     pub(crate) index: usize,
-    pub(crate) rings: Vec<(u32, Ring)>,
-    /// `new_rings` delivers the receive rings of recreated interfaces, and `old_rings` returns the replaced ones to be
+    pub(crate) receivers: Vec<Receiver>,
+    /// `new_receivers` delivers the sockets of recreated interfaces, and `old_receivers` returns the replaced ones to be
     /// closed.
-    pub(crate) new_rings: Receiver<NewRing>,
-    pub(crate) old_rings: Sender<Ring>,
+    pub(crate) new_receivers: mpsc::Receiver<NewReceiver>,
+    pub(crate) old_receivers: mpsc::Sender<Receiver>,
     /// Receives the hand-offs that the kernel reassembled. Only one thread has this socket.
     pub(crate) reassembled: Option<UdpSocket>,
     pub(crate) clients: RoutedSender,
@@ -78,132 +80,125 @@ impl Worker {
     /// Forwards packets until the stop flag is set.
     pub(crate) fn run(mut self) {
         let shared = Arc::clone(&self.shared);
+        let engine = &*shared.engine;
         let mut transmit = Transmit::new(Arc::clone(&shared.engine));
         let mut scratch = Scratch::default();
-        let mut discards = shared.discards.load(Ordering::Relaxed);
+        let mut buffers = Buffers::new();
         let mut datagram = vec![0; HEADROOM + usize::from(u16::MAX)];
-        let (mut stalled, mut may_have_datagrams) = (false, true);
+        let mut discards = shared.discards.load(Ordering::Relaxed);
+        let mut readable = Vec::new();
+        let mut collect_at_ms = 0;
         while !shared.stop.load(Ordering::Relaxed) {
-            stalled |= shared.beat(self.index);
+            while let Ok(NewReceiver { position, receiver }) = self.new_receivers.try_recv() {
+                let old = std::mem::replace(&mut self.receivers[position], receiver);
+                let _ = self.old_receivers.send(old);
+            }
+            self.wait(&mut readable);
+            let now_ms = engine.now_ms();
+            if now_ms >= collect_at_ms {
+                collect_at_ms = now_ms + COLLECT_INTERVAL_MS;
+                self.receivers.iter_mut().for_each(|receiver| receiver.collect_drops(&engine.counters));
+            }
+            let was_paused = shared.beat(self.index, now_ms);
             let wanted = shared.discards.load(Ordering::Acquire);
-            if wanted != discards || std::mem::take(&mut stalled) {
+            if was_paused || wanted != discards {
                 discards = wanted;
-                self.discard();
+                self.discard(&mut buffers);
+                continue;
             }
-            while let Ok(NewRing { position, interface, ring }) = self.new_rings.try_recv() {
-                let (_, old) = std::mem::replace(&mut self.rings[position], (interface, ring));
-                let _ = self.old_rings.send(old);
-            }
-            let mut idle = true;
-            'rings: for (interface, ring) in &mut self.rings {
-                // Limit the blocks per turn, so that other interfaces are not starved.
-                for _ in 0..8 {
-                    let Some(mut block) = ring.next_block() else { break };
-                    idle = false;
-                    let output = Output { transmit: &mut transmit, clients: &mut self.clients };
-                    process_block(&shared.engine, &mut block, *interface, &mut scratch, output);
-                    transmit.flush();
-                    // Check after each block, so that a long backlog is not mistaken for a pause.
-                    stalled |= shared.beat(self.index);
-                    if stalled {
-                        break 'rings;
-                    }
+            let mut output = Output { transmit: &mut transmit, clients: &mut self.clients };
+            // Each socket gets one batch per turn, so that a busy interface does not starve the others.
+            for &position in &readable {
+                if let Some(receiver) = self.receivers.get_mut(position) {
+                    let interface = receiver.interface;
+                    let frames = receiver.receive(&mut buffers, &engine.counters);
+                    process_frames(engine, frames, interface, &mut scratch, &mut output);
+                } else if let Some(socket) = &self.reassembled {
+                    process_datagrams(engine, socket, &mut datagram, &mut scratch, &mut output);
                 }
             }
-            if let Some(socket) = self.reassembled.as_ref().filter(|_| may_have_datagrams) {
-                for _ in 0..BATCH {
-                    let Ok((length, from)) = socket.recv_from(&mut datagram[HEADROOM..]) else { break };
-                    idle = false;
-                    let mut output = Output { transmit: &mut transmit, clients: &mut self.clients };
-                    if let Some(mut frame) = FrameBuf::new(&mut datagram, HEADROOM, length) {
-                        let batch = shared.engine.batch();
-                        rewrite::process_datagram(&batch, &mut scratch, &mut frame, from.ip(), &mut output);
-                    }
-                    transmit.flush();
-                }
-            }
-            // A system call that finds nothing is a large part of the cost of an isolated frame.
-            may_have_datagrams = !idle || self.wait();
         }
     }
 
+    /// Waits for packets, and lists the positions of the sockets that have some. The socket of the reassembled
+    /// hand-offs comes after the interfaces' sockets.
+    fn wait(&self, readable: &mut Vec<usize>) {
+        let fds = self.receivers.iter().map(|receiver| receiver.socket.as_fd());
+        let fds = fds.chain(self.reassembled.iter().map(AsFd::as_fd));
+        let mut polled: Vec<_> = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+        let _ = poll(&mut polled, Some(&WAKE_INTERVAL));
+        readable.clear();
+        // A socket with an error is listed too, because reading from it clears the error.
+        readable.extend((0..polled.len()).filter(|position| !polled[*position].revents().is_empty()));
+    }
+
     /// Discards the packets that are already queued.
-    fn discard(&mut self) {
+    fn discard(&mut self, buffers: &mut Buffers) {
+        let counters = &self.shared.engine.counters;
         let mut stale = 0;
-        for (_, ring) in &mut self.rings {
-            // Discard at most one receive ring's worth. Anything beyond that arrived after the pause.
-            for _ in 0..ring.blocks() {
-                match ring.next_block() {
-                    Some(block) => stale += block.len() as u64,
-                    None => break,
+        for receiver in &mut self.receivers {
+            let limit = stale + MAX_DISCARDED;
+            while stale < limit {
+                match receiver.receive(buffers, counters).len() {
+                    0 => break,
+                    count => stale += count,
                 }
             }
         }
         if let Some(socket) = &self.reassembled {
-            while socket.recv_from(&mut [0]).is_ok() {
-                stale += 1;
-            }
+            stale += (0..MAX_DISCARDED).take_while(|_| socket.recv_from(&mut [0]).is_ok()).count();
         }
-        self.shared.engine.counters.add_drops(Reason::Stale, stale);
-    }
-
-    /// Waits for frames or datagrams. Returns whether the socket of the reassembled hand-offs is readable.
-    fn wait(&self) -> bool {
-        let fds = self.rings.iter().map(|(_, ring)| ring.socket().as_fd());
-        let fds = fds.chain(self.reassembled.iter().map(AsFd::as_fd));
-        let mut polled: Vec<_> = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
-        let _ = poll(&mut polled, Some(&WAKE_INTERVAL));
-        if polled.iter().any(|fd| fd.revents().intersects(PollFlags::ERR | PollFlags::NVAL)) {
-            // An interface that went down reports an error once, but a removed one does so for ever. Sleep to avoid a
-            // busy loop.
-            for fd in &polled {
-                // Reading the pending error clears it.
-                let _ = socket_error(fd);
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        polled.get(self.rings.len()).is_some_and(|fd| !fd.revents().is_empty())
+        counters.add_drops(Reason::Stale, stale as u64);
     }
 }
 
-/// Processes all frames of a block. They are sent in place, so the caller must keep the block until it has flushed.
-fn process_block(
+/// Processes and sends a batch of frames, unless it is stale.
+fn process_frames(
     engine: &Engine,
-    block: &mut Block<'_>,
+    mut frames: Batch<'_>,
     interface: u32,
     scratch: &mut Scratch,
-    mut output: Output<'_>,
+    output: &mut Output<'_>,
 ) {
-    let mut batch = engine.batch();
-    // The seed never changes, so the prefetcher stays valid across batches.
+    // A thread with too little CPU time can fall behind without one long pause.
+    if frames.backlog_delay().is_some_and(|delay| delay > max_delay(engine.lease_term())) {
+        return engine.counters.add_drops(Reason::Stale, frames.len() as u64);
+    }
+    let batch = engine.batch();
     let mut prefetcher = Prefetcher::new(engine, batch.plan().plan.seed);
-    let mut processed = 0;
-    block.for_each(&mut prefetcher, |received| {
-        if processed == BATCH {
-            batch = engine.batch();
-            processed = 0;
-        }
-        processed += 1;
-        match received {
-            Some(mut received) => match BigTcp::of(&received.frame, received.offload) {
-                None => rewrite::process(
-                    &batch,
-                    scratch,
-                    &mut received.frame,
-                    Link::Ethernet,
-                    interface,
-                    received.offload,
-                    &mut output,
-                ),
-                Some(big) => big.split(&mut received.frame, |part, offload| {
-                    rewrite::process(&batch, scratch, part, Link::Ethernet, interface, offload, &mut output);
-                    // The next part's headers overwrite the end of this one.
-                    output.transmit.flush();
-                }),
-            },
-            None => engine.counters.count_drop(Reason::Malformed),
+    frames.for_each(&mut prefetcher, |received| {
+        let Received { mut frame, offload } = match received {
+            Ok(received) => received,
+            Err(reason) => return engine.counters.count_drop(reason),
+        };
+        match BigTcp::of(&frame, offload) {
+            None => rewrite::process(&batch, scratch, &mut frame, Link::Ethernet, interface, offload, output),
+            Some(big) => big.split(&mut frame, |part, offload| {
+                rewrite::process(&batch, scratch, part, Link::Ethernet, interface, offload, output);
+                // The next part's headers overwrite the end of this one.
+                output.transmit.flush();
+            }),
         }
     });
+    drop(batch);
+    output.transmit.flush();
+}
+
+/// Processes and sends a batch of the hand-offs that the kernel has reassembled.
+fn process_datagrams(
+    engine: &Engine,
+    socket: &UdpSocket,
+    datagram: &mut [u8],
+    scratch: &mut Scratch,
+    output: &mut Output<'_>,
+) {
+    for _ in 0..BATCH {
+        let Ok((length, from)) = socket.recv_from(&mut datagram[HEADROOM..]) else { break };
+        if let Some(mut frame) = FrameBuf::new(datagram, HEADROOM, length) {
+            rewrite::process_datagram(&engine.batch(), scratch, &mut frame, from.ip(), output);
+        }
+        output.transmit.flush();
+    }
 }
 
 /// The [`Sink`] of one thread.
@@ -215,7 +210,7 @@ struct Output<'a> {
 impl Sink for Output<'_> {
     #[inline]
     fn frame(&mut self, interface: u32, frame: &mut FrameBuf<'_>, offload: Offload) {
-        // SAFETY: frames lie in a ring's block or in the datagram buffer, and both are reused only after a flush.
+        // SAFETY: frames lie in a `Batch` or in the datagram buffer, and both are reused only after a flush.
         unsafe { self.transmit.push(interface, frame, offload) };
     }
 
@@ -258,8 +253,7 @@ mod tests {
     #[test]
     fn staleness_threshold_is_the_clamped_lease() {
         for (lease_ms, fresh_ms) in [(0, 250), (600, 600), (4_500, 800)] {
-            let is_stale = |ms| is_stale(Duration::from_millis(ms), Duration::from_millis(lease_ms));
-            assert!(!is_stale(fresh_ms) && is_stale(fresh_ms + 1), "a lease of {lease_ms} ms");
+            assert_eq!(max_delay(Duration::from_millis(lease_ms)), Duration::from_millis(fresh_ms));
         }
     }
 }

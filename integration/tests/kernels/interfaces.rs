@@ -6,7 +6,7 @@ use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::process::Command;
 
-use phalanx_netlink::{Mac, Netlink};
+use phalanx_netlink::{Mac, Netlink, has_lro};
 
 use crate::network_fixture::{
     Daemon, GuestSite, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, cable, unchecked_service,
@@ -43,22 +43,30 @@ fn xdp_forwards_on_every_kind_of_interface() {
 }
 
 #[test]
-fn rawsock_refuses_lro_on_a_nic_below_its_interface() {
+fn rawsock_turns_lro_off_on_the_nics_below_its_interface() {
     let site = GuestSite::new();
     let _cards = Cards::take(&site, VMXNET3, "nic");
-    site.member.ip(&format!("link add {UPLINK} type bond mode active-backup\nlink set nic master {UPLINK}"));
-    site.member.address(UPLINK, 1, 11);
-    let set_lro = |state| {
-        let output = site.member.output(Command::new("ethtool").args(["-K", "nic", "lro", state]), "");
+    let create_uplink = || {
+        site.member.ip("link add bond0 type bond mode active-backup\nlink set nic master bond0");
+        let output = site.member.output(Command::new("ethtool").args(["-K", "nic", "lro", "on"]), "");
         assert!(output.status.success(), "{output:?}");
+        assert!(site.member.netns.enter(|| has_lro("nic")).expect("enter the namespace"));
+        site.member.ip(&format!("link set bond0 name {UPLINK}"));
+        connect(&site);
     };
-    let config = config(&site, "rawsock");
+    let expect_lro_off = |member: &Daemon, times: usize| {
+        expect_forwarding(&site, member);
+        assert!(!site.member.netns.enter(|| has_lro("nic")).expect("enter the namespace"));
+        assert_eq!(member.log().matches("(LRO) turned off").count(), times, "{}", member.log());
+    };
 
-    set_lro("on");
-    let error = site.spawn(&site.member, &config).wait_ready().expect_err("the start is refused");
-    assert!(error.contains("ethtool -K nic lro off"), "{error}");
-    set_lro("off");
-    site.start(&site.member, &config);
+    create_uplink();
+    let member = site.start(&site.member, &config(&site, "rawsock"));
+    expect_lro_off(&member, 1);
+
+    disconnect(&site);
+    create_uplink();
+    expect_lro_off(&member, 2);
 }
 
 /// Takes a member through all kinds, and leaves it without an interface.

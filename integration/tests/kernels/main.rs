@@ -14,6 +14,7 @@ mod lab;
 mod many_vips;
 mod migration;
 mod network_fixture;
+mod rawsock;
 mod reload;
 mod smoke;
 mod verifier;

@@ -8,6 +8,8 @@ use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
 use phalanx_testkit::conformance::{self, Emitted, Harness, fixtures};
 
+const RING_BYTES: usize = 1 << 20;
+
 struct Rawsock {
     forwarder: RawsockForwarder,
     wire: Arc<Wire>,
@@ -28,9 +30,8 @@ impl Harness for Rawsock {
 }
 
 /// Starts a forwarder. The calling thread must be in the wire's host namespace.
-fn start(wire: &Arc<Wire>, plan: Plan, limits: TableLimits) -> Box<dyn Harness> {
-    let config =
-        Config { limits, ring_bytes: 1 << 20, ..Config::new(vec![INTERFACE.to_owned()], ip("10.0.0.1")) };
+fn start(wire: &Arc<Wire>, ring_bytes: usize, plan: Plan, limits: TableLimits) -> Box<dyn Harness> {
+    let config = Config { limits, ring_bytes, ..Config::new(vec![INTERFACE.to_owned()], ip("10.0.0.1")) };
     let forwarder = RawsockForwarder::start(&config, plan).expect("the forwarder starts");
     Box::new(Rawsock { forwarder, wire: Arc::clone(wire) })
 }
@@ -51,7 +52,7 @@ fn on_host(body: impl FnOnce(&Arc<Wire>) + Send + 'static) {
 #[test]
 fn rawsock_forwarder_conforms() {
     on_host(|wire| {
-        conformance::run(&mut |plan, limits| start(wire, plan, limits));
+        conformance::run(&mut |plan, limits| start(wire, RING_BYTES, plan, limits));
         assert_eq!(wire.by_kernel(), 0, "the kernel forwarded what is ours");
     });
 }
@@ -61,6 +62,16 @@ const TOO_SHORT: &[&str] = &["a frame that ends in the Ethernet header is passed
 
 #[test]
 fn every_fixture_matches_on_a_real_interface() {
+    play_fixtures(RING_BYTES);
+}
+
+/// A socket receives in this way after its ring has stalled.
+#[test]
+fn every_fixture_matches_without_a_ring() {
+    play_fixtures(0);
+}
+
+fn play_fixtures(ring_bytes: usize) {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/flow/fixtures/packets.txt");
     let text = std::fs::read_to_string(path).expect("the table");
     let (_, cases) = fixtures::read(&text);
@@ -76,7 +87,7 @@ fn every_fixture_matches_on_a_real_interface() {
             let mut expected = case.clone();
             let kernels = case.verdict == "passed";
             let before = wire.by_kernel();
-            let mut played = fixtures::play(case, &mut |plan, limits| start(wire, plan, limits));
+            let mut played = fixtures::play(case, &mut |plan, limits| start(wire, ring_bytes, plan, limits));
             let by_kernel = wire.by_kernel() - before;
             if kernels {
                 // The socket filter hides most passed frames from the forwarder, and the kernel replies to some of

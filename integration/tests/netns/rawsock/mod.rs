@@ -4,4 +4,5 @@ mod bulk_transfer;
 mod conformance;
 mod drop_on_ingress;
 mod nat_replies;
+mod pauses;
 mod startup_errors;

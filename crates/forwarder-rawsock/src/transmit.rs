@@ -155,9 +155,9 @@ fn queue(egresses: &mut Vec<Egress>, interface: u32) -> Option<&mut Queue> {
 #[cold]
 fn add(egresses: &mut Vec<Egress>, interface: u32) -> usize {
     let now = Instant::now();
-    // An entry whose retry is not due yet was tried recently, so it is still in use.
-    if let Some(at) = egresses.iter().position(|egress| egress.retry.is_some_and(|retry| retry <= now)) {
+    if let Some(at) = egresses.iter().position(|egress| egress.is_unused(now)) {
         egresses[at].interface = interface;
+        egresses[at].retry = Some(now);
         return at;
     }
     egresses.push(Egress { interface, queue: None, retry: Some(now) });
@@ -165,6 +165,17 @@ fn add(egresses: &mut Vec<Egress>, interface: u32) -> usize {
 }
 
 impl Egress {
+    /// Whether the interface has been removed or cannot be opened, and no frame waits for it.
+    fn is_unused(&self, now: Instant) -> bool {
+        match (self.retry, &self.queue) {
+            // An entry whose retry is not due yet was tried recently, so it is still in use.
+            (Some(retry), _) => retry <= now,
+            // No send fails if the next hops leave an interface as soon as it is removed.
+            (None, Some(queue)) => queue.waiting == 0 && packet_socket::interface_of(&queue.plain).is_none(),
+            (None, None) => true,
+        }
+    }
+
     /// Binds the sockets to the interface, and opens them first if necessary.
     #[cold]
     fn open(&mut self) {

@@ -50,7 +50,7 @@ fn filters(wire: &Wire) -> Vec<u32> {
     filters.into_iter().map(|filter| filter.handle).filter(|handle| *handle != 0).collect()
 }
 
-fn start(wire: &Wire) -> RawsockForwarder {
+pub(super) fn start(wire: &Wire) -> RawsockForwarder {
     let world = World { backend: 1, ..World::default() };
     let config = Config {
         limits: TableLimits { flows: 4096, half_open: 4096, cached: 64 },

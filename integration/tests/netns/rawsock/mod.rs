@@ -3,6 +3,7 @@
 mod bulk_transfer;
 mod conformance;
 mod drop_on_ingress;
+mod egress;
 mod nat_replies;
 mod pauses;
 mod startup_errors;

@@ -113,6 +113,18 @@ fn service_of_one_site_is_neither_advertised_nor_checked_by_the_other() {
     assert!(!site.log(1).contains("unhealthy"), "{}", site.log(1));
 }
 
+#[test]
+fn reload_starts_no_checks_of_a_service_of_another_site() {
+    let (site, _router) = start(true, |site| other(site, "sites = [\"paris\"]"));
+    (0..2).for_each(|backend| block(&site, backend, "ip saddr 10.0.1.11"));
+    site.member(1).reload().expect("SIGHUP");
+    until("the reload is applied", || site.log(1).contains("configuration reloaded"));
+    // Several checks would have failed by then.
+    sleep(Duration::from_secs(3));
+    assert!(!site.log(1).contains("healthy"), "{}", site.log(1));
+    assert!(!site.ask(1, "/v1/problems").to_string().contains("backend_unhealthy"));
+}
+
 /// The site's router is one that has not reacted yet: its static route sends all packets to the drained member.
 #[test]
 fn drain_keeps_its_routes_until_the_clients_packets_stop() {

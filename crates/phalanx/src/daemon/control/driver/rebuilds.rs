@@ -111,13 +111,13 @@ impl ControlDriver {
         let old = std::mem::replace(&mut self.effective.configured, Arc::clone(&new));
         self.overrides.handle_reload(now, self.file.member.id, &old, &new, reload.is_of_file);
         self.servers.set_cookie(reload.keys.cookies().next().unwrap_or_default());
-        self.servers.prepare_host(&self.file, &new.services, self.core.view());
-        self.backends.reload_checks(&new.services);
+        self.update_effective(now);
+        self.servers.prepare_host(&self.file, &self.effective.services, self.core.view());
+        self.backends.reload_checks(&self.effective.services);
         if !Arc::ptr_eq(&old.kubernetes, &new.kubernetes) {
             self.monitors.handle_kubernetes_change(now);
             self.core.end_flows_of(new.kubernetes.terminated_since(&old.kubernetes));
         }
-        self.update_effective(now);
         self.apply_backends(selection);
         if self.follow_servers() {
             self.rebuilds.request();

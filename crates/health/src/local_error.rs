@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition};
 
-/// Reports local errors as a single problem, however many checks they affect.
+/// Reports local errors as one problem for each cause, however many checks it affects.
 #[derive(Debug, Default)]
 pub(super) struct LocalErrorReporter {
     reporter: Reporter,
@@ -77,6 +77,21 @@ mod tests {
         assert!(problems.of(Severity::Warning)[0].ends_with("state: no ports"));
         problems.handle_timeout(start + period * 2);
         assert_eq!(problems.of(Severity::Warning), [""; 0]);
+    }
+
+    #[test]
+    fn two_scripts_that_cannot_run_are_two_problems_and_each_is_recorded_once() {
+        let problems = Problems::default();
+        let reporter = LocalErrorReporter::new(problems.clone());
+        let start = Instant::now();
+        let period = Duration::from_secs(2);
+        for round in 0..10 {
+            for cause in ["cannot run script /a", "cannot run script /b"] {
+                reporter.record_error(start + period * round, cause, period);
+            }
+        }
+        assert_eq!(problems.history().latest().len(), 2);
+        assert_eq!(problems.of(Severity::Warning).len(), 2);
     }
 
     #[test]

@@ -25,6 +25,10 @@ mod list;
 pub use condition::{About, Condition, Severity};
 pub use list::{limited, merged};
 
+/// The most [occurrences](Reporter::report_once) with one code and subject that are problems at a time. A fault with
+/// thousands of causes must not fill the history.
+const MAX_OCCURRENCES: usize = 16;
+
 /// The problems of all detectors. Clones share them, and reads are lock-free.
 #[derive(Clone, Debug, Default)]
 pub struct Problems {
@@ -144,9 +148,30 @@ impl Reporter {
     }
 
     /// Reports something that has just happened. It is a problem for its `clear_after`.
+    ///
+    /// An occurrence says nothing about the others, so it continues only an earlier one with the same detail, unless it
+    /// has [changing figures](Condition::with_changing_figures).
     pub fn report_once(&self, now: Instant, condition: Condition) {
-        self.report(now, [condition.at_once()]);
-        self.report(now, []);
+        let condition = Arc::new(condition.at_once());
+        let mut tracked = lock(&self.detector.tracked);
+        let similar = tracked.iter().filter(|one| one.condition.identity() == condition.identity()).count();
+        match tracked.iter_mut().find(|one| condition.is_recurrence_of(&one.condition)) {
+            Some(earlier) => {
+                earlier.condition = condition;
+                earlier.absent_since = None;
+            }
+            None if similar < MAX_OCCURRENCES => tracked.push(Tracked::new(now, condition)),
+            None => {}
+        }
+        self.detector.advance(now, &mut tracked, &self.history);
+        follow(now, &mut tracked, Vec::new());
+        self.detector.advance(now, &mut tracked, &self.history);
+    }
+}
+
+impl Tracked {
+    fn new(now: Instant, condition: Arc<Condition>) -> Self {
+        Self { condition, since: now, since_ms: wall_ms(), absent_since: None, logged: None }
     }
 }
 
@@ -170,13 +195,7 @@ fn follow(now: Instant, tracked: &mut Vec<Tracked>, conditions: Vec<Condition>) 
             false
         });
     }
-    tracked.extend(rest.into_iter().map(|condition| Tracked {
-        condition,
-        since: now,
-        since_ms: wall_ms(),
-        absent_since: None,
-        logged: None,
-    }));
+    tracked.extend(rest.into_iter().map(|condition| Tracked::new(now, condition)));
 }
 
 impl Detector {

@@ -159,6 +159,10 @@ impl Condition {
         (self.code, self.subject.clone())
     }
 
+    pub(super) fn is_recurrence_of(&self, earlier: &Self) -> bool {
+        self.identity() == earlier.identity() && (self.has_changing_figures || self.detail == earlier.detail)
+    }
+
     pub(super) fn is_news_after(&self, logged: &Self) -> bool {
         self.severity != logged.severity || self.detail != logged.detail && !self.has_changing_figures
     }

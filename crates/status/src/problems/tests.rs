@@ -100,3 +100,34 @@ fn occurrence_is_a_problem_until_its_last_recurrence_has_aged() {
     problems.handle_timeout(start + SECOND * 90);
     assert_eq!(events(&problems), ["80 ms", "resolved: summary (this member)"]);
 }
+
+#[test]
+fn occurrences_with_different_details_are_separate_problems() {
+    let problems = Problems::default();
+    let reporter = problems.reporter();
+    let start = Instant::now();
+    for (seconds, detail) in [(0, "member 2"), (10, "member 3"), (20, "member 2"), (30, "member 3")] {
+        let timeout = found(Code::TransferIncomplete, Severity::Warning, detail);
+        reporter.report_once(start + SECOND * seconds, timeout);
+    }
+    assert_eq!(events(&problems), ["member 2", "member 3"]);
+    problems.handle_timeout(start + SECOND * 80);
+    assert_eq!(problems.of(Severity::Warning), ["member 3"]);
+}
+
+#[test]
+fn occurrences_beyond_the_limit_wait_for_room() {
+    let problems = Problems::default();
+    let reporter = problems.reporter();
+    let start = Instant::now();
+    let occur = |at, number: usize| {
+        reporter.report_once(at, found(Code::TransferIncomplete, Severity::Warning, &number.to_string()));
+    };
+    for number in (0..3).flat_map(|_| 0..=MAX_OCCURRENCES) {
+        occur(start, number);
+    }
+    assert_eq!(events(&problems).len(), MAX_OCCURRENCES);
+    problems.handle_timeout(start + SECOND * 60);
+    occur(start + SECOND * 60, MAX_OCCURRENCES);
+    assert_eq!(problems.of(Severity::Warning), [MAX_OCCURRENCES.to_string()]);
+}

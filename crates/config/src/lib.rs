@@ -62,7 +62,7 @@ pub use model::hook::HookConfig;
 pub use model::kubernetes::{
     AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole, PoolAdvertising,
 };
-pub use model::old_members::{ignores_blocks, ignores_site_drains, unsupported_setting};
+pub use model::old_members::unsupported_setting;
 pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;

@@ -22,7 +22,6 @@
 //! Invariant: the crate has no clocks, sockets or threads. `now` is an argument, and the forwarder is any
 //! implementation of the trait.
 
-mod compat_v0_1;
 pub mod control;
 mod least_connections;
 pub mod leave_sequence;

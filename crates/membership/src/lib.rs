@@ -19,6 +19,7 @@ pub mod identity;
 pub mod incompatible_peers;
 pub mod item;
 pub mod membership;
+pub mod release;
 pub mod view;
 pub mod wire;
 
@@ -34,5 +35,6 @@ pub use item::{
     CatalogSummary, ChangeRequest, MAX_EXCEPTIONS, MAX_VERSION_BYTES, MemberState, Metadata, OfferSummary,
 };
 pub use membership::{GossipPath, Input, JoinWait, Membership};
+pub use release::Release;
 pub use view::{MemberView, View};
 pub use wire::{PushPullError, Refusal};

@@ -7,6 +7,7 @@ use phalanx_flow::{MemberId, member::Liveness};
 use crate::{
     digest::Digest,
     item::{ChangeRequest, MemberState, Metadata},
+    release::Release,
 };
 
 /// The members that are not confirmed down, including this one.
@@ -67,6 +68,17 @@ impl MemberView {
     /// Returns its site, if it has one.
     pub(crate) fn site(&self) -> Option<&str> {
         Some(&*self.metadata.site).filter(|site| !site.is_empty())
+    }
+
+    /// Returns its release, or `None` while its metadata is unknown.
+    pub fn release(&self) -> Option<Release> {
+        if self.known { Release::of(&self.metadata.version) } else { None }
+    }
+
+    /// Returns true if it is known to run a release before `release`. A member whose release is unknown is not ranked,
+    /// and so holds back no feature.
+    pub fn predates(&self, release: Release) -> bool {
+        self.release().is_some_and(|own| own < release)
     }
 
     /// Returns true if it is unresponsive: SWIM suspects it or its echoes fail.

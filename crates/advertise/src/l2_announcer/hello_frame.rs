@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use phalanx_flow::MemberId;
 use phalanx_membership::Digest;
+use phalanx_membership::Release;
 
 use super::packets::{self, Mac};
 
@@ -98,8 +99,7 @@ const fn bit(member: MemberId) -> u128 {
 
 /// Returns true if a member of this software version sends hellos.
 pub(super) fn is_sent_by(version: &str) -> bool {
-    let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
-    numbers.next().zip(numbers.next()).is_some_and(|version| version >= (0, 3))
+    Release::of(version).is_some_and(|release| release >= Release::V0_3)
 }
 
 #[cfg(test)]

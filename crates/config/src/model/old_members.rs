@@ -3,11 +3,9 @@
 use std::net::IpAddr;
 
 use phalanx_flow::Method;
+use phalanx_membership::Release;
 
 use crate::{AllDown, Balance, HealthKind, ServiceSpec};
-
-/// The major and minor number of a version.
-type Release = (u32, u32);
 
 impl ServiceSpec {
     /// Returns the settings in use that a member of some earlier release would misread, as they are written in the file.
@@ -54,40 +52,40 @@ impl ServiceSpec {
         } = self;
         let has_check = |is_kind: fn(&HealthKind) -> bool| self.checks().any(|check| is_kind(&check.kind));
         let features = [
-            ((0, 3), self.port == 0, "port = \"all\""),
-            ((0, 3), self.port != 0 && self.port < self.last_port, "port = \"FIRST-LAST\""),
-            ((0, 3), self.method == Method::Nat, "method = \"nat\""),
-            ((0, 3), self.affinity.is_some(), "affinity = \"client\""),
-            ((0, 3), !self.allowed_sources.is_empty(), "allowed_sources"),
-            ((0, 3), self.previous.is_some(), "previous"),
-            ((0, 3), self.backends.iter().any(|backend| backend.spare), "spare = true"),
-            ((0, 4), self.all_down == AllDown::Refuse, "all_down = \"refuse\""),
-            ((0, 4), self.backends.iter().any(|backend| !backend.name.is_empty()), "a backend's name"),
-            ((0, 4), !self.denied_sources.is_empty(), "denied_sources"),
-            ((0, 4), !self.direct_clients.is_empty(), "direct_clients"),
-            ((0, 4), self.is_stateless, "stateless = true"),
-            ((0, 4), self.on_members.is_some(), "backends = \"members\""),
-            ((0, 4), self.eject_for.is_some(), "eject_for"),
-            ((0, 4), !self.bgp.is_empty(), "[service.bgp]"),
-            ((0, 4), self.has_manual_recovery(), "on_recovery = \"manual\""),
-            ((0, 4), self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
-            ((0, 5), self.source.is_some(), "source NAT"),
-            ((0, 5), self.is_primary_only(), "primary_only"),
-            ((0, 5), self.resets_on_move(), "on_move = \"reset\""),
-            ((0, 5), self.affinity_timeout.is_some(), "affinity_timeout"),
-            ((0, 5), self.balance == Balance::LeastConnections, "balance = \"least_connections\""),
-            ((0, 5), self.slow_start.is_some(), "slow_start"),
-            ((0, 5), self.interface.is_some(), "interface"),
-            ((0, 5), !self.sites.is_empty(), "sites"),
+            (Release::V0_3, self.port == 0, "port = \"all\""),
+            (Release::V0_3, self.port != 0 && self.port < self.last_port, "port = \"FIRST-LAST\""),
+            (Release::V0_3, self.method == Method::Nat, "method = \"nat\""),
+            (Release::V0_3, self.affinity.is_some(), "affinity = \"client\""),
+            (Release::V0_3, !self.allowed_sources.is_empty(), "allowed_sources"),
+            (Release::V0_3, self.previous.is_some(), "previous"),
+            (Release::V0_3, self.backends.iter().any(|backend| backend.spare), "spare = true"),
+            (Release::V0_4, self.all_down == AllDown::Refuse, "all_down = \"refuse\""),
+            (Release::V0_4, self.backends.iter().any(|backend| !backend.name.is_empty()), "a backend's name"),
+            (Release::V0_4, !self.denied_sources.is_empty(), "denied_sources"),
+            (Release::V0_4, !self.direct_clients.is_empty(), "direct_clients"),
+            (Release::V0_4, self.is_stateless, "stateless = true"),
+            (Release::V0_4, self.on_members.is_some(), "backends = \"members\""),
+            (Release::V0_4, self.eject_for.is_some(), "eject_for"),
+            (Release::V0_4, !self.bgp.is_empty(), "[service.bgp]"),
+            (Release::V0_4, self.has_manual_recovery(), "on_recovery = \"manual\""),
+            (Release::V0_4, self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
+            (Release::V0_5, self.source.is_some(), "source NAT"),
+            (Release::V0_5, self.is_primary_only(), "primary_only"),
+            (Release::V0_5, self.resets_on_move(), "on_move = \"reset\""),
+            (Release::V0_5, self.affinity_timeout.is_some(), "affinity_timeout"),
+            (Release::V0_5, self.balance == Balance::LeastConnections, "balance = \"least_connections\""),
+            (Release::V0_5, self.slow_start.is_some(), "slow_start"),
+            (Release::V0_5, self.interface.is_some(), "interface"),
+            (Release::V0_5, !self.sites.is_empty(), "sites"),
             (
-                (0, 5),
+                Release::V0_5,
                 self.on_members.as_ref().is_some_and(|own| !own.takeover_delay.is_zero()),
                 "takeover_delay",
             ),
-            ((0, 5), has_check(|kind| matches!(kind, HealthKind::Udp(_))), "kind = \"udp\""),
-            ((0, 5), has_check(|kind| matches!(kind, HealthKind::Grpc { .. })), "kind = \"grpc\""),
+            (Release::V0_5, has_check(|kind| matches!(kind, HealthKind::Udp(_))), "kind = \"udp\""),
+            (Release::V0_5, has_check(|kind| matches!(kind, HealthKind::Grpc { .. })), "kind = \"grpc\""),
             (
-                (0, 5),
+                Release::V0_5,
                 has_check(|kind| matches!(kind, HealthKind::TcpExchange(_))),
                 "a TCP check that expects a reply",
             ),
@@ -102,37 +100,22 @@ pub fn unsupported_setting<'a, 's>(
     services: impl IntoIterator<Item = &'s ServiceSpec>,
     members: impl Iterator<Item = (impl std::fmt::Display, IpAddr, &'a str)>,
 ) -> Option<String> {
-    let members: Vec<_> = members.filter_map(|member| Some((release(member.2)?, member))).collect();
+    let members: Vec<_> = members.filter_map(|member| Some((Release::of(member.2)?, member))).collect();
     let oldest = members.iter().map(|(release, _)| *release).min()?;
     services.into_iter().find_map(|service| {
         let (releases, settings): (Vec<_>, Vec<_>) =
             service.features_by_release().filter(|(release, _)| *release > oldest).unzip();
-        let needed @ (major, minor) = releases.into_iter().max()?;
+        let needed = releases.into_iter().max()?;
         let old = members.iter().filter(|(release, _)| *release < needed);
         let old =
             old.map(|(_, (id, address, version))| format!("member {id} ({address}) runs version {version}"));
         Some(format!(
-            "service {} uses {}, which needs version {major}.{minor} on all members, but {}: upgrade first",
+            "service {} uses {}, which needs version {needed} on all members, but {}: upgrade first",
             service.name,
             settings.join(" and "),
             old.collect::<Vec<_>>().join(", and ")
         ))
     })
-}
-
-/// Returns true if a member of this version ignores the prefixes that `phalanx block` sets.
-pub fn ignores_blocks(version: &str) -> bool {
-    release(version).is_some_and(|release| release < (0, 4))
-}
-
-/// Returns true if a member of this version ignores `phalanx drain --site`.
-pub fn ignores_site_drains(version: &str) -> bool {
-    ignores_blocks(version)
-}
-
-fn release(version: &str) -> Option<Release> {
-    let mut numbers = version.split('.').map_while(|number| number.parse().ok());
-    numbers.next().zip(numbers.next())
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowFlags, MemberId, Record};
 use phalanx_forwarder::RowSet;
+use phalanx_membership::Release;
 use phalanx_replication::{Digests, FlowVersion, Ranking, RowDigest, TransferPlan, row_digests};
 
 use super::Control;
@@ -34,9 +35,6 @@ const INTERVAL_PER_RECORD: Duration = Duration::from_micros(120);
 
 /// The records of differing rows are collected only while fewer than this many wait in transfers.
 const MAX_UNSENT: usize = 65_536;
-
-/// The version prefixes of the releases whose digests always include closing flows.
-const COMPARING_CLOSING_FLOWS: [&str; 2] = ["0.1.", "0.2."];
 
 /// Delay between a row table switch and the next digest comparison, which lets records in flight arrive.
 const AFTER_CHANGE: Duration = Duration::from_secs(2);
@@ -193,9 +191,8 @@ impl Control {
     /// Whether comparisons include closing flows. In a stable cluster they do not: such flows come and go so fast that
     /// most rows would differ, and the owner resends those that are still active.
     fn compares_closing_flows(&self) -> bool {
-        let is_older =
-            |version: &str| COMPARING_CLOSING_FLOWS.iter().any(|prefix| version.starts_with(prefix));
-        self.is_changing() || self.view.members.iter().any(|member| is_older(&member.metadata.version))
+        // The digests of earlier releases always include them.
+        self.is_changing() || self.view.members.iter().any(|member| member.predates(Release::V0_3))
     }
 
     /// Adds the next slice of the flow table to the summary, if one is being computed.

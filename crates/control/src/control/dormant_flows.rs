@@ -11,16 +11,13 @@
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{Method, Record};
-use phalanx_membership::MemberView;
+use phalanx_membership::Release;
 
 use super::Control;
 use super::table_scan::TableScan;
 
 /// How long a dormant record is kept. Linux sends its first keep-alive after two hours.
 pub const DORMANT_FOR: Duration = Duration::from_secs(24 * 3_600);
-
-/// The version prefixes of the releases without dormant records, picks and pins.
-const OLDER_RELEASES: [&str; 4] = ["0.1.", "0.2.", "0.3.", "0.4."];
 
 /// The most slices of the flow table that one turn searches for dormant flows.
 const SLICES_PER_TURN: usize = 8;
@@ -44,7 +41,8 @@ impl Control {
 
     /// Suspends what an older member would undo or contradict: dormant records, picks and pins.
     pub(super) fn follow_oldest_member(&mut self) {
-        self.pinned.are_outdated |= self.planner.set_has_older_member(self.view.members.iter().any(is_older));
+        let has_older_member = self.view.members.iter().any(|member| member.predates(Release::V0_5));
+        self.pinned.are_outdated |= self.planner.set_has_older_member(has_older_member);
     }
 
     /// Removes dormant flows, and then ended ones, until the flow table is no longer nearly full.
@@ -105,9 +103,4 @@ impl Control {
         candidates.sort_by_cached_key(|record| (is_hashed(record), record.idle_ms, record.key));
         true
     }
-}
-
-/// Whether the member runs a release before 0.5.
-pub(super) fn is_older(member: &MemberView) -> bool {
-    OLDER_RELEASES.iter().any(|prefix| member.metadata.version.starts_with(prefix))
 }

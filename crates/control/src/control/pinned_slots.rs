@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use phalanx_flow::key::TCP;
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, MemberId, Record};
 use phalanx_forwarder::ServiceKey;
+use phalanx_membership::Release;
 use phalanx_replication::codec::PinList;
 
 use super::Control;
-use super::dormant_flows::is_older;
 use super::interval_timer::Interval;
 use crate::pins::{Pin, Pins, slack};
 
@@ -111,7 +111,7 @@ impl Control {
         }
         let unsent = pins.poll_unsent(now);
         informed.retain(|peer| self.view.get(*peer).is_some());
-        for peer in self.view.members.iter().filter(|peer| peer.known && !is_older(peer)) {
+        for peer in self.view.members.iter().filter(|peer| peer.known && !peer.predates(Release::V0_5)) {
             if peer.id != self.settings.local {
                 let lists = if informed.insert(peer.id) { pins.all(now) } else { unsent.clone() };
                 lists.into_iter().for_each(|list| self.replicator.send_pins(peer.id, list));

@@ -9,13 +9,12 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankedMember, RankingError, RowTable};
 use phalanx_flow::{FlowKey, FlowSeed, MemberId, MemberSlot, Row};
 use phalanx_forwarder::PlanMember;
-use phalanx_membership::{MemberState, MemberView, View};
+use phalanx_membership::{MemberState, MemberView, Release, View};
 use phalanx_replication::{Ranking as _, Survivors};
 use siphasher::sip::SipHasher24;
 
 use super::replicator_adapter::{SentAhead, TableChange, TableRanking};
 use super::{Destination, PlannerSettings};
-use crate::compat_v0_1;
 use crate::partition_guard::LostMembers;
 use crate::row_table_cache::SharedTables;
 
@@ -108,7 +107,8 @@ impl Rows {
         &self.rows
     }
 
-    /// Whether the membership view has legacy members (version 0.1).
+    /// Whether the membership view has legacy members (version 0.1). Hand-offs are then not fragmented, because their XDP
+    /// program loses the fragments. They skip the bytes that hold a hand-off's token, and never request cache fills.
     pub(super) const fn has_legacy(&self) -> bool {
         self.has_legacy
     }
@@ -215,7 +215,7 @@ impl Rows {
                 None => self.members.push(seen),
             }
         }
-        self.has_legacy = view.members.iter().any(compat_v0_1::is_legacy);
+        self.has_legacy = view.members.iter().any(|member| member.predates(Release::V0_2));
         self.is_cut_off = !view.assumes_isolated && view.half_are_unresponsive(self.local);
         self.view_digest = view.digest.0;
         self.lost.remove(|id| view.get(id).is_some_and(|member| member.known));

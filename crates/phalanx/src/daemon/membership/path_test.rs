@@ -8,7 +8,7 @@ use phalanx_doctor::{CLIENT_MTU, Channels, HandOffPath};
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffFlags, HandOffHeader, hand_off_bytes};
 use phalanx_flow::{MemberId, MemberSlot};
 use phalanx_forwarder::Forwarder;
-use phalanx_membership::{GossipPath, Membership};
+use phalanx_membership::{GossipPath, Membership, Release};
 use tokio::sync::oneshot;
 
 /// A probe is sent this often until it is answered, so that a lossy path does not count as blocked.
@@ -19,9 +19,6 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(400);
 const TEST_TOKEN: u64 = 1 << 63;
 /// Marks an echo that has the size of a handed-off full-size packet.
 const FULL_SIZE: u64 = 1 << 62;
-
-/// With XDP, these versions count a fragmented echo as a bad hand-off.
-const REJECT_FRAGMENTED_ECHOES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// A request for a test.
 #[derive(Debug)]
@@ -94,10 +91,9 @@ impl PathTest {
                 let _ = echoes.forwarder.send_echo(*slot, token);
                 path.small.get_or_insert(false);
                 let to = SocketAddr::new(peer.address.ip(), self.request.handoff_port);
-                let is_old =
-                    REJECT_FRAGMENTED_ECHOES.iter().any(|old| peer.metadata.version.starts_with(old));
+                // With XDP, earlier releases count a fragmented echo as a bad hand-off.
                 if peer.known
-                    && !is_old
+                    && !peer.predates(Release::V0_4)
                     && echoes.socket.send_to(&full_size_echo(echoes.cookie, token | FULL_SIZE), to).is_ok()
                 {
                     path.full_size.get_or_insert(false);

@@ -2,9 +2,10 @@
 
 use ipnet::IpNet;
 use phalanx_admin::{BlockOrder, Done, Refusal};
-use phalanx_config::{ServiceSpec, first, ignores_blocks, parse_source};
+use phalanx_config::{ServiceSpec, first, parse_source};
 use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Subject, operator};
 use phalanx_forwarder::Block;
+use phalanx_membership::Release;
 
 use super::actions::{Actions, FORCE_HINT, refuse_if, time};
 use super::name_lookup;
@@ -50,7 +51,7 @@ impl Actions<'_> {
             None => format!("until `phalanx unblock {}`", name_lookup::arguments(overrides, &subject)),
         };
         let done = format!("blocked {} {until}; its open connections stop too", overrides.describe(&subject));
-        let old = self.view.members.iter().filter(|member| ignores_blocks(&member.metadata.version));
+        let old = self.view.members.iter().filter(|member| member.predates(Release::V0_4));
         let warnings = old.map(|member| {
             format!(
                 "{} runs version {}, which ignores blocks; these clients can connect through it until it is upgraded",

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use phalanx_admin::{Done, Order, Refusal};
 use phalanx_advertise::Advertisements;
-use phalanx_config::{ignores_site_drains, shown};
+use phalanx_config::shown;
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject, operator};
 use phalanx_flow::member::Liveness;
-use phalanx_membership::MemberView;
+use phalanx_membership::{MemberView, Release};
 use phalanx_status::named;
 
 use super::actions::{Actions, FORCE_HINT, refuse_if, time};
@@ -19,7 +19,7 @@ impl Actions<'_> {
     pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &Advertisements) -> Prepared {
         refuse_other_fields(order)?;
         let (lasts, members) = (time(order.for_ms, "for_ms")?, self.members_at(site)?);
-        if let Some(old) = members.iter().find(|member| ignores_site_drains(&member.metadata.version)) {
+        if let Some(old) = members.iter().find(|member| member.predates(Release::V0_4)) {
             return Err(Refusal::Conflict(format!(
                 "member {} runs version {}, which ignores the drain of a site; nothing was changed; upgrade it first",
                 named(old.id),

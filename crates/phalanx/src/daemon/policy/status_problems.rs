@@ -11,7 +11,7 @@ use phalanx_control::overrides::{self, Overrides};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{Health, HealthTable};
-use phalanx_membership::View;
+use phalanx_membership::{Release, View};
 use phalanx_status::host_events::{FEW_BACKENDS, SETTLE_TIME};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
@@ -93,7 +93,7 @@ pub(in crate::daemon) fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec
     }
     if overrides.blocks(now).next().is_some() {
         for member in
-            view.members.iter().filter(|member| phalanx_config::ignores_blocks(&member.metadata.version))
+            view.members.iter().filter(|member| member.predates(Release::V0_4))
         {
             let detail = format!(
                 "member {} runs version {}, which ignores blocks",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_config::ServiceSpec;
-use phalanx_forwarder::{Forwarder, RowSet, ServiceKey, ServiceLookup};
+use phalanx_forwarder::{Counted, Forwarder, RowSet, ServiceKey, ServiceLookup};
 
 use crate::Advertiser;
 use crate::backend_monitor::Watched;
@@ -44,7 +44,7 @@ fn scan(
     forwarder.visit(&RowSet::All, &mut |record| {
         let Some(service) = lookup.of_flow(&record.key).map(|at| services[at].key()) else { return };
         let counts = watched.get(&service).is_some_and(|dead| !dead.contains(&record.backend));
-        if counts && record.is_active() {
+        if counts && Counted::Established.includes(record, None) {
             open.insert(service, true);
         }
     });

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use phalanx_flow::{FlowFlags, MemberId, Record};
-use phalanx_forwarder::{BackendKey, Forwarder, RowSet, ServiceKey};
+use phalanx_flow::{MemberId, Record};
+use phalanx_forwarder::{BackendKey, Counted, Forwarder, RowSet, ServiceKey};
 use phalanx_replication::Ranking as _;
 use serde::{Deserialize, Serialize};
 
@@ -132,7 +132,7 @@ impl OwnedFlows {
                 return;
             };
             let is_owner = table.holders(table.row_of(&record.key, record.created_at))[0] == Some(local);
-            if is_owner && record.is_active() && !record.flags.has(FlowFlags::EVICTED) {
+            if is_owner && Counted::Movable.includes(record, None) {
                 let hashed = compiled.backend(own.slots.get(own.slot(compiled.plan.seed, &record.key)));
                 flows.push((*record, hashed.is_some_and(|hashed| hashed.id != record.backend)));
             }

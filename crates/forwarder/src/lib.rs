@@ -10,6 +10,7 @@
 mod backend_key;
 pub mod counters;
 pub mod engine;
+mod flow_class;
 mod flow_table_trait;
 mod forwarder_kind;
 mod interface_problems;
@@ -38,6 +39,7 @@ use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot};
 pub use backend_key::BackendKey;
 pub use counters::{Counters, Drop};
 pub use engine::FlowSnapshot;
+pub use flow_class::{Counted, FlowClass};
 pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
 pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES};
 pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};

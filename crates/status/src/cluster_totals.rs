@@ -10,7 +10,7 @@ use std::time::Instant;
 use phalanx_admin::{Coverage, Rates, Usage};
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowState, MemberId, Record};
-use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_forwarder::{BackendKey, Counted, ServiceKey};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::handshakes::{Tally, is_opening};
@@ -110,7 +110,7 @@ impl FlowCounts {
     pub fn add(&mut self, local: MemberId, service: ServiceKey, record: &Record, holders: Holders) {
         let Some(predecessors) = Predecessors::of(local, holders) else { return };
         let counts = self.0.entry(((service, BackendKey::of(&record.backend)), predecessors)).or_default();
-        if record.state.is_live() {
+        if Counted::Open.includes(record, None) {
             counts.active += 1;
             counts.openings.half_open += u64::from(is_opening(record));
         } else {

@@ -11,6 +11,7 @@ use phalanx_admin::{ChangeLevel, Event, EventKind, EventSummary, Subject, rough_
 use phalanx_flow::entry::TIMESTAMP_MS_BITS;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowFlags, FlowSeed, MemberId, Record, flow_hash};
+use phalanx_forwarder::Counted;
 use phalanx_membership::{MemberState, View};
 use serde::{Deserialize, Serialize};
 
@@ -139,7 +140,7 @@ impl FailoverShare {
         } else if is_responsible && created_ms < resumed_ms {
             let has_ended_since =
                 !is_sole_survivor && !record.state.is_live() && last_packet_ms >= resumed_ms;
-            self.continued += u64::from(record.is_active() || has_ended_since);
+            self.continued += u64::from(Counted::Established.includes(record, None) || has_ended_since);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::source_nat::is_answered;
 use phalanx_flow::{BackendId, FlowFlags, FlowState, MemberId, Method, Record, Upserted};
-use phalanx_forwarder::{MAX_PICKS, ServiceKey};
+use phalanx_forwarder::{Counted, MAX_PICKS, ServiceKey};
 use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Ranking};
 
@@ -91,13 +91,10 @@ impl Control {
         }
         let table = self.planner.rows.current();
         for record in records {
-            let is_open =
-                record.state.is_live() && !record.is_dormant() && !record.flags.has(FlowFlags::EVICTED);
-            if is_open
-                && let Some(service) = self.planner.service_of(&record.key)
+            if let Some(service) = self.planner.service_of(&record.key)
                 && let Some(picks) = self.picks.services.get_mut(&service.key())
                 && owner(&*table, record) == Some(self.settings.local)
-                && !self.planner.predates_recovery(record)
+                && Counted::Load.includes(record, self.planner.recovered_at(record))
             {
                 *picks.next_counts.entry(record.backend).or_default() += 1;
             }

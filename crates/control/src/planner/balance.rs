@@ -137,12 +137,10 @@ impl Planner {
         ended.count() > 0
     }
 
-    /// Whether the record is older than its backend's last recovery. That backend has probably restarted, and no member
-    /// sees the RSTs with which it ends such connections.
-    pub(crate) fn predates_recovery(&self, record: &Record) -> bool {
-        let plan = self.services.of(&record.key).map(|(_, plan)| plan);
-        plan.and_then(|plan| plan.balance.recovered_at.get(&record.backend))
-            .is_some_and(|at| record.created_at < *at)
+    /// The timestamp of the last recovery of the record's backend, for [`phalanx_forwarder::FlowClass`].
+    pub(crate) fn recovered_at(&self, record: &Record) -> Option<u64> {
+        let (_, plan) = self.services.of(&record.key)?;
+        plan.balance.recovered_at.get(&record.backend).copied()
     }
 
     /// The positions of the services with `affinity_timeout`, by their VIP and the length of the client's prefix.

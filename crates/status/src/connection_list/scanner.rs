@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{MemberId, Record};
-use phalanx_forwarder::{BackendKey, ScanCursor};
+use phalanx_forwarder::{BackendKey, FlowClass, ScanCursor};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Details, FirstConnections, Grouping, Identity, Selection, Share, Tally, connection_state};
@@ -181,7 +181,7 @@ impl Search {
         let is_ours = Predecessors::of(local, holders).is_some_and(|others| others.are_among(&self.absent));
         let holders = holders.map(|holder| holder.map(|id| id.0));
         if is_ours
-            && !record.is_dormant()
+            && FlowClass::of(record, None) != FlowClass::Dormant
             && self.selection.owner.is_none_or(|owner| holders[0] == Some(owner))
         {
             let (backend, state) = (BackendKey::of(&record.backend), connection_state(record.state));

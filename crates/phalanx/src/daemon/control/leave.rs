@@ -9,7 +9,7 @@ use phalanx_advertise::{Advertisements, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec, counted};
 use phalanx_control::Control;
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
-use phalanx_forwarder::{Forwarder, RowSet};
+use phalanx_forwarder::{Counted, Forwarder, RowSet};
 
 use crate::daemon::operator_request::Reply;
 use crate::daemon::policy::leave::has_successor;
@@ -61,9 +61,10 @@ impl Leave {
         }
         let replicator = core.replicator();
         let all = !has_successor(core.view(), file.member.id) || !file.cluster.replication;
-        let (mut held, mut unreplicated) = (0, 0);
+        let mut held = 0;
+        let mut unreplicated = 0;
         forwarder.visit(&RowSet::All, &mut |record| {
-            if record.is_active() {
+            if Counted::Established.includes(record, None) {
                 held += 1;
                 let is_unreachable = self.abandoned_vips.contains(&record.key.destination_address());
                 unreplicated += u64::from(all || is_unreachable || replicator.is_unprotected(&record.key));

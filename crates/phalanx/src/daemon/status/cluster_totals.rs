@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::{Freshness, Rates};
 use phalanx_flow::MemberId;
-use phalanx_forwarder::RowSet;
+use phalanx_forwarder::{FlowClass, RowSet};
 use phalanx_status::{Census, ClusterTrend, FlowCounts, Report};
 
 use super::Source;
@@ -51,7 +51,7 @@ impl Source {
         let (mut flows, mut counts) = (BackendFlows::new(), FlowCounts::default());
         let services = service_directory(&status);
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            if record.is_dormant() {
+            if FlowClass::of(record, None) == FlowClass::Dormant {
                 return;
             }
             let service = services.key_of(record);

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use phalanx_config::{Config, Placement, ServiceSpec};
+use phalanx_config::{Config, EffectiveServices, Placement};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::HealthTable;
@@ -71,7 +71,7 @@ struct State {
     evaluator: Evaluator,
     backends: BackendMonitor,
     /// The services that [`Inputs::services`] was computed from.
-    services: Arc<Vec<ServiceSpec>>,
+    services: EffectiveServices,
     unready_since: Option<Instant>,
     lacks_offers_since: Option<Instant>,
     /// The peers whose offers (lists of VIPs that they can advertise) are being fetched.
@@ -90,7 +90,7 @@ impl Advertiser {
     /// Creates the advertiser of a member that has not joined yet. `digest` is as for [`Self::set_services`].
     pub fn new(
         config: &Config,
-        services: &[ServiceSpec],
+        services: &EffectiveServices,
         digest: Digest,
         readiness: Arc<Readiness>,
         reporter: Reporter,
@@ -114,7 +114,7 @@ impl Advertiser {
             inputs,
             evaluator,
             backends: BackendMonitor::default(),
-            services: Arc::default(),
+            services: EffectiveServices::default(),
             unready_since: None,
             lacks_offers_since: None,
             fetching: BTreeSet::new(),
@@ -159,19 +159,19 @@ impl Advertiser {
         self.current()
     }
 
-    /// Sets the services, with overrides applied, and reads the state of their backends. `digest` is the value of
+    /// Sets the services, and reads the state of their backends. `digest` is the value of
     /// [`phalanx_membership::Metadata::backends`] for the same services.
     pub fn set_services(
         &self,
         now: Instant,
-        services: &Arc<Vec<ServiceSpec>>,
+        services: &EffectiveServices,
         digest: Digest,
         health: &HealthTable,
     ) {
         self.change(|state| {
             let mut changed = replace(&mut state.inputs.backends_digest, digest);
-            if !Arc::ptr_eq(&state.services, services) {
-                state.services = Arc::clone(services);
+            if !state.services.ptr_eq(services) {
+                state.services = services.clone();
                 changed |= replace(&mut state.inputs.services, service_digests(services));
                 changed |= replace(&mut state.inputs.gateways, gateways(services));
                 changed |= replace(&mut state.inputs.sources, sources(services));
@@ -320,9 +320,9 @@ impl Advertiser {
     }
 
     /// Returns the services whose connections must be counted, and all services.
-    pub(crate) fn watched(&self) -> (Watched, Arc<Vec<ServiceSpec>>) {
+    pub(crate) fn watched(&self) -> (Watched, EffectiveServices) {
         let state = lock(&self.state);
-        (state.backends.watched.clone(), Arc::clone(&state.services))
+        (state.backends.watched.clone(), state.services.clone())
     }
 
     pub(crate) fn set_open_connections(&self, open: BTreeMap<ServiceKey, bool>) {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::{BgpPeering, ChangeLevel};
 use phalanx_bgp::Families;
-use phalanx_config::{BgpPeer, Config, Labels, RouteAttributes, ServiceSpec};
+use phalanx_config::{BgpPeer, Config, EffectiveServices, Labels, RouteAttributes};
 use phalanx_flow::MemberId;
 use phalanx_host::Routers;
 use phalanx_status::{Code, EventKind, Problems, Readiness, Reporter, Severity, Subject, condition, lock};
@@ -131,7 +131,7 @@ impl BgpSpeaker {
 
     /// Applies the file, the labels of the member's Node and the services' attributes. Only peers whose session settings
     /// have changed are reset.
-    pub fn configure(&self, config: &Config, labels: &Labels, services: &[ServiceSpec]) {
+    pub fn configure(&self, config: &Config, labels: &Labels, services: &EffectiveServices) {
         let mut speaker = lock(&self.0);
         let was_running = speaker.runtime.is_some();
         speaker.settings = config.bgp.as_ref().map(|bgp| {

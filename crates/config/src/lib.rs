@@ -55,6 +55,7 @@ pub use model::definition::{
     ServiceDefinition, ServiceDefinitions, ServicePorts, StatusList, StatusRange,
 };
 pub use model::dns_query::{DnsQuery, RecordType};
+pub use model::effective_services::EffectiveServices;
 pub use model::exchange::{BytePattern, Exchange, ExpectedReply, Payload};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;

@@ -7,6 +7,7 @@ pub(crate) mod claims;
 pub(crate) mod definition;
 pub(crate) mod dns_query;
 pub(crate) mod effective_config;
+pub(crate) mod effective_services;
 pub(crate) mod exchange;
 pub(crate) mod expected_response;
 pub(crate) mod forwarder_limits;

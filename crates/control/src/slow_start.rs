@@ -13,7 +13,7 @@ use phalanx_forwarder::ServiceKey;
 const STEPS: [u32; 5] = [1, 3, 5, 7, 9];
 
 /// The usable backends of the services that have the setting.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct SlowStart {
     /// Each backend with the beginning of its ramp, while that lasts.
     usable: HashMap<ServiceKey, HashMap<BackendId, Option<Instant>>>,

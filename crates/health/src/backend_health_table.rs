@@ -6,7 +6,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 use super::usable_backends::{Candidate, Fallback, Usable, usable_backends};
-use super::{Health, HealthDriver};
+use super::{CheckResults, Health};
 
 /// The health of every checked backend, and the services that fail open, refuse or use spares. In the default table nothing
 /// is checked.
@@ -48,7 +48,7 @@ impl HealthTable {
 
     /// Adds which backends are wavering, for [`Usable::may_evict`]. `checks` must have the latest results.
     #[must_use]
-    pub fn with_wavering(mut self, checks: &HealthDriver) -> Self {
+    pub fn with_wavering(mut self, checks: &dyn CheckResults) -> Self {
         for (service, backends) in &self.backends {
             if backends.values().any(|health| *health == Health::Unhealthy) {
                 let wavering =
@@ -60,7 +60,7 @@ impl HealthTable {
     }
 
     /// Returns true if a backend has stopped wavering without a change of its health, so that this table is outdated.
-    pub fn has_settled(&self, checks: &HealthDriver) -> bool {
+    pub fn has_settled(&self, checks: &dyn CheckResults) -> bool {
         self.wavering.iter().any(|&(service, backend)| {
             self.get(service, backend).is_some_and(|health| checks.confirms(service, backend, health))
         })

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
+use phalanx_config::EffectiveServices;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
@@ -11,6 +12,22 @@ use super::check_failure::CheckFailure;
 use super::failure_diagnosis::{self, OwnAddress, Symptom};
 use super::state_machine::{Event, Thresholds, Tracker};
 use super::{Health, lock};
+
+/// The latest results of a member's checks, from which it selects its backends.
+pub trait CheckResults {
+    /// Returns the health of each checked backend. Of two entries for one backend, the later one applies.
+    fn health(&self) -> Vec<(ServiceKey, BackendId, Health)>;
+
+    /// Returns what [`Self::health`] would after a reload with `services`. It changes no check.
+    fn health_after_reload(
+        &self,
+        services: &EffectiveServices,
+        is_joining: bool,
+    ) -> Vec<(ServiceKey, BackendId, Health)>;
+
+    /// Returns true if a backend still has this health, and is not [wavering](BackendCheck::is_wavering).
+    fn confirms(&self, service: ServiceKey, backend: BackendId, health: Health) -> bool;
+}
 
 /// A backend's health changed.
 #[derive(Clone, Debug, PartialEq, Eq)]

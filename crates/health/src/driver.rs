@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use phalanx_config::{CheckKey, CheckTarget, ServiceSpec};
+use phalanx_config::{CheckKey, CheckTarget, EffectiveServices, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::Problems;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::check_results::{BackendCheck, HealthChange, HealthStatusHandle};
+use super::check_results::{BackendCheck, CheckResults, HealthChange, HealthStatusHandle};
 use super::check_task::{FIRST_CHECK_WITHIN, LastSendError, Subscriber, Subscribers, Task};
 use super::check_thread::CheckThread;
 use super::local_error::LocalErrorReporter;
@@ -107,7 +107,7 @@ impl HealthDriver {
     /// Local problems that prevent checks are reported in `problems`.
     pub fn start(
         address: IpAddr,
-        services: &[ServiceSpec],
+        services: &EffectiveServices,
         sender: Arc<dyn ProbeSender>,
         changes: mpsc::UnboundedSender<HealthChange>,
         problems: Problems,
@@ -141,42 +141,13 @@ impl HealthDriver {
     }
 
     /// Applies a new configuration. Unchanged checks keep running. After an error nothing has changed.
-    pub fn reload(&mut self, services: &[ServiceSpec]) -> Result<(), HealthError> {
+    pub fn reload(&mut self, services: &EffectiveServices) -> Result<(), HealthError> {
         self.apply(services, false)
-    }
-
-    /// Returns the health that each checked backend would have after [`Self::reload`].
-    pub fn health_after_reload(&self, services: &[ServiceSpec]) -> Vec<(ServiceKey, BackendId, Health)> {
-        let health = |target: Target| (target.id.0, target.id.1, self.status_after_reload(&target).health());
-        targets(services, self.address)
-            .map(health)
-            .chain(self.reports(&reported::servers(services)).iter().map(entry))
-            .collect()
-    }
-
-    /// Returns the health of each checked backend. Of two entries for one backend, the later one applies.
-    pub fn health(&self) -> impl Iterator<Item = (ServiceKey, BackendId, Health)> {
-        self.tracked
-            .iter()
-            .map(|(id, tracked)| (id.0, id.1, lock(&tracked.status).health()))
-            .chain(self.reports(&self.servers).into_iter().map(|check| entry(&check)))
     }
 
     /// Returns the result of this member's own check of a backend.
     pub fn own_result(&self, service: ServiceKey, backend: BackendId) -> Option<BackendCheck> {
         self.tracked.get(&(service, backend)).map(|tracked| lock(&tracked.status).clone())
-    }
-
-    /// Returns true if a backend still has this health, and is not [wavering](BackendCheck::is_wavering).
-    pub(crate) fn confirms(&self, service: ServiceKey, backend: BackendId, health: Health) -> bool {
-        let id = (service, backend);
-        if let Some(report) = self.reported.report(&id).filter(|_| self.servers.contains(&id)) {
-            return report.health == health && !report.is_wavering;
-        }
-        self.tracked.get(&id).is_some_and(|tracked| {
-            let status = lock(&tracked.status);
-            status.health() == health && !status.is_wavering()
-        })
     }
 
     /// Replaces the health of the members' servers that this member does not check. Returns the changes.
@@ -215,7 +186,7 @@ impl HealthDriver {
     }
 
     /// Does the part of [`Self::reload`] that can fail, without changing any check.
-    pub fn prepare(&mut self, services: &[ServiceSpec]) -> Result<(), HealthError> {
+    pub fn prepare(&mut self, services: &EffectiveServices) -> Result<(), HealthError> {
         if self.thread.is_none() && targets(services, self.address).next().is_some() {
             let sockets = tap::open().map_err(HealthError::Sockets)?;
             self.thread =
@@ -234,7 +205,7 @@ impl HealthDriver {
         self.board.clone()
     }
 
-    fn apply(&mut self, services: &[ServiceSpec], is_start: bool) -> Result<(), HealthError> {
+    fn apply(&mut self, services: &EffectiveServices, is_start: bool) -> Result<(), HealthError> {
         self.prepare(services)?;
         let (mut tracked, mut board) = (HashMap::new(), Vec::new());
         let mut checks: HashMap<Arc<CheckKey>, Vec<Subscriber>> = HashMap::new();
@@ -244,7 +215,7 @@ impl HealthDriver {
                 _ if is_start => {
                     Arc::new(Mutex::new(BackendCheck::new(target.id.0, target.id.1, Tracker::AT_START)))
                 }
-                _ => Arc::new(Mutex::new(self.status_after_reload(&target))),
+                _ => Arc::new(Mutex::new(self.status_after_reload(&target, self.is_joining))),
             };
             let running = self.running.get_key_value(&target.key).map(|(key, _)| Arc::clone(key));
             let check = checks.entry(running.unwrap_or_else(|| Arc::new(target.key)));
@@ -287,12 +258,12 @@ impl HealthDriver {
     }
 
     /// Returns the state with which a reload starts `target`. A backend that was checked before keeps its counters.
-    fn status_after_reload(&self, target: &Target) -> BackendCheck {
+    fn status_after_reload(&self, target: &Target, is_joining: bool) -> BackendCheck {
         let Some(tracked) = self.tracked.get(&target.id) else {
             let (service, backend) = target.id;
             let was_unchecked =
                 self.unchecked.get(&service).is_some_and(|ids| ids.binary_search(&backend).is_ok());
-            let tracker = match (self.is_joining, was_unchecked) {
+            let tracker = match (is_joining, was_unchecked) {
                 (true, _) => Tracker::AT_START,
                 (false, true) => Tracker::IN_USE,
                 (false, false) => Tracker::ADDED,
@@ -357,6 +328,38 @@ impl HealthDriver {
             local_errors: Arc::clone(&self.local_errors),
             send_error,
         }
+    }
+}
+
+impl CheckResults for HealthDriver {
+    fn health(&self) -> Vec<(ServiceKey, BackendId, Health)> {
+        let own = self.tracked.iter().map(|(id, tracked)| (id.0, id.1, lock(&tracked.status).health()));
+        own.chain(self.reports(&self.servers).iter().map(entry)).collect()
+    }
+
+    fn health_after_reload(
+        &self,
+        services: &EffectiveServices,
+        is_joining: bool,
+    ) -> Vec<(ServiceKey, BackendId, Health)> {
+        let health = |target: Target| {
+            (target.id.0, target.id.1, self.status_after_reload(&target, is_joining).health())
+        };
+        targets(services, self.address)
+            .map(health)
+            .chain(self.reports(&reported::servers(services)).iter().map(entry))
+            .collect()
+    }
+
+    fn confirms(&self, service: ServiceKey, backend: BackendId, health: Health) -> bool {
+        let id = (service, backend);
+        if let Some(report) = self.reported.report(&id).filter(|_| self.servers.contains(&id)) {
+            return report.health == health && !report.is_wavering;
+        }
+        self.tracked.get(&id).is_some_and(|tracked| {
+            let status = lock(&tracked.status);
+            status.health() == health && !status.is_wavering()
+        })
     }
 }
 

@@ -55,7 +55,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use backend_health_table::HealthTable;
 pub use change_user::execute_script_if_asked;
-pub use check_results::{BackendCheck, HealthChange, HealthStatusHandle};
+pub use check_results::{BackendCheck, CheckResults, HealthChange, HealthStatusHandle};
 pub use driver::{HealthDriver, HealthError};
 pub use failure_diagnosis::silent_vip_causes;
 pub use reported::Report;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_config::ServiceSpec;
+use phalanx_config::EffectiveServices;
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::MemberId;
 
@@ -16,7 +16,7 @@ pub struct Effective {
     /// The values without overrides.
     pub configured: Arc<Configured>,
     /// The services, in the order of [`Configured::services`].
-    pub services: Arc<Vec<ServiceSpec>>,
+    pub services: EffectiveServices,
     /// The member's weight.
     pub weight: u32,
 }
@@ -32,7 +32,7 @@ impl Effective {
         lost: &[IpAddr],
     ) -> Self {
         Self {
-            services: configured.effective(overrides, now, lost),
+            services: EffectiveServices::new(configured.effective(overrides, now, lost)),
             weight: if overrides.is_site_drained(now, &configured.site) {
                 0
             } else {

@@ -51,16 +51,8 @@ pub struct CatalogHandle {
 }
 
 impl CatalogHandle {
-    /// The summary that this member gossips. A member joins only once it has caught up with Kubernetes too.
-    pub fn summary_with(&self, configured: &Configured) -> CatalogSummary {
-        let summary = self.summary();
-        CatalogSummary {
-            has_caught_up: summary.has_caught_up && !configured.kubernetes.is_provisional,
-            ..summary
-        }
-    }
-
-    fn summary(&self) -> CatalogSummary {
+    /// The state of the catalog that this member gossips.
+    pub fn summary(&self) -> CatalogSummary {
         self.published.borrow().summary
     }
 

@@ -194,7 +194,11 @@ fn start_checks(
     link: Arc<dyn ProbeSender>,
     changes: mpsc::UnboundedSender<HealthChange>,
 ) -> Result<HealthDriver, HealthError> {
-    HealthDriver::start(config.member.address, &config.services, link, changes, Problems::default())
+    HealthDriver::start(config.member.address, &effective(config), link, changes, Problems::default())
+}
+
+fn effective(config: &Config) -> phalanx_config::EffectiveServices {
+    phalanx_config::EffectiveServices::new(config.services.clone())
 }
 
 fn is_healthy(check: &BackendCheck) -> bool {
@@ -230,7 +234,7 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
         assert_eq!((change.backend.ip(), change.after), (ip("10.0.0.2"), Health::Healthy), "{change:?}");
 
         // A reload with a different check keeps the backend in use, and forgets removed backends.
-        driver.reload(&config(&["10.0.0.2"], "kind = \"tcp\"").services).expect("reload");
+        driver.reload(&effective(&config(&["10.0.0.2"], "kind = \"tcp\""))).expect("reload");
         let statuses = driver.statuses();
         assert_eq!(statuses.len(), 1);
         assert_eq!(statuses[0].health(), Health::Unknown { in_use: true });
@@ -283,7 +287,9 @@ fn udp_service_is_checked_on_a_tcp_port() {
         .expect("start");
         until(|| driver.statuses()[0].good >= 2).await;
         // No server listens on port 81.
-        driver.reload(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81").services).expect("reload");
+        driver
+            .reload(&effective(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81")))
+            .expect("reload");
         until(|| driver.statuses()[0].last_bad.contains("refused")).await;
     });
 }
@@ -355,7 +361,7 @@ fn https_check_sends_sni() {
         let config = |host: &str| config(&["10.0.0.2"], &kind(host));
         let mut driver = start_checks(&config("www.example.org"), link("10.0.0.2"), sender).expect("start");
         until(|| driver.statuses()[0].good >= 2).await;
-        driver.reload(&config("other.example.org").services).expect("reload");
+        driver.reload(&effective(&config("other.example.org"))).expect("reload");
         until(|| driver.statuses()[0].last_bad == "status 404 instead of 200").await;
     });
 }

@@ -68,7 +68,11 @@ impl ServiceSpec {
             (Release::V0_4, self.eject_for.is_some(), "eject_for"),
             (Release::V0_4, !self.bgp.is_empty(), "[service.bgp]"),
             (Release::V0_4, self.has_manual_recovery(), "on_recovery = \"manual\""),
-            (Release::V0_4, self.checks().any(|check| check.retry_interval != check.interval), "retry_interval"),
+            (
+                Release::V0_4,
+                self.checks().any(|check| check.retry_interval != check.interval),
+                "retry_interval",
+            ),
             (Release::V0_5, self.source.is_some(), "source NAT"),
             (Release::V0_5, self.is_primary_only(), "primary_only"),
             (Release::V0_5, self.resets_on_move(), "on_move = \"reset\""),

@@ -21,7 +21,7 @@ fn start() -> HealthDriver {
     let file = small("");
     HealthDriver::start(
         file.member.address,
-        &file.services,
+        &EffectiveServices::new(file.services),
         Arc::new(Nowhere),
         mpsc::unbounded_channel().0,
         Problems::default(),
@@ -33,9 +33,10 @@ fn start() -> HealthDriver {
 fn reload(driver: &mut HealthDriver, config: &Config) -> Vec<Health> {
     // With a thread in place, `prepare` opens no packet socket, which would need privileges.
     driver.thread.get_or_insert_with(CheckThread::current);
+    let services = EffectiveServices::new(config.services.clone());
     let predicted: Vec<Health> =
-        driver.health_after_reload(&config.services).into_iter().map(|(.., health)| health).collect();
-    driver.reload(&config.services).unwrap();
+        driver.health_after_reload(&services, false).into_iter().map(|(.., health)| health).collect();
+    driver.reload(&services).unwrap();
     assert_eq!(driver.statuses().iter().map(BackendCheck::health).collect::<Vec<_>>(), predicted);
     predicted
 }

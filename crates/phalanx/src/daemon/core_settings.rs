@@ -9,12 +9,10 @@ use phalanx_control::PlannerSettings;
 use phalanx_flow::row_table::SiteRule;
 use phalanx_flow::score::{Best, Scoring};
 use phalanx_forwarder::Handoff;
-use phalanx_health::HealthTable;
-use phalanx_membership::{Config as MembershipConfig, Digest, KeyRing, Metadata};
+use phalanx_membership::{Config as MembershipConfig, KeyRing};
 use phalanx_replication::Policy;
-use phalanx_services::Effective;
 
-use super::peers::Identity;
+use super::reconcile::Desired;
 use super::restart_checkpoint::Resumed;
 
 pub(super) fn control(config: &Config) -> phalanx_control::Settings {
@@ -76,34 +74,9 @@ pub(super) fn planner(config: &Config, keys: &KeyRing) -> PlannerSettings {
     }
 }
 
-pub(super) fn metadata(config: &Config, effective: &Effective, identity: &Identity) -> Metadata {
-    Metadata {
-        weight: effective.weight,
-        site: config.member.site.clone(),
-        admin_address: (!config.admin.listen.ip().is_loopback()).then_some(config.admin.listen),
-        transfer_address: Some(config.transfer_address()),
-        fingerprint: identity.fingerprint(),
-        cache: config.member.cache == CacheMode::All,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        backends: Digest(effective.configured.backends_digest),
-        flows: 0,
-        unprotected: 0,
-        answers: None,
-        offer: Some(phalanx_advertise::Offer::default().summary()),
-        catalog: None,
-        nat_replies: None,
-        has_young_flows: !config.cluster.replicate_after.is_zero(),
-        name: config.member.name.clone(),
-    }
-}
-
-pub(super) fn membership(
-    config: &Config,
-    effective: &Effective,
-    keys: KeyRing,
-    metadata: Metadata,
-    resumed: Option<Resumed>,
-) -> MembershipConfig {
+pub(super) fn membership(desired: &Desired, resumed: Option<Resumed>) -> MembershipConfig {
+    let configuration = desired.configuration();
+    let config = configuration.file();
     let now_us =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     MembershipConfig {
@@ -114,8 +87,8 @@ pub(super) fn membership(
         cluster: config.cluster.name.clone(),
         seeds: config.member.seeds.iter().map(|seed| seed.address).collect(),
         timing: config.cluster.profile.timing(),
-        metadata,
-        shared: config.shared_settings(&effective.services),
+        metadata: desired.metadata.clone(),
+        shared: configuration.shared_settings.clone(),
         bootstrap_wait: match resumed {
             Some(Resumed { alone: true, .. }) => Duration::ZERO,
             // The only Node has nobody to wait for, and the forwarder drops its packets meanwhile.
@@ -123,9 +96,8 @@ pub(super) fn membership(
             _ => config.cluster.bootstrap_wait,
         },
         waits_for_table_memory: true,
-        has_no_services: effective.services.is_empty(),
-        awaits_health_checks: HealthTable::at_start(&effective.services)
-            .awaits_first_results(&effective.services),
-        ..MembershipConfig::new(config.member.id, config.gossip_address(), keys)
+        has_no_services: configuration.configured.services.is_empty(),
+        awaits_health_checks: desired.join_wait,
+        ..MembershipConfig::new(config.member.id, config.gossip_address(), configuration.sources.keys.clone())
     }
 }

@@ -18,9 +18,8 @@ use phalanx_health::{HealthDriver, HealthStatusHandle, ProbeSender};
 use phalanx_host::path_mtu::black_holes::BlackHoleDriver;
 use phalanx_host::pool_blackhole::PoolBlackhole;
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, tc_ingress_monitor};
-use phalanx_membership::{Digest, KeyRing, Metadata};
+use phalanx_membership::Digest;
 use phalanx_replication::Replicator;
-use phalanx_services::Effective;
 use phalanx_status::{Lease, Problems, Readiness};
 use tokio::sync::mpsc;
 
@@ -33,13 +32,13 @@ use super::control::links::Links;
 use super::control::member_servers::MemberServers;
 use super::control::overrides::OverrideDriver;
 use super::control::reachability::Reachability;
-use super::control::rebuild::Rebuilds;
 use super::control::report::Monitors;
 use super::control::withdrawal::Withdrawal;
 use super::control::{ControlDriver, Ended, inboxes};
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
 use super::peers::{Identity, Peers};
+use super::reconcile::Reconciler;
 use super::reloader::Reloader;
 use super::restart_checkpoint::{self, Resumed};
 use super::signals::{self, Termination};
@@ -58,8 +57,8 @@ pub(super) struct Requesters<'a> {
 /// A member whose forwarder runs, and whose other drivers have yet to start.
 pub(super) struct Member {
     pub(super) file: Arc<Config>,
-    pub(super) effective: Effective,
-    pub(super) keys: KeyRing,
+    pub(super) state: Reconciler,
+    pub(super) identity: Identity,
     pub(super) forwarder: Arc<dyn Forwarder>,
     pub(super) resumed: Option<Resumed>,
 }
@@ -73,7 +72,9 @@ impl Member {
         requesters: Requesters<'_>,
         alarm: &Alarm,
     ) -> anyhow::Result<Ended> {
-        let Self { file, effective, keys, forwarder, .. } = &self;
+        let Self { file, state, identity, forwarder, .. } = &self;
+        let effective = state.effective();
+        let keys = &state.desired().configuration().sources.keys;
         let StoredState {
             problems,
             catalog,
@@ -93,14 +94,9 @@ impl Member {
         let _path_mtus = PathMtuDriver::start(file, &next_hops, &path_mtus, &problems);
 
         let (senders, inboxes) = inboxes::channels();
-        let identity = Identity::generate()?;
-        let peers = Peers::start(file.member.id, &identity, file.transfer_address(), senders.peers)?;
-        let metadata = Metadata {
-            catalog: Some(catalog.summary_with(&effective.configured)),
-            ..core_settings::metadata(file, effective, &identity)
-        };
+        let peers = Peers::start(file.member.id, identity, file.transfer_address(), senders.peers)?;
         let lease = Arc::new(Lease::default());
-        let membership = self.start_membership(metadata.clone(), &lease, &problems, senders.membership)?;
+        let membership = self.start_membership(&lease, &problems, senders.membership)?;
         let cookie = keys.cookies().next().unwrap_or_default();
         let servers = MemberServers::start(file, &effective.services, &problems, cookie)?;
         let probes = Arc::new(Probes(Arc::clone(forwarder)));
@@ -114,7 +110,8 @@ impl Member {
         let core = self.core(planner);
 
         let shared = self.shared_state(&core, lease, &problems, checks.board(), routes.clone(), &next_hops);
-        let (advertiser, requests) = (Arc::clone(&shared.advertiser), senders.requests);
+        let advertiser = Arc::clone(&shared.advertiser);
+        let requests = senders.requests;
         let reloader = Reloader::new(Arc::clone(file), requests.clone())?;
         let source = Arc::new(Source::new(
             file,
@@ -164,7 +161,6 @@ impl Member {
             peers: peers.clone(),
             reporter: problems.reporter(),
             problems: problems.clone(),
-            placed: None,
             withdrawal: Withdrawal::default(),
         };
         advertising.set_keys(keys);
@@ -181,15 +177,14 @@ impl Member {
         let control = ControlDriver {
             monitors: Monitors::new(file.member.id, &problems),
             log: EventLog::new(file.member.address, problems.clone()),
-            file: self.file,
-            effective: self.effective,
+            state: self.state,
+            prepared: None,
             core,
             forwarder: self.forwarder,
             next_hops,
             blackhole,
             links: Links::new(peers),
             membership,
-            metadata,
             catalog,
             shared,
             source,
@@ -201,7 +196,6 @@ impl Member {
             },
             backends: Backends::new(checks, &problems),
             servers,
-            rebuilds: Rebuilds::default(),
             reachability,
             advertising,
             nat_replies: NatReplyExchange::default(),
@@ -214,7 +208,6 @@ impl Member {
 
     fn start_membership(
         &self,
-        metadata: Metadata,
         lease: &Arc<Lease>,
         problems: &Problems,
         events: mpsc::UnboundedSender<MembershipEvent>,
@@ -225,8 +218,8 @@ impl Member {
             ForwarderKind::Rawsock => Duration::MAX,
         };
         MembershipDriver::start(
-            core_settings::membership(&self.file, &self.effective, self.keys.clone(), metadata, self.resumed),
-            ClusterProbe::start(&self.file, &self.effective.services, Arc::clone(&self.forwarder))?,
+            core_settings::membership(self.state.desired(), self.resumed),
+            ClusterProbe::start(&self.file, &self.state.effective().services, Arc::clone(&self.forwarder))?,
             Arc::clone(&self.forwarder),
             longest_lease,
             problems.clone(),
@@ -258,8 +251,10 @@ impl Member {
         routes: Option<Routes>,
         next_hops: &NextHopDriver,
     ) -> Arc<DaemonState> {
-        let Self { file, effective, forwarder, .. } = self;
-        let (local, confirm_after) = (file.member.id, file.cluster.profile.timing().confirm_after);
+        let Self { file, state, forwarder, .. } = self;
+        let effective = state.effective();
+        let local = file.member.id;
+        let confirm_after = file.cluster.profile.timing().confirm_after;
         let readiness = Arc::new(Readiness::new(
             local,
             confirm_after,

@@ -19,6 +19,7 @@ mod panics;
 mod peer_rpc;
 pub mod peers;
 mod policy;
+mod reconcile;
 mod reloader;
 mod restart_checkpoint;
 mod signals;
@@ -32,11 +33,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::Config;
 use phalanx_control::Planner;
-use phalanx_health::HealthTable;
 use phalanx_host::drop_after_leave;
-use phalanx_membership::KeyRing;
 use phalanx_services::{KubernetesServices, StateDirectory};
 use phalanx_status::Problems;
 
@@ -46,6 +45,8 @@ pub use self::control::Ended;
 pub use self::forwarder::{detach, pin_directory};
 use self::kubernetes::Kubernetes;
 use self::member::{Member, Requesters};
+use self::peers::Identity;
+use self::reconcile::{Desired, Inputs, OwnState, Reconciler, Sources};
 use self::restart_checkpoint::Resumed;
 use self::signals::Termination;
 pub use self::signals::hold_reloads;
@@ -112,18 +113,18 @@ async fn run_forwarder(
     requesters: Requesters<'_>,
     alarm: &Alarm,
 ) -> anyhow::Result<Ended> {
-    let keys = KeyRing::new(file.cluster.keys.iter().map(|key| key.0).collect())
-        .with_context(|| format!("cluster.key_file {}", file.cluster.key_file.display()))?;
+    let identity = Identity::generate()?;
     let start = |applied, kubernetes| {
-        let effective = stored.effective(&file, applied, kubernetes);
-        let mut planner = first_planner(&file, &effective.services, &keys)?;
-        planner.set_blocks(stored.overrides.blocks(Instant::now()).map(|(block, _)| block).collect());
+        let sources = Sources::new(Arc::clone(&file), applied, kubernetes)?;
+        let own = OwnState::new(identity.fingerprint(), stored.catalog.summary());
+        let inputs = Inputs::new(sources, Arc::new(stored.overrides.clone()), own);
+        let state = Reconciler::new(Instant::now(), inputs);
+        let planner = first_planner(state.desired())?;
         let started = forwarder::start(&file, planner.plan())?;
-        anyhow::Ok((effective, planner, started))
+        anyhow::Ok((state, planner, started))
     };
     let applied = stored.catalog_driver.services();
-    let (effective, mut planner, started) = match start(Arc::clone(&applied), Arc::clone(&stored.kubernetes))
-    {
+    let (state, mut planner, started) = match start(Arc::clone(&applied), Arc::clone(&stored.kubernetes)) {
         // Stored services must not keep the member from starting. Their drivers try again, and report why.
         Err(_) if !applied.is_empty() || !stored.kubernetes.services.is_empty() => {
             let none = KubernetesServices { is_provisional: file.kubernetes.is_some(), ..Default::default() };
@@ -145,7 +146,7 @@ async fn run_forwarder(
         tracing::info!(boot, "resuming from pinned maps");
         phalanx_control::mark_all_stale(&*started.forwarder);
     }
-    let member = Member { file, effective, keys, forwarder: Arc::clone(&started.forwarder), resumed };
+    let member = Member { file, state, identity, forwarder: Arc::clone(&started.forwarder), resumed };
     let ended = member.run(planner, stored, requesters, alarm).await;
     // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
     // running as they did before this start.
@@ -154,17 +155,20 @@ async fn run_forwarder(
 }
 
 /// Creates the planner with the member's first forwarding plan.
-fn first_planner(config: &Config, services: &[ServiceSpec], keys: &KeyRing) -> anyhow::Result<Planner> {
-    let mut planner = Planner::new(core_settings::planner(config, keys)).context("cluster.scoring")?;
-    if config.cluster.handoff_fragment.is_none() {
+fn first_planner(desired: &Desired) -> anyhow::Result<Planner> {
+    let configuration = desired.configuration();
+    let file = configuration.file();
+    let settings = core_settings::planner(file, &configuration.sources.keys);
+    let mut planner = Planner::new(settings).context("cluster.scoring")?;
+    if file.cluster.handoff_fragment.is_none() {
         planner = planner.fragmenting();
     }
-    planner.set_services(&control::backends::planned(config, services));
+    planner.set_services(&control::backends::planned(file, &desired.overlay.effective.services));
+    planner.set_blocks(Arc::clone(&desired.overlay.blocks));
     // The forwarder handles packets as soon as it starts, so its first plan has the backends that need no check.
-    let (now, health) = (Instant::now(), HealthTable::at_start(services));
-    for (index, service) in services.iter().enumerate() {
-        let usable = health.usable_at(config, service, &config.member.site);
-        planner.set_usable(index, &usable, now);
+    let now = Instant::now();
+    for (index, usable) in desired.selection.usable.iter().enumerate() {
+        planner.set_usable(index, usable, now);
     }
     // No flows exist yet, so no slot of the first tables needs to count as remapped.
     planner.expire(now + phalanx_control::planner::REMAPPED);

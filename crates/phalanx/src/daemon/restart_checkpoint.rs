@@ -151,17 +151,22 @@ fn settings_digest(config: &Config) -> u64 {
 mod tests {
     use std::net::Ipv6Addr;
 
+    use phalanx_config::EffectiveServices;
     use phalanx_forwarder::ServiceKey;
     use phalanx_membership::KeyRing;
 
     use super::*;
+    use crate::daemon::control::backends::planned;
+    use crate::daemon::core_settings;
 
     #[test]
     fn nat_reply_table_survives_a_restart_as_far_as_it_fits() {
         let config = phalanx_testkit::config::small("");
         let new_planner = || {
-            super::super::first_planner(&config, &config.services, &KeyRing::new(vec![[7; 32]]).unwrap())
-                .unwrap()
+            let keys = KeyRing::new(vec![[7; 32]]).unwrap();
+            let mut planner = Planner::new(core_settings::planner(&config, &keys)).unwrap();
+            planner.set_services(&planned(&config, &EffectiveServices::new(config.services.clone())));
+            planner
         };
         let (id, mut planner) = (config.member.id.0, new_planner());
         let members = vec![(id, config.member.address, true)];

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Routes};
-use phalanx_config::{BackendSpec, ServiceSpec, counted};
+use phalanx_config::{BackendSpec, EffectiveServices, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{CompletedHandshakes, Control, TableRanking};
 use phalanx_flow::member::Liveness;
@@ -56,7 +56,7 @@ pub struct Status {
     /// The membership view.
     pub view: Arc<View>,
     /// The services, with overrides applied.
-    pub services: Arc<Vec<ServiceSpec>>,
+    pub services: EffectiveServices,
     /// The values of the configuration file and the catalog, without overrides.
     pub configured: Arc<Configured>,
     /// The overrides that operators have set.
@@ -102,7 +102,7 @@ impl Status {
         Self {
             at: now,
             view: Arc::clone(core.view()),
-            services: Arc::clone(&effective.services),
+            services: effective.services.clone(),
             configured: Arc::clone(&effective.configured),
             overrides: Arc::default(),
             health: Arc::default(),

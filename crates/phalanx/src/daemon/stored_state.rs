@@ -1,13 +1,11 @@
 //! Loads what the state directory has, so that a member's first forwarding plan already includes it.
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::Config;
 use phalanx_control::overrides::Overrides;
 use phalanx_services::{
-    CatalogDriver, CatalogHandle, Configured, Effective, EventStore, KubernetesServices, OverrideStore,
-    StateDirectory,
+    CatalogDriver, CatalogHandle, EventStore, KubernetesServices, OverrideStore, StateDirectory,
 };
 use phalanx_status::Problems;
 
@@ -43,16 +41,5 @@ impl StoredState {
             event_store,
             kubernetes: Arc::default(),
         })
-    }
-
-    /// Combines the file with the other sources and the overrides.
-    pub(super) fn effective(
-        &self,
-        file: &Config,
-        applied: Arc<Vec<ServiceSpec>>,
-        kubernetes: Arc<KubernetesServices>,
-    ) -> Effective {
-        let configured = Arc::new(Configured::new(file, applied, kubernetes));
-        Effective::new(configured, file.member.id, &self.overrides, Instant::now(), &[])
     }
 }

@@ -1,27 +1,25 @@
 //! Connects the [`Advertiser`] to the services, gossip and the peers.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
-    Advertisements, Advertiser, BetterServed, BgpSpeaker, Hooks, L2Announcer, Placements, Restriction,
-    Routes, Trackers, without_local_backends,
+    Advertisements, Advertiser, BetterServed, BgpSpeaker, Hooks, L2Announcer, Routes, Trackers,
+    without_local_backends,
 };
-use phalanx_config::{Config, OwnerSite, Placement, ServiceSpec};
-use phalanx_control::overrides::Overrides;
+use phalanx_config::{Config, EffectiveServices, OwnerSite};
 use phalanx_control::self_demotion::SelfDemotion;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_health::HealthTable;
-use phalanx_membership::{Digest, KeyRing, MemberView, Metadata, View};
-use phalanx_services::{Configured, Effective};
+use phalanx_membership::{Digest, KeyRing, View};
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
 use super::withdrawal::Withdrawal;
 use crate::daemon::peer_rpc::{self, Limits};
 use crate::daemon::peers::Peers;
+use crate::daemon::reconcile::{Drains, Overlay, OwnState, Selection};
 
 /// The advertiser, and the drivers that carry out its result.
 pub(crate) struct Advertising {
@@ -36,8 +34,6 @@ pub(crate) struct Advertising {
     pub(crate) peers: Peers,
     pub(crate) problems: Problems,
     pub(crate) reporter: Reporter,
-    /// The services from which the advertiser's placements were computed. Each reload replaces them.
-    pub(crate) placed: Option<Arc<Configured>>,
     pub(crate) withdrawal: Withdrawal,
 }
 
@@ -56,26 +52,20 @@ impl Advertising {
         }
     }
 
+    /// Tells the advertiser and the BGP speaker where and how each VIP may be advertised.
+    pub(super) fn set_placements(&self, overlay: &Overlay) {
+        let configuration = &overlay.configuration;
+        let labels = &configuration.configured.kubernetes.labels;
+        self.advertiser.set_placements(configuration.placements.clone(), configuration.restrictions.clone());
+        self.bgp.configure(configuration.file(), labels, &overlay.effective.services);
+    }
+
     /// Passes the services and their health to the advertiser.
-    pub(super) fn update(
-        &mut self,
-        now: Instant,
-        file: &Config,
-        effective: &Effective,
-        health: &HealthTable,
-        view: &Arc<View>,
-    ) {
-        if self.placed.as_ref().is_none_or(|placed| !Arc::ptr_eq(placed, &effective.configured)) {
-            let configured = self.placed.insert(Arc::clone(&effective.configured));
-            self.advertiser.set_placements(placements(file, configured), restrictions(file, configured));
-            self.bgp.configure(file, &effective.configured.kubernetes.labels, &effective.services);
-        }
-        self.advertiser.set_services(
-            now,
-            &effective.services,
-            Digest(effective.configured.backends_digest),
-            health,
-        );
+    pub(super) fn update(&mut self, now: Instant, selection: &Selection, view: &Arc<View>) {
+        let file = selection.overlay.configuration.file();
+        let effective = &selection.overlay.effective;
+        let digest = Digest(effective.configured.backends_digest);
+        self.advertiser.set_services(now, &effective.services, digest, &selection.health);
         self.hooks.set(&file.hooks);
         self.trackers.set(&file.trackers);
         self.advertiser.set_enabled(file.member.advertise);
@@ -85,33 +75,25 @@ impl Advertising {
         }
     }
 
-    /// Updates `metadata` with the list of VIPs that this member can advertise. Returns true if it has changed.
-    pub(super) fn write_offer(&self, metadata: &mut Metadata) -> bool {
-        let current = self.advertiser.current();
+    /// Copies to `own` what this member's metadata says about its advertising.
+    pub(super) fn read_own_state(&self, now: Instant, current: &Advertisements, own: &mut OwnState) {
         let offer = current.offer();
-        let has_changed = metadata.offer.is_none_or(|published| published.serial != offer.serial());
-        if has_changed {
-            metadata.offer = Some(offer.summary());
-            metadata.answers = offer.exceptions();
+        if own.offer.serial != offer.serial() {
+            own.offer = offer.summary();
+            own.answers = offer.exceptions();
         }
-        has_changed
-    }
-
-    /// Returns the peer to which this member leaves its flows, because that one has the better view of Kubernetes.
-    pub(super) fn deferred_to<'a>(&self, view: &'a View) -> Option<&'a MemberView> {
-        view.get(MemberId(self.advertiser.current().own_standing()?.deference?.to))
+        own.defers_to = current.own_standing().and_then(|standing| Some(MemberId(standing.deference?.to)));
+        own.is_withdrawing = self.withdrawal.is_pending(now);
     }
 
     /// Gives the VIPs up while this member is drained, and also withdraws the routes while its site is.
-    pub(super) fn follow_drains(&mut self, now: Instant, file: &Config, overrides: &Overrides) {
-        let is_site_drained = overrides.is_site_drained(now, &file.member.site);
-        // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
-        self.advertiser.set_drained(is_site_drained || overrides.weight_of(now, file.member.id, 1) == 0);
-        if is_site_drained {
+    pub(super) fn set_drains(&mut self, now: Instant, drains: Drains) {
+        self.advertiser.set_drained(drains.site || drains.member);
+        if drains.site {
             self.withdrawal.begin(now, &self.advertiser);
         }
-        self.advertiser.set_site_drained(is_site_drained);
-        if !is_site_drained {
+        self.advertiser.set_site_drained(drains.site);
+        if !drains.site {
             self.withdrawal.cancel(&self.advertiser);
         }
     }
@@ -125,7 +107,7 @@ impl Advertising {
     pub(super) fn compare_backends(
         &self,
         file: &Config,
-        services: &[ServiceSpec],
+        services: &EffectiveServices,
         health: &HealthTable,
         view: &View,
         demotion: &SelfDemotion,
@@ -191,50 +173,4 @@ impl Advertising {
             });
         }
     }
-}
-
-fn placements(file: &Config, configured: &Configured) -> Placements {
-    let vips = configured.kubernetes_services().iter().map(|service| service.address);
-    let placement = |vip| {
-        if configured.kubernetes.is_network_unavailable {
-            Placement::Barred("the node has the condition NetworkUnavailable".to_owned())
-        } else {
-            file.placement(vip, &configured.kubernetes.labels)
-        }
-    };
-    let mut placements: Placements = vips.map(|vip| (vip, placement(vip))).collect();
-    for service in configured.outside_kubernetes() {
-        placements.remove(&service.address);
-    }
-    for service in configured.outside_kubernetes() {
-        if let Some(interface) = &service.interface {
-            placements.insert(service.address, Placement::Interfaces(vec![interface.clone()]));
-        }
-    }
-    // One service must not withdraw the VIP of another.
-    let (here, elsewhere): (Vec<_>, Vec<_>) =
-        configured.services.iter().partition(|service| service.is_at(&file.member.site));
-    for service in
-        elsewhere.iter().filter(|service| here.iter().all(|other| other.address != service.address))
-    {
-        let why = format!("service {} is only for these sites: {}", service.name, service.sites.join(", "));
-        placements.insert(service.address, Placement::Barred(why));
-    }
-    placements
-}
-
-fn restrictions(file: &Config, configured: &Configured) -> BTreeMap<IpAddr, Restriction> {
-    let mut restrictions = BTreeMap::new();
-    for vip in configured.kubernetes_services().iter().map(|service| service.address) {
-        let pool = file.kubernetes.as_ref().and_then(|kubernetes| kubernetes.pool_of(vip));
-        restrictions.entry(vip).or_insert_with(|| Restriction {
-            methods: pool.map(|pool| pool.advertise).unwrap_or_default(),
-            peers: pool.map(|pool| pool.peers.clone()).unwrap_or_default(),
-            lacks_endpoints: configured.kubernetes.without_endpoints.contains(&vip),
-        });
-    }
-    for service in configured.outside_kubernetes() {
-        restrictions.entry(service.address).and_modify(|restriction| restriction.lacks_endpoints = false);
-    }
-    restrictions
 }

@@ -1,20 +1,18 @@
-//! Selects the backends that take new flows, by configuration and health.
+//! Runs the health checks, and puts each selection of backends in force.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_config::{Active, Balance, Config, OwnerSite, ServiceSpec};
+use phalanx_config::{Active, Balance, Config, EffectiveServices, OwnerSite, ServiceSpec};
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
-use phalanx_control::slow_start::SlowStart;
 use phalanx_control::{Control, Service};
 use phalanx_flow::BackendId;
-use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_forwarder::{BackendKey, ServiceKey, ServiceSettings};
 use phalanx_health::{
-    BackendCheck, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
+    BackendCheck, CheckResults, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
 };
 use phalanx_services::Effective;
 use phalanx_status::Problems;
@@ -23,28 +21,12 @@ use super::peer_results::PeerResults;
 use super::resets::Resets;
 use crate::daemon::policy::pins::unpinned;
 use crate::daemon::policy::status_problems::shared_hosts;
+use crate::daemon::reconcile::Selection;
 
 mod report;
 
-/// The backends for new flows at one time, with one list per service.
-pub(super) struct Selection {
-    health: HealthTable,
-    pub(super) usable: Vec<Vec<RankedBackend>>,
-    /// The lists of each site. See [`phalanx_control::Control::set_usable_by_site`].
-    pub(super) by_site: Vec<Vec<Vec<RankedBackend>>>,
-}
-
-impl Selection {
-    fn new(config: &Config, services: &[ServiceSpec], health: HealthTable) -> Self {
-        let at = |site: &String| services.iter().map(|one| health.usable_at(config, one, site)).collect();
-        let has_preference = services.iter().any(|service| prefers_site(config, service));
-        let by_site = config.cluster.sites.iter().filter(|_| has_preference).map(at).collect();
-        Self { usable: at(&config.member.site), by_site, health }
-    }
-}
-
-/// Converts the configured services to the representation that `phalanx_control` uses.
-pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service> {
+/// Converts the services to the representation that `phalanx_control` uses.
+pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Service> {
     let service = |service: &ServiceSpec| Service {
         settings: ServiceSettings {
             address: service.address,
@@ -81,7 +63,6 @@ pub(crate) fn planned(config: &Config, services: &[ServiceSpec]) -> Vec<Service>
 pub(crate) struct Backends {
     pub(super) resets: Resets,
     pub(super) peer_results: PeerResults,
-    pub(super) slow_start: SlowStart,
     checks: HealthDriver,
     health: Arc<HealthTable>,
     /// A backend in use has passed its first check, which `health` does not show yet.
@@ -93,15 +74,13 @@ pub(crate) struct Backends {
 
 impl Backends {
     pub(crate) fn new(checks: HealthDriver, problems: &Problems) -> Self {
-        let (resets, peer_results, health, unreported) = Default::default();
         Self {
-            resets,
-            peer_results,
-            slow_start: SlowStart::default(),
+            resets: Resets::default(),
+            peer_results: PeerResults::default(),
             checks,
-            health,
+            health: Arc::default(),
             has_deferred_changes: false,
-            unreported,
+            unreported: Vec::new(),
             report: report::Report::new(problems),
         }
     }
@@ -109,6 +88,11 @@ impl Backends {
     /// The health that is in force.
     pub(super) const fn health(&self) -> &Arc<HealthTable> {
         &self.health
+    }
+
+    /// The latest results, for a selection.
+    pub(super) fn checks(&self) -> &dyn CheckResults {
+        &self.checks
     }
 
     /// The latest results of the checks.
@@ -132,7 +116,7 @@ impl Backends {
         self.has_deferred_changes || self.health.has_settled(&self.checks)
     }
 
-    /// Notes that a rebuild was requested, which will include the deferred changes.
+    /// Notes that a rebuild has begun, which includes the deferred changes.
     pub(super) const fn forget_deferred_changes(&mut self) {
         self.has_deferred_changes = false;
     }
@@ -191,47 +175,13 @@ impl Backends {
         self.report.handle_timeout(now);
     }
 
-    /// Selects the backends by the latest results.
-    pub(super) fn select(&mut self, file: &Config, services: &[ServiceSpec], is_joining: bool) -> Selection {
-        let health = self.health.next(services, self.checks.health());
-        self.select_by(health, file, services, is_joining)
+    /// Does the part of [`Self::reload_checks`] that can fail. It changes no check.
+    pub(super) fn prepare_checks(&mut self, services: &EffectiveServices) -> Result<(), HealthError> {
+        self.checks.prepare(services)
     }
 
-    fn select_by(
-        &mut self,
-        health: HealthTable,
-        file: &Config,
-        services: &[ServiceSpec],
-        is_joining: bool,
-    ) -> Selection {
-        let mut selection = Selection::new(file, services, health.with_wavering(&self.checks));
-        let lists = services.iter().zip(&mut selection.usable);
-        let lists = lists.map(|(service, usable)| {
-            // Backends that are used only for lack of a healthy one are as cold as any when they pass their checks.
-            let has_passed = |one: &RankedBackend| {
-                selection.health.get(service.key(), one.id).is_none_or(Health::is_usable)
-            };
-            let usable = if usable.iter().any(has_passed) { &mut usable[..] } else { &mut [] };
-            (service.key(), service.slow_start, usable)
-        });
-        self.slow_start.apply(Instant::now(), !is_joining, lists);
-        selection
-    }
-
-    /// Selects the backends that `services` will have after [`Self::reload_checks`]. It changes no check.
-    pub(super) fn select_for_reload(
-        &mut self,
-        file: &Config,
-        services: &[ServiceSpec],
-        is_joining: bool,
-    ) -> Result<Selection, HealthError> {
-        self.checks.prepare(services)?;
+    pub(super) fn reload_checks(&mut self, services: &EffectiveServices, is_joining: bool) {
         self.checks.set_joining(is_joining);
-        let health = self.health.next(services, self.checks.health_after_reload(services));
-        Ok(self.select_by(health, file, services, is_joining))
-    }
-
-    pub(super) fn reload_checks(&mut self, services: &[ServiceSpec]) {
         if let Err(error) = self.checks.reload(services) {
             tracing::error!(%error, "cannot reload health checks");
         }
@@ -241,19 +191,19 @@ impl Backends {
     pub(super) fn apply(
         &mut self,
         now: Instant,
-        selection: Selection,
+        selection: &Selection,
         effective: &Effective,
         overrides: &Overrides,
         core: &mut Control,
     ) {
         let services = &effective.services[..];
-        let Selection { health, usable, by_site } = selection;
-        let before = std::mem::replace(&mut self.health, Arc::new(health));
+        let Selection { health, usable, by_site, .. } = selection;
+        let before = std::mem::replace(&mut self.health, Arc::clone(health));
         self.peer_results.set_health(&self.health);
-        if !core.planner().slots_that_would_change(&usable).is_empty() {
-            core.set_usable(now, &usable);
+        if !core.planner().slots_that_would_change(usable).is_empty() {
+            core.set_usable(now, usable);
         }
-        core.set_usable_by_site(now, &by_site);
+        core.set_usable_by_site(now, by_site);
         let mut failed = self.resets.update(now, services, &before, &self.health, overrides);
         for (index, (service, failed)) in services.iter().zip(&mut failed).enumerate() {
             failed.unpinned = unpinned(now, service, effective.configured.source(index), overrides);

@@ -1,5 +1,5 @@
 //! The methods of [`ControlDriver`](super::ControlDriver) that are not part of its main loop.
 
+pub(super) mod apply;
 mod operator_requests;
 mod peer_requests;
-mod rebuilds;

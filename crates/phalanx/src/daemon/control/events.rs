@@ -112,9 +112,7 @@ impl EventLog {
         self.add_to_history(EventKind::Other, ChangeLevel::Error, &format!("reload refused: {error}"));
     }
 
-    /// Returns true if the [lost](Self::lost) members have changed.
-    pub(super) fn handle_member_event(&mut self, event: MemberEvent, view: &View) -> bool {
-        let lost = self.lost().count();
+    pub(super) fn handle_member_event(&mut self, event: MemberEvent, view: &View) {
         match event {
             // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.
             MemberEvent::Warning(
@@ -143,7 +141,6 @@ impl EventLog {
             }
             other => tracing::debug!(?other, "membership event"),
         }
-        self.lost().count() != lost
     }
 
     /// Adds an event about this member to the history. The caller logs it.

@@ -11,7 +11,7 @@ use phalanx_health::HealthChange;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
-use super::rebuild::Rebuild;
+use super::driver::apply::Prepared;
 use crate::daemon::membership::MembershipEvent;
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{Opaque, OverridesReply};
@@ -60,7 +60,7 @@ pub(in crate::daemon) enum Finished {
     Serves(Replies<Serves>),
     CheckResults(Replies<Vec<(ServiceBackend, bool)>>),
     NatReplies(Replies<Option<(u32, Vec<NatReply>)>>),
-    Rebuild(Box<Rebuild>),
+    Rebuild(Box<Prepared>),
 }
 
 /// Creates the channels.

@@ -14,16 +14,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{Advertisements, OwnServer, ServerOffer, ServerState};
-use phalanx_config::{Active, AllDown, BackendSpec, Config, OnMembers, ServiceSpec};
+use phalanx_config::{Active, AllDown, BackendSpec, Config, EffectiveServices, OnMembers, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Method};
 use phalanx_health::{Health, HealthTable, Report};
 use phalanx_host::own_server::{self, Needs};
 use phalanx_membership::{MemberState, View};
-use phalanx_services::{Effective, PeerServers};
+use phalanx_services::PeerServers;
 use phalanx_status::named;
 
 use super::backends::Backends;
+use crate::daemon::policy::server_roles::Roles;
+use crate::daemon::reconcile::Roster;
 
 /// How long the server of a failed member stays listed, which is as long as the member does.
 const DOWN_KEPT: Duration = Duration::from_secs(24 * 3600);
@@ -38,8 +40,8 @@ pub(crate) struct MemberServers {
     /// See [`Needs::bypassed`].
     bypassed: BTreeSet<IpAddr>,
     peers: BTreeMap<MemberId, Peer>,
-    /// The results of the last [`Self::follow`].
-    roster: Roster,
+    /// The result of the last [`Self::follow`].
+    reports: Vec<Report>,
 }
 
 /// A peer that has servers.
@@ -59,36 +61,11 @@ enum Presence {
     Down { since: Instant },
 }
 
-#[derive(Default)]
-struct Roster {
-    servers: Arc<PeerServers>,
-    reports: Vec<Report>,
-    roles: Roles,
-    awaits_offers: bool,
-}
-
-/// What [`MemberServers::assign_roles`] depends on.
-#[derive(Default, PartialEq, Eq)]
-struct Roles {
-    leaving: BTreeSet<MemberId>,
-    /// For each service with one active member: the members in the order of preference, those with usable servers first.
-    preference: BTreeMap<phalanx_forwarder::ServiceKey, Vec<MemberId>>,
-}
-
-/// What the control task must put in force.
-pub(super) struct Changes {
-    pub(super) has_new_servers: bool,
-    /// The member has begun or ceased to wait for a peer's offer.
-    pub(super) has_new_wait: bool,
-    pub(super) reports: Option<Vec<Report>>,
-    pub(super) has_new_roles: bool,
-}
-
 impl MemberServers {
     /// Sets the host up for `services`.
     pub(crate) fn start(
         file: &Config,
-        services: &[ServiceSpec],
+        services: &EffectiveServices,
         problems: &phalanx_status::Problems,
         cookie: u64,
     ) -> anyhow::Result<Self> {
@@ -99,7 +76,7 @@ impl MemberServers {
             host,
             cookie,
             peers: BTreeMap::new(),
-            roster: Roster::default(),
+            reports: Vec::new(),
         };
         servers.prepare_host(file, services, &View::default());
         Ok(servers)
@@ -112,11 +89,6 @@ impl MemberServers {
     /// Drops the server of a member that will not return.
     pub(super) fn forget(&mut self, id: MemberId) {
         self.peers.remove(&id);
-    }
-
-    /// The peers' servers, which may not be in force yet.
-    pub(super) const fn peer_servers(&self) -> &Arc<PeerServers> {
-        &self.roster.servers
     }
 
     /// Finds the services that list this host's server, while it is unhealthy or drained. The host's own connections to
@@ -135,7 +107,7 @@ impl MemberServers {
         }
     }
 
-    pub(super) fn prepare_host(&mut self, file: &Config, services: &[ServiceSpec], view: &View) {
+    pub(super) fn prepare_host(&mut self, file: &Config, services: &EffectiveServices, view: &View) {
         let has_tunnels = on_members(services).any(|(service, _)| service.method == Method::Gue);
         let members = view.members.iter().map(|member| member.address.ip()).chain([file.member.address]);
         self.host.set_needs(Needs {
@@ -155,7 +127,12 @@ impl MemberServers {
     }
 
     /// Describes this member's own servers, by the latest results of its checks.
-    pub(super) fn own(&self, file: &Config, services: &[ServiceSpec], backends: &Backends) -> Vec<OwnServer> {
+    pub(super) fn own(
+        &self,
+        file: &Config,
+        services: &EffectiveServices,
+        backends: &Backends,
+    ) -> Vec<OwnServer> {
         let describe = |(service, settings): (&ServiceSpec, &OnMembers)| {
             let server = service.server_of(file.member.id)?;
             let check = backends.own_result(service.key(), service.backend_id(server));
@@ -182,17 +159,19 @@ impl MemberServers {
         on_members(services).filter_map(describe).collect()
     }
 
-    /// Follows the view and the offers.
+    /// Updates `roster` from the view and the offers. Returns the health of the servers, if it has changed.
     pub(super) fn follow(
         &mut self,
         now: Instant,
         file: &Config,
-        services: &[ServiceSpec],
+        services: &EffectiveServices,
         view: &View,
         offers: &Advertisements,
-    ) -> Changes {
+        roster: &mut Roster,
+    ) -> Option<Vec<Report>> {
         self.update_peers(now, file.member.id, view, offers);
-        let (mut servers, mut reports) = (PeerServers::new(), Vec::new());
+        let mut servers = PeerServers::new();
+        let mut reports = Vec::new();
         let mut roles = Roles::default();
         // Until `takeover_delay` has passed, the server of a holder that is silent or has lost its link stays the active one.
         let exclusive = on_members(services).filter(|(_, settings)| settings.active == Active::One);
@@ -220,7 +199,9 @@ impl MemberServers {
                 };
                 reports.extend(presence.health(*id, state).map(report));
             }
-            roles.leaving.extend((peer.presence == Presence::Leaving).then_some(*id));
+            if peer.presence == Presence::Leaving {
+                roles.leaving.insert(*id);
+            }
         }
         let own = offers.own_servers();
         for (service, state) in &own.states {
@@ -236,7 +217,9 @@ impl MemberServers {
                 });
             }
         }
-        roles.leaving.extend(own.is_leaving.then_some(file.member.id));
+        if own.is_leaving {
+            roles.leaving.insert(file.member.id);
+        }
         for (service, _) in on_members(services).filter(|(_, settings)| settings.active == Active::One) {
             let mut members = offers.preference(service.address);
             let state = |id: &MemberId| offers.servers(*id)?.states.get(&service.key());
@@ -244,40 +227,18 @@ impl MemberServers {
             members.splice(..0, presumed_holders.get(&service.key()).copied());
             roles.preference.insert(service.key(), members);
         }
-        let before = std::mem::replace(
-            &mut self.roster,
-            Roster { servers: Arc::new(servers), reports, roles, awaits_offers: offers.awaits_offers() },
-        );
-        let Roster { servers, reports, roles, awaits_offers } = &self.roster;
-        Changes {
-            has_new_servers: *servers != before.servers,
-            has_new_wait: *awaits_offers != before.awaits_offers,
-            reports: (*reports != before.reports).then(|| reports.clone()),
-            has_new_roles: *roles != before.roles,
+        if *roster.servers != servers {
+            roster.servers = Arc::new(servers);
         }
-    }
-
-    /// Drains the servers of leaving members. Where one member is active, the others' servers become spares.
-    pub(super) fn assign_roles(&self, mut effective: Effective) -> Effective {
-        if on_members(&effective.services).next().is_none() {
-            return effective;
+        if *roster.roles != roles {
+            roster.roles = Arc::new(roles);
         }
-        let Roles { leaving, preference } = &self.roster.roles;
-        for service in Arc::make_mut(&mut effective.services) {
-            let Some(settings) = &service.on_members else { continue };
-            for server in &mut service.backends {
-                server.drain |= server.member.is_some_and(|id| leaving.contains(&id));
-            }
-            if settings.active == Active::One {
-                let preferred = preference.get(&service.key()).into_iter().flatten();
-                let mut candidates =
-                    preferred.filter_map(|id| service.server_of(*id)).chain(&service.backends);
-                let active =
-                    candidates.find(|server| server.effective_weight() > 0).map(|server| server.address);
-                service.backends.iter_mut().for_each(|server| server.spare = Some(server.address) != active);
-            }
+        roster.awaits_offers = offers.awaits_offers();
+        if self.reports == reports {
+            return None;
         }
-        effective
+        self.reports.clone_from(&reports);
+        Some(reports)
     }
 
     fn update_peers(&mut self, now: Instant, local: MemberId, view: &View, offers: &Advertisements) {

@@ -120,13 +120,8 @@ impl Reachability {
         })
     }
 
-    /// Reports the demotion, whose state was `before` at the last call. Returns true if it has begun or ended.
-    pub(super) fn report(
-        &self,
-        before: DemotionState,
-        services: &[ServiceSpec],
-        health: &HealthTable,
-    ) -> bool {
+    /// Reports the demotion, whose state was `before` at the last call.
+    pub(super) fn report(&self, before: DemotionState, services: &[ServiceSpec], health: &HealthTable) {
         let demotion = self.demotion.state();
         match (before, demotion) {
             (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {
@@ -147,7 +142,6 @@ impl Reachability {
             DemotionState::Demoted { .. } => {}
             DemotionState::Serving => self.reporter.report(Instant::now(), []),
         }
-        before.weight(1) != demotion.weight(1)
     }
 
     fn demotion_message(&self, better: MemberId, services: &[ServiceSpec], health: &HealthTable) -> String {

@@ -92,9 +92,7 @@ pub(in crate::daemon) fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec
         found.push(if is_drained { lack.at_once() } else { lack });
     }
     if overrides.blocks(now).next().is_some() {
-        for member in
-            view.members.iter().filter(|member| member.predates(Release::V0_4))
-        {
+        for member in view.members.iter().filter(|member| member.predates(Release::V0_4)) {
             let detail = format!(
                 "member {} runs version {}, which ignores blocks",
                 named(member.id),

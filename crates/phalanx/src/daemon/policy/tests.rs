@@ -532,7 +532,7 @@ fn lost_member_is_forgotten_after_a_day_or_for_a_successor_with_its_name_or_addr
 /// A service on members 1 and 2, of which the first is the active one.
 fn pair(backends: &str, members: &str, on_move: OnMove) -> Cluster {
     let mut cluster = Cluster::new(backends, members);
-    let service = &mut Arc::make_mut(&mut cluster.effective.services)[0];
+    let service = &mut cluster.effective.services.make_mut()[0];
     service.on_members = Some(OnMembers { on_move, ..OnMembers::default() });
     for (id, server) in (1..).zip(&mut service.backends) {
         server.member = Some(MemberId(id));

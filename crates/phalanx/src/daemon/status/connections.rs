@@ -108,7 +108,7 @@ impl Source {
 
     /// Finds the connection that a backend sees as `flow`, in either direction. Returns any other flow unchanged.
     pub(super) async fn untranslate(self: Arc<Self>, flow: FlowQuery) -> FlowQuery {
-        let services = Arc::clone(&self.shared.status.load().services);
+        let services = self.shared.status.load().services.clone();
         let is_source = |end: SocketAddr| {
             services.iter().any(|one| one.source.is_some_and(|net| net.contains(&end.ip())))
         };

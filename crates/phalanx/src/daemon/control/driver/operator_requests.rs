@@ -11,23 +11,21 @@ use phalanx_forwarder::engine::wall_ms;
 use crate::daemon::control::ControlDriver;
 use crate::daemon::control::inboxes::Finished;
 use crate::daemon::control::overrides::Confirmation;
-use crate::daemon::control::reload::NewSource;
 use crate::daemon::membership::Command;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
 use crate::daemon::policy::actions::Actions;
 use crate::daemon::policy::{ejection, lost_members, rebalance};
+use crate::daemon::reconcile::NewSource;
 use crate::daemon::status::{RebalanceTarget, Rehearsal};
 
 impl ControlDriver {
     pub(in crate::daemon::control) fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Reload(config, reply) => self.rebuilds.queue_reload(NewSource::File(config), reply),
-            Request::Install(applied, reply) => {
-                self.rebuilds.queue_reload(NewSource::Applied(applied), reply)
-            }
+            Request::Reload(config, reply) => self.state.queue_reload(NewSource::File(config), reply),
+            Request::Install(applied, reply) => self.state.queue_reload(NewSource::Applied(applied), reply),
             Request::Kubernetes(services, reply) => {
-                self.rebuilds.queue_reload(NewSource::Kubernetes(services), reply)
+                self.state.queue_reload(NewSource::Kubernetes(services), reply)
             }
             Request::ReloadRefused(error) => self.log.count_refused_reload(&error),
             Request::Leave => self.request_leave(),
@@ -35,10 +33,12 @@ impl ControlDriver {
             Request::Act(_, reply) if reply.is_closed() => {}
             Request::Act(action, reply) => self.act(action, reply),
             Request::Eject(key, failing) => {
-                if let Some(service) = self.effective.services.iter().find(|service| service.key() == key) {
+                if let Some(service) =
+                    self.state.effective().services.iter().find(|service| service.key() == key)
+                {
                     let (now, health) = (Instant::now(), self.backends.health());
                     let drains = ejection::eject(now, service, &failing, health, self.overrides.current());
-                    self.overrides.exchange.set_yielding(now, self.file.member.id, drains);
+                    self.overrides.exchange.set_yielding(now, self.state.file().member.id, drains);
                 }
             }
             Request::Evict { service, flows, length, needs_picks, queued } => {
@@ -50,13 +50,12 @@ impl ControlDriver {
             Request::Explain(key, reply) => {
                 drop(reply.send(FlowFacts::of(
                     &self.core,
-                    &self.file.cluster,
-                    &self.effective.services,
+                    &self.state.file().cluster,
+                    &self.state.effective().services,
                     &key,
                 )));
             }
         }
-        self.begin_rebuild();
     }
 
     /// Performs or refuses an operator's action. The reply may be delayed until the action completes.
@@ -66,7 +65,7 @@ impl ControlDriver {
             Action::Leave(order) => {
                 return match self.order_leave(&order) {
                     Ok(done) if order.dry_run => {
-                        let subjects = vec![Subject::Member(self.file.member.id.0)];
+                        let subjects = vec![Subject::Member(self.state.file().member.id.0)];
                         self.rehearse(
                             Rehearsal { subjects, has_deadline: false, exits: true, warnings: done.warnings },
                             reply,
@@ -109,10 +108,10 @@ impl ControlDriver {
             return drop(reply.send(Err(Refusal::Conflict(refusal))));
         }
         let address = self.log.lost().find(|(lost, ..)| *lost == id).and_then(|(_, address, _)| address);
-        let mut seeds = self.file.member.seeds.iter();
+        let mut seeds = self.state.file().member.seeds.iter();
         let is_seed = seeds.any(|seed| seed.member_id() == id || Some(seed.address.ip()) == address);
         let was_lost = self.forget(id);
-        let local = self.file.member.id;
+        let local = self.state.file().member.id;
         let peers = self.links.peers().clone();
         tokio::spawn(async move {
             let (replies, missing) = peers.ask_view(&view, local, peer_rpc::Forget(id.0)).await;
@@ -122,11 +121,14 @@ impl ControlDriver {
     }
 
     fn rebalance(&self, order: RebalanceOrder, reply: Reply) {
-        let (service, victims) =
-            match rebalance::target(&order, &self.effective.services, self.file.cluster.owner_site) {
-                Ok(target) => target,
-                Err(refusal) => return drop(reply.send(Err(refusal))),
-            };
+        let (service, victims) = match rebalance::target(
+            &order,
+            &self.state.effective().services,
+            self.state.file().cluster.owner_site,
+        ) {
+            Ok(target) => target,
+            Err(refusal) => return drop(reply.send(Err(refusal))),
+        };
         let usable =
             self.core.planner().usable_of(&service.key()).iter().filter(|backend| backend.weight > 0);
         let weights = usable.map(|backend| (BackendKey::of(&backend.id), backend.weight)).collect();
@@ -137,9 +139,9 @@ impl ControlDriver {
 
     fn actions(&self) -> Actions<'_> {
         Actions {
-            local: self.file.member.id,
+            local: self.state.file().member.id,
             view: self.core.view(),
-            effective: &self.effective,
+            effective: self.state.effective(),
             exchange: &self.overrides.exchange,
             health: self.backends.health(),
             now: Instant::now(),
@@ -154,14 +156,15 @@ impl ControlDriver {
     /// Sets overrides, sends them to all members, and replies when they are in force here and each has answered or
     /// timed out.
     fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
-        let (now, local) = (Instant::now(), self.file.member.id);
+        let now = Instant::now();
+        let local = self.state.file().member.id;
         done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
         self.overrides.exchange.set(now, wall_ms(), local, requests);
-        self.drain_overrides(now);
         let confirmation = Confirmation::new(self.core.view(), local, &self.log);
         let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
         let replies = self.links.peers().ask_all(confirmation.members(), request, peer_rpc::Limits::DEFAULT);
-        let (stored, finished) = (self.overrides_in_force(), self.finished.clone());
+        let stored = self.overrides_in_force(now);
+        let finished = self.finished.clone();
         tokio::spawn(async move {
             let replies = replies.await;
             done.warnings.extend(confirmation.warnings(stored.await, &replies));
@@ -171,10 +174,16 @@ impl ControlDriver {
     }
 
     /// Completes when the current overrides are in force, with the result of storing them.
-    pub(super) fn overrides_in_force(&self) -> impl Future<Output = Result<(), String>> + use<> {
-        let (in_force, saved) = (self.rebuilds.in_force(), self.overrides.saved());
+    pub(super) fn overrides_in_force(
+        &mut self,
+        now: Instant,
+    ) -> impl Future<Output = Result<(), String>> + use<> {
+        self.read_overrides(now);
+        let in_force = self.state.overrides_in_force();
+        let saved = self.overrides.saved();
         async move {
-            in_force.await;
+            // This fails only while the daemon exits.
+            let _ = in_force.await;
             saved.await
         }
     }

@@ -41,7 +41,7 @@ impl ControlDriver {
     }
 
     fn answer_peer(&mut self, now: Instant, from: MemberId, request: Incoming) {
-        let services = &self.effective.services;
+        let services = &self.state.effective().services;
         match request {
             Incoming::PushPull(request, reply) => {
                 self.membership.command(Command::PushPull(request.0, reply.into_sender()))
@@ -53,15 +53,15 @@ impl ControlDriver {
             Incoming::Serves(request, reply) => {
                 reply.send(&self.reachability.serves(
                     &request.0,
-                    &self.effective,
+                    self.state.effective(),
                     &self.backends,
                     &self.next_hops,
                 ));
             }
             Incoming::Overrides(request, reply) => {
                 self.overrides.exchange.handle_request(now, request.into());
-                self.drain_overrides(now);
-                let (own, stored) = (self.overrides.current().to_wire(now), self.overrides_in_force());
+                let stored = self.overrides_in_force(now);
+                let own = self.overrides.current().to_wire(now);
                 tokio::spawn(async move { reply.send(&OverridesReply::new(own, stored.await.err())) });
             }
             Incoming::Votes(request, reply) => {
@@ -72,7 +72,8 @@ impl ControlDriver {
                     dead_machines: &self.backends.resets.dead_machines,
                 };
                 let mut votes = evidence.votes(&request.0, services);
-                let foreign = services.iter().filter(|service| self.effective.configured.is_foreign(service));
+                let foreign =
+                    services.iter().filter(|service| self.state.effective().configured.is_foreign(service));
                 let foreign: Vec<_> = foreign.map(phalanx_config::ServiceSpec::key).collect();
                 for (vote, _) in
                     votes.iter_mut().zip(&request.0).filter(|(_, (service, _))| foreign.contains(service))
@@ -84,9 +85,12 @@ impl ControlDriver {
             Incoming::CheckResults(_, reply) => reply.send(&peer_results::of(self.backends.health())),
             Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
             Incoming::Usage(request, reply) => self.source.answer_census(request.0, reply),
-            Incoming::Catalog(request, reply) => {
-                self.catalog.handle_request(from, request.0, &self.effective.configured, reply.into_sender())
-            }
+            Incoming::Catalog(request, reply) => self.catalog.handle_request(
+                from,
+                request.0,
+                &self.state.effective().configured,
+                reply.into_sender(),
+            ),
             Incoming::Connections(request, reply) => {
                 self.source.answer_connections(request.0, request.1, reply)
             }
@@ -136,14 +140,14 @@ impl ControlDriver {
             }
             Finished::Votes(replies) => {
                 if self.backends.resets.handle_votes(now, &replies, self.overrides.current()) {
-                    self.update_backends();
+                    self.state.inputs.health.advance();
                 }
                 let has_answered = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
                 let is_member_missing =
                     has_answered + 1 < self.core.view().members.len() || self.log.lost().next().is_some();
                 let drains = self.backends.poll_drains(is_member_missing);
                 if !drains.is_empty() {
-                    self.overrides.exchange.set(now, wall_ms(), self.file.member.id, drains);
+                    self.overrides.exchange.set(now, wall_ms(), self.state.file().member.id, drains);
                     self.overrides.exchange.share();
                 }
             }
@@ -152,10 +156,10 @@ impl ControlDriver {
             Finished::NatReplies(replies) => {
                 for (digest, list) in replies.into_iter().filter_map(|(_, reply)| reply.ok().flatten()) {
                     self.nat_replies.handle_list(now, digest, list);
-                    self.exchange_nat_replies(now);
+                    self.state.inputs.observations.advance();
                 }
             }
-            Finished::Rebuild(rebuild) => self.finish_rebuild(*rebuild),
+            Finished::Rebuild(prepared) => self.handle_prepared(now, *prepared),
         }
     }
 
@@ -178,7 +182,7 @@ impl ControlDriver {
         }
         if let Some(backends) = self.backends.resets.poll_query(now) {
             self.ask(
-                live_peers(self.core.view(), self.file.member.id),
+                live_peers(self.core.view(), self.state.file().member.id),
                 peer_rpc::Votes(backends),
                 Finished::Votes,
             );
@@ -186,21 +190,22 @@ impl ControlDriver {
     }
 
     pub(in crate::daemon::control) fn update_reachability(&mut self, now: Instant) {
-        let wants_flows = !self.core.leaving() && self.effective.weight > 0;
-        let (services, view) = (&self.effective.services, self.core.view());
-        let outage = self.reachability.find_outage(now, &self.effective, &self.backends, &self.next_hops);
+        let wants_flows = !self.core.leaving() && self.state.effective().weight > 0;
+        let services = &self.state.effective().services;
+        let view = self.core.view();
+        let outage =
+            self.reachability.find_outage(now, self.state.effective(), &self.backends, &self.next_hops);
         let before = self.reachability.demotion.state();
-        self.reachability.demotion.handle_outage(now, outage, view, self.file.member.id, wants_flows);
+        self.reachability.demotion.handle_outage(now, outage, view, self.state.file().member.id, wants_flows);
         self.advertising.compare_backends(
-            &self.file,
+            self.state.file(),
             services,
             self.backends.health(),
             view,
             &self.reachability.demotion,
         );
-        if self.reachability.report(before, services, self.backends.health()) {
-            self.publish_metadata();
-        }
+        self.reachability.report(before, services, self.backends.health());
+        self.state.inputs.own.is_demoted = self.reachability.is_demoted();
         if let Some((members, services)) = self.reachability.demotion.poll_query(now) {
             self.ask(members, peer_rpc::Serves(services), Finished::Serves);
         }
@@ -212,22 +217,23 @@ impl ControlDriver {
             self.next_hops.unreachable().into_iter().filter(|one| matches!(one.why, Obstacle::NoReply(_)));
         let advertisements = self.shared.advertiser.current();
         let dead = eviction::dead_machines(
-            self.file.member.id,
+            self.state.file().member.id,
             self.core.view(),
-            &self.effective.services,
+            &self.state.effective().services,
             &silent.map(|one| one.address).collect(),
             |vip| advertisements.hears_router(vip),
         );
         if dead != self.backends.resets.dead_machines {
             self.backends.resets.dead_machines = dead;
-            self.update_backends();
+            self.state.inputs.health.advance();
         }
     }
 
-    /// Gossips a change of this member's list of NAT backends, and requests the peers' unknown lists.
-    pub(in crate::daemon::control) fn exchange_nat_replies(&mut self, now: Instant) {
+    /// Reads this member's list of NAT backends, and requests the peers' unknown lists.
+    pub(super) fn exchange_nat_replies(&mut self, now: Instant) {
         self.nat_replies.set_own(self.core.nat_replies());
-        let others = self.core.view().members.iter().filter(|member| member.id != self.file.member.id);
+        let others =
+            self.core.view().members.iter().filter(|member| member.id != self.state.file().member.id);
         let digests: Vec<_> =
             others.filter_map(|member| Some((member.id, member.metadata.nat_replies?))).collect();
         for member in self.nat_replies.handle_digests(now, &digests) {
@@ -236,9 +242,6 @@ impl ControlDriver {
         if let Some(union) = self.nat_replies.poll_union() {
             self.core.set_peer_nat_replies(now, union);
         }
-        if self.metadata.nat_replies != self.nat_replies.digest() {
-            self.metadata.nat_replies = self.nat_replies.digest();
-            self.publish_metadata();
-        }
+        self.state.inputs.own.nat_replies = self.nat_replies.digest();
     }
 }

@@ -1,0 +1,164 @@
+//! Carries out the changes that the [`Reconciler`](crate::daemon::reconcile::Reconciler) finds. It decides what changes and
+//! in which order, and this module only knows which driver does it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use phalanx_config::EffectiveServices;
+use phalanx_control::Service;
+use phalanx_forwarder::Draft;
+use phalanx_health::HealthChange;
+
+use crate::daemon::control::backends::planned;
+use crate::daemon::control::inboxes::Finished;
+use crate::daemon::control::{ControlDriver, reload};
+use crate::daemon::membership::Command;
+use crate::daemon::reconcile::{Change, Configuration, Overlay, Selection};
+
+/// The tables of a rebuild, which a worker thread has prepared.
+pub(in crate::daemon) struct Prepared {
+    /// Keeps the prepared tables alive until they are installed.
+    draft: Draft,
+    /// The services of a reload, for the planner.
+    planned: Option<Vec<Service>>,
+    /// The changes of health that take effect with these tables.
+    unreported: Vec<HealthChange>,
+}
+
+impl ControlDriver {
+    /// Puts in force what follows from the inputs, and passes on what the core then has to send.
+    pub(in crate::daemon::control) fn reconcile(&mut self) {
+        self.read_overrides(Instant::now());
+        while let Some(change) = self.state.poll_change(Instant::now(), self.backends.checks()) {
+            self.apply(Instant::now(), change);
+        }
+        self.drain(Instant::now());
+    }
+
+    pub(super) fn handle_prepared(&mut self, now: Instant, mut prepared: Prepared) {
+        crate::malloc_arenas::trim_after_rebuild(prepared.draft.plan.services.len());
+        let changes = std::mem::take(&mut prepared.unreported);
+        self.backends.report_changes(
+            now,
+            changes,
+            &self.state.effective().services,
+            self.overrides.current(),
+        );
+        self.prepared = Some(prepared);
+        self.state.handle_prepared();
+    }
+
+    fn apply(&mut self, now: Instant, change: Change) {
+        match change {
+            Change::Install(selection) => self.install(now, &selection),
+            Change::Configuration { old, new } => self.apply_configuration(now, &old, &new),
+            Change::Host(services) => {
+                self.servers.prepare_host(self.state.file(), &services, self.core.view())
+            }
+            Change::Checks { services, is_joining } => self.backends.reload_checks(&services, is_joining),
+            Change::Backends(selection, overlay) => self.apply_backends(now, &selection, &overlay),
+            Change::Blocks(blocks) => self.core.set_blocks(blocks),
+            Change::Drains(drains) => self.advertising.set_drains(now, drains),
+            Change::Offers(services) => self.exchange_offers(now, &services),
+            Change::NatReplies => self.exchange_nat_replies(now),
+            Change::JoinWait(waits) => self.membership.command(Command::AwaitsHealthChecks(waits)),
+            Change::KeepsLeaseInPair(keeps) => self.membership.command(Command::KeepsLeaseInPair(keeps)),
+            Change::Metadata(metadata) => self.membership.command(Command::Metadata(*metadata)),
+            Change::Placements(selection) => self.advertising.set_placements(&selection.overlay),
+            Change::Advertisements(selection) => self.advertising.update(now, &selection, self.core.view()),
+            Change::Reloaded(outcome) => {
+                reload::report(outcome, self.state.effective().services.len(), &mut self.log)
+            }
+            Change::Status => self.publish_status(now),
+            Change::Prepare { selection, is_reload } => self.prepare(now, &selection, is_reload),
+        }
+    }
+
+    /// Runs the step of a reload that can fail before its tables are built, and has a worker thread build them.
+    fn prepare(&mut self, now: Instant, selection: &Selection, is_reload: bool) {
+        let services = &selection.overlay.effective.services;
+        let planned = if is_reload {
+            if let Err(error) = self.backends.prepare_checks(services) {
+                return self.state.finish_rebuild(Err(error.to_string()));
+            }
+            Some(planned(selection.overlay.configuration.file(), services))
+        } else {
+            self.backends.forget_deferred_changes();
+            None
+        };
+        let draft = self.core.draft(now, planned.as_deref(), &selection.usable, &selection.by_site);
+        let prepared = Prepared { draft, planned, unreported: self.backends.take_unreported() };
+        let forwarder = Arc::clone(&self.forwarder);
+        let finished = self.finished.clone();
+        tokio::task::spawn_blocking(move || {
+            forwarder.prepare(&prepared.draft);
+            let _ = finished.send(Finished::Rebuild(Box::new(prepared)));
+        });
+    }
+
+    /// Installs the plan of a reload. If the forwarder refuses it, nothing has changed.
+    fn install(&mut self, now: Instant, selection: &Selection) {
+        let planned = self.prepared.as_mut().and_then(|prepared| prepared.planned.take());
+        let planned = planned.expect("the reconciler installs only a reload that was prepared");
+        let result = self.core.reconfigure(now, &planned, &selection.usable);
+        if result.is_err() {
+            self.prepared = None;
+        }
+        self.state.finish_rebuild(result.map_err(|error| format!("{:#}", anyhow::Error::from(error))));
+    }
+
+    fn apply_configuration(&mut self, now: Instant, old: &Configuration, new: &Configuration) {
+        let file = new.file();
+        let keys = &new.sources.keys;
+        let is_of_file = !Arc::ptr_eq(&old.sources.file, &new.sources.file);
+        self.overrides.handle_reload(now, file.member.id, &old.configured, &new.configured, is_of_file);
+        if !Arc::ptr_eq(&old.configured.kubernetes, &new.configured.kubernetes) {
+            self.monitors.handle_kubernetes_change(now);
+            self.core.end_flows_of(new.configured.kubernetes.terminated_since(&old.configured.kubernetes));
+        }
+        self.membership.command(Command::SharedSettings(new.shared_settings.clone()));
+        if !is_of_file {
+            return;
+        }
+        if let Some(blackhole) = &mut self.blackhole {
+            blackhole.update(file);
+        }
+        if old.file().forwarder.syn_flood_rate != file.forwarder.syn_flood_rate {
+            self.forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
+        }
+        self.membership.command(Command::Seeds(file.member.seeds.iter().map(|seed| seed.address).collect()));
+        // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
+        self.membership.command(Command::Keys(keys.clone()));
+        if old.sources.keys != *keys {
+            self.core.set_keys(keys);
+        }
+        self.advertising.set_keys(keys);
+        self.servers.set_cookie(keys.cookies().next().unwrap_or_default());
+    }
+
+    fn apply_backends(&mut self, now: Instant, selection: &Selection, overlay: &Overlay) {
+        let effective = &overlay.effective;
+        self.backends.apply(now, selection, effective, self.overrides.current(), &mut self.core);
+        self.prepared = None;
+        let outside_kubernetes = &effective.services[..effective.configured.outside_kubernetes().len()];
+        self.servers.bypass_failed_server(outside_kubernetes, &selection.health);
+        self.query_peers(now);
+    }
+
+    /// Publishes the state of this member's own servers, and reads its own offer and those of its peers.
+    fn exchange_offers(&mut self, now: Instant, services: &EffectiveServices) {
+        let advertiser = &self.shared.advertiser;
+        let configuration = Arc::clone(self.state.desired().configuration());
+        let file = configuration.file();
+        let inputs = &mut self.state.inputs;
+        advertiser.set_servers(self.servers.own(file, services, &self.backends));
+        let offers = advertiser.current();
+        let reports = self.servers.follow(now, file, services, self.core.view(), &offers, &mut inputs.roster);
+        if let Some(reports) = reports
+            && self.backends.set_reports(reports)
+        {
+            inputs.health.advance();
+        }
+        self.advertising.read_own_state(now, &offers, &mut inputs.own);
+    }
+}

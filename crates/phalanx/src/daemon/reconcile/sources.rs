@@ -1,0 +1,66 @@
+//! The sources of a member's configuration, and the validation of a change to one of them.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use phalanx_config::{Config, ServiceSpec, unsupported_setting};
+use phalanx_membership::{KeyRing, View};
+use phalanx_services::{KubernetesServices, PeerServers};
+use phalanx_status::named;
+
+/// The contents of all sources.
+#[derive(Clone)]
+pub(in crate::daemon) struct Sources {
+    /// The configuration file, without the changes that need a restart.
+    pub(in crate::daemon) file: Arc<Config>,
+    /// The file's cluster keys.
+    pub(in crate::daemon) keys: KeyRing,
+    pub(super) applied: Arc<Vec<ServiceSpec>>,
+    pub(super) kubernetes: Arc<KubernetesServices>,
+    pub(super) peer_servers: Arc<PeerServers>,
+}
+
+/// The new contents of one source.
+pub(in crate::daemon) enum NewSource {
+    File(Box<Config>),
+    Applied(Arc<Vec<ServiceSpec>>),
+    Kubernetes(Arc<KubernetesServices>),
+}
+
+impl Sources {
+    /// Returns the sources of a starting member, which knows no peer's servers.
+    pub(in crate::daemon) fn new(
+        file: Arc<Config>,
+        applied: Arc<Vec<ServiceSpec>>,
+        kubernetes: Arc<KubernetesServices>,
+    ) -> anyhow::Result<Self> {
+        let keys = key_ring(&file)
+            .with_context(|| format!("cluster.key_file {}", file.cluster.key_file.display()))?;
+        Ok(Self { file, keys, applied, kubernetes, peer_servers: Arc::default() })
+    }
+
+    /// Returns these sources with `new` in place of its predecessor, or the reason why the members of `view` cannot have it.
+    pub(super) fn with(&self, new: NewSource, view: &View) -> anyhow::Result<Self> {
+        let mut sources = self.clone();
+        match new {
+            NewSource::File(new) => {
+                // The catalog checks this before it accepts an edit.
+                let members = view.members.iter();
+                let members =
+                    members.map(|member| (named(member.id), member.address.ip(), &*member.metadata.version));
+                if let Some(refusal) = unsupported_setting(&new.services, members) {
+                    anyhow::bail!(refusal);
+                }
+                sources.file = Arc::new(self.file.reloaded(*new));
+                sources.keys = key_ring(&sources.file).context("cluster.key_file")?;
+            }
+            NewSource::Applied(new) => sources.applied = new,
+            NewSource::Kubernetes(new) => sources.kubernetes = new,
+        }
+        Ok(sources)
+    }
+}
+
+fn key_ring(file: &Config) -> Result<KeyRing, phalanx_membership::KeyError> {
+    KeyRing::new(file.cluster.keys.iter().map(|key| key.0).collect())
+}

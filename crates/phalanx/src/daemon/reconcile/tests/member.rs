@@ -1,0 +1,277 @@
+//! A member whose drivers only record what they are given.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use phalanx_advertise::{Placements, Restriction};
+use phalanx_config::{CheckKey, EffectiveServices};
+use phalanx_control::Service;
+use phalanx_flow::{BackendId, RankedBackend};
+use phalanx_forwarder::{Block, ServiceKey};
+use phalanx_health::{CheckResults, Health, HealthTable};
+use phalanx_membership::{Metadata, SharedSettings};
+
+use crate::daemon::control::backends::planned;
+use crate::daemon::reconcile::{Change, Drains, Inputs, Reconciler, ReloadOutcome, Roster, Selection};
+
+/// The forwarder refuses a plan that has a service on this port.
+pub(super) const REFUSED_PORT: u16 = 666;
+/// The checks of a service on this port cannot be prepared.
+pub(super) const UNCHECKABLE_PORT: u16 = 667;
+
+/// More changes than this in one turn mean that the reconciler does not settle.
+const MAX_CHANGES: usize = 100;
+
+pub(super) struct Member {
+    pub(super) state: Reconciler,
+    pub(super) checks: Checks,
+    pub(super) in_force: InForce,
+    /// What the offers say. The reconciler learns of it only through [`Change::Offers`].
+    pub(super) roster: Roster,
+    pub(super) outcomes: Vec<ReloadOutcome>,
+    /// The worker thread is preparing tables.
+    pub(super) is_preparing: bool,
+}
+
+/// What each driver was given last.
+#[derive(Default)]
+pub(super) struct InForce {
+    pub(super) planned: Vec<Service>,
+    pub(super) shared_settings: SharedSettings,
+    pub(super) host: EffectiveServices,
+    pub(super) checks: BTreeMap<(ServiceKey, BackendId), CheckKey>,
+    pub(super) usable: Vec<Vec<RankedBackend>>,
+    pub(super) by_site: Vec<Vec<Vec<RankedBackend>>>,
+    pub(super) blocks: Vec<Block>,
+    pub(super) drains: Option<Drains>,
+    pub(super) offered: EffectiveServices,
+    pub(super) join_wait: Option<bool>,
+    pub(super) keeps_lease_in_pair: Option<bool>,
+    pub(super) metadata: Metadata,
+    pub(super) placements: (Placements, BTreeMap<IpAddr, Restriction>),
+    pub(super) advertised: (EffectiveServices, Arc<HealthTable>),
+    pub(super) status: EffectiveServices,
+}
+
+/// The health of the checked backends.
+#[derive(Default)]
+pub(super) struct Checks(BTreeMap<(ServiceKey, BackendId), Health>);
+
+impl Member {
+    /// Starts the drivers as the daemon does, and takes the first turn.
+    pub(super) fn start(now: Instant, inputs: Inputs) -> Self {
+        let roster = inputs.roster.clone();
+        let state = Reconciler::new(now, inputs);
+        let services = state.effective().services.clone();
+        let in_force = InForce {
+            planned: planned(state.file(), &services),
+            shared_settings: state.desired().configuration().shared_settings.clone(),
+            ..InForce::default()
+        };
+        let checks = Checks::default();
+        let mut member = Self { state, checks, in_force, roster, outcomes: Vec::new(), is_preparing: false };
+        member.reload_checks(&services, true);
+        member.turn(now);
+        member
+    }
+
+    /// Applies all changes, and returns their names.
+    pub(super) fn turn(&mut self, now: Instant) -> Vec<&'static str> {
+        let mut names = Vec::new();
+        while let Some(change) = self.state.poll_change(now, &self.checks) {
+            names.push(self.apply(change));
+            assert!(names.len() < MAX_CHANGES, "{names:?}");
+        }
+        names
+    }
+
+    /// Lets the worker thread finish, and takes a turn.
+    pub(super) fn finish_preparing(&mut self, now: Instant) -> Vec<&'static str> {
+        if std::mem::take(&mut self.is_preparing) {
+            self.state.handle_prepared();
+        }
+        self.turn(now)
+    }
+
+    /// Gives each check whose address `is_due` accepts its result.
+    pub(super) fn run_checks(&mut self, failing: &BTreeSet<IpAddr>, is_due: impl Fn(IpAddr) -> bool) {
+        for ((_, backend), health) in
+            self.checks.0.iter_mut().filter(|((_, backend), _)| is_due(backend.ip()))
+        {
+            let result = if failing.contains(&backend.ip()) { Health::Unhealthy } else { Health::Healthy };
+            if std::mem::replace(health, result) != result {
+                self.state.inputs.health.advance();
+            }
+        }
+    }
+
+    /// Runs until every check has its result, and no rebuild is left. Time stands still, so no tick repeats a change.
+    pub(super) fn settle(&mut self, now: Instant, failing: &BTreeSet<IpAddr>) {
+        for _ in 0..MAX_CHANGES {
+            self.run_checks(failing, |_| true);
+            if self.finish_preparing(now).is_empty() {
+                return;
+            }
+        }
+        panic!("the rebuilds do not end");
+    }
+
+    fn apply(&mut self, change: Change) -> &'static str {
+        let in_force = &mut self.in_force;
+        match change {
+            Change::Install(selection) => {
+                let result = refuse_port(&selection, REFUSED_PORT);
+                if result.is_ok() {
+                    let overlay = &selection.overlay;
+                    in_force.planned = planned(overlay.configuration.file(), &overlay.effective.services);
+                }
+                self.state.finish_rebuild(result);
+                "install"
+            }
+            Change::Configuration { new, .. } => {
+                in_force.shared_settings = new.shared_settings.clone();
+                "configuration"
+            }
+            Change::Host(services) => {
+                in_force.host = services;
+                "host"
+            }
+            Change::Checks { services, is_joining } => {
+                self.reload_checks(&services, is_joining);
+                "checks"
+            }
+            Change::Backends(selection, overlay) => {
+                // The lists are matched with the services by their position.
+                assert_eq!(selection.usable.len(), in_force.planned.len());
+                assert_eq!(selection.usable.len(), overlay.effective.services.len());
+                in_force.usable.clone_from(&selection.usable);
+                in_force.by_site.clone_from(&selection.by_site);
+                "backends"
+            }
+            Change::Blocks(blocks) => {
+                in_force.blocks = blocks.to_vec();
+                "blocks"
+            }
+            Change::Drains(drains) => {
+                in_force.drains = Some(drains);
+                "drains"
+            }
+            Change::Offers(services) => {
+                in_force.offered = services;
+                self.state.inputs.roster = self.roster.clone();
+                "offers"
+            }
+            Change::NatReplies => "nat replies",
+            Change::JoinWait(waits) => {
+                in_force.join_wait = Some(waits);
+                "join wait"
+            }
+            Change::KeepsLeaseInPair(keeps) => {
+                in_force.keeps_lease_in_pair = Some(keeps);
+                "lease"
+            }
+            Change::Metadata(metadata) => {
+                in_force.metadata = *metadata;
+                "metadata"
+            }
+            Change::Placements(selection) => {
+                let configuration = &selection.overlay.configuration;
+                in_force.placements = (configuration.placements.clone(), configuration.restrictions.clone());
+                "placements"
+            }
+            Change::Advertisements(selection) => {
+                assert_eq!(selection.usable, in_force.usable, "a VIP is advertised ahead of its tables");
+                in_force.advertised =
+                    (selection.overlay.effective.services.clone(), Arc::clone(&selection.health));
+                "advertisements"
+            }
+            Change::Reloaded(outcome) => {
+                self.outcomes.push(outcome);
+                "reloaded"
+            }
+            Change::Status => {
+                in_force.status = self.state.effective().services.clone();
+                "status"
+            }
+            Change::Prepare { selection, .. } => {
+                assert!(!self.is_preparing, "two rebuilds run at once");
+                match refuse_port(&selection, UNCHECKABLE_PORT) {
+                    Ok(()) => self.is_preparing = true,
+                    refusal => self.state.finish_rebuild(refusal),
+                }
+                "prepare"
+            }
+        }
+    }
+
+    fn reload_checks(&mut self, services: &EffectiveServices, is_joining: bool) {
+        let results = self.checks.health_after_reload(services, is_joining).into_iter();
+        self.checks.0 = results.map(|(service, backend, health)| ((service, backend), health)).collect();
+        self.in_force.checks = check_keys(services).collect();
+    }
+}
+
+impl InForce {
+    /// Panics with the first driver's state that differs from `fresh`.
+    pub(super) fn assert_same_as(&self, fresh: &Self, context: &str) {
+        macro_rules! compare {
+            ($($field:ident),*) => {
+                let Self { $($field),* } = self;
+                $(assert_eq!(*$field, fresh.$field, "{context}: `{}` differs", stringify!($field));)*
+            };
+        }
+        compare!(
+            planned,
+            shared_settings,
+            host,
+            checks,
+            usable,
+            by_site,
+            blocks,
+            drains,
+            offered,
+            join_wait,
+            keeps_lease_in_pair,
+            metadata,
+            placements,
+            advertised,
+            status
+        );
+    }
+}
+
+impl CheckResults for Checks {
+    fn health(&self) -> Vec<(ServiceKey, BackendId, Health)> {
+        self.0.iter().map(|(&(service, backend), health)| (service, backend, *health)).collect()
+    }
+
+    fn health_after_reload(
+        &self,
+        services: &EffectiveServices,
+        is_joining: bool,
+    ) -> Vec<(ServiceKey, BackendId, Health)> {
+        let new = if is_joining { Health::Starting } else { Health::Unknown { in_use: false } };
+        check_keys(services).map(|(id, _)| (id.0, id.1, self.0.get(&id).copied().unwrap_or(new))).collect()
+    }
+
+    fn confirms(&self, service: ServiceKey, backend: BackendId, health: Health) -> bool {
+        // A backend that only the new configuration has cannot have changed.
+        self.0.get(&(service, backend)).is_none_or(|own| *own == health)
+    }
+}
+
+fn check_keys(services: &EffectiveServices) -> impl Iterator<Item = ((ServiceKey, BackendId), CheckKey)> {
+    services.iter().flat_map(|service| {
+        let keys = service.backends.iter().filter_map(|backend| service.check_key(backend));
+        keys.map(|key| ((service.key(), key.backend), key))
+    })
+}
+
+fn refuse_port(selection: &Selection, port: u16) -> Result<(), String> {
+    if selection.overlay.effective.services.iter().any(|service| service.port == port) {
+        return Err(format!("port {port} is refused"));
+    }
+    Ok(())
+}

@@ -38,7 +38,7 @@ use super::policy::{self, ejection};
 use super::reconcile::{Counts, Reconciler};
 use super::restart_checkpoint;
 use super::state_snapshot::{DaemonState, Status};
-use super::status::Source;
+use super::status::Queries;
 
 pub(super) mod advertising;
 pub(super) mod backends;
@@ -103,8 +103,8 @@ pub(super) struct ControlDriver {
     pub(super) catalog: CatalogHandle,
     /// The state shared with the admin API.
     pub(super) shared: Arc<DaemonState>,
-    /// Answers the peers that count connections.
-    pub(super) source: Arc<Source>,
+    /// Answers the peers' requests that do not need the control task.
+    pub(super) queries: Queries,
     pub(super) overrides: OverrideDriver,
     pub(super) backends: Backends,
     pub(super) servers: MemberServers,
@@ -252,7 +252,7 @@ impl ControlDriver {
             MembershipEvent::View(view, heard) => {
                 if !self.log.is_cut_off() {
                     let rows = self.core.planner().rows.current();
-                    self.source.watch_members((self.core.view(), &view), &rows, &heard);
+                    self.queries.incidents.watch_members((self.core.view(), &view), &rows, &heard);
                 }
                 self.handle_view(view);
             }

@@ -43,7 +43,7 @@ use super::reloader::Reloader;
 use super::restart_checkpoint::{self, Resumed};
 use super::signals::{self, Termination};
 use super::state_snapshot::{DaemonState, Status, loss_risks};
-use super::status::{Source, handshake_problems};
+use super::status::{CatalogDaemon, MemberHandle, Queries, Source, handshake_problems};
 use super::stored_state::StoredState;
 use super::watcher::Watcher;
 use super::{core_settings, supervisor};
@@ -113,16 +113,14 @@ impl Member {
         let advertiser = Arc::clone(&shared.advertiser);
         let requests = senders.requests;
         let reloader = Reloader::new(Arc::clone(file), requests.clone())?;
-        let source = Arc::new(Source::new(
+        let handle = MemberHandle::new(
             file,
             Arc::clone(&shared),
             Arc::clone(forwarder),
             peers.clone(),
             requests.clone(),
-            Arc::clone(&reloader),
-            catalog.clone(),
-        ));
-        Source::spawn_meter(&source);
+        );
+        let queries = Queries::start(file, handle);
         let published = Arc::clone(&shared);
         let member_at = move |address| {
             let status = published.status.load();
@@ -134,13 +132,14 @@ impl Member {
             catalog: catalog.clone(),
             reloader: Arc::clone(&reloader),
         };
-        tokio::spawn(watcher.run(Arc::clone(&source)));
+        tokio::spawn(watcher.run(Arc::clone(&queries.incidents)));
         tokio::spawn(handshake_problems::run(
-            Arc::clone(&source.handshakes),
+            Arc::clone(&queries.handshakes),
             peers.clone(),
             requests.clone(),
         ));
-        tokio::spawn(catalog_driver.run(Arc::clone(&source)));
+        tokio::spawn(catalog_driver.run(Arc::new(CatalogDaemon { counter: Arc::clone(&queries.counter) })));
+        let source = Arc::new(Source::new(file, queries.clone(), Arc::clone(&reloader), catalog.clone()));
         let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;
         if let Some(kubernetes) = requesters.kubernetes {
             kubernetes.spawn(&reloader, Arc::clone(&shared), requests.clone())?;
@@ -187,7 +186,7 @@ impl Member {
             membership,
             catalog,
             shared,
-            source,
+            queries,
             overrides: OverrideDriver {
                 exchange,
                 store: override_store,

@@ -24,7 +24,7 @@ mod reloader;
 mod restart_checkpoint;
 mod signals;
 mod state_snapshot;
-pub mod status;
+mod status;
 mod stored_state;
 mod supervisor;
 mod watcher;

@@ -16,12 +16,13 @@ pub(super) type Reply = oneshot::Sender<Result<Done, Refusal>>;
 
 /// A request from the operator.
 #[derive(Debug)]
-pub enum Request {
+pub(crate) enum Request {
     /// Apply this configuration, and reply with the reason if it is refused.
     Reload(Box<Config>, oneshot::Sender<Result<(), String>>),
     /// Put these applied services in force, and reply with the reason if they are refused.
     Install(Arc<Vec<ServiceSpec>>, oneshot::Sender<Result<(), String>>),
     /// Put these Kubernetes services in force, and reply with the reason if they are refused.
+    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "only the controller sends it"))]
     Kubernetes(Arc<KubernetesServices>, oneshot::Sender<Result<(), String>>),
     /// The configuration file is invalid, so nothing changes. Holds the first error. All have already been logged.
     ReloadRefused(String),
@@ -48,7 +49,7 @@ pub enum Request {
 
 /// The result of looking a flow up in the control task's row and backend tables.
 #[derive(Clone, Debug)]
-pub struct FlowFacts {
+pub(crate) struct FlowFacts {
     pub(super) service: Option<String>,
     pub(super) hash: u64,
     pub(super) row: u32,

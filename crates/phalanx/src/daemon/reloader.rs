@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use super::operator_request::Request;
 
 /// Performs the reloads that SIGHUP and the admin API request.
-pub struct Reloader {
+pub(crate) struct Reloader {
     /// The file at startup, which has the settings that need a restart.
     running: Arc<Config>,
     /// The admin API's certificate and tokens, if it has TLS.

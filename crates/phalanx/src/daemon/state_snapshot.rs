@@ -22,7 +22,7 @@ use phalanx_services::{Configured, Effective};
 
 /// The counters that the daemon's tasks and threads maintain for the admin API.
 #[derive(Clone, Debug, Default)]
-pub struct DriverCounters {
+pub(crate) struct DriverCounters {
     /// The gossip counters.
     pub membership: phalanx_membership::Counters,
     /// The number of hand-off echoes (probes of the packet path between members) that were lost, by peer.
@@ -50,7 +50,7 @@ pub struct DriverCounters {
 }
 
 /// A snapshot of the daemon's state. Parts that change only by a reload or a health check are shared between snapshots.
-pub struct Status {
+pub(crate) struct Status {
     /// When the snapshot was taken.
     pub at: Instant,
     /// The membership view.
@@ -146,7 +146,7 @@ impl Status {
 }
 
 /// The state shared by the control task and the admin API.
-pub struct DaemonState {
+pub(crate) struct DaemonState {
     /// The latest status snapshot.
     pub status: ArcSwap<Status>,
     /// The member's current problems.
@@ -189,7 +189,7 @@ impl DaemonState {
 
 /// The state of the Kubernetes controller.
 #[derive(Clone, Copy, Debug)]
-pub struct KubernetesStatus {
+pub(crate) struct KubernetesStatus {
     /// It has read all objects once.
     pub is_synced: bool,
     /// It receives their changes.

@@ -13,7 +13,7 @@ use phalanx_status::Reporter;
 use super::policy::status_problems::{FailedBackend, HealthSource, Snapshot, conditions};
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status};
-use super::status::Source;
+use super::status::Incidents;
 
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
@@ -25,13 +25,13 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    /// Runs until the runtime ends. `source` summarizes the failures of backends.
-    pub(super) async fn run(self, source: Arc<Source>) {
+    /// Runs until the runtime ends. `incidents` summarizes the failures of backends.
+    pub(super) async fn run(self, incidents: Arc<Incidents>) {
         let reporter = self.shared.problems.reporter();
         loop {
             tokio::time::sleep(WATCH_EVERY).await;
             let failed = tokio::task::block_in_place(|| self.report(&reporter));
-            source.watch_backends(failed).await;
+            incidents.watch_backends(failed).await;
         }
     }
 

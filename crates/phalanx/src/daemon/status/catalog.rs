@@ -16,6 +16,7 @@ use phalanx_services::{CatalogRequest, Configured, Daemon};
 use phalanx_status::named;
 use tokio::sync::oneshot;
 
+use super::cluster_totals::Counter;
 use super::{Source, shutting_down};
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{self, Limits};
@@ -35,13 +36,13 @@ impl CatalogSource for Source {
         let mut result =
             self.catalog.edit(request).await.ok_or_else(|| EditRefusal::Other(shutting_down()))??;
         if !result.value.dry_run && !result.value.changes.is_empty() {
-            let status = self.shared.status.load();
+            let status = self.member.shared.status.load();
             let lost = status.lost.iter().map(|(id, ..)| {
                 format!("member {id} is down, and gets the change when it returns", id = named(id))
             });
             phalanx_config::first::<String>(lost).into_iter().for_each(|warning| result.value.warn(warning));
         }
-        let ClusterProblems { mut problems, .. } = self.cluster_problems(Freshness::Recent).await;
+        let ClusterProblems { mut problems, .. } = self.queries.problems.of_cluster(Freshness::Recent).await;
         let changed: HashSet<&str> =
             result.value.changes.iter().map(|change| change.service.as_str()).collect();
         problems.retain(|problem| {
@@ -54,7 +55,9 @@ impl CatalogSource for Source {
     }
 
     async fn export(&self, sources: &[ServiceSource]) -> Result<Tagged<ServiceDefinitions>, Refusal> {
-        let (catalog, configured, sources) = (self.catalog.clone(), self.configured(), sources.to_vec());
+        let catalog = self.catalog.clone();
+        let configured = Arc::clone(&self.member.shared.status.load().configured);
+        let sources = sources.to_vec();
         super::run_blocking(move || catalog.export(&configured, &sources)).await
     }
 
@@ -64,28 +67,33 @@ impl CatalogSource for Source {
     }
 
     fn definition(&self, service: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
-        self.catalog.definition(&self.configured(), service)
+        self.catalog.definition(&self.member.shared.status.load().configured, service)
     }
 }
 
-impl Daemon for Source {
+/// The rest of the daemon, as the catalog's driver sees it.
+pub(in crate::daemon) struct CatalogDaemon {
+    pub(in crate::daemon) counter: Arc<Counter>,
+}
+
+impl Daemon for CatalogDaemon {
     async fn ask_all(&self, members: Vec<MemberId>, request: CatalogRequest) -> Replies<Vec<u8>> {
         let limits = Limits { timeout: SYNC_TIMEOUT, max_bytes: MAX_CATALOG_BYTES };
-        let replies = self.peers.ask_all(members, peer_rpc::Catalog(request), limits).await;
+        let replies = self.counter.member.peers.ask_all(members, peer_rpc::Catalog(request), limits).await;
         replies.into_iter().map(|(id, reply)| (id, reply.map(|reply| reply.0))).collect()
     }
 
     async fn install(&self, applied: Arc<Vec<ServiceSpec>>) -> Result<(), String> {
         let (reply, result) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
-        let _ = self.requests.send(Request::Install(applied, reply)).await;
+        let _ = self.counter.member.requests.send(Request::Install(applied, reply)).await;
         result.await.unwrap_or_else(|_| Err("it is shutting down".to_owned()))
     }
 
     async fn connections(self: Arc<Self>, services: Vec<ServiceKey>) -> Option<Vec<u64>> {
         let asked = Instant::now();
         while asked.elapsed() < COUNT_TIMEOUT {
-            let census = self.census(Freshness::Current).await?;
+            let census = self.counter.census(Freshness::Current).await?;
             let coverage = census.coverage(Instant::now());
             // A count from before the request may lack a connection that the operator has just seen.
             if coverage.complete && Duration::from_millis(coverage.age_ms) <= asked.elapsed() {
@@ -99,6 +107,6 @@ impl Daemon for Source {
     }
 
     fn configured(&self) -> Arc<Configured> {
-        Arc::clone(&self.shared.status.load().configured)
+        Arc::clone(&self.counter.member.shared.status.load().configured)
     }
 }

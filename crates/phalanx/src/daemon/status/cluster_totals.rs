@@ -10,10 +10,11 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::{FlowClass, RowSet};
 use phalanx_status::{Census, ClusterTrend, FlowCounts, Report};
 
-use super::Source;
-use super::lock;
+use super::handshakes::HandshakeCounter;
 use super::services::{BackendFlows, service_directory};
 use super::shared_query::SharedQuery;
+use super::traffic::Sampler;
+use super::{MemberHandle, lock, run_blocking};
 use crate::daemon::peer_rpc::{self, Responder};
 use crate::daemon::peers::REQUEST_TIMEOUT;
 
@@ -32,31 +33,49 @@ pub(super) struct Scan {
 }
 
 /// The latest connection counts, cached for the admin API.
-#[derive(Default)]
-pub(super) struct Counter {
+pub(in crate::daemon) struct Counter {
+    pub(super) member: Arc<MemberHandle>,
+    traffic: Arc<Sampler>,
+    handshakes: Arc<HandshakeCounter>,
     scan: Mutex<Option<Arc<Scan>>>,
     census: SharedQuery<Census>,
     trend: Mutex<ClusterTrend>,
 }
 
-impl Source {
+impl Counter {
+    pub(super) fn new(
+        member: Arc<MemberHandle>,
+        traffic: Arc<Sampler>,
+        handshakes: Arc<HandshakeCounter>,
+    ) -> Self {
+        Self {
+            member,
+            traffic,
+            handshakes,
+            scan: Mutex::default(),
+            census: SharedQuery::default(),
+            trend: Mutex::default(),
+        }
+    }
+
     /// Scans the flow table, unless that was done a moment ago. Blocks.
     pub(super) fn scan(&self) -> Arc<Scan> {
-        let mut latest = lock(&self.counter.scan);
+        let mut latest = lock(&self.scan);
         let began = Instant::now();
         if let Some(scan) = latest.as_ref().filter(|scan| began < scan.reused_until) {
             return Arc::clone(scan);
         }
-        let status = self.shared.status.load_full();
-        let (mut flows, mut counts) = (BackendFlows::new(), FlowCounts::default());
+        let status = self.member.shared.status.load_full();
+        let mut flows = BackendFlows::new();
+        let mut counts = FlowCounts::default();
         let services = service_directory(&status);
-        self.forwarder.visit(&RowSet::All, &mut |record| {
+        self.member.forwarder.visit(&RowSet::All, &mut |record| {
             if FlowClass::of(record, None) == FlowClass::Dormant {
                 return;
             }
             let service = services.key_of(record);
             *flows.entry((service, record.backend)).or_default() += 1;
-            counts.add(self.local, service, record, status.holders(record));
+            counts.add(self.member.local, service, record, status.holders(record));
         });
         let scan = Scan {
             began,
@@ -72,7 +91,7 @@ impl Source {
     fn usage_report(&self, absent: &[MemberId]) -> Report {
         let scan = self.scan();
         let mut backends = scan.counts.share(absent);
-        for (backend, rates) in self.traffic.rates() {
+        for (backend, rates) in self.traffic.meter.rates() {
             backends.entry(backend).or_default().rates = rates;
         }
         for (backend, outcomes) in lock(&self.handshakes.ledger).last_minute() {
@@ -80,50 +99,51 @@ impl Source {
         }
         Report {
             openings: backends.iter().map(|(backend, counts)| (*backend, counts.openings)).collect(),
-            uptime_ms: self.uptime_ms(),
+            uptime_ms: self.member.uptime_ms(),
             age_ms: scan.began.elapsed().as_millis() as u64,
             settled_view: scan.settled_view,
             backends,
-            history: self.traffic.history(),
-            takeovers: lock(&self.takeovers).observations(),
+            history: self.traffic.meter.history(),
+            takeovers: lock(&self.traffic.takeovers).observations(),
         }
     }
 
     /// Answers a peer's [`peer_rpc::Usage`] in the background.
     pub(in crate::daemon) fn answer_census(self: &Arc<Self>, absent: Vec<u32>, reply: Responder<Report>) {
-        let source = Arc::clone(self);
-        self.runtime.spawn_blocking(move || {
+        let counter = Arc::clone(self);
+        self.member.runtime.spawn_blocking(move || {
             let absent: Vec<MemberId> = absent.into_iter().map(MemberId).collect();
-            reply.send(&source.usage_report(&absent));
+            reply.send(&counter.usage_report(&absent));
         });
     }
 
     /// Returns the latest census, after taking a new one if it is due. All waiting requests share that one.
     pub(super) async fn census(self: &Arc<Self>, freshness: Freshness) -> Option<Arc<Census>> {
-        let source = Arc::clone(self);
-        self.counter.census.get(&self.runtime, freshness, async move { source.take_census().await }).await
+        let counter = Arc::clone(self);
+        self.census.get(&self.member.runtime, freshness, async move { counter.take_census().await }).await
     }
 
     /// The cluster's rates over the last minutes, up to the latest census.
     pub(super) fn cluster_history(&self) -> Vec<Rates> {
-        lock(&self.counter.trend).history()
+        lock(&self.trend).history()
     }
 
     async fn take_census(self: &Arc<Self>) -> Census {
-        let (began, status) = (Instant::now(), self.shared.status.load_full());
+        let began = Instant::now();
+        let status = self.member.shared.status.load_full();
         let ask = |id: MemberId, absent: Vec<MemberId>| {
-            let source = Arc::clone(self);
+            let counter = Arc::clone(self);
             async move {
-                if id == source.local {
-                    return Ok(source.run_blocking(move |source| source.usage_report(&absent)).await);
+                if id == counter.member.local {
+                    return Ok(run_blocking(move || counter.usage_report(&absent)).await);
                 }
                 let request = peer_rpc::Usage(absent.iter().map(|id| id.0).collect());
-                source.ask_peer(id, request, REQUEST_TIMEOUT).await
+                counter.member.ask_peer(id, request, REQUEST_TIMEOUT).await
             }
         };
-        let reports = self.collect_reports(ask).await;
+        let reports = self.member.collect_reports(ask).await;
         let census = Census::new(began, &reports);
-        let mut trend = lock(&self.counter.trend);
+        let mut trend = lock(&self.trend);
         for (id, report) in reports.received {
             // A member is not in its own view until it has joined.
             if let Some(member) = status.view.get(id) {

@@ -5,78 +5,91 @@ use std::sync::Arc;
 
 use phalanx_admin::{ConnectionQuery, Connections, FlowQuery, Refusal, TopClients, TopQuery};
 use phalanx_flow::{FlowKey, MemberId};
-use phalanx_forwarder::{BackendKey, Forwarder};
-use phalanx_status::{Absence, Grouping, RowTable, Scanner, Selection, Share, Tally};
+use phalanx_forwarder::BackendKey;
+use phalanx_status::{Absence, Grouping, Lister, RowTable, Scanner, Selection, Share, Tally};
 
+use super::MemberHandle;
 use super::services::service_directory;
-use super::{DaemonState, Source};
 use crate::daemon::peer_rpc::{self, Responder};
 
-/// Starts the scanner of this member's flow table.
-pub(super) fn scanner(local: MemberId, forwarder: Arc<dyn Forwarder>, shared: Arc<DaemonState>) -> Scanner {
-    let reader = Arc::clone(&forwarder);
-    let rows = move || {
-        let (status, plan) = (shared.status.load_full(), reader.read(&FlowKey::NONE).plan);
-        RowTable {
-            settled_view: status.settled_view(),
-            services: service_directory(&status),
-            holders: Box::new(move |record| status.holders(record)),
-            source: Box::new(move |record| plan.source_socket(record)),
-        }
-    };
-    Scanner::start(local, move |cursor, visitor| forwarder.visit_slice(cursor, visitor), rows)
+/// Lists the connections of this member and of its peers.
+pub(in crate::daemon) struct ConnectionList {
+    member: Arc<MemberHandle>,
+    scanner: Scanner,
+    lister: Lister,
 }
 
-impl Source {
+impl ConnectionList {
+    /// Starts the scanner of this member's flow table.
+    pub(super) fn start(member: Arc<MemberHandle>) -> Self {
+        let reader = Arc::clone(&member);
+        let rows = move || {
+            let status = reader.shared.status.load_full();
+            let plan = reader.forwarder.read(&FlowKey::NONE).plan;
+            RowTable {
+                settled_view: status.settled_view(),
+                services: service_directory(&status),
+                holders: Box::new(move |record| status.holders(record)),
+                source: Box::new(move |record| plan.source_socket(record)),
+            }
+        };
+        let forwarder = Arc::clone(&member.forwarder);
+        let scanner =
+            Scanner::start(member.local, move |cursor, visitor| forwarder.visit_slice(cursor, visitor), rows);
+        Self { member, scanner, lister: Lister::default() }
+    }
+
     pub(super) async fn list_connections(
         self: Arc<Self>,
         query: ConnectionQuery,
     ) -> Result<Connections, Refusal> {
-        let status = self.shared.status.load_full();
+        let status = self.member.shared.status.load_full();
         let services = service_directory(&status);
         let selection = Selection::new(query, &services, |id| status.view.get(id).is_some())?;
         let has_sources =
             selection.source.is_some() || status.services.iter().any(|service| service.source.is_some());
         let ask = |id: MemberId, absent: Vec<MemberId>| {
-            let (source, selection) = (Arc::clone(&self), selection.clone());
+            let list = Arc::clone(&self);
+            let selection = selection.clone();
             async move {
-                let share = if id == source.local {
-                    source.scanner.share(selection, absent).await
+                let share = if id == list.member.local {
+                    list.scanner.share(selection, absent).await
                 } else if has_sources {
                     let (absent, wanted) = (absent.iter().map(|id| id.0).collect(), selection.source);
                     let request = peer_rpc::SourcedConnections(absent, selection, wanted);
-                    let reply = source.ask_peer(id, request, Scanner::TIMEOUT).await?;
+                    let reply = list.member.ask_peer(id, request, Scanner::TIMEOUT).await?;
                     reply.map(|(sources, share)| share.with_sources(sources))
                 } else {
                     let request = peer_rpc::Connections(absent.iter().map(|id| id.0).collect(), selection);
-                    source.ask_peer(id, request, Scanner::TIMEOUT).await?
+                    list.member.ask_peer(id, request, Scanner::TIMEOUT).await?
                 };
                 share.ok_or(Absence::NoReply)
             }
         };
-        Ok(self.lister.list(&selection, services, self.collect_reports(ask)).await)
+        Ok(self.lister.list(&selection, services, self.member.collect_reports(ask)).await)
     }
 
     pub(super) async fn list_top_clients(self: Arc<Self>, query: TopQuery) -> Result<TopClients, Refusal> {
         let TopQuery { service, ipv4_prefix, ipv6_prefix, limit } = query;
         let (services, grouping) =
-            (service_directory(&self.shared.status.load()), (ipv4_prefix, ipv6_prefix));
+            (service_directory(&self.member.shared.status.load()), (ipv4_prefix, ipv6_prefix));
         let selection =
             Selection::new(ConnectionQuery { service, ..ConnectionQuery::default() }, &services, |_| true)?;
         let ask = |id: MemberId, absent: Vec<MemberId>| {
-            let (source, selection) = (Arc::clone(&self), selection.clone());
+            let list = Arc::clone(&self);
+            let selection = selection.clone();
             async move {
-                let share = if id == source.local {
-                    source.scanner.search(selection, absent, Some(grouping)).await
+                let share = if id == list.member.local {
+                    list.scanner.search(selection, absent, Some(grouping)).await
                 } else {
                     let request =
                         peer_rpc::TopClients(absent.iter().map(|id| id.0).collect(), selection, grouping);
-                    source.ask_peer(id, request, Scanner::TIMEOUT).await?
+                    list.member.ask_peer(id, request, Scanner::TIMEOUT).await?
                 };
                 share.ok_or(Absence::NoReply)
             }
         };
-        let reports = self.collect_reports(ask).await;
+        let reports = self.member.collect_reports(ask).await;
         Ok(super::run_blocking(move || phalanx_status::top_clients(reports, limit)).await)
     }
 
@@ -87,10 +100,11 @@ impl Source {
         (selection, grouping): (Selection, Grouping),
         reply: Responder<Option<(Share, Tally)>>,
     ) {
-        let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
-        self.runtime.spawn(async move {
-            reply.send(&source.scanner.search(selection, absent, Some(grouping)).await)
-        });
+        let list = Arc::clone(self);
+        let absent = absent.into_iter().map(MemberId).collect();
+        self.member
+            .runtime
+            .spawn(async move { reply.send(&list.scanner.search(selection, absent, Some(grouping)).await) });
     }
 
     /// Answers a peer's [`peer_rpc::SourcedConnections`] in the background.
@@ -100,15 +114,16 @@ impl Source {
         reply: Responder<Option<(Vec<Option<SocketAddr>>, Share)>>,
     ) {
         selection.source = wanted;
-        let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
-        self.runtime.spawn(async move {
-            reply.send(&source.scanner.share(selection, absent).await.map(|share| (share.sources(), share)));
+        let list = Arc::clone(self);
+        let absent = absent.into_iter().map(MemberId).collect();
+        self.member.runtime.spawn(async move {
+            reply.send(&list.scanner.share(selection, absent).await.map(|share| (share.sources(), share)));
         });
     }
 
     /// Finds the connection that a backend sees as `flow`, in either direction. Returns any other flow unchanged.
     pub(super) async fn untranslate(self: Arc<Self>, flow: FlowQuery) -> FlowQuery {
-        let services = self.shared.status.load().services.clone();
+        let services = self.member.shared.status.load().services.clone();
         let is_source = |end: SocketAddr| {
             services.iter().any(|one| one.source.is_some_and(|net| net.contains(&end.ip())))
         };
@@ -131,7 +146,8 @@ impl Source {
         selection: Selection,
         reply: Responder<Option<Share>>,
     ) {
-        let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
-        self.runtime.spawn(async move { reply.send(&source.scanner.share(selection, absent).await) });
+        let list = Arc::clone(self);
+        let absent = absent.into_iter().map(MemberId).collect();
+        self.member.runtime.spawn(async move { reply.send(&list.scanner.share(selection, absent).await) });
     }
 }

@@ -13,7 +13,7 @@ use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::Source;
+use super::MemberHandle;
 use super::shared_query::SharedQuery;
 use crate::daemon::membership::PathTestRequest;
 use crate::daemon::operator_request::Request;
@@ -34,8 +34,9 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(11);
 /// The results of a member's tests and their age in milliseconds, or `None` if they did not end in time.
 pub(in crate::daemon) type Results = Option<(u64, Vec<DoctorCheck>)>;
 
-/// What the doctor keeps between requests.
-pub(super) struct Doctor {
+/// Runs the tests, and keeps their results between requests.
+pub(in crate::daemon) struct Doctor {
+    member: Arc<MemberHandle>,
     /// The configuration at the start. The tests read only settings that need a restart.
     file: Config,
     own: SharedQuery<Option<Vec<DoctorCheck>>>,
@@ -43,18 +44,16 @@ pub(super) struct Doctor {
 }
 
 impl Doctor {
-    pub(super) fn new(file: &Config) -> Self {
+    pub(super) fn new(member: Arc<MemberHandle>, file: &Config) -> Self {
         let file = Config { services: Vec::new(), ..file.clone() };
-        Self { file, own: SharedQuery::default(), cluster: SharedQuery::default() }
+        Self { member, file, own: SharedQuery::default(), cluster: SharedQuery::default() }
     }
-}
 
-impl Source {
     /// Returns the results of all members.
-    pub(super) async fn doctor_report(self: Arc<Self>, freshness: Freshness) -> DoctorReport {
+    pub(super) async fn report(self: Arc<Self>, freshness: Freshness) -> DoctorReport {
         let max_age = if freshness == Freshness::Recent { READ_ONLY_REUSE } else { Duration::ZERO };
         let run = Arc::clone(&self).collect_results(max_age);
-        let (age, report) = self.doctor.cluster.wait(&self.runtime, max_age, run).await;
+        let (age, report) = self.cluster.wait(&self.member.runtime, max_age, run).await;
         DoctorReport { age_ms: report.age_ms + age.as_millis() as u64, ..DoctorReport::clone(&report) }
     }
 
@@ -65,30 +64,34 @@ impl Source {
         reply: Responder<Json<Results>>,
     ) {
         let results = Arc::clone(self).own_results(Duration::from_millis(max_age_ms));
-        self.runtime.spawn(async move { reply.send(&Json(results.await)) });
+        self.member.runtime.spawn(async move { reply.send(&Json(results.await)) });
     }
 
     /// Answers a peer's [`peer_rpc::DescribeHost`] in the background.
     pub(in crate::daemon) fn answer_describe_host(&self, reply: Responder<Json<HostInfo>>) {
-        self.runtime.spawn_blocking(move || reply.send(&Json(HostInfo::read())));
+        self.member.runtime.spawn_blocking(move || reply.send(&Json(HostInfo::read())));
     }
 
     /// Answers a peer's [`peer_rpc::WatchProbes`] in the background.
     pub(in crate::daemon) fn answer_watch_probes(&self, watch: Watch, reply: Responder<Option<[bool; 2]>>) {
-        self.runtime.spawn_blocking(move || reply.send(&watch.run().ok()));
+        self.member.runtime.spawn_blocking(move || reply.send(&watch.run().ok()));
     }
 
     async fn collect_results(self: Arc<Self>, max_age: Duration) -> DoctorReport {
         let mut runs = JoinSet::new();
-        for id in self.shared.status.load().view.members.iter().map(|member| member.id) {
-            if id != self.local {
-                let (source, request) = (Arc::clone(&self), peer_rpc::Examine(max_age.as_millis() as u64));
+        for id in self.member.shared.status.load().view.members.iter().map(|member| member.id) {
+            if id != self.member.local {
+                let doctor = Arc::clone(&self);
+                let request = peer_rpc::Examine(max_age.as_millis() as u64);
                 runs.spawn(async move {
-                    (id, source.ask_peer(id, request, RUN_TIMEOUT).await.ok().and_then(|reply| reply.0))
+                    (
+                        id,
+                        doctor.member.ask_peer(id, request, RUN_TIMEOUT).await.ok().and_then(|reply| reply.0),
+                    )
                 });
             }
         }
-        let mut results = BTreeMap::from([(self.local, Arc::clone(&self).own_results(max_age).await)]);
+        let mut results = BTreeMap::from([(self.member.local, Arc::clone(&self).own_results(max_age).await)]);
         while let Some(Ok((id, result))) = runs.join_next().await {
             results.insert(id, result);
         }
@@ -96,7 +99,7 @@ impl Source {
     }
 
     async fn own_results(self: Arc<Self>, max_age: Duration) -> Results {
-        let run = self.doctor.own.wait(&self.runtime, max_age, Arc::clone(&self).examine());
+        let run = self.own.wait(&self.member.runtime, max_age, Arc::clone(&self).examine());
         let (age, checks) = tokio::time::timeout(RUN_TIMEOUT, run).await.ok()?;
         Some((age.as_millis() as u64, Option::clone(&checks)?))
     }
@@ -111,14 +114,16 @@ impl Source {
         // Unlike the blocking pool, a thread of its own does not delay the daemon's exit.
         let thread = std::thread::Builder::new().name("doctor".to_owned());
         thread
-            .spawn(move || reply.send(phalanx_doctor::examine(&self.facts(peers), &*self.forwarder, &*self)))
+            .spawn(move || {
+                reply.send(phalanx_doctor::examine(&self.facts(peers), &*self.member.forwarder, &*self))
+            })
             .ok()?;
         checks.await.ok()
     }
 
     /// Waits while VIPs may be moving, because the tests would take the next holder for a rival.
     async fn until_vips_settle(&self) {
-        let history = self.shared.problems.history();
+        let history = self.member.shared.problems.history();
         let changed_at = || history.last_at(EventKind::Vip).max(history.last_at(EventKind::Catalog));
         while let Some(at) = changed_at().filter(|at| at.elapsed() < VIPS_SETTLE) {
             tokio::time::sleep_until((at + VIPS_SETTLE).into()).await;
@@ -128,17 +133,19 @@ impl Source {
     /// Tests gossip, hand-offs and QUIC with each peer.
     async fn test_channels(self: &Arc<Self>) -> Vec<Peer> {
         let (reply, channels) = oneshot::channel();
-        let handoff_port = self.doctor.file.cluster.handoff_port;
-        let _ = self.requests.send(Request::TestPaths(PathTestRequest { handoff_port, reply })).await;
-        let (view, mut requests) = (Arc::clone(&self.shared.status.load().view), JoinSet::new());
-        for member in view.members.iter().filter(|member| member.id != self.local) {
-            let (source, member) = (Arc::clone(self), member.clone());
-            requests.spawn(async move { (source.test_quic(member.id).await, member) });
+        let handoff_port = self.file.cluster.handoff_port;
+        let _ = self.member.requests.send(Request::TestPaths(PathTestRequest { handoff_port, reply })).await;
+        let (view, mut requests) = (Arc::clone(&self.member.shared.status.load().view), JoinSet::new());
+        for member in view.members.iter().filter(|member| member.id != self.member.local) {
+            let doctor = Arc::clone(self);
+            let member = member.clone();
+            requests.spawn(async move { (doctor.test_quic(member.id).await, member) });
         }
         let channels = tokio::time::timeout(PATH_TEST_TIMEOUT, channels).await;
         let (channels, mut peers) = (channels.ok().and_then(Result::ok).unwrap_or_default(), Vec::new());
         while let Some(Ok((quic, member))) = requests.join_next().await {
-            let (channels, quic_mtu) = (channels.get(&member.id).copied(), self.peers.path_mtu(member.id));
+            let (channels, quic_mtu) =
+                (channels.get(&member.id).copied(), self.member.peers.path_mtu(member.id));
             peers.push(Peer { member, channels, quic, quic_mtu });
         }
         peers.sort_unstable_by_key(|peer| peer.member.id);
@@ -147,7 +154,7 @@ impl Source {
 
     async fn test_quic(&self, peer: MemberId) -> Quic {
         let (sent_ms, sent) = (wall_ms(), Instant::now());
-        match self.peers.ask(peer, peer_rpc::DescribeHost(), Limits::DEFAULT).await {
+        match self.member.peers.ask(peer, peer_rpc::DescribeHost(), Limits::DEFAULT).await {
             Ok(Json(host)) => Quic::Replied { host, sent_ms, round_trip: sent.elapsed() },
             Err(NoReply::Unsupported) => Quic::OlderVersion,
             Err(NoReply::Silent(_)) => Quic::Silent,
@@ -156,9 +163,10 @@ impl Source {
 
     /// Collects what the daemon knows. Blocks.
     fn facts(&self, peers: Vec<Peer>) -> Facts {
-        let (status, advertisements) = (self.shared.status.load(), self.shared.advertiser.current());
+        let (status, advertisements) =
+            (self.member.shared.status.load(), self.member.shared.advertiser.current());
         Facts {
-            config: Config { services: status.services.to_vec(), ..self.doctor.file.clone() },
+            config: Config { services: status.services.to_vec(), ..self.file.clone() },
             kubernetes_vips: status
                 .configured
                 .kubernetes_services()
@@ -168,19 +176,19 @@ impl Source {
             peers,
             lost: status.lost.iter().map(|(id, address, _)| (*id, *address)).collect(),
             unresolved: status.unresolved.iter().copied().collect(),
-            checks: self.shared.checks.statuses(),
+            checks: self.member.shared.checks.statuses(),
             vips: advertisements.statuses(),
-            peerings: self.shared.bgp.peerings(),
+            peerings: self.member.shared.bgp.peerings(),
             advertises: advertisements.is_enabled(),
-            problems: self.own_problems(),
+            problems: self.member.own_problems(),
         }
     }
 }
 
-impl Witness for Source {
+impl Witness for Doctor {
     fn watch(&self, peer: MemberId, watch: Watch) -> std::sync::mpsc::Receiver<Option<[bool; 2]>> {
-        let (peers, (reply, result)) = (self.peers.clone(), std::sync::mpsc::channel());
-        self.runtime.spawn(async move {
+        let (peers, (reply, result)) = (self.member.peers.clone(), std::sync::mpsc::channel());
+        self.member.runtime.spawn(async move {
             reply.send(peers.ask(peer, peer_rpc::WatchProbes(watch), Limits::DEFAULT).await.ok().flatten())
         });
         result

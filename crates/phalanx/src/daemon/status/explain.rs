@@ -14,7 +14,7 @@ use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::FlowSnapshot;
 use tokio::sync::oneshot;
 
-use super::Source;
+use super::MemberHandle;
 use super::explain_decision;
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{self, HeldFlow};
@@ -23,156 +23,154 @@ fn flow_state_name(state: u8) -> &'static str {
     phalanx_status::connection_state(FlowState::from_u8(state).unwrap_or(FlowState::HalfOpen)).as_str()
 }
 
-impl Source {
-    pub(super) async fn explain_flow(&self, flow: FlowQuery) -> Explain {
-        let mut explain = Explain {
-            source: flow.source,
-            destination: flow.destination,
-            protocol: flow.protocol_name().to_owned(),
-            service: None,
-            ports: None,
-            source_allowed: None,
-            source_denial: None,
-            affinity: None,
-            hash: String::new(),
-            row: 0,
-            site: None,
-            ranking: Vec::new(),
-            owner: None,
-            backup: None,
-            second_backup: None,
-            acting_owner: None,
-            slot: None,
-            consistent_backend: None,
-            recorded_backend: None,
-            deviates: false,
-            spares: Vec::new(),
-            translated_to: None,
-            translated_from: None,
-            previous: None,
-            holders: Vec::new(),
-            silent: Vec::new(),
-            verdict: "no such flow: the source and destination have different address families".to_owned(),
-        };
-        let Some(key) = FlowKey::new(
-            flow.protocol,
-            (flow.source.ip(), flow.source.port()),
-            (flow.destination.ip(), flow.destination.port()),
-        ) else {
-            return explain;
-        };
-        let (reply, facts) = oneshot::channel();
-        let _ = self.requests.send(Request::Explain(key, reply)).await;
-        let Ok(facts) = facts.await else {
-            explain.verdict = "the daemon is shutting down".to_owned();
-            return explain;
-        };
-        let own = self.forwarder.get(&key).map(|record| HeldFlow::of(&record));
-        let view = Arc::clone(&self.shared.status.load().view);
-        let asked: Vec<MemberId> =
-            view.members.iter().map(|member| member.id).filter(|id| *id != self.local).collect();
-        let (held, silent) = self.query_members(flow, asked).await;
-        let mut held: BTreeMap<MemberId, HeldFlow> = held;
-        held.extend(own.map(|own| (self.local, own)));
-        let role = |id: MemberId| {
-            if facts.owner == Some(id) {
-                "owner"
-            } else if facts.backup == Some(id) {
-                "backup"
-            } else if facts.second_backup == Some(id) {
-                "second backup"
-            } else {
-                "former"
-            }
-        };
-        explain.holders = held
-            .iter()
-            .map(|(id, held)| Holder {
-                member: id.0,
-                role: role(*id).to_owned(),
-                backend: held.backend,
-                state: flow_state_name(held.state).to_owned(),
-                recovered: held.recovered,
-                protected: held.protected,
-                dormant: held.dormant,
-                idle_ms: u64::from(held.idle_ms),
-            })
-            .collect();
-        explain.silent = silent.into_iter().map(|id| id.0).collect();
-        let recorded = [facts.owner, facts.backup, facts.second_backup, facts.previous_owner]
-            .into_iter()
-            .flatten()
-            .chain(held.keys().copied())
-            .find_map(|id| held.get(&id));
-        let (recorded, source_number) =
-            (recorded.map(|held| held.backend), recorded.map_or(0, |held| held.source));
-        explain.recorded_backend = recorded;
-        explain.deviates = recorded.is_some() && recorded != facts.consistent;
-        let status = self.shared.status.load_full();
-        let service = status.services.iter().find(|service| Some(&service.name) == facts.service.as_ref());
-        let reading = self.forwarder.read(&key);
-        explain.verdict = explain_decision::describe(
-            &reading,
-            &key,
-            !held.is_empty(),
-            service.and_then(ServiceSpec::previous_id),
+pub(super) async fn explain_flow(handle: &MemberHandle, flow: FlowQuery) -> Explain {
+    let mut explain = Explain {
+        source: flow.source,
+        destination: flow.destination,
+        protocol: flow.protocol_name().to_owned(),
+        service: None,
+        ports: None,
+        source_allowed: None,
+        source_denial: None,
+        affinity: None,
+        hash: String::new(),
+        row: 0,
+        site: None,
+        ranking: Vec::new(),
+        owner: None,
+        backup: None,
+        second_backup: None,
+        acting_owner: None,
+        slot: None,
+        consistent_backend: None,
+        recorded_backend: None,
+        deviates: false,
+        spares: Vec::new(),
+        translated_to: None,
+        translated_from: None,
+        previous: None,
+        holders: Vec::new(),
+        silent: Vec::new(),
+        verdict: "no such flow: the source and destination have different address families".to_owned(),
+    };
+    let Some(key) = FlowKey::new(
+        flow.protocol,
+        (flow.source.ip(), flow.source.port()),
+        (flow.destination.ip(), flow.destination.port()),
+    ) else {
+        return explain;
+    };
+    let (reply, facts) = oneshot::channel();
+    let _ = handle.requests.send(Request::Explain(key, reply)).await;
+    let Ok(facts) = facts.await else {
+        explain.verdict = "the daemon is shutting down".to_owned();
+        return explain;
+    };
+    let own = handle.forwarder.get(&key).map(|record| HeldFlow::of(&record));
+    let view = Arc::clone(&handle.shared.status.load().view);
+    let asked: Vec<MemberId> =
+        view.members.iter().map(|member| member.id).filter(|id| *id != handle.local).collect();
+    let (held, silent) = query_members(handle, flow, asked).await;
+    let mut held: BTreeMap<MemberId, HeldFlow> = held;
+    held.extend(own.map(|own| (handle.local, own)));
+    let role = |id: MemberId| {
+        if facts.owner == Some(id) {
+            "owner"
+        } else if facts.backup == Some(id) {
+            "backup"
+        } else if facts.second_backup == Some(id) {
+            "second backup"
+        } else {
+            "former"
+        }
+    };
+    explain.holders = held
+        .iter()
+        .map(|(id, held)| Holder {
+            member: id.0,
+            role: role(*id).to_owned(),
+            backend: held.backend,
+            state: flow_state_name(held.state).to_owned(),
+            recovered: held.recovered,
+            protected: held.protected,
+            dormant: held.dormant,
+            idle_ms: u64::from(held.idle_ms),
+        })
+        .collect();
+    explain.silent = silent.into_iter().map(|id| id.0).collect();
+    let recorded = [facts.owner, facts.backup, facts.second_backup, facts.previous_owner]
+        .into_iter()
+        .flatten()
+        .chain(held.keys().copied())
+        .find_map(|id| held.get(&id));
+    let (recorded, source_number) =
+        (recorded.map(|held| held.backend), recorded.map_or(0, |held| held.source));
+    explain.recorded_backend = recorded;
+    explain.deviates = recorded.is_some() && recorded != facts.consistent;
+    let status = handle.shared.status.load_full();
+    let service = status.services.iter().find(|service| Some(&service.name) == facts.service.as_ref());
+    let reading = handle.forwarder.read(&key);
+    explain.verdict = explain_decision::describe(
+        &reading,
+        &key,
+        !held.is_empty(),
+        service.and_then(ServiceSpec::previous_id),
+    );
+    if let Some(backend) = recorded.filter(|_| !held.contains_key(&handle.local)) {
+        explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
+    }
+    if !held.is_empty() && held.values().all(|held| held.dormant) {
+        explain.verdict.push_str(
+            "; the record is dormant, because the connection has been idle for longer than idle_timeout, and its next \
+             packet wakes it",
         );
-        if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {
-            explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
-        }
-        if !held.is_empty() && held.values().all(|held| held.dormant) {
-            explain.verdict.push_str(
-                "; the record is dormant, because the connection has been idle for longer than idle_timeout, and its next \
-                 packet wakes it",
-            );
-        }
-        if let Some(service) = service {
-            for remark in balance_remarks(&status, service, &facts, held.is_empty()) {
-                explain.verdict.push_str(&format!("; {remark}"));
-            }
-        }
-        explain.service = facts.service;
-        explain.hash = format!("{:016x}", facts.hash);
-        explain.row = facts.row;
-        explain.site = facts.site;
-        explain.ranking = facts.ranking;
-        explain.owner = facts.owner.map(|id| id.0);
-        explain.backup = facts.backup.map(|id| id.0);
-        explain.second_backup = facts.second_backup.map(|id| id.0);
-        explain.acting_owner = explain_decision::acting_owner(&reading, &key).or(facts.owner).map(|id| id.0);
-        explain.slot = facts.slot;
-        explain.consistent_backend = facts.consistent;
-        if let Some(service) = service {
-            add_settings(&mut explain, service, &reading, &key);
-            explain.translated_from = reading.plan.socket_of_source(&key, source_number);
-            // The source is chosen when the SYN arrives.
-            explain.translated_to.take_if(|_| service.method == Method::Snat && recorded.is_none());
-            if explain.source_allowed == Some(false) {
-                explain.source_denial = denial(&status.overrides, service, flow.source.ip());
-            }
-            if let Some(denial) = &explain.source_denial {
-                explain.verdict = format!("packets are dropped: {denial}");
-            }
-        }
-        explain
     }
+    if let Some(service) = service {
+        for remark in balance_remarks(&status, service, &facts, held.is_empty()) {
+            explain.verdict.push_str(&format!("; {remark}"));
+        }
+    }
+    explain.service = facts.service;
+    explain.hash = format!("{:016x}", facts.hash);
+    explain.row = facts.row;
+    explain.site = facts.site;
+    explain.ranking = facts.ranking;
+    explain.owner = facts.owner.map(|id| id.0);
+    explain.backup = facts.backup.map(|id| id.0);
+    explain.second_backup = facts.second_backup.map(|id| id.0);
+    explain.acting_owner = explain_decision::acting_owner(&reading, &key).or(facts.owner).map(|id| id.0);
+    explain.slot = facts.slot;
+    explain.consistent_backend = facts.consistent;
+    if let Some(service) = service {
+        add_settings(&mut explain, service, &reading, &key);
+        explain.translated_from = reading.plan.socket_of_source(&key, source_number);
+        // The source is chosen when the SYN arrives.
+        explain.translated_to.take_if(|_| service.method == Method::Snat && recorded.is_none());
+        if explain.source_allowed == Some(false) {
+            explain.source_denial = denial(&status.overrides, service, flow.source.ip());
+        }
+        if let Some(denial) = &explain.source_denial {
+            explain.verdict = format!("packets are dropped: {denial}");
+        }
+    }
+    explain
+}
 
-    /// Asks members for their records of a flow. Returns the records, and the members that did not reply.
-    async fn query_members(
-        &self,
-        flow: FlowQuery,
-        members: Vec<MemberId>,
-    ) -> (BTreeMap<MemberId, HeldFlow>, Vec<MemberId>) {
-        let request = peer_rpc::Flow(flow.source, flow.destination, flow.protocol);
-        let (mut held, mut silent) = (BTreeMap::new(), Vec::new());
-        for (id, reply) in self.peers.ask_all(members, request, peer_rpc::Limits::DEFAULT).await {
-            match reply {
-                Ok(flow) => held.extend(flow.map(|flow| (id, flow))),
-                Err(_) => silent.push(id),
-            }
+/// Asks members for their records of a flow. Returns the records, and the members that did not reply.
+async fn query_members(
+    handle: &MemberHandle,
+    flow: FlowQuery,
+    members: Vec<MemberId>,
+) -> (BTreeMap<MemberId, HeldFlow>, Vec<MemberId>) {
+    let request = peer_rpc::Flow(flow.source, flow.destination, flow.protocol);
+    let (mut held, mut silent) = (BTreeMap::new(), Vec::new());
+    for (id, reply) in handle.peers.ask_all(members, request, peer_rpc::Limits::DEFAULT).await {
+        match reply {
+            Ok(flow) => held.extend(flow.map(|flow| (id, flow))),
+            Err(_) => silent.push(id),
         }
-        (held, silent)
     }
+    (held, silent)
 }
 
 /// Names the entry of `denied_sources` or else the block that covers a client.

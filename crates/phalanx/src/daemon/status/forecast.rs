@@ -9,7 +9,8 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_status::named;
 
-use super::Source;
+use super::MemberHandle;
+use super::cluster_totals::Counter;
 use crate::daemon::policy::actions::drain_exception;
 
 /// An action that was validated and not performed.
@@ -23,125 +24,122 @@ pub(in crate::daemon) struct Rehearsal {
     pub(in crate::daemon) warnings: Vec<String>,
 }
 
-impl Source {
-    pub(in crate::daemon) async fn forecast(self: Arc<Self>, rehearsal: Rehearsal) -> Done {
-        let Rehearsal { subjects, has_deadline, exits, mut warnings } = rehearsal;
-        let census = self.census(Freshness::Current).await;
-        warnings.extend(census.iter().flat_map(|census| census.coverage(std::time::Instant::now()).warnings));
-        let status = self.shared.status.load_full();
-        let active = |subject: &Subject| match (subject, &census) {
-            (Subject::Site(site), Some(census)) => {
-                let members = status.view.members.iter().filter(|member| member.metadata.site == *site);
-                members.filter_map(|member| Some(census.member(member.id)?.1.active)).sum()
-            }
-            (_, None) | (Subject::Block(_), _) => 0,
-            (Subject::Backend(service, backend), Some(census)) => {
-                census.service(*service).1.get(backend).map_or(0, |usage| usage.active)
-            }
-            (Subject::Member(id), Some(census)) => {
-                census.member(MemberId(*id)).map_or(0, |(_, usage)| usage.active)
-            }
+/// Describes the effect of an action, by a current count of the connections.
+pub(in crate::daemon) async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
+    let handle = &counter.member;
+    let Rehearsal { subjects, has_deadline, exits, mut warnings } = rehearsal;
+    let census = counter.census(Freshness::Current).await;
+    warnings.extend(census.iter().flat_map(|census| census.coverage(std::time::Instant::now()).warnings));
+    let status = handle.shared.status.load_full();
+    let active = |subject: &Subject| match (subject, &census) {
+        (Subject::Site(site), Some(census)) => {
+            let members = status.view.members.iter().filter(|member| member.metadata.site == *site);
+            members.filter_map(|member| Some(census.member(member.id)?.1.active)).sum()
+        }
+        (_, None) | (Subject::Block(_), _) => 0,
+        (Subject::Backend(service, backend), Some(census)) => {
+            census.service(*service).1.get(backend).map_or(0, |usage| usage.active)
+        }
+        (Subject::Member(id), Some(census)) => {
+            census.member(MemberId(*id)).map_or(0, |(_, usage)| usage.active)
+        }
+    };
+    let count = subjects.iter().map(active).sum();
+    let connections = |count: u64| counted(count as usize, "connection", "connections");
+    let (forecast, text) = if let [Subject::Member(id)] = subjects[..] {
+        let forecast = forecast_for_member(handle, MemberId(id), count, exits);
+        let Forecast { stay, moved, broken, vips } = &forecast;
+        let vips = match &vips[..] {
+            [] => None,
+            [vip] => Some(vip.to_string()),
+            all => Some(format!("{} VIPs", all.len())),
         };
-        let count = subjects.iter().map(active).sum();
-        let connections = |count: u64| counted(count as usize, "connection", "connections");
-        let (forecast, text) = if let [Subject::Member(id)] = subjects[..] {
-            let forecast = self.forecast_for_member(MemberId(id), count, exits);
-            let Forecast { stay, moved, broken, vips } = &forecast;
-            let vips = match &vips[..] {
-                [] => None,
-                [vip] => Some(vip.to_string()),
-                all => Some(format!("{} VIPs", all.len())),
-            };
-            let servers = status
-                .services
-                .iter()
-                .filter_map(|service| Some((service.key(), service.server_of(MemberId(id))?)));
-            let on_server = servers
-                .map(|(key, server)| active(&Subject::Backend(key, server.key())))
-                .reduce(|sum, count| sum + count);
-            let then = if has_deadline { " until the deadline" } else { " while its host runs" };
-            let text = [
-                Some(format!(
-                    "{} of member {id} would move to other members",
-                    connections(*moved),
-                    id = named(id)
-                )),
-                (*stay > 0).then(|| format!("{stay} would stay")),
-                Some(format!("{broken} would break")),
-                vips.map(|vips| format!("it would stop advertising {vips}")),
-                on_server.map(|count| {
-                    format!(
-                        "its own server would get no new connections{}, and keep {}{then}",
-                        drain_exception(
-                            status
-                                .services
-                                .iter()
-                                .filter(|service| service.server_of(MemberId(id)).is_some())
-                        ),
-                        connections(count)
-                    )
-                }),
-            ];
-            (forecast, text.into_iter().flatten().collect::<Vec<_>>().join("; "))
-        } else if let [Subject::Site(site)] = &subjects[..] {
-            let is_there =
-                |id: &u32| status.view.get(MemberId(*id)).is_some_and(|member| member.metadata.site == *site);
-            let mut routed = self.shared.advertiser.current().statuses();
-            routed.retain(|vip| vip.routed_by.iter().any(is_there));
-            let strands_clients = routed.iter().any(|vip| vip.routed_by.iter().all(is_there));
-            let (moved, broken) = if strands_clients { (0, count) } else { (count, 0) };
-            let text = format!(
-                "{} of site {site} would move to other sites; {broken} would break; it would stop advertising {}",
-                connections(moved),
-                counted(routed.len(), "VIP", "VIPs")
-            );
-            (Forecast { stay: 0, moved, broken, vips: routed.iter().map(|vip| vip.address).collect() }, text)
+        let servers = status
+            .services
+            .iter()
+            .filter_map(|service| Some((service.key(), service.server_of(MemberId(id))?)));
+        let on_server = servers
+            .map(|(key, server)| active(&Subject::Backend(key, server.key())))
+            .reduce(|sum, count| sum + count);
+        let then = if has_deadline { " until the deadline" } else { " while its host runs" };
+        let text = [
+            Some(format!(
+                "{} of member {id} would move to other members",
+                connections(*moved),
+                id = named(id)
+            )),
+            (*stay > 0).then(|| format!("{stay} would stay")),
+            Some(format!("{broken} would break")),
+            vips.map(|vips| format!("it would stop advertising {vips}")),
+            on_server.map(|count| {
+                format!(
+                    "its own server would get no new connections{}, and keep {}{then}",
+                    drain_exception(
+                        status.services.iter().filter(|service| service.server_of(MemberId(id)).is_some())
+                    ),
+                    connections(count)
+                )
+            }),
+        ];
+        (forecast, text.into_iter().flatten().collect::<Vec<_>>().join("; "))
+    } else if let [Subject::Site(site)] = &subjects[..] {
+        let is_there =
+            |id: &u32| status.view.get(MemberId(*id)).is_some_and(|member| member.metadata.site == *site);
+        let mut routed = handle.shared.advertiser.current().statuses();
+        routed.retain(|vip| vip.routed_by.iter().any(is_there));
+        let strands_clients = routed.iter().any(|vip| vip.routed_by.iter().all(is_there));
+        let (moved, broken) = if strands_clients { (0, count) } else { (count, 0) };
+        let text = format!(
+            "{} of site {site} would move to other sites; {broken} would break; it would stop advertising {}",
+            connections(moved),
+            counted(routed.len(), "VIP", "VIPs")
+        );
+        (Forecast { stay: 0, moved, broken, vips: routed.iter().map(|vip| vip.address).collect() }, text)
+    } else {
+        let backends = match &subjects[..] {
+            [one] => status.overrides.describe(one),
+            all => format!("{} backends", all.len()),
+        };
+        let (broken, then) = if has_deadline {
+            (count, "those still open at the deadline would break")
         } else {
-            let backends = match &subjects[..] {
-                [one] => status.overrides.describe(one),
-                all => format!("{} backends", all.len()),
-            };
-            let (broken, then) = if has_deadline {
-                (count, "those still open at the deadline would break")
-            } else {
-                (0, "none would break")
-            };
-            let except = drain_exception(status.services.iter().filter(|service| {
-                subjects
-                    .iter()
-                    .any(|subject| matches!(subject, Subject::Backend(key, _) if *key == service.key()))
-            }));
-            let text = format!(
-                "{backends} would get no new connections{except}; {} would stay; {then}",
-                connections(count)
-            );
-            (Forecast { stay: count, broken, ..Forecast::default() }, text)
+            (0, "none would break")
         };
-        Done {
-            done: format!("dry run, nothing was changed: {text}"),
-            warnings,
-            rebalance: None,
-            forecast: Some(forecast),
-            broken: None,
-        }
+        let except = drain_exception(status.services.iter().filter(|service| {
+            subjects
+                .iter()
+                .any(|subject| matches!(subject, Subject::Backend(key, _) if *key == service.key()))
+        }));
+        let text = format!(
+            "{backends} would get no new connections{except}; {} would stay; {then}",
+            connections(count)
+        );
+        (Forecast { stay: count, broken, ..Forecast::default() }, text)
+    };
+    Done {
+        done: format!("dry run, nothing was changed: {text}"),
+        warnings,
+        rebalance: None,
+        forecast: Some(forecast),
+        broken: None,
     }
+}
 
-    fn forecast_for_member(&self, id: MemberId, count: u64, exits: bool) -> Forecast {
-        let (status, advertisements) = (self.shared.status.load(), self.shared.advertiser.current());
-        let has_successor =
-            status.view.ranked().any(|(other, _)| other.id != id && other.liveness == Liveness::Alive);
-        let statuses = advertisements.statuses().into_iter();
-        // A drained member keeps its routes.
-        let advertised =
-            statuses.filter(|vip| vip.answered_by == Some(id.0) || exits && vip.routed_by.contains(&id.0));
-        let vips = advertised.filter(|_| exits || has_successor).map(|vip| vip.address).collect();
-        let strands_clients = exits && advertisements.irreplaceable().next().is_some();
-        match (has_successor, exits) {
-            (false, false) => Forecast { stay: count, vips, ..Forecast::default() },
-            (true, _) if self.replication && !strands_clients => {
-                Forecast { moved: count, vips, ..Forecast::default() }
-            }
-            _ => Forecast { broken: count, vips, ..Forecast::default() },
+fn forecast_for_member(handle: &MemberHandle, id: MemberId, count: u64, exits: bool) -> Forecast {
+    let (status, advertisements) = (handle.shared.status.load(), handle.shared.advertiser.current());
+    let has_successor =
+        status.view.ranked().any(|(other, _)| other.id != id && other.liveness == Liveness::Alive);
+    let statuses = advertisements.statuses().into_iter();
+    // A drained member keeps its routes.
+    let advertised =
+        statuses.filter(|vip| vip.answered_by == Some(id.0) || exits && vip.routed_by.contains(&id.0));
+    let vips = advertised.filter(|_| exits || has_successor).map(|vip| vip.address).collect();
+    let strands_clients = exits && advertisements.irreplaceable().next().is_some();
+    match (has_successor, exits) {
+        (false, false) => Forecast { stay: count, vips, ..Forecast::default() },
+        (true, _) if handle.replication && !strands_clients => {
+            Forecast { moved: count, vips, ..Forecast::default() }
         }
+        _ => Forecast { broken: count, vips, ..Forecast::default() },
     }
 }

@@ -22,8 +22,9 @@ use phalanx_status::failover::{
 use phalanx_status::history;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 
-use super::{Source, lock};
-use crate::daemon::peer_rpc::{self, Json};
+use super::cluster_totals::Counter;
+use super::{MemberHandle, lock, run_blocking};
+use crate::daemon::peer_rpc::{self, Json, Responder};
 use crate::daemon::policy::status_problems::FailedBackend;
 
 /// The time that the other members get for their scans. They may have noticed the departure a little later.
@@ -33,8 +34,9 @@ const SCAN_TIME: Duration = Duration::from_secs(2);
 const SHARE_KEPT: Duration = Duration::from_secs(12);
 
 /// The incidents that have no summary yet.
-#[derive(Default)]
-pub(super) struct Incidents {
+pub(in crate::daemon) struct Incidents {
+    member: Arc<MemberHandle>,
+    counter: Arc<Counter>,
     departures: Mutex<Departures>,
     /// This member's counts of the latest departure of each member.
     shares: Mutex<HashMap<MemberId, OwnShare>>,
@@ -52,7 +54,18 @@ struct OwnShare {
     counts: Option<FailoverShare>,
 }
 
-impl Source {
+impl Incidents {
+    pub(super) fn new(counter: Arc<Counter>) -> Self {
+        Self {
+            member: Arc::clone(&counter.member),
+            counter,
+            departures: Mutex::default(),
+            shares: Mutex::default(),
+            backends: Mutex::default(),
+            ended: Mutex::default(),
+        }
+    }
+
     /// Handles a new view. `table` is still that of `before`, and `heard` has the time of each peer's last reply.
     pub(in crate::daemon) fn watch_members(
         self: &Arc<Self>,
@@ -61,11 +74,11 @@ impl Source {
         heard: &HashMap<MemberId, Instant>,
     ) {
         let now = Instant::now();
-        for transition in lock(&self.incidents.departures).handle_view(now, self.local, before, after) {
+        for transition in lock(&self.departures).handle_view(now, self.member.local, before, after) {
             match transition {
                 Transition::Return(member, duration) => self.report(partition_summary(member, duration)),
                 Transition::Departure(departure) => {
-                    let mut shares = lock(&self.incidents.shares);
+                    let mut shares = lock(&self.shares);
                     shares.retain(|_, share| now - share.resumed < SHARE_KEPT);
                     // The summary that is under way covers a member that flaps.
                     if shares
@@ -76,8 +89,12 @@ impl Source {
                     }
                     let heard = heard.get(&departure.member).copied();
                     shares.insert(departure.member, OwnShare { heard, resumed: now, counts: None });
-                    let resumed = self.forwarder.timestamp();
-                    self.runtime.spawn(Arc::clone(self).summarize(departure, Arc::clone(table), resumed));
+                    let resumed = self.member.forwarder.timestamp();
+                    self.member.runtime.spawn(Arc::clone(self).summarize(
+                        departure,
+                        Arc::clone(table),
+                        resumed,
+                    ));
                 }
             }
         }
@@ -86,13 +103,13 @@ impl Source {
     async fn summarize(self: Arc<Self>, departure: Departure, table: Arc<TableRanking>, resumed: u64) {
         let (member, scanned_at) = (departure.member, tokio::time::Instant::now() + SETTLE_TIME);
         tokio::time::sleep_until(scanned_at).await;
-        let counts =
-            Arc::clone(&self).run_blocking(move |source| source.count(member, &table, resumed)).await;
-        lock(&self.incidents.shares).entry(member).and_modify(|share| share.counts = Some(counts));
+        let incidents = Arc::clone(&self);
+        let counts = run_blocking(move || incidents.count(member, &table, resumed)).await;
+        lock(&self.shares).entry(member).and_modify(|share| share.counts = Some(counts));
         tokio::time::sleep_until(scanned_at + SCAN_TIME).await;
         let own = self.failover_share(member);
-        let (replies, mut missing) = self.ask_peers(peer_rpc::Failover(member.0)).await;
-        let status = self.shared.status.load();
+        let (replies, mut missing) = self.member.ask_peers(peer_rpc::Failover(member.0)).await;
+        let status = self.member.shared.status.load();
         // A member that has joined since then has nothing to count.
         let uncounted = replies.iter().filter(|(id, share)| {
             share.is_none() && status.table.table.members().iter().any(|owner| owner.id == *id)
@@ -108,16 +125,22 @@ impl Source {
     /// Counts the flows of `member`'s rows in `table`. A flow's first remaining holder is responsible for
     /// it, or its new owner if none remains. Blocks.
     fn count(&self, member: MemberId, table: &TableRanking, resumed: u64) -> FailoverShare {
-        let (status, mut share) = (self.shared.status.load(), FailoverShare::default());
+        let (status, mut share) = (self.member.shared.status.load(), FailoverShare::default());
         let remains = |id: &MemberId| {
             *id != member && status.view.get(*id).is_some_and(|one| one.liveness == Liveness::Alive)
         };
-        let now = self.forwarder.timestamp();
-        self.forwarder.visit(&RowSet::All, &mut |record: &Record| {
+        let now = self.member.forwarder.timestamp();
+        self.member.forwarder.visit(&RowSet::All, &mut |record: &Record| {
             let holders = table.holders(table.row_of(&record.key, record.created_at));
             let counter = || holders.into_iter().chain(status.holders(record)).flatten().find(remains);
             if holders[0] == Some(member) {
-                share.add(record, counter() == Some(self.local), status.has_sole_survivor, resumed, now);
+                share.add(
+                    record,
+                    counter() == Some(self.member.local),
+                    status.has_sole_survivor,
+                    resumed,
+                    now,
+                );
             }
         });
         share
@@ -125,10 +148,8 @@ impl Source {
 
     /// Returns this member's counts of `member`'s departure, if it has noticed one and has scanned its flow table.
     pub(in crate::daemon) fn failover_share(&self, member: MemberId) -> Option<FailoverShare> {
-        let own = lock(&self.incidents.shares)
-            .get(&member)
-            .cloned()
-            .filter(|own| own.resumed.elapsed() < SHARE_KEPT)?;
+        let own =
+            lock(&self.shares).get(&member).cloned().filter(|own| own.resumed.elapsed() < SHARE_KEPT)?;
         let (mut share, ago) = (own.counts?, |at: Instant| at.elapsed().as_millis() as u64);
         (share.heard_ago_ms, share.resumed_ago_ms) = (own.heard.map(ago), ago(own.resumed));
         Some(share)
@@ -137,11 +158,12 @@ impl Source {
     /// Notes the connections of backends that have failed, and reports those whose failure has ended.
     pub(in crate::daemon) async fn watch_backends(self: &Arc<Self>, mut failed: Vec<FailedBackend>) {
         let key = |one: &FailedBackend| (one.service.0, one.backend);
-        let is_new = |one: &FailedBackend| !lock(&self.incidents.backends).contains_key(&key(one));
+        let is_new = |one: &FailedBackend| !lock(&self.backends).contains_key(&key(one));
         // A drain does not end a failure, but a backend that stops while it is drained has not failed.
         failed.retain(|one| !one.is_drained || !is_new(one));
-        let census = if failed.iter().any(is_new) { self.census(Freshness::Current).await } else { None };
-        let mut backends = lock(&self.incidents.backends);
+        let census =
+            if failed.iter().any(is_new) { self.counter.census(Freshness::Current).await } else { None };
+        let mut backends = lock(&self.backends);
         let mut ended = std::mem::take(&mut *backends);
         for one in failed {
             let count = |census: &Arc<phalanx_status::Census>| {
@@ -152,13 +174,13 @@ impl Source {
             backends.insert(key(&one), (one, connections));
         }
         let now = Instant::now();
-        let mut summaries = lock(&self.incidents.ended);
+        let mut summaries = lock(&self.ended);
         for (failed, connections) in ended.into_values() {
             summaries.add(now, failed.backend.address, backend_summary(&failed, connections));
         }
         for (host, events) in summaries.poll(now) {
             let events = if events.len() > FEW_BACKENDS { vec![host_summary(host, events)] } else { events };
-            events.into_iter().for_each(|event| self.shared.problems.history().record(event));
+            events.into_iter().for_each(|event| self.member.shared.problems.history().record(event));
         }
     }
 
@@ -177,14 +199,20 @@ impl Source {
             detail,
             "incident summary"
         );
-        self.shared.problems.history().record(event);
+        self.member.shared.problems.history().record(event);
+    }
+
+    /// Answers a peer's request for events in the background.
+    pub(in crate::daemon) fn answer_events(&self, query: EventQuery, reply: Responder<Json<Vec<Event>>>) {
+        let history = self.member.shared.problems.history().clone();
+        self.member.runtime.spawn_blocking(move || reply.send(&Json(history.select(&query))));
     }
 
     /// Returns the events of all members.
     pub(super) async fn cluster_events(self: Arc<Self>, query: EventQuery) -> Events {
-        let (replies, missing) = self.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
-        self.run_blocking(move |source| {
-            let own = (source.local.0, source.shared.problems.history().select(&query));
+        let (replies, missing) = self.member.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
+        run_blocking(move || {
+            let own = (self.member.local.0, self.member.shared.problems.history().select(&query));
             let peers = replies.into_iter().map(|(id, Json(events))| (id.0, events));
             Events { events: history::merged(peers.chain([own]), query.limit), missing }
         })

@@ -29,10 +29,10 @@ fn pending_weight(member: &MemberView) -> Option<u32> {
 
 impl Source {
     pub(super) fn show_members(&self) -> Members {
-        let status = self.shared.status.load();
+        let status = self.member.shared.status.load();
         let rows = status.rows();
         let mut answers: HashMap<MemberId, Vec<IpAddr>> = HashMap::new();
-        let advertisements = self.shared.advertiser.current();
+        let advertisements = self.member.shared.advertiser.current();
         for address in advertisements.vips().filter(|vip| !advertisements.is_by_hook(*vip)) {
             if let Some(elected) = advertisements.elected(address) {
                 answers.entry(elected).or_default().push(address);
@@ -45,7 +45,7 @@ impl Source {
             .map(|member| {
                 let of_member = rows.get(&member.id).copied().unwrap_or_default();
                 // The gossiped count may be a second old, so use the current one for this member.
-                let is_local = member.id == self.local;
+                let is_local = member.id == self.member.local;
                 let unprotected_flows =
                     if is_local { status.unprotected } else { member.metadata.unprotected };
                 MemberStatus {
@@ -74,18 +74,18 @@ impl Source {
                     rows_owned: of_member.owned,
                     rows_backed_up: of_member.backed_up,
                     answers_for: answers.remove(&member.id).unwrap_or_default(),
-                    overridden: self.overridden(&status, &Subject::Member(member.id.0)),
+                    overridden: status.overridden(self.member.local, &Subject::Member(member.id.0)),
                 }
             })
             .collect();
         Members {
             cluster: self.cluster.clone(),
-            local: self.local.0,
+            local: self.member.local.0,
             view_digest: format!("{:016x}", status.view.digest.0),
             pending_view: status.view.pending.map(|name| format!("{:016x}", name.0)),
-            warnings: self.warnings(),
+            warnings: self.queries.problems.warnings(),
             members,
-            sites: status.sites(self.local, &rows),
+            sites: status.sites(self.member.local, &rows),
             lost: status
                 .lost
                 .iter()

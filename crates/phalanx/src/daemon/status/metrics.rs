@@ -19,16 +19,16 @@ use crate::logging;
 
 impl Source {
     pub(super) fn samples(&self, census: Option<&Census>, problems: &[ClusterProblem]) -> Vec<Sample> {
-        let status = self.shared.status.load();
-        let (forwarder, traffic) = (self.forwarder.counters(), self.forwarder.traffic());
+        let status = self.member.shared.status.load();
+        let (forwarder, traffic) = (self.member.forwarder.counters(), self.member.forwarder.traffic());
         let mut samples = forwarder_samples(&forwarder);
         samples.extend(problem_samples(problems));
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
-        let (events, frames) = self.peers.queue_lengths();
+        let (events, frames) = self.member.peers.queue_lengths();
         let bounded = [
             ("peers", events),
             ("outboxes", frames),
-            ("requests", phalanx_status::queue_length(&self.requests)),
+            ("requests", phalanx_status::queue_length(&self.member.requests)),
             ("catalog", self.catalog.queue_length()),
         ];
         for (queue, length) in bounded.iter().chain(&status.counters.inboxes) {
@@ -36,18 +36,21 @@ impl Source {
         }
         push(
             &metrics::MEMBER_INFO,
-            &[&self.local.to_string(), phalanx_status::names::all().get(self.local.0).unwrap_or_default()],
+            &[
+                &self.member.local.to_string(),
+                phalanx_status::names::all().get(self.member.local.0).unwrap_or_default(),
+            ],
             1,
         );
         push(&metrics::UNPROTECTED_FLOWS, &[], status.unprotected);
-        let others = status.view.members.iter().filter(|member| member.id != self.local);
+        let others = status.view.members.iter().filter(|member| member.id != self.member.local);
         let unprotected = status.unprotected + others.map(|member| member.metadata.unprotected).sum::<u64>();
         push(&metrics::CLUSTER_UNPROTECTED_FLOWS, &[], unprotected);
-        for site in status.sites(self.local, &status.rows()) {
+        for site in status.sites(self.member.local, &status.rows()) {
             push(&metrics::SITE_LOSS_BREAKS, &[&site.name], site.loss_breaks);
         }
         push(&metrics::CROSSINGS, &["member"], forwarder.handoffs_cross_site);
-        push(&metrics::CROSSINGS, &["backend"], self.cross_site_packets(&traffic));
+        push(&metrics::CROSSINGS, &["backend"], self.queries.traffic.cross_site_packets(&traffic));
         push(&metrics::CHANGE_PENDING, &[], u64::from(status.view.pending.is_some()));
         push(&metrics::REPAIRED_RECORDS, &[], status.repair.records);
         for liveness in [Liveness::Alive, Liveness::Suspect] {
@@ -69,7 +72,7 @@ impl Source {
             u64::from(directory.is_some_and(|directory| directory.is_volatile())),
         );
         push(&metrics::VIEW_CHANGES, &[], status.view_changes);
-        push(&metrics::LEASE_VALID, &[], u64::from(self.shared.lease.missing_for().is_zero()));
+        push(&metrics::LEASE_VALID, &[], u64::from(self.member.shared.lease.missing_for().is_zero()));
         push(&metrics::REPLICATED_RECORDS, &["out"], {
             status.replication.items_sent - status.replication.transferred
         });
@@ -85,7 +88,7 @@ impl Source {
         push(&metrics::REPLICATION_PENDING, &[], status.replication_pending);
         push(&metrics::TRANSFER_RECORDS, &["out"], status.replication.transferred);
         push(&metrics::TRANSFER_RECORDS, &["in"], status.replication.applied_of_transfers);
-        for member in status.view.members.iter().filter(|member| member.id != self.local) {
+        for member in status.view.members.iter().filter(|member| member.id != self.member.local) {
             let transfer = status.transfers.iter().find(|transfer| transfer.to == member.id);
             let pending = transfer.map_or(0, |transfer| transfer.total - transfer.acked);
             push(&metrics::TRANSFER_PENDING, &[&member.id.to_string()], pending as u64);
@@ -103,7 +106,7 @@ impl Source {
         ] {
             push(&metrics::GOSSIP_DROPPED, &[reason], count);
         }
-        for member in status.view.members.iter().filter(|member| member.id != self.local) {
+        for member in status.view.members.iter().filter(|member| member.id != self.member.local) {
             let lost = status.counters.echoes_lost.get(&member.id).copied().unwrap_or_default();
             push(&metrics::ECHOES_LOST, &[&member.id.to_string()], lost);
         }
@@ -125,7 +128,7 @@ impl Source {
                 push(&metrics::TAKEOVER_QUIET, &labels, takeover.quiet_ms.unwrap_or_default() / 1000);
             }
         }
-        for peering in self.shared.bgp.peerings().unwrap_or_default() {
+        for peering in self.member.shared.bgp.peerings().unwrap_or_default() {
             let labels = [&*peering.peer];
             push(&metrics::BGP_ESTABLISHED, &labels, u64::from(peering.established));
             push(&metrics::BGP_ROUTES, &labels, peering.routes);
@@ -134,7 +137,7 @@ impl Source {
                 push(&metrics::BFD_UP, &labels, u64::from(is_up));
             }
         }
-        if let Some(kubernetes) = self.shared.kubernetes.load().as_deref() {
+        if let Some(kubernetes) = self.member.shared.kubernetes.load().as_deref() {
             push(&metrics::KUBERNETES_SYNCED, &[], u64::from(kubernetes.is_synced));
             push(&metrics::KUBERNETES_API_UP, &[], u64::from(kubernetes.is_api_up));
             push(&metrics::KUBERNETES_ALLOCATOR, &[], u64::from(kubernetes.is_allocator));
@@ -145,8 +148,8 @@ impl Source {
     }
 
     fn backend_samples(&self, status: &Status, traffic: &Totals) -> Vec<Sample> {
-        let flows = std::sync::Arc::clone(&self.scan().flows);
-        let (traffic, handshakes) = (by_backend(traffic), lock(&self.handshakes.ledger).totals());
+        let flows = std::sync::Arc::clone(&self.queries.counter.scan().flows);
+        let (traffic, handshakes) = (by_backend(traffic), lock(&self.queries.handshakes.ledger).totals());
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         for service in status.services.iter() {
@@ -197,8 +200,12 @@ impl Source {
                 push(&metrics::BACKEND_CONNECTIONS, &labels, connections);
             }
             if service.on_members.is_some() {
-                let holder = self.shared.advertiser.current().holder(service.address);
-                push(&metrics::SERVICE_VIP_HELD, &[&service.name], u64::from(holder == Some(self.local)));
+                let holder = self.member.shared.advertiser.current().holder(service.address);
+                push(
+                    &metrics::SERVICE_VIP_HELD,
+                    &[&service.name],
+                    u64::from(holder == Some(self.member.local)),
+                );
             }
             let open = status.health.fails_open(service.key());
             push(&metrics::SERVICE_FAIL_OPEN, &[&service.name], u64::from(open));
@@ -210,7 +217,7 @@ impl Source {
         }
         let names: BTreeMap<_, _> =
             status.services.iter().map(|service| (service.key(), &service.name)).collect();
-        for check in self.shared.checks.statuses() {
+        for check in self.member.shared.checks.statuses() {
             let Some(service) = names.get(&check.service) else { continue };
             let backend = BackendKey::of(&check.backend).to_string();
             push(&metrics::HEALTH_CHECKS, &[service, &backend, "good"], check.good);

@@ -4,18 +4,19 @@ use std::time::Instant;
 
 use phalanx_admin::{BlockStatus, DrainedSite, Override};
 
-use super::{Source, Status};
+use super::Status;
 use phalanx_control::overrides::Subject;
+use phalanx_flow::MemberId;
 use phalanx_services::format_value;
 
-impl Source {
+impl Status {
     /// Lists the active blocks, the latest first.
-    pub(super) fn blocks(&self, status: &Status) -> Vec<BlockStatus> {
-        let blocks = status.overrides.blocks(Instant::now()).filter_map(|(block, _)| {
+    pub(super) fn blocks(&self, local: MemberId) -> Vec<BlockStatus> {
+        let blocks = self.overrides.blocks(Instant::now()).filter_map(|(block, _)| {
             Some(BlockStatus {
                 prefix: block.prefix,
-                service: block.service.map(|key| status.overrides.service_name(key).to_owned()),
-                overridden: self.overridden(status, &Subject::Block(block))?,
+                service: block.service.map(|key| self.overrides.service_name(key).to_owned()),
+                overridden: self.overridden(local, &Subject::Block(block))?,
             })
         });
         let mut blocks: Vec<BlockStatus> = blocks.collect();
@@ -23,22 +24,22 @@ impl Source {
         blocks
     }
 
-    pub(super) fn drained_sites(&self, status: &Status) -> Vec<DrainedSite> {
+    pub(super) fn drained_sites(&self, local: MemberId) -> Vec<DrainedSite> {
         let describe = |site: &str| {
-            let overridden = self.overridden(status, &Subject::Site(site.to_owned()))?;
+            let overridden = self.overridden(local, &Subject::Site(site.to_owned()))?;
             Some(DrainedSite { site: site.to_owned(), overridden })
         };
-        status.overrides.drained_sites(Instant::now()).filter_map(describe).collect()
+        self.overrides.drained_sites(Instant::now()).filter_map(describe).collect()
     }
 
     /// Returns the active override of `subject`.
-    pub(super) fn overridden(&self, status: &Status, subject: &Subject) -> Option<Override> {
+    pub(super) fn overridden(&self, local: MemberId, subject: &Subject) -> Option<Override> {
         let now = Instant::now();
-        let set = status.overrides.get(now, subject)?;
+        let set = self.overrides.get(now, subject)?;
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
         Some(Override {
             says: format_value(set.value),
-            file: status.configured.value_of(self.local, subject),
+            file: self.configured.value_of(local, subject),
             author: set.author.clone(),
             member: set.version.member,
             at_ms: set.version.at_ms,

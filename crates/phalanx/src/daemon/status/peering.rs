@@ -2,24 +2,21 @@
 
 use phalanx_admin::BgpPeering;
 
-use super::Source;
+use super::DaemonState;
 
-impl Source {
-    /// See [`phalanx_admin::Health::lacks_peering`].
-    pub(super) fn lacks_peering(&self) -> Option<String> {
-        let advertisements = self.shared.advertiser.current();
-        if let Some(vip) = advertisements.lacks_method_for() {
-            return Some(format!(
-                "other members advertise VIP {vip} by a route, but this member's settings give it neither a route nor \
-                 ARP or NDP on its subnet"
-            ));
-        }
-        let vip = advertisements.lacks_peering_for()?;
-        let selects_no_node =
-            self.shared.kubernetes.load().as_ref().is_some_and(|status| status.selects_no_node);
-        let why = obstacle(&self.shared.bgp.peerings()?, selects_no_node)?;
-        Some(format!("other members advertise VIP {vip}, but {why}"))
+/// See [`phalanx_admin::Health::lacks_peering`].
+pub(super) fn lacks_peering(shared: &DaemonState) -> Option<String> {
+    let advertisements = shared.advertiser.current();
+    if let Some(vip) = advertisements.lacks_method_for() {
+        return Some(format!(
+            "other members advertise VIP {vip} by a route, but this member's settings give it neither a route nor \
+             ARP or NDP on its subnet"
+        ));
     }
+    let vip = advertisements.lacks_peering_for()?;
+    let selects_no_node = shared.kubernetes.load().as_ref().is_some_and(|status| status.selects_no_node);
+    let why = obstacle(&shared.bgp.peerings()?, selects_no_node)?;
+    Some(format!("other members advertise VIP {vip}, but {why}"))
 }
 
 /// Returns the fault that would also cost the other members their sessions if they had this member's settings. A node

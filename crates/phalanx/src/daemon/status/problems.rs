@@ -5,21 +5,34 @@
 use std::sync::Arc;
 
 use phalanx_admin::{ClusterProblem, ClusterProblems, Code, Freshness};
-use phalanx_status::problems::{limited, merged};
+use phalanx_status::problems::merged;
 
-use super::Source;
-use crate::daemon::peer_rpc::{self, Json};
+use super::MemberHandle;
+use super::shared_query::SharedQuery;
+use crate::daemon::peer_rpc::{self, Json, Responder};
 
-impl Source {
-    /// Returns this member's problems.
-    pub(super) fn own_problems(&self) -> Vec<ClusterProblem> {
-        limited(self.shared.problems.list(self.local))
+/// The problems of this member and of its peers.
+pub(in crate::daemon) struct ProblemList {
+    member: Arc<MemberHandle>,
+    /// The peers' problems, and the peers that sent none.
+    of_peers: SharedQuery<ClusterProblems>,
+}
+
+impl ProblemList {
+    pub(super) fn new(member: Arc<MemberHandle>) -> Self {
+        Self { member, of_peers: SharedQuery::default() }
+    }
+
+    /// Answers a peer's request for problems in the background.
+    pub(in crate::daemon) fn answer(&self, reply: Responder<Json<Vec<ClusterProblem>>>) {
+        let member = Arc::clone(&self.member);
+        self.member.runtime.spawn_blocking(move || reply.send(&Json(member.own_problems())));
     }
 
     /// Returns the field `warnings`, which leaves out the problems that other fields show.
     pub(super) fn warnings(&self) -> Vec<String> {
         let shown = [Code::BackendUnhealthy, Code::CatalogConflict, Code::ReloadRefused].map(Code::name);
-        let problems = merged(self.own_problems()).into_iter().filter(|problem| {
+        let problems = merged(self.member.own_problems()).into_iter().filter(|problem| {
             let is_lagging_member =
                 problem.code == Code::CatalogLags.name() && problem.subject.member.is_some();
             !shown.contains(&problem.code.as_str()) && !is_lagging_member
@@ -28,22 +41,22 @@ impl Source {
     }
 
     /// Returns the problems of all members.
-    pub(super) async fn cluster_problems(self: &Arc<Self>, freshness: Freshness) -> ClusterProblems {
-        let source = Arc::clone(self);
+    pub(super) async fn of_cluster(&self, freshness: Freshness) -> ClusterProblems {
+        let member = Arc::clone(&self.member);
         let ask = async move {
-            let (replies, missing) = source.ask_peers(peer_rpc::Problems()).await;
+            let (replies, missing) = member.ask_peers(peer_rpc::Problems()).await;
             ClusterProblems {
                 problems: replies.into_iter().flat_map(|(_, Json(problems))| problems).collect(),
                 missing,
             }
         };
-        let peers = self.peer_problems.get(&self.runtime, freshness, ask).await;
+        let peers = self.of_peers.get(&self.member.runtime, freshness, ask).await;
         let ClusterProblems { problems, missing } = peers.as_deref().cloned().unwrap_or_else(|| {
-            let status = self.shared.status.load();
-            let others = status.view.members.iter().filter(|member| member.id != self.local);
+            let status = self.member.shared.status.load();
+            let others = status.view.members.iter().filter(|member| member.id != self.member.local);
             ClusterProblems { problems: Vec::new(), missing: others.map(|member| member.id.0).collect() }
         });
-        ClusterProblems { problems: merged(self.own_problems().into_iter().chain(problems)), missing }
+        ClusterProblems { problems: merged(self.member.own_problems().into_iter().chain(problems)), missing }
     }
 }
 

@@ -15,7 +15,7 @@ use phalanx_status::{EventKind, Subject, named};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::Source;
+use super::{MemberHandle, run_blocking};
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{self, Limits, Responder};
 use crate::daemon::policy::rebalance::{describe, length};
@@ -46,18 +46,24 @@ pub(crate) struct EvictionOrder {
 /// One member's flows, and the number of those that wait for their eviction.
 pub(crate) type FlowCount = (Loads, u64);
 
-impl Source {
+/// Leads a rebalance, or does this member's part of one.
+pub(in crate::daemon) struct Rebalancer {
+    pub(super) member: Arc<MemberHandle>,
+}
+
+impl Rebalancer {
     pub(in crate::daemon) async fn rebalance(
         self: Arc<Self>,
         order: RebalanceOrder,
         target: RebalanceTarget,
     ) -> Result<Done, Refusal> {
         let RebalanceTarget { service, protocol, victims, weights } = target;
-        let view = Arc::clone(&self.shared.status.load().view);
-        let peers = view.members.iter().map(|member| member.id).filter(|id| *id != self.local).collect();
-        let replies = self.peers.ask_all(peers, peer_rpc::CountFlows(service), LIMITS);
+        let view = Arc::clone(&self.member.shared.status.load().view);
+        let peers =
+            view.members.iter().map(|member| member.id).filter(|id| *id != self.member.local).collect();
+        let replies = self.member.peers.ask_all(peers, peer_rpc::CountFlows(service), LIMITS);
         let (own, replies) = tokio::join!(Arc::clone(&self).count_flows(service), replies);
-        let mut members = vec![(self.local, own)];
+        let mut members = vec![(self.member.local, own)];
         let mut absent = Vec::new();
         for (member, reply) in replies {
             match reply {
@@ -93,7 +99,7 @@ impl Source {
                 "rebalance requested"
             );
             let text = format!("{} (`phalanx rebalance` by {})", done.done, order.author);
-            self.shared.problems.history().add(
+            self.member.shared.problems.history().add(
                 EventKind::Backend,
                 ChangeLevel::Info,
                 Subject::service(&order.service),
@@ -110,13 +116,14 @@ impl Source {
     ) -> Vec<String> {
         let mut requests = tokio::task::JoinSet::new();
         for (member, part) in parts {
-            let source = Arc::clone(self);
+            let rebalancer = Arc::clone(self);
             requests.spawn(async move {
-                if member == source.local {
-                    source.evict(part).await;
+                if member == rebalancer.member.local {
+                    rebalancer.evict(part).await;
                     return None;
                 }
-                source
+                rebalancer
+                    .member
                     .peers
                     .ask(member, peer_rpc::Evict(part), LIMITS)
                     .await
@@ -133,19 +140,19 @@ impl Source {
         reply: Responder<FlowCount>,
     ) {
         let count = Arc::clone(self).count_flows(service);
-        self.runtime.spawn(async move { reply.send(&count.await) });
+        self.member.runtime.spawn(async move { reply.send(&count.await) });
     }
 
     pub(in crate::daemon) fn answer_evict(self: &Arc<Self>, order: EvictionOrder, reply: Responder<bool>) {
-        let source = Arc::clone(self);
-        self.runtime.spawn(async move {
-            source.evict(order).await;
+        let rebalancer = Arc::clone(self);
+        self.member.runtime.spawn(async move {
+            rebalancer.evict(order).await;
             reply.send(&true);
         });
     }
 
     async fn count_flows(self: Arc<Self>, service: ServiceKey) -> FlowCount {
-        let waiting = self.shared.status.load().evictions.get(&service).copied().unwrap_or(0);
+        let waiting = self.member.shared.status.load().evictions.get(&service).copied().unwrap_or(0);
         (self.owned_flows(service).await.loads(), waiting)
     }
 
@@ -155,14 +162,15 @@ impl Source {
         let (queued, is_queued) = oneshot::channel();
         let needs_picks = victims == Victims::Surplus;
         // Both fail only while the daemon exits.
-        let _ = self.requests.send(Request::Evict { service, flows, length, needs_picks, queued }).await;
+        let _ =
+            self.member.requests.send(Request::Evict { service, flows, length, needs_picks, queued }).await;
         let _ = is_queued.await;
     }
 
     async fn owned_flows(self: Arc<Self>, service: ServiceKey) -> OwnedFlows {
-        self.run_blocking(move |source| {
-            let table = Arc::clone(&source.shared.status.load().table);
-            OwnedFlows::scan(&*source.forwarder, &table, source.local, service)
+        run_blocking(move || {
+            let table = Arc::clone(&self.member.shared.status.load().table);
+            OwnedFlows::scan(&*self.member.forwarder, &table, self.member.local, service)
         })
         .await
     }

@@ -73,20 +73,22 @@ impl Source {
                     flows: flows_to(&id),
                     usage: None,
                     traffic: Some(traffic.to(key, id)),
-                    overridden: self.overridden(status, &Subject::Backend(key, backend.key())).map(|set| {
-                        // The version of an ejection is no time of day.
-                        match service
-                            .eject_for
-                            .zip(set.ends_in_ms)
-                            .filter(|_| status.is_ejected(service, backend))
-                        {
-                            Some((time, left_ms)) => {
-                                let age_ms = (time.as_millis() as u64).saturating_sub(left_ms);
-                                Override { at_ms: wall_ms().saturating_sub(age_ms), ..set }
+                    overridden: status
+                        .overridden(self.member.local, &Subject::Backend(key, backend.key()))
+                        .map(|set| {
+                            // The version of an ejection is no time of day.
+                            match service
+                                .eject_for
+                                .zip(set.ends_in_ms)
+                                .filter(|_| status.is_ejected(service, backend))
+                            {
+                                Some((time, left_ms)) => {
+                                    let age_ms = (time.as_millis() as u64).saturating_sub(left_ms);
+                                    Override { at_ms: wall_ms().saturating_sub(age_ms), ..set }
+                                }
+                                None => set,
                             }
-                            None => set,
-                        }
-                    }),
+                        }),
                 }
             })
             .collect();
@@ -113,7 +115,7 @@ impl Source {
             takeover: None,
             protocol: service.protocol.as_str().to_owned(),
             method: phalanx_config::method_name(service.method).to_owned(),
-            announcement: match (vips.announcement(service.address), &self.shared.routes) {
+            announcement: match (vips.announcement(service.address), &self.member.shared.routes) {
                 // A kernel route follows the evaluation a moment later.
                 (_, Some(routes)) if !vips.is_on_bgp(service.address) => {
                     Some(routes.announcement(service.address))
@@ -131,12 +133,12 @@ impl Source {
     }
 
     pub(super) fn show_services(&self, census: Option<&Census>) -> Services {
-        let status = self.shared.status.load();
-        let flows = Arc::clone(&self.scan().flows);
-        let checks = self.shared.checks.statuses().into_iter();
+        let status = self.member.shared.status.load();
+        let flows = Arc::clone(&self.queries.counter.scan().flows);
+        let checks = self.member.shared.checks.statuses().into_iter();
         let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
-        let vips = self.shared.advertiser.current();
-        let traffic = self.traffic.read(self.forwarder.traffic());
+        let vips = self.member.shared.advertiser.current();
+        let traffic = self.queries.traffic.meter.read(self.member.forwarder.traffic());
         Services {
             coverage: None,
             catalog: Some(self.catalog.status(&status.configured)),

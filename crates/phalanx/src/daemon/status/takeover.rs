@@ -2,47 +2,47 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Mutex;
 use std::time::Instant;
 
 use phalanx_admin::Takeover;
 use phalanx_config::ServiceSpec;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{Route, ServiceKey, Totals};
-use phalanx_status::{Census, TakeoverSample, TakeoverSpec};
+use phalanx_status::{Census, TakeoverMonitor, TakeoverSample, TakeoverSpec};
 
-use super::lock;
-use super::{Source, Status};
+use super::{DaemonState, Status, lock};
 
-impl Source {
-    /// Passes the current traffic totals to the takeover monitor.
-    pub(super) fn sample_takeovers(&self, now: Instant, totals: &Totals) {
-        let (status, vips) = (self.shared.status.load(), self.shared.advertiser.current());
-        let takeovers: Vec<_> =
-            status.services.iter().filter_map(|one| Some((one.key(), one.previous_id()?))).collect();
-        let mut to_vip: HashMap<IpAddr, u64> = HashMap::new();
-        if !takeovers.is_empty() {
-            totals
-                .iter()
-                .for_each(|(route, traffic)| *to_vip.entry(route.address).or_default() += traffic.packets);
-        }
-        let advertised = if takeovers.is_empty() { Vec::new() } else { vips.statuses() };
-        let samples = takeovers.into_iter().map(|(service, backend)| {
-            let ServiceKey { address, port, protocol } = service;
-            let vip = advertised.iter().find(|vip| vip.address == address);
-            let sample = TakeoverSample {
-                to_previous: totals.get(&Route { address, port, protocol, backend }).packets,
-                to_vip: to_vip.get(&address).copied().unwrap_or_default(),
-                is_advertised: vip.is_some_and(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty()),
-                is_dry_start: !vips.is_enabled(),
-            };
-            ((service, backend.ip()), sample)
-        });
-        lock(&self.takeovers).update(
-            now,
-            status.view.members.iter().map(|member| member.id).collect(),
-            samples,
-        );
+/// Passes the current traffic totals to the takeover monitor.
+pub(super) fn sample_takeovers(
+    now: Instant,
+    shared: &DaemonState,
+    totals: &Totals,
+    monitor: &Mutex<TakeoverMonitor>,
+) {
+    let status = shared.status.load();
+    let vips = shared.advertiser.current();
+    let takeovers: Vec<_> =
+        status.services.iter().filter_map(|one| Some((one.key(), one.previous_id()?))).collect();
+    let mut to_vip: HashMap<IpAddr, u64> = HashMap::new();
+    if !takeovers.is_empty() {
+        totals
+            .iter()
+            .for_each(|(route, traffic)| *to_vip.entry(route.address).or_default() += traffic.packets);
     }
+    let advertised = if takeovers.is_empty() { Vec::new() } else { vips.statuses() };
+    let samples = takeovers.into_iter().map(|(service, backend)| {
+        let ServiceKey { address, port, protocol } = service;
+        let vip = advertised.iter().find(|vip| vip.address == address);
+        let sample = TakeoverSample {
+            to_previous: totals.get(&Route { address, port, protocol, backend }).packets,
+            to_vip: to_vip.get(&address).copied().unwrap_or_default(),
+            is_advertised: vip.is_some_and(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty()),
+            is_dry_start: !vips.is_enabled(),
+        };
+        ((service, backend.ip()), sample)
+    });
+    lock(monitor).update(now, status.view.members.iter().map(|member| member.id).collect(), samples);
 }
 
 /// Returns the progress of a service's takeover, if it has a previous load balancer.

@@ -10,9 +10,10 @@ use phalanx_control::are_different_sites;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{BackendKey, Route, Totals, Traffic};
 
-use phalanx_status::{ServiceBackend, Trend, WireRates, lock};
+use phalanx_status::{ServiceBackend, TakeoverMonitor, Trend, WireRates, lock};
 
-use super::Source;
+use super::takeover::sample_takeovers;
+use super::{MemberHandle, run_blocking};
 use phalanx_config::ServiceSpec;
 use phalanx_forwarder::ServiceKey;
 
@@ -58,35 +59,47 @@ impl Sums {
     }
 }
 
-impl Source {
+/// Samples the forwarder's totals, for the rates and for the progress of takeovers.
+pub(super) struct Sampler {
+    member: Arc<MemberHandle>,
+    pub(super) meter: Meter,
+    pub(super) takeovers: Mutex<TakeoverMonitor>,
+}
+
+impl Sampler {
     /// Spawns the task that samples the totals. It ends with the runtime.
-    pub(in crate::daemon) fn spawn_meter(source: &Arc<Self>) {
-        let source = Arc::clone(source);
-        tokio::spawn(async move {
-            let mut ticks = tokio::time::interval(READ_EVERY);
-            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            loop {
-                ticks.tick().await;
-                Arc::clone(&source)
-                    .run_blocking(|source| {
-                        let cross_site = source.remote_backends();
-                        let (now, totals) = (Instant::now(), source.forwarder.traffic());
-                        source.sample_takeovers(now, &totals);
-                        source.traffic.add(now, totals, &cross_site);
-                    })
-                    .await;
-            }
-        });
+    pub(super) fn spawn(member: Arc<MemberHandle>) -> Arc<Self> {
+        let sampler = Arc::new(Self { member, meter: Meter::default(), takeovers: Mutex::default() });
+        tokio::spawn(Arc::clone(&sampler).run());
+        sampler
+    }
+
+    async fn run(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(READ_EVERY);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let sampler = Arc::clone(&self);
+            run_blocking(move || sampler.sample()).await;
+        }
+    }
+
+    fn sample(&self) {
+        let cross_site = self.remote_backends();
+        let now = Instant::now();
+        let totals = self.member.forwarder.traffic();
+        sample_takeovers(now, &self.member.shared, &totals, &self.takeovers);
+        self.meter.add(now, totals, &cross_site);
     }
 
     /// Returns the number of packets sent to backends at remote sites, given the current totals.
     pub(super) fn cross_site_packets(&self, now: &Totals) -> u64 {
-        self.traffic.cross_site(now, &self.remote_backends())
+        self.meter.cross_site(now, &self.remote_backends())
     }
 
     fn remote_backends(&self) -> RemoteBackends {
-        let status = self.shared.status.load();
-        let site = status.view.get(self.local).map_or("", |local| &local.metadata.site);
+        let status = self.member.shared.status.load();
+        let site = status.view.get(self.member.local).map_or("", |local| &local.metadata.site);
         let of_service = |service: &ServiceSpec| {
             let cross_site =
                 service.backends.iter().filter(|backend| are_different_sites(site, &backend.site));

@@ -17,7 +17,7 @@ use crate::daemon::peer_rpc;
 use crate::daemon::policy::actions::Actions;
 use crate::daemon::policy::{ejection, lost_members, rebalance};
 use crate::daemon::reconcile::NewSource;
-use crate::daemon::status::{RebalanceTarget, Rehearsal};
+use crate::daemon::status::{RebalanceTarget, Rehearsal, forecast};
 
 impl ControlDriver {
     pub(in crate::daemon::control) fn handle_request(&mut self, request: Request) {
@@ -133,7 +133,7 @@ impl ControlDriver {
             self.core.planner().usable_of(&service.key()).iter().filter(|backend| backend.weight > 0);
         let weights = usable.map(|backend| (BackendKey::of(&backend.id), backend.weight)).collect();
         let target = RebalanceTarget { service: service.key(), protocol: service.protocol, victims, weights };
-        let result = Arc::clone(&self.source).rebalance(order, target);
+        let result = Arc::clone(&self.queries.rebalancer).rebalance(order, target);
         tokio::spawn(async move { drop(reply.send(result.await)) });
     }
 
@@ -149,7 +149,7 @@ impl ControlDriver {
     }
 
     fn rehearse(&self, rehearsal: Rehearsal, reply: Reply) {
-        let forecast = Arc::clone(&self.source).forecast(rehearsal);
+        let forecast = forecast(Arc::clone(&self.queries.counter), rehearsal);
         tokio::spawn(async move { drop(reply.send(Ok(forecast.await))) });
     }
 

@@ -84,7 +84,7 @@ impl ControlDriver {
             }
             Incoming::CheckResults(_, reply) => reply.send(&peer_results::of(self.backends.health())),
             Incoming::Offer(_, reply) => reply.send(self.shared.advertiser.current().offer()),
-            Incoming::Usage(request, reply) => self.source.answer_census(request.0, reply),
+            Incoming::Usage(request, reply) => self.queries.counter.answer_census(request.0, reply),
             Incoming::Catalog(request, reply) => self.catalog.handle_request(
                 from,
                 request.0,
@@ -92,26 +92,30 @@ impl ControlDriver {
                 reply.into_sender(),
             ),
             Incoming::Connections(request, reply) => {
-                self.source.answer_connections(request.0, request.1, reply)
+                self.queries.connections.answer_connections(request.0, request.1, reply)
             }
             Incoming::TopClients(request, reply) => {
-                self.source.answer_top_clients(request.0, (request.1, request.2), reply)
+                self.queries.connections.answer_top_clients(request.0, (request.1, request.2), reply)
             }
             Incoming::SourcedConnections(request, reply) => {
-                self.source.answer_sourced_connections(request, reply)
+                self.queries.connections.answer_sourced_connections(request, reply)
             }
-            Incoming::Handshakes(request, reply) => self.source.handshakes.answer(request.0, reply),
+            Incoming::Handshakes(request, reply) => self.queries.handshakes.answer(request.0, reply),
             Incoming::Forget(request, reply) => reply.send(&self.forget(MemberId(request.0))),
-            Incoming::CountFlows(request, reply) => self.source.answer_count_flows(request.0, reply),
-            Incoming::Evict(request, reply) => self.source.answer_evict(request.0, reply),
-            Incoming::Problems(_, reply) => self.source.answer_problems(reply),
-            Incoming::Events(request, reply) => self.source.answer_events(request.0.0, reply),
-            Incoming::Failover(request, reply) => {
-                reply.send(&self.source.failover_share(MemberId(request.0)))
+            Incoming::CountFlows(request, reply) => {
+                self.queries.rebalancer.answer_count_flows(request.0, reply)
             }
-            Incoming::Examine(request, reply) => self.source.answer_examine(request.0, reply),
-            Incoming::DescribeHost(_, reply) => self.source.answer_describe_host(reply),
-            Incoming::WatchProbes(request, reply) => self.source.answer_watch_probes(request.0, reply),
+            Incoming::Evict(request, reply) => self.queries.rebalancer.answer_evict(request.0, reply),
+            Incoming::Problems(_, reply) => self.queries.problems.answer(reply),
+            Incoming::Events(request, reply) => self.queries.incidents.answer_events(request.0.0, reply),
+            Incoming::Failover(request, reply) => {
+                reply.send(&self.queries.incidents.failover_share(MemberId(request.0)))
+            }
+            Incoming::Examine(request, reply) => self.queries.doctor.answer_examine(request.0, reply),
+            Incoming::DescribeHost(_, reply) => self.queries.doctor.answer_describe_host(reply),
+            Incoming::WatchProbes(request, reply) => {
+                self.queries.doctor.answer_watch_probes(request.0, reply)
+            }
             Incoming::NatReplies(_, reply) => {
                 reply.send(&self.nat_replies.own_list().map(|(digest, list)| (digest, list.to_vec())));
             }

@@ -55,6 +55,7 @@ pub use model::definition::{
     ServiceDefinition, ServiceDefinitions, ServicePorts, StatusList, StatusRange,
 };
 pub use model::dns_query::{DnsQuery, RecordType};
+pub use model::effective_services::EffectiveServices;
 pub use model::exchange::{BytePattern, Exchange, ExpectedReply, Payload};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
@@ -62,7 +63,7 @@ pub use model::hook::HookConfig;
 pub use model::kubernetes::{
     AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole, PoolAdvertising,
 };
-pub use model::old_members::{ignores_blocks, ignores_site_drains, unsupported_setting};
+pub use model::old_members::unsupported_setting;
 pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};
 pub use model::restart_required::is_reloadable;

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Routes};
-use phalanx_config::{BackendSpec, ServiceSpec, counted};
+use phalanx_config::{BackendSpec, EffectiveServices, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{CompletedHandshakes, Control, TableRanking};
 use phalanx_flow::member::Liveness;
@@ -22,7 +22,7 @@ use phalanx_services::{Configured, Effective};
 
 /// The counters that the daemon's tasks and threads maintain for the admin API.
 #[derive(Clone, Debug, Default)]
-pub struct DriverCounters {
+pub(crate) struct DriverCounters {
     /// The gossip counters.
     pub membership: phalanx_membership::Counters,
     /// The number of hand-off echoes (probes of the packet path between members) that were lost, by peer.
@@ -50,13 +50,13 @@ pub struct DriverCounters {
 }
 
 /// A snapshot of the daemon's state. Parts that change only by a reload or a health check are shared between snapshots.
-pub struct Status {
+pub(crate) struct Status {
     /// When the snapshot was taken.
     pub at: Instant,
     /// The membership view.
     pub view: Arc<View>,
     /// The services, with overrides applied.
-    pub services: Arc<Vec<ServiceSpec>>,
+    pub services: EffectiveServices,
     /// The values of the configuration file and the catalog, without overrides.
     pub configured: Arc<Configured>,
     /// The overrides that operators have set.
@@ -102,7 +102,7 @@ impl Status {
         Self {
             at: now,
             view: Arc::clone(core.view()),
-            services: Arc::clone(&effective.services),
+            services: effective.services.clone(),
             configured: Arc::clone(&effective.configured),
             overrides: Arc::default(),
             health: Arc::default(),
@@ -146,7 +146,7 @@ impl Status {
 }
 
 /// The state shared by the control task and the admin API.
-pub struct DaemonState {
+pub(crate) struct DaemonState {
     /// The latest status snapshot.
     pub status: ArcSwap<Status>,
     /// The member's current problems.
@@ -189,7 +189,7 @@ impl DaemonState {
 
 /// The state of the Kubernetes controller.
 #[derive(Clone, Copy, Debug)]
-pub struct KubernetesStatus {
+pub(crate) struct KubernetesStatus {
     /// It has read all objects once.
     pub is_synced: bool,
     /// It receives their changes.

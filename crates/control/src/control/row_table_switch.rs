@@ -76,10 +76,8 @@ impl Control {
         if loses_members(table_change) {
             self.establish_carried_records(now, change.old, |owner| !change.survivors.keeps_state(owner));
         }
-        self.scans.load.restart();
-        self.scans.repair.handle_switch(now);
-        // If we are leaving, our rows may have other holders now.
-        self.leave = self.leave.table_switched();
+        self.load.restart();
+        self.table_changed(now);
         self.handover.begin(now, self.planner.rows.previous().next().is_some());
     }
 

@@ -8,6 +8,7 @@ use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
 use super::expiry::IDLE_SLACK_MS;
 use super::fanout::CLOCK_KEY;
+use super::tuple_reuse::Removal;
 use super::{
     Event, FlowVersion, Flows, Frame, Holders, Item, Refusal, Replicator, Signal, Unprotected, Upserted,
 };
@@ -144,14 +145,17 @@ impl Replicator {
                 let is_over = cache
                     || flows.remove(&key, created_at, min_idle_ms)
                     || flows.get(&key).is_none_or(|record| record.created_at != created_at);
-                if is_over {
-                    self.note_end(&key, created_at, self.seen(idle_ms, self.now));
-                }
                 let has_cache =
                     self.view.as_ref().is_some_and(|view| view.caches.contains(&self.config.local));
                 // A member without `cache = "all"` receives an end for its flow cache only when the tuple is reused.
-                if cache && !has_cache {
-                    self.remove_earlier_connection(flows, &key, created_at);
+                let removal = if cache && !has_cache {
+                    self.remove_earlier_connection(flows, &key, created_at)
+                } else {
+                    Removal::Done
+                };
+                // A tombstone would keep the record out of repairs, which are its next chance to meet the later one.
+                if is_over && removal != Removal::KeptFresh {
+                    self.note_end(&key, created_at, self.seen(idle_ms, self.now));
                 }
                 if cache || has_cache {
                     flows.uncache(&key, min_idle_ms);

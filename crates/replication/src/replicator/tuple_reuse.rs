@@ -10,6 +10,15 @@ use phalanx_flow::{FlowFlags, FlowKey, Record};
 
 use super::{Flows, Replicator};
 
+/// The result of [`Replicator::remove_earlier_connection`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Removal {
+    /// There was nothing to remove, or the record is gone.
+    Done,
+    /// The record stays. It may only look fresh, because a new owner restarts the idle timers of its rows.
+    KeptFresh,
+}
+
 impl Replicator {
     /// Detects reused tuples among records that are about to be stored in the flow table.
     pub(super) fn detect_reused_tuples(&mut self, flows: &dyn Flows, records: &[Record]) {
@@ -35,15 +44,19 @@ impl Replicator {
         flows: &mut dyn Flows,
         key: &FlowKey,
         created_at: u64,
-    ) {
+    ) -> Removal {
         if !self.is_by_site() || key.protocol != TCP {
-            return;
+            return Removal::Done;
         }
-        let Some(ours) = flows.get(key).filter(|ours| ours.created_at < created_at) else { return };
+        let Some(ours) = flows.get(key).filter(|ours| ours.created_at < created_at) else {
+            return Removal::Done;
+        };
         let idle_time_ms = if ours.state.is_live() { FRESH_MS as u32 } else { 0 };
-        if flows.remove(key, ours.created_at, idle_time_ms) {
-            self.note_end(key, ours.created_at, self.now);
+        if !flows.remove(key, ours.created_at, idle_time_ms) {
+            return Removal::KeptFresh;
         }
+        self.note_end(key, ours.created_at, self.now);
+        Removal::Done
     }
 
     fn is_by_site(&self) -> bool {

@@ -49,3 +49,21 @@ fn previous_connection_stays_if_fresh_or_if_the_later_record_is_a_guess() {
         assert!(is_kept(earlier, 2 * SECOND, guess, caches));
     }
 }
+
+#[test]
+fn previous_connection_that_was_fresh_is_removed_by_the_next_repair() {
+    let ranking = TestRanking::explicit(&[[1, 2], [1, 2], [2, 1], [3, 1]]).by_site();
+    let mut world = World::ranked_by(&[1, 2, 3], ranking, |_| {});
+    let earlier = began(3, 0, FlowState::Established);
+    for (owner, record) in [(3, earlier), (2, began(2, 100, FlowState::Established))] {
+        let now = world.now;
+        world.node(owner).table.flows.insert(record.key, (record, now));
+        world.event(owner, FlowEventKind::Changed, true, record);
+        world.exchange();
+    }
+    world.advance(3 * SECOND);
+    let kept = world.record(3, 1).expect("the fresh record has stayed");
+    world.send(3, TransferPlan { holders: [(MemberId(1), vec![kept])].into(), ..TransferPlan::default() });
+    world.exchange();
+    assert_eq!(world.has(1), [1, 2]);
+}

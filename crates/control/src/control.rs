@@ -1,14 +1,14 @@
 //! [`Control`], the state machine that connects membership views, flow records and backends.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::row_table::RankingError;
-use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, MemberId, MemberSlot, Record};
-use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER};
-use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, View};
+use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, MemberId, MemberSlot, Record};
+use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER, ServiceKey};
+use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, Release, View};
 use phalanx_replication::{
     Event as ReplicationEvent, FlowVersion, PeerError, Policy, Ranking, Replicator, ViewInput,
 };
@@ -41,21 +41,18 @@ mod removed_backends;
 mod reset_probes;
 mod row_summary;
 mod row_table_switch;
+mod scans;
 mod slot_tables;
 mod source_usage;
 mod stale_records;
-mod table_scan;
 mod terminated_backends;
 mod timers;
 mod young_flows;
 
-use anti_entropy::Repair;
 pub use anti_entropy::{REPAIR_EVERY, RepairCounters};
 use cache_recovery::CacheSnapshot;
-use catch_up::CatchUp;
 pub use completed_handshakes::CompletedHandshakes;
 pub use dormant_flows::DORMANT_FOR;
-use dormant_flows::DormantFlows;
 use ended_flows::EndedFlows;
 use flow_eviction::Evictions;
 use flow_table_preallocation::Preallocation;
@@ -64,19 +61,13 @@ use graceful_leave::Leave;
 use handover::HandoverTimers;
 use interval_timer::Interval;
 use lasting_guesses::LastingGuesses;
-use load_scan::LoadScan;
-use nat_retention::NatRetention;
-use pick_lists::PickLists;
 pub use pinned_slots::PinCounts;
-use pinned_slots::PinnedSlots;
-use removed_backends::RemovedBackends;
 pub use reset_probes::ProbeCounters;
-use reset_probes::ResetProbes;
 use row_summary::version_of;
+pub use scans::SCAN_SLICE;
+use scans::Scans;
 pub use source_usage::SourceUsage;
 pub use stale_records::mark_all_stale;
-pub use table_scan::SCAN_SLICE;
-use terminated_backends::TerminatedBackends;
 pub use young_flows::HALF_OPEN_PER_YOUNG_FLOW;
 use young_flows::YoungFlows;
 
@@ -177,7 +168,6 @@ pub struct Control {
     transferring: bool,
     change: Phase,
     preallocation: Preallocation,
-    repair: Repair,
     cache_snapshot: Option<CacheSnapshot>,
     leave: Leave,
     /// Set until the first membership view if we resumed the flow and row tables of an earlier process: the boot number
@@ -193,7 +183,9 @@ pub struct Control {
     /// The time of the last flow activity.
     last_activity: Option<Instant>,
     pacer: FlushPacer,
-    catch_up: CatchUp,
+    /// The forwarder had more events than the last turn took.
+    has_waiting_events: bool,
+    scans: Scans,
     ended: EndedFlows,
     young: YoungFlows,
     guesses: LastingGuesses,
@@ -203,17 +195,8 @@ pub struct Control {
     retransmit_timer: Interval,
     /// The replicator's count of refused records at the last retransmission, if that left stalled flows out.
     refused_at_retransmission: Option<u64>,
-    removed: RemovedBackends,
-    probes: ResetProbes,
-    dormant: DormantFlows,
-    load: LoadScan,
-    picks: PickLists,
-    pinned: PinnedSlots,
-    sources: source_usage::Sources,
     evictions: Evictions,
     forget_backends: Interval,
-    nat: NatRetention,
-    terminated: TerminatedBackends,
     view_changes: u64,
     /// Counts calls of [`Self::run_timers`].
     turn: usize,
@@ -243,7 +226,6 @@ impl Control {
             transferring: false,
             change: Phase::Idle,
             preallocation: Preallocation::default(),
-            repair: Repair::default(),
             cache_snapshot: None,
             leave: Leave::default(),
             resumed: None,
@@ -254,7 +236,8 @@ impl Control {
             last_run: None,
             last_activity: None,
             pacer: FlushPacer::default(),
-            catch_up: CatchUp::default(),
+            has_waiting_events: false,
+            scans: Scans::default(),
             ended: EndedFlows::default(),
             young: YoungFlows::default(),
             guesses: LastingGuesses::default(),
@@ -262,17 +245,8 @@ impl Control {
             acknowledged: Vec::new(),
             retransmit_timer: Interval::default(),
             refused_at_retransmission: None,
-            removed: RemovedBackends::default(),
-            probes: ResetProbes::default(),
-            dormant: DormantFlows::default(),
-            load: LoadScan::default(),
-            picks: PickLists::default(),
-            pinned: PinnedSlots::default(),
-            sources: source_usage::Sources::default(),
             evictions: Evictions::default(),
             forget_backends: Interval::default(),
-            nat: NatRetention::default(),
-            terminated: TerminatedBackends::default(),
             view_changes: 0,
             turn: 0,
             events: VecDeque::new(),
@@ -285,7 +259,7 @@ impl Control {
     #[must_use]
     pub fn resumed(mut self, boot: u64) -> Self {
         self.resumed = Some(boot);
-        self.dormant.has_unseen = true;
+        self.scans.dormant.has_unseen = true;
         self.adopt_nat_replies();
         self
     }
@@ -330,6 +304,26 @@ impl Control {
         self.view_changes
     }
 
+    /// The repair counters.
+    pub fn repair_counters(&self) -> &RepairCounters {
+        &self.scans.repair.counters
+    }
+
+    /// The counters of the probes that precede a reset.
+    pub fn probe_counters(&self) -> ProbeCounters {
+        self.scans.probes.counters
+    }
+
+    /// The use of sources by backend.
+    pub fn source_usage(&self) -> &BTreeMap<BackendId, SourceUsage> {
+        &self.scans.load.sources.usage
+    }
+
+    /// Whether replication lags behind the traffic, or has not yet made up for an overload.
+    pub fn is_behind(&self, now: Instant) -> bool {
+        self.has_backlog() || self.scans.catch_up.is_active() || self.replicator.has_lagging_peer(now)
+    }
+
     // Inputs.
 
     /// Applies a membership view.
@@ -348,11 +342,13 @@ impl Control {
         let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
-        self.picks.note_end_of(now, &before);
+        self.scans.load.picks.note_end_of(now, &before);
         self.restart_idle_timers_if_unranked(&before);
-        self.note_backend_lists(now, &before);
-        self.follow_oldest_member();
-        self.share_pins(now);
+        self.scans.removed.handle_view(now, &before, &view);
+        // An older member would undo or contradict dormant records, picks and pins.
+        let has_older_member = view.members.iter().any(|member| member.predates(Release::V0_5));
+        self.scans.load.pinned.are_outdated |= self.planner.set_has_older_member(has_older_member);
+        self.scans.load.pinned.share(now, self.settings.local, &view, &mut self.replicator);
         let suspected = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
@@ -421,7 +417,7 @@ impl Control {
         self.update_replicator_view(now);
         if let Some(change) = change {
             self.switch(now, &change, planned_before.as_deref());
-            self.probes.rescan();
+            self.scans.probes.rescan();
         } else if dropped {
             self.drop_planned(now, planned_before.as_deref());
         }
@@ -454,7 +450,9 @@ impl Control {
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
         self.replicator.send_clock(peer, self.forwarder.timestamp());
-        self.send_pins_to_new_stream(now, peer);
+        // The pins go ahead of any transfer, so that the peer has them before it owns a row.
+        self.scans.load.pinned.handle_connected(peer);
+        self.scans.load.pinned.share(now, self.settings.local, &self.view, &mut self.replicator);
     }
 
     /// Handles the loss of the stream to `peer`.
@@ -542,7 +540,7 @@ impl Control {
         self.plan_usable(now, usable);
         if let Err(error) = self.forwarder.install(self.planner.plan()) {
             self.planner.roll_back(checkpoint);
-            self.pinned.are_outdated = true;
+            self.scans.load.pinned.are_outdated = true;
             return Err(error);
         }
         self.note_new_services();
@@ -551,10 +549,10 @@ impl Control {
     }
 
     fn note_new_services(&mut self) {
-        self.forget_returned_backends();
+        self.scans.terminated.forget_returned(&self.planner);
         self.linger = longest_linger(&self.planner);
-        self.removed.scan_at(self.last_run);
-        self.load.hurry();
+        self.scans.removed.scan_at(self.last_run);
+        self.scans.load.hurry();
     }
 
     /// Handles a step of the system clock: see [`Replicator::raise_clock`].
@@ -577,10 +575,10 @@ impl Control {
     }
 
     fn plan_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
-        self.pinned.are_outdated = true;
-        self.pass_pins_to_planner();
+        self.scans.load.pinned.are_outdated = true;
+        self.scans.load.pinned.pass_to(&mut self.planner);
         // The counts of pins depend on the backends too.
-        self.pinned.are_outdated = true;
+        self.scans.load.pinned.are_outdated = true;
         let changed = self.planner.slots_that_would_change(usable);
         if !changed.is_empty() {
             // From here on no flow becomes young, so the scans miss none.
@@ -622,10 +620,10 @@ impl Control {
         }
         if changed {
             self.install();
-            self.pinned.are_outdated = true;
+            self.scans.load.pinned.are_outdated = true;
             self.apply_pins(now);
         }
-        self.note_reset_backends();
+        self.scans.probes.set_backends(self.planner.reset_backends());
     }
 
     /// Sets which services refuse new flows for lack of a backend, in configuration order. The others drop such flows.
@@ -644,6 +642,11 @@ impl Control {
         if self.planner.set_blocks(blocks) {
             self.install();
         }
+    }
+
+    /// Has this member, once, close its records and remove its cache entries of these former backends of services.
+    pub fn end_flows_of(&mut self, backends: impl IntoIterator<Item = (ServiceKey, BackendId)>) {
+        self.scans.terminated.add(backends);
     }
 
     // Outputs.
@@ -680,7 +683,7 @@ impl Control {
     /// Installs the planner's forwarding plan in the forwarder.
     fn install(&mut self) {
         flow_table_access::install(&*self.forwarder, &self.planner, &mut self.events);
-        self.load.hurry();
+        self.scans.load.hurry();
     }
 
     /// Passes the current membership view and row tables to the replicator.
@@ -727,7 +730,8 @@ impl Control {
     /// Reports readiness for the pending membership view once the transfers are done or stuck.
     fn report_if_due(&mut self, now: Instant) {
         let acked = self.replicator.transfers().map(|transfer| transfer.acked).sum();
-        let progress = Input::Progress { done: !self.transferring && !self.catch_up.is_active(), acked };
+        let progress =
+            Input::Progress { done: !self.transferring && !self.scans.catch_up.is_active(), acked };
         let (phase, action) = self.change.after(now, progress);
         self.change = phase;
         match action {
@@ -776,6 +780,11 @@ impl Control {
     /// Whether this member is the flow's owner or backup in the current, pending or a previous row table.
     fn is_held(&self, record: &Record) -> bool {
         self.planner.rows.is_holder_in_any_table(self.settings.local, &record.key, record.created_at)
+    }
+
+    /// Whether events or records are waiting, so that background work must wait too.
+    fn has_backlog(&self) -> bool {
+        self.has_waiting_events || self.replicator.has_backlog()
     }
 
     fn all_switched(&self) -> bool {

@@ -23,7 +23,7 @@ use phalanx_replication::{Digests, FlowVersion, Ranking, RowDigest, TransferPlan
 
 use super::Control;
 use super::row_summary::{RowSummary, is_compared, version_of};
-use super::table_scan::TableScan;
+use super::scans::{Action, Context, Scan, Step};
 
 /// Interval at which an owner compares its rows with their backups. It is a quarter of a tombstone's
 /// lifetime, so that a lost end is repeated before the record could return.
@@ -53,7 +53,7 @@ pub(super) struct Repair {
     pub(super) round: u64,
     asked: Vec<(MemberId, Digests)>,
     differing: BTreeMap<MemberId, BTreeSet<u32>>,
-    scan: Option<(TableScan, Purpose)>,
+    scan: Option<Purpose>,
     /// The result of the last scan for digests, and the time until which it may be reused.
     summary: Option<(RowSummary, Instant)>,
     /// The round of the latest comparison with our backups. A final comparison may start before they reply.
@@ -62,7 +62,7 @@ pub(super) struct Repair {
     comparisons: BTreeMap<MemberId, Comparison>,
     /// The final comparison before the handover ends: its round, the number of missing replies, and its start.
     final_round: Option<(u64, usize, Instant)>,
-    counters: RepairCounters,
+    pub(super) counters: RepairCounters,
 }
 
 /// A comparison with one backup.
@@ -99,127 +99,63 @@ impl Repair {
         self.scan.is_some()
     }
 
-    fn note_differing(&mut self, peer: MemberId, rows: impl IntoIterator<Item = u32>) {
-        for row in rows {
-            self.differing.entry(peer).or_default().insert(row);
-        }
-    }
-}
-
-impl Control {
-    /// The repair counters.
-    pub const fn repair_counters(&self) -> &RepairCounters {
-        &self.repair.counters
-    }
-
     pub(super) fn handle_digests(&mut self, from: MemberId, digests: Digests) {
         // A peer's new round supersedes one that a backlog has kept us from answering.
         let is_superseded = |known: &Digests| known.former == digests.former && known.round != digests.round;
-        self.repair.asked.retain(|(peer, known)| *peer != from || !is_superseded(known));
-        self.repair.asked.push((from, digests));
+        self.asked.retain(|(peer, known)| *peer != from || !is_superseded(known));
+        self.asked.push((from, digests));
     }
 
-    pub(super) fn handle_differing(&mut self, now: Instant, from: MemberId, round: u64, rows: Vec<u32>) {
-        if let Some((final_round, missing, _)) = &mut self.repair.final_round
+    /// Handles a row table switch: abandons the digest comparisons in progress, whose peers may no longer hold the rows.
+    pub(super) fn handle_switch(&mut self, now: Instant) {
+        self.comparisons.clear();
+        self.summary = None;
+        self.scan.take_if(|purpose| matches!(purpose, Purpose::Summarize(_)));
+        self.final_round = None;
+        self.compare_soon(now);
+    }
+
+    /// Schedules an early comparison, to find records missed during a switch or our absence.
+    pub(super) fn compare_soon(&mut self, now: Instant) {
+        let soon = now + AFTER_CHANGE;
+        self.next = Some(self.next.map_or(soon, |next| next.min(soon)));
+    }
+
+    /// Handles a peer's reply. Returns the flows that it is now known to hold, once its comparison is complete.
+    fn handle_differing(&mut self, from: MemberId, round: u64, rows: Vec<u32>) -> Option<Vec<FlowVersion>> {
+        if let Some((final_round, missing, _)) = &mut self.final_round
             && *final_round == round
         {
             *missing = missing.saturating_sub(1);
         }
         let rows: BTreeSet<u32> = rows.into_iter().collect();
+        let mut held = None;
         // A matching digest acknowledges the row's records, whichever member sent them to the backup.
-        if round == self.repair.compared
+        if round == self.compared
             && rows.len() < phalanx_replication::codec::MAX_ROWS
-            && let Some(comparison) = self.repair.comparisons.get_mut(&from)
+            && let Some(comparison) = self.comparisons.get_mut(&from)
         {
             comparison.unconfirmed.retain(|(row, _)| !rows.contains(row));
             comparison.missing_replies = comparison.missing_replies.saturating_sub(1);
             // Each reply covers a range of rows, so only the last one shows which of them match.
             if comparison.missing_replies == 0 {
-                let held: Vec<FlowVersion> = comparison.unconfirmed.drain(..).map(|(_, held)| held).collect();
-                let (replicator, mut flows) = self.with_flows(now);
-                replicator.handle_compared(now, &mut flows, from, &held);
+                held = Some(comparison.unconfirmed.drain(..).map(|(_, version)| version).collect());
             }
         }
-        self.repair.note_differing(from, rows);
+        self.note_differing(from, rows);
+        held
     }
 
-    /// Replies to peers' digests, sends the records of differing rows, and starts a comparison if one is
-    /// due.
-    pub(super) fn repair_if_due(&mut self, now: Instant) {
-        self.repair.summary.take_if(|(_, until)| *until <= now);
-        if self.has_backlog() || self.catch_up.is_active() {
-            return;
-        }
-        let next = *self.repair.next.get_or_insert(now + REPAIR_EVERY);
-        if next <= now && !self.may_compare() {
-            self.repair.next = Some(now + POSTPONE_BY);
-        }
-        let needs_summary = !self.repair.asked.is_empty() || next <= now && self.may_compare();
-        if needs_summary && self.repair.summary.is_none() && self.repair.scan.is_none() {
-            self.repair.scan = Some((TableScan::default(), Purpose::Summarize(RowSummary::default())));
-        }
-        self.summarize_slice(now);
-        if let Some((mut summary, until)) = self.repair.summary.take() {
-            self.answer_digests(&summary);
-            // Join a peer's round if ours is near, so that one scan serves both.
-            let interval = REPAIR_EVERY.max(INTERVAL_PER_RECORD * summary.records());
-            let is_large = summary.records() as usize > self.settings.scan_slice;
-            let early_by = if is_large && !self.is_changing() { interval / 2 } else { Duration::ZERO };
-            if next <= now + early_by && self.may_compare() {
-                self.repair.next = Some(now + interval);
-                self.compare_with_backups(&mut summary);
-            }
-            self.repair.summary = Some((summary, until));
-        }
-        if self.repair.scan.is_none() && !self.repair.differing.is_empty() {
-            let differing = std::mem::take(&mut self.repair.differing);
-            self.repair.scan = Some((TableScan::default(), Purpose::Send(differing)));
-        }
-        self.send_differing_slice(now);
-    }
-
-    /// Whether a comparison would find more than records in flight.
-    fn may_compare(&self) -> bool {
-        !self.transferring && self.view.pending.is_none() && self.all_switched()
-    }
-
-    /// Whether records may be missing because of a recent membership change.
-    fn is_changing(&self) -> bool {
-        self.handover.in_handover() || self.handover.in_stale_period() || self.leaving()
-    }
-
-    /// Whether comparisons include closing flows. In a stable cluster they do not: such flows come and go so fast that
-    /// most rows would differ, and the owner resends those that are still active.
-    fn compares_closing_flows(&self) -> bool {
-        // The digests of earlier releases always include them.
-        self.is_changing() || self.view.members.iter().any(|member| member.predates(Release::V0_3))
-    }
-
-    /// Adds the next slice of the flow table to the summary, if one is being computed.
-    fn summarize_slice(&mut self, now: Instant) {
-        let includes_closing = self.repair.is_scanning() && self.compares_closing_flows();
-        let Some((scan, Purpose::Summarize(summary))) = &mut self.repair.scan else { return };
-        let (local, table) = (self.settings.local, self.planner.rows.current());
-        let is_complete = scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
-            let row = table.row_of(&record.key, record.created_at);
-            summary.add(table.row_count(), row, record);
-            if is_compared(record, includes_closing)
-                && table.holders(row)[0] == Some(local)
-                && (!record.flags.has(FlowFlags::PROTECTED) || self.replicator.is_unprotected(&record.key))
-            {
-                summary.unconfirmed.push((row, version_of(record)));
-            }
-        });
-        if is_complete {
-            let until = summary.reusable_until(now);
-            self.repair.summary = Some((std::mem::take(summary), until));
-            self.repair.scan = None;
+    fn note_differing(&mut self, peer: MemberId, rows: impl IntoIterator<Item = u32>) {
+        for row in rows {
+            self.differing.entry(peer).or_default().insert(row);
         }
     }
 
     /// Sends each backup of our rows their digests.
-    fn compare_with_backups(&mut self, summary: &mut RowSummary) {
-        let (local, table) = (self.settings.local, self.planner.rows.current());
+    fn compare_with_backups(&mut self, context: &mut Context<'_>, summary: &mut RowSummary) {
+        let local = context.settings.local;
+        let table = context.planner.rows.current();
         // Ask every backup of our rows, even if we have no records there, because it may have some that we lack.
         let mut shared: BTreeMap<MemberId, Vec<u32>> = BTreeMap::new();
         for row in 0..table.row_count() {
@@ -228,25 +164,26 @@ impl Control {
                 shared.entry(backup).or_default().push(row);
             }
         }
-        self.repair.counters.rounds += 1;
-        self.repair.round += 1;
-        self.repair.compared = self.repair.round;
-        self.repair.comparisons.clear();
+        self.counters.rounds += 1;
+        self.round += 1;
+        self.compared = self.round;
+        self.comparisons.clear();
         let unconfirmed = std::mem::take(&mut summary.unconfirmed);
         for (backup, rows) in shared {
-            let digests = summary.digests(rows.into_iter(), self.compares_closing_flows());
+            let digests = summary.digests(rows.into_iter(), compares_closing_flows(context));
             let range = [0, table.row_count().saturating_sub(1)];
-            let missing_replies = self.replicator.compare(backup, self.repair.round, false, range, &digests);
+            let missing_replies = context.replicator.compare(backup, self.round, false, range, &digests);
             let is_shared = |(row, _): &&(u32, FlowVersion)| table.holders(*row).contains(&Some(backup));
             let unconfirmed = unconfirmed.iter().filter(is_shared).copied().collect();
-            self.repair.comparisons.insert(backup, Comparison { missing_replies, unconfirmed });
+            self.comparisons.insert(backup, Comparison { missing_replies, unconfirmed });
         }
     }
 
     /// Replies to all queued digests.
-    fn answer_digests(&mut self, summary: &RowSummary) {
-        let (local, table) = (self.settings.local, self.planner.rows.current());
-        for (from, digests) in std::mem::take(&mut self.repair.asked) {
+    fn answer_digests(&mut self, context: &mut Context<'_>, summary: &RowSummary) {
+        let local = context.settings.local;
+        let table = context.planner.rows.current();
+        for (from, digests) in std::mem::take(&mut self.asked) {
             let range = digests.first..=digests.last;
             let concerns = |row: &u32| {
                 let holders = table.holders(*row);
@@ -263,47 +200,100 @@ impl Control {
                 summary.digests(theirs.keys().copied(), true)
             } else {
                 let rows = digests.first..summary.row_count().min(digests.last.saturating_add(1));
-                summary.digests(rows.filter(concerns), self.compares_closing_flows())
+                summary.digests(rows.filter(concerns), compares_closing_flows(context))
             };
             let mut rows = phalanx_replication::differing_rows(&ours, &theirs);
             rows.truncate(phalanx_replication::codec::MAX_ROWS);
-            self.repair.counters.rows += rows.len() as u64;
-            self.replicator.answer(from, digests.round, rows.clone());
+            self.counters.rows += rows.len() as u64;
+            context.replicator.answer(from, digests.round, rows.clone());
             if !digests.former {
-                self.repair.note_differing(from, rows);
+                self.note_differing(from, rows);
             }
         }
     }
+}
 
-    /// Sends our records of the rows in which a peer differs, from the next slice of the flow table.
-    fn send_differing_slice(&mut self, now: Instant) {
-        let includes_closing = self.repair.is_scanning() && self.compares_closing_flows();
-        let Some((scan, Purpose::Send(differing))) = &mut self.repair.scan else { return };
-        if self.replicator.transfers().map(|transfer| transfer.total - transfer.acked).sum::<usize>()
-            > MAX_UNSENT
-        {
-            return;
+impl Scan for Repair {
+    /// Begins to send the differing rows, or else a summary if a peer has asked or a comparison is due.
+    fn schedule(&mut self, context: &mut Context<'_>) -> Step {
+        let now = context.now;
+        self.summary.take_if(|(_, until)| *until <= now);
+        if must_wait(context) {
+            return Step::Wait;
         }
-        let table = self.planner.rows.current();
-        let mut holders: BTreeMap<MemberId, Vec<Record>> = BTreeMap::new();
-        let is_complete = scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
-            if !is_compared(record, includes_closing) {
-                return;
+        let is_due = *self.next.get_or_insert(now + REPAIR_EVERY) <= now;
+        if is_due && !may_compare(context) {
+            self.next = Some(now + POSTPONE_BY);
+        }
+        let needs_summary = !self.asked.is_empty() || is_due && may_compare(context);
+        match self.scan {
+            Some(Purpose::Summarize(_)) => Step::Continue,
+            Some(Purpose::Send(_)) if has_full_transfers(context) => Step::Wait,
+            Some(Purpose::Send(_)) => Step::Continue,
+            // Differing rows come first, so that a stream of questions cannot hold them up.
+            None if !self.differing.is_empty() && !has_full_transfers(context) => {
+                self.scan = Some(Purpose::Send(std::mem::take(&mut self.differing)));
+                Step::Begin
             }
-            let row = table.row_of(&record.key, record.created_at);
-            // A peer that is no longer the row's owner or backup gets nothing.
-            for to in table.holders(row).into_iter().flatten() {
-                if differing.get(&to).is_some_and(|rows| rows.contains(&row)) {
-                    holders.entry(to).or_default().push(*record);
+            None if needs_summary && self.summary.is_none() => {
+                self.scan = Some(Purpose::Summarize(RowSummary::default()));
+                Step::Begin
+            }
+            None => Step::Wait,
+        }
+    }
+
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        match &mut self.scan {
+            Some(Purpose::Summarize(summary)) => summarize(context, summary, records),
+            Some(Purpose::Send(differing)) => {
+                let holders = records_to_send(context, differing, records);
+                self.counters.records += holders.values().map(Vec::len).sum::<usize>() as u64;
+                if !holders.is_empty() {
+                    context
+                        .actions
+                        .push(Action::Transfer(TransferPlan { holders, ..TransferPlan::default() }));
                 }
             }
-        });
-        if is_complete {
-            self.repair.scan = None;
+            None => {}
         }
-        self.repair.counters.records += holders.values().map(Vec::len).sum::<usize>() as u64;
-        if !holders.is_empty() {
-            self.send(now, TransferPlan { holders, ..TransferPlan::default() });
+    }
+
+    fn handle_end(&mut self, context: &mut Context<'_>) {
+        if let Some(Purpose::Summarize(summary)) = self.scan.take() {
+            let until = summary.reusable_until(context.now);
+            self.summary = Some((summary, until));
+        }
+    }
+
+    /// Replies to peers' digests, and starts a comparison if one is due.
+    fn end_turn(&mut self, context: &mut Context<'_>) {
+        if must_wait(context) {
+            return;
+        }
+        let Some((mut summary, until)) = self.summary.take() else { return };
+        self.answer_digests(context, &summary);
+        // Join a peer's round if ours is near, so that one scan serves both.
+        let interval = REPAIR_EVERY.max(INTERVAL_PER_RECORD * summary.records());
+        let is_large = summary.records() as usize > context.settings.scan_slice;
+        let early_by = if is_large && !context.activity.is_changing { interval / 2 } else { Duration::ZERO };
+        if self.next.is_some_and(|next| next <= context.now + early_by) && may_compare(context) {
+            self.next = Some(context.now + interval);
+            self.compare_with_backups(context, &mut summary);
+        }
+        self.summary = Some((summary, until));
+    }
+
+    fn is_urgent(&self, _: Instant) -> bool {
+        self.is_scanning() || !self.differing.is_empty()
+    }
+}
+
+impl Control {
+    pub(super) fn handle_differing(&mut self, now: Instant, from: MemberId, round: u64, rows: Vec<u32>) {
+        if let Some(held) = self.scans.repair.handle_differing(from, round, rows) {
+            let (replicator, mut flows) = self.with_flows(now);
+            replicator.handle_compared(now, &mut flows, from, &held);
         }
     }
 
@@ -313,18 +303,19 @@ impl Control {
     /// Peers with late acknowledgements are included. They may have recorded flows for us, and we hand packets off to
     /// them only during the handover.
     pub(super) fn final_comparison_done(&mut self, now: Instant) -> bool {
-        if let Some((_, missing, since)) = self.repair.final_round {
+        if let Some((_, missing, since)) = self.scans.repair.final_round {
             let answered = missing == 0
-                && self.repair.differing.is_empty()
-                && !matches!(self.repair.scan, Some((_, Purpose::Send(_))))
+                && self.scans.repair.differing.is_empty()
+                && !matches!(self.scans.repair.scan, Some(Purpose::Send(_)))
                 && !self.transferring;
             if answered || now.saturating_duration_since(since) >= ANSWER_WAIT {
-                self.repair.final_round = None;
+                self.scans.repair.final_round = None;
                 return true;
             }
             return false;
         }
-        let (local, table) = (self.settings.local, self.planner.rows.current());
+        let local = self.settings.local;
+        let table = self.planner.rows.current();
         let mut lost: BTreeMap<MemberId, Vec<Record>> =
             self.replicator.late_peers(now).map(|peer| (peer, Vec::new())).collect();
         self.forwarder.visit(&RowSet::All, &mut |record| {
@@ -335,34 +326,74 @@ impl Control {
                 }
             }
         });
-        self.repair.round += 1;
+        self.scans.repair.round += 1;
         let last = table.row_count().saturating_sub(1);
         let mut missing = 0;
         for (holder, records) in lost {
             let digests = row_digests(&*table, &records);
-            missing += self.replicator.compare(holder, self.repair.round, true, [0, last], &digests);
+            missing += self.replicator.compare(holder, self.scans.repair.round, true, [0, last], &digests);
         }
         if missing == 0 {
             return true;
         }
-        self.repair.final_round = Some((self.repair.round, missing, now));
+        self.scans.repair.final_round = Some((self.scans.repair.round, missing, now));
         false
     }
+}
 
-    /// Handles a row table switch: abandons the digest comparisons in progress, whose peers may no longer hold the rows.
-    pub(super) fn table_changed(&mut self, now: Instant) {
-        self.repair.comparisons.clear();
-        self.repair.summary = None;
-        self.repair.scan.take_if(|(_, purpose)| matches!(purpose, Purpose::Summarize(_)));
-        self.repair.final_round = None;
-        // If we are leaving, our rows may have other holders now.
-        self.leave = self.leave.table_switched();
-        self.compare_soon(now);
-    }
+/// Whether replication has work that comes before repair.
+const fn must_wait(context: &Context<'_>) -> bool {
+    context.activity.has_backlog || context.activity.is_catching_up
+}
 
-    /// Schedules an early comparison, to find records missed during a switch or our absence.
-    pub(super) fn compare_soon(&mut self, now: Instant) {
-        let soon = now + AFTER_CHANGE;
-        self.repair.next = Some(self.repair.next.map_or(soon, |next| next.min(soon)));
+/// Whether a comparison would find more than records in flight.
+const fn may_compare(context: &Context<'_>) -> bool {
+    !context.activity.is_transferring && context.view.pending.is_none() && context.activity.have_all_switched
+}
+
+fn has_full_transfers(context: &Context<'_>) -> bool {
+    context.replicator.transfers().map(|transfer| transfer.total - transfer.acked).sum::<usize>() > MAX_UNSENT
+}
+
+/// Whether comparisons include closing flows. In a stable cluster they do not: such flows come and go so fast that
+/// most rows would differ, and the owner resends those that are still active.
+fn compares_closing_flows(context: &Context<'_>) -> bool {
+    // The digests of earlier releases always include them.
+    context.activity.is_changing || context.view.members.iter().any(|member| member.predates(Release::V0_3))
+}
+
+fn summarize(context: &Context<'_>, summary: &mut RowSummary, records: &[Record]) {
+    let includes_closing = compares_closing_flows(context);
+    let table = context.planner.rows.current();
+    for record in records {
+        let row = table.row_of(&record.key, record.created_at);
+        summary.add(table.row_count(), row, record);
+        if is_compared(record, includes_closing)
+            && table.holders(row)[0] == Some(context.settings.local)
+            && (!record.flags.has(FlowFlags::PROTECTED) || context.replicator.is_unprotected(&record.key))
+        {
+            summary.unconfirmed.push((row, version_of(record)));
+        }
     }
+}
+
+/// Returns for each peer the records of the rows in which it differs.
+fn records_to_send(
+    context: &Context<'_>,
+    differing: &BTreeMap<MemberId, BTreeSet<u32>>,
+    records: &[Record],
+) -> BTreeMap<MemberId, Vec<Record>> {
+    let includes_closing = compares_closing_flows(context);
+    let table = context.planner.rows.current();
+    let mut holders: BTreeMap<MemberId, Vec<Record>> = BTreeMap::new();
+    for record in records.iter().filter(|record| is_compared(record, includes_closing)) {
+        let row = table.row_of(&record.key, record.created_at);
+        // A peer that is no longer the row's owner or backup gets nothing.
+        for to in table.holders(row).into_iter().flatten() {
+            if differing.get(&to).is_some_and(|rows| rows.contains(&row)) {
+                holders.entry(to).or_default().push(*record);
+            }
+        }
+    }
+    holders
 }

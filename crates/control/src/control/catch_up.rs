@@ -14,16 +14,14 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use phalanx_flow::{FlowFlags, MemberId};
+use phalanx_flow::{FlowFlags, MemberId, Record};
 
-use super::table_scan::TableScan;
-use super::{Control, Event};
+use super::Event;
+use super::scans::{Action, Context, Scan, Step};
 
 /// The state of the recovery.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// The forwarder had more events than the last turn took.
-    pub(super) has_waiting_events: bool,
     /// The losses since the last scan began.
     due: Option<Losses>,
     running: Option<Running>,
@@ -38,7 +36,6 @@ struct Losses {
 
 #[derive(Debug)]
 struct Running {
-    scan: TableScan,
     losses: Losses,
     replayed: usize,
 }
@@ -58,51 +55,47 @@ impl CatchUp {
     }
 }
 
-impl Control {
-    /// Whether replication lags behind the traffic, or has not yet made up for an overload.
-    pub fn is_behind(&self, now: Instant) -> bool {
-        self.has_backlog() || self.catch_up.is_active() || self.replicator.has_lagging_peer(now)
-    }
-
-    /// Whether events or records are waiting, so that background work must wait too.
-    pub(super) fn has_backlog(&self) -> bool {
-        self.catch_up.has_waiting_events || self.replicator.has_backlog()
-    }
-
-    /// Replicates the unprotected flows in the next slice of the flow table.
-    pub(super) fn catch_up_if_due(&mut self, now: Instant) {
-        if !self.catch_up.is_active() || self.has_backlog() {
-            return;
+impl Scan for CatchUp {
+    fn schedule(&mut self, context: &mut Context<'_>) -> Step {
+        if context.activity.has_backlog {
+            return Step::Wait;
         }
-        let CatchUp { due, running, .. } = &mut self.catch_up;
-        let begin = || Some(Running { scan: TableScan::default(), losses: due.take()?, replayed: 0 });
-        let Some(mut running) = running.take().or_else(begin) else { return };
+        if self.running.is_some() {
+            return Step::Continue;
+        }
+        let Some(losses) = self.due.take() else { return Step::Wait };
+        self.running = Some(Running { losses, replayed: 0 });
+        Step::Begin
+    }
+
+    /// Replicates the unprotected flows.
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        let Some(running) = &mut self.running else { return };
         // The flag says nothing about the members that a planned change will make holders.
-        let replays_all = self.view.pending.is_some();
-        let mut missed = Vec::new();
-        let is_complete = running.scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
-            if replays_all
+        let replays_all = context.view.pending.is_some();
+        let is_missed = |record: &&Record| {
+            replays_all
                 || !record.flags.has(FlowFlags::PROTECTED)
-                    && self.replicator.is_own(&record.key, record.created_at)
-            {
-                missed.push(*record);
-            }
-        });
-        running.replayed += missed.len();
-        for record in missed {
-            if running.losses.has_lost_events {
-                self.ended.schedule(now, &self.planner, &record, self.replicator.needs_replication(&record));
-            }
-            self.replay(now, record);
+                    && context.replicator.is_own(&record.key, record.created_at)
+        };
+        let records: Vec<Record> = records.iter().filter(is_missed).copied().collect();
+        running.replayed += records.len();
+        context.actions.push(Action::Replay { records, has_lost_events: running.losses.has_lost_events });
+    }
+
+    fn handle_end(&mut self, context: &mut Context<'_>) {
+        let Some(Running { losses, replayed }) = self.running.take() else { return };
+        if losses.has_lost_events {
+            context.actions.push(Action::Report(Event::EventsLost(replayed)));
         }
-        if !is_complete {
-            self.catch_up.running = Some(running);
-            return;
+        for peer in losses.peers {
+            context.actions.push(Action::Report(Event::Resynchronised(peer, replayed)));
         }
-        let Running { losses, replayed, .. } = running;
-        self.events.extend(losses.has_lost_events.then_some(Event::EventsLost(replayed)));
-        self.events.extend(losses.peers.into_iter().map(|peer| Event::Resynchronised(peer, replayed)));
         // A comparison finds what this member changed in other members' rows.
-        self.compare_soon(now);
+        context.actions.push(Action::CompareSoon);
+    }
+
+    fn is_urgent(&self, _: Instant) -> bool {
+        self.is_active()
     }
 }

@@ -11,10 +11,9 @@
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{Method, Record};
-use phalanx_membership::Release;
 
 use super::Control;
-use super::table_scan::TableScan;
+use super::scans::{Context, Scan, Step};
 
 /// How long a dormant record is kept. Linux sends its first keep-alive after two hours.
 pub const DORMANT_FOR: Duration = Duration::from_secs(24 * 3_600);
@@ -27,7 +26,7 @@ const SLICES_PER_TURN: usize = 8;
 pub(super) struct DormantFlows {
     /// The flow table has got a dormant record since the last scan began.
     pub(super) has_unseen: bool,
-    scan: Option<TableScan>,
+    is_scanning: bool,
     /// The dormant flows of the last slice. The last one is evicted first.
     candidates: Vec<Record>,
     evicted: u64,
@@ -35,14 +34,8 @@ pub(super) struct DormantFlows {
 
 impl Control {
     /// The number of dormant flows that were removed early, to make room in the flow table or to free their sources.
-    pub const fn evicted_dormant_flows(&self) -> u64 {
-        self.dormant.evicted
-    }
-
-    /// Suspends what an older member would undo or contradict: dormant records, picks and pins.
-    pub(super) fn follow_oldest_member(&mut self) {
-        let has_older_member = self.view.members.iter().any(|member| member.predates(Release::V0_5));
-        self.pinned.are_outdated |= self.planner.set_has_older_member(has_older_member);
+    pub fn evicted_dormant_flows(&self) -> u64 {
+        self.scans.dormant.evicted
     }
 
     /// Removes dormant flows, and then ended ones, until the flow table is no longer nearly full.
@@ -52,16 +45,16 @@ impl Control {
     }
 
     fn evict_dormant_flows(&mut self, now: Instant) {
-        let DormantFlows { has_unseen, scan, candidates, .. } = &self.dormant;
-        if !has_unseen && scan.is_none() && candidates.is_empty() {
+        let DormantFlows { has_unseen, is_scanning, candidates, .. } = &*self.scans.dormant;
+        if !has_unseen && !is_scanning && candidates.is_empty() {
             return;
         }
         let mut excess = self.forwarder.excess();
         let mut slices = 0;
         while excess > 0 {
-            if let Some(record) = self.dormant.candidates.pop() {
+            if let Some(record) = self.scans.dormant.candidates.pop() {
                 excess -= usize::from(self.evict_dormant(now, &record));
-            } else if slices < SLICES_PER_TURN && self.search_next_slice() {
+            } else if slices < SLICES_PER_TURN && self.run_scan(now, |scans| &mut scans.dormant) {
                 slices += 1;
             } else {
                 return;
@@ -73,34 +66,39 @@ impl Control {
     pub(super) fn evict_dormant(&mut self, now: Instant, record: &Record) -> bool {
         let (replicator, mut flows) = self.with_flows(now);
         let is_evicted = replicator.evict_dormant(now, &mut flows, record);
-        self.dormant.evicted += u64::from(is_evicted);
+        self.scans.dormant.evicted += u64::from(is_evicted);
         is_evicted
     }
+}
 
-    /// Collects the dormant flows of the next slice. Returns false if there can be none.
-    fn search_next_slice(&mut self) -> bool {
-        let DormantFlows { has_unseen, scan, candidates, .. } = &mut self.dormant;
-        if scan.is_none() && !std::mem::take(has_unseen) {
-            return false;
+impl Scan for DormantFlows {
+    fn schedule(&mut self, _: &mut Context<'_>) -> Step {
+        if self.is_scanning {
+            return Step::Continue;
         }
-        let is_complete =
-            scan.get_or_insert_default().advance(&*self.forwarder, self.settings.scan_slice, |record| {
-                if record.is_dormant() {
-                    candidates.push(*record);
-                }
-            });
-        if is_complete {
-            *scan = None;
-        }
+        self.is_scanning = std::mem::take(&mut self.has_unseen);
+        if self.is_scanning { Step::Begin } else { Step::Wait }
+    }
+
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        self.candidates.extend(records.iter().filter(|record| record.is_dormant()));
         // A connection on its hashed backend survives the loss of its record, unless it has a translated source.
         let is_hashed = |record: &Record| {
             !record.backend.uses(Method::Snat)
-                && self
+                && context
                     .planner
                     .hashed_backend(&record.key)
                     .is_some_and(|(_, hashed)| hashed == Some(record.backend))
         };
-        candidates.sort_by_cached_key(|record| (is_hashed(record), record.idle_ms, record.key));
-        true
+        self.candidates.sort_by_cached_key(|record| (is_hashed(record), record.idle_ms, record.key));
+    }
+
+    fn handle_end(&mut self, _: &mut Context<'_>) {
+        self.is_scanning = false;
+    }
+
+    /// The search continues only while the flow table needs room.
+    fn is_urgent(&self, _: Instant) -> bool {
+        false
     }
 }

@@ -19,7 +19,7 @@ const CONTINUE_RETRANSMISSION_AFTER: Duration = Duration::from_millis(250);
 impl Control {
     pub(super) fn take_events(&mut self, now: Instant) {
         let mut events = Vec::new();
-        self.catch_up.has_waiting_events = self.forwarder.poll_events(&mut events, EVENT_BATCH);
+        self.has_waiting_events = self.forwarder.poll_events(&mut events, EVENT_BATCH);
         if self.resumed.is_some() {
             // Before the first view there is no peer to send an idle query to. The flow will expire again.
             events.retain(|event| event.kind != FlowEventKind::Expired);
@@ -29,7 +29,8 @@ impl Control {
         }
         self.last_activity = Some(now);
         self.completed.count(&self.planner, &events);
-        self.pin_slots_of(now, events.iter().map(|event| &event.record));
+        let records = events.iter().map(|event| &event.record);
+        self.scans.load.pinned.pin_slots_of(now, &self.planner, &*self.forwarder, records);
         for mut event in events {
             if event.kind == FlowEventKind::Changed && event.record.flags.has(FlowFlags::YOUNG) {
                 self.hold_young_flow(now, &event.record);
@@ -86,7 +87,7 @@ impl Control {
         self.note_evictions(now, counters.half_open_evicted);
         if counters.events_lost > self.events_lost {
             self.events_lost = counters.events_lost;
-            self.catch_up.note_lost_events();
+            self.scans.catch_up.note_lost_events();
         }
     }
 
@@ -173,12 +174,17 @@ impl Control {
         match event {
             ReplicationEvent::AllDone => self.transferring = false,
             ReplicationEvent::Time(created_at) => return self.forwarder.follow_timestamp(created_at),
-            ReplicationEvent::Digests { from, digests } => return self.handle_digests(from, digests),
+            ReplicationEvent::Digests { from, digests } => {
+                return self.scans.repair.handle_digests(from, digests);
+            }
             ReplicationEvent::Differing { from, round, rows } => {
                 return self.handle_differing(now, from, round, rows);
             }
-            ReplicationEvent::Pins(list) => return self.handle_pins(now, list),
-            ReplicationEvent::Overflow { peer } => self.catch_up.note_overflow(peer),
+            ReplicationEvent::Pins(list) => {
+                self.scans.load.pinned.handle_list(now, &self.planner, list);
+                return self.scans.load.hurry();
+            }
+            ReplicationEvent::Overflow { peer } => self.scans.catch_up.note_overflow(peer),
             _ => {}
         }
         self.events.push_back(Event::Replication(event));

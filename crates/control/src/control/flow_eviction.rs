@@ -48,7 +48,7 @@ impl Control {
         let interval = length / u32::try_from(flows.len()).unwrap_or(u32::MAX).max(1);
         self.evictions.0.insert(service, Queue { flows: flows.into(), interval, next: now + FIRST_AFTER });
         if needs_picks && self.planner.lend_picks(&service, now + FIRST_AFTER + length + RECONNECT_WITHIN) {
-            self.load.restart();
+            self.scans.load.restart();
             self.install();
         }
     }
@@ -56,12 +56,6 @@ impl Control {
     /// The number of flows that wait for their eviction, by service.
     pub fn evictions_left(&self) -> BTreeMap<ServiceKey, u64> {
         self.evictions.0.iter().map(|(service, queue)| (*service, queue.flows.len() as u64)).collect()
-    }
-
-    pub(super) fn end_temporary_picks(&mut self, now: Instant) {
-        if self.planner.end_lent_picks(now) {
-            self.install();
-        }
     }
 
     pub(super) fn evict_flows_if_due(&mut self, now: Instant) {
@@ -98,7 +92,7 @@ impl Control {
         self.replay(now, evicted);
         self.replicator.invalidate_reused_tuple(&evicted);
         if evicted.key.protocol == TCP {
-            self.probes.add(evicted);
+            self.scans.probes.add(evicted);
         }
     }
 }

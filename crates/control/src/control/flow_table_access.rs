@@ -47,7 +47,7 @@ impl Control {
             handover: &mut self.handover,
             last_activity: &mut self.last_activity,
             ended: &mut self.ended,
-            dormant: &mut self.dormant,
+            dormant: &mut self.scans.dormant,
             acknowledged: &mut self.acknowledged,
         };
         (&mut self.replicator, flows)

@@ -110,16 +110,9 @@ impl Control {
     /// The [`Self::poll_interval`] if there is unfinished work: waiting events, a scan, or frames or young flows that are
     /// held back.
     pub fn work_interval(&self) -> Option<Duration> {
-        if self.catch_up.has_waiting_events {
+        if self.has_waiting_events {
             Some(Duration::ZERO)
-        } else if self.catch_up.is_active()
-            || self.repair.is_scanning()
-            || self.nat.is_scanning()
-            || self.terminated.is_scanning()
-            || self.removed.is_scanning()
-            || self.last_run.is_some_and(|now| self.probes.is_busy(now))
-            || self.ended.is_late
-        {
+        } else if self.last_run.is_some_and(|now| self.scans.is_urgent(now)) || self.ended.is_late {
             Some(URGENT_POLL_INTERVAL)
         } else {
             (self.pacer.closed_until.is_some() || self.young.is_waiting()).then(|| self.busy_poll_interval())

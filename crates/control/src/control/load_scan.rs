@@ -3,9 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::Control;
+use phalanx_flow::Record;
+
 use super::interval_timer::Interval;
-use super::table_scan::TableScan;
+use super::pick_lists::PickLists;
+use super::pinned_slots::PinnedSlots;
+use super::scans::{Action, Context, Scan, Step};
+use super::source_usage::Sources;
 
 /// The time between two turns while flows change, and otherwise. A turn reads one slice, which is 3 % of a CPU at most.
 const BUSY_TURN: Duration = Duration::from_millis(100);
@@ -16,12 +20,17 @@ const SCAN_EVERY: Duration = Duration::from_millis(250);
 /// That time if only the sources are counted.
 const COUNT_SOURCES_EVERY: Duration = Duration::from_secs(5);
 
-/// The schedule and progress of the scan.
+/// The scan, and the three concerns that share it.
 #[derive(Debug, Default)]
 pub(super) struct LoadScan {
+    pub(super) picks: PickLists,
+    pub(super) pinned: PinnedSlots,
+    pub(super) sources: Sources,
     turns: Interval,
     scans: Interval,
-    scan: Option<TableScan>,
+    /// The current turn of the scheduler is one of `turns`.
+    has_turn: bool,
+    is_scanning: bool,
 }
 
 impl LoadScan {
@@ -32,45 +41,71 @@ impl LoadScan {
 
     /// Abandons the scan in progress.
     pub(super) fn restart(&mut self) {
-        *self = Self::default();
+        self.hurry();
+        self.scans = Interval::default();
+        self.is_scanning = false;
     }
 }
 
-impl Control {
-    pub(super) fn scan_load_if_due(&mut self, now: Instant) {
-        let is_busy = self.load.scan.is_some() || self.last_activity.is_some_and(|at| now < at + IDLE_TURN);
-        if !self.load.turns.is_due(now, if is_busy { BUSY_TURN } else { IDLE_TURN }) {
-            return;
+impl Scan for LoadScan {
+    fn schedule(&mut self, context: &mut Context<'_>) -> Step {
+        let now = context.now;
+        let is_busy =
+            self.is_scanning || context.activity.last_flow_change.is_some_and(|at| now < at + IDLE_TURN);
+        self.has_turn = self.turns.is_due(now, if is_busy { BUSY_TURN } else { IDLE_TURN });
+        if !self.has_turn {
+            return Step::Wait;
         }
-        self.end_temporary_picks(now);
-        if self.planner.needs_load_scan() {
-            self.count_taken_picks();
-            self.scan_next_slice(now, SCAN_EVERY);
-        } else if self.planner.has_sources() || !self.source_usage().is_empty() {
-            self.scan_next_slice(now, COUNT_SOURCES_EVERY);
+        let every = if context.planner.needs_load_scan() {
+            self.picks.count_taken(context);
+            SCAN_EVERY
+        } else if context.planner.has_sources() || !self.sources.usage.is_empty() {
+            COUNT_SOURCES_EVERY
+        } else {
+            return Step::Wait;
+        };
+        if self.is_scanning {
+            return Step::Continue;
         }
-        self.write_picks(now);
-        self.update_pins(now);
+        if !self.scans.is_due(now, every) {
+            return Step::Wait;
+        }
+        self.is_scanning = true;
+        self.picks.begin_scan();
+        self.sources.begin_scan();
+        Step::Begin
     }
 
-    fn scan_next_slice(&mut self, now: Instant, every: Duration) {
-        if self.load.scan.is_none() && self.load.scans.is_due(now, every) {
-            self.load.scan = Some(TableScan::default());
-            self.picks.begin_scan();
-            self.sources.begin_scan();
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        self.picks.count(context, records);
+        self.sources.count(context, records);
+        self.pinned.pin_slots_of(context.now, context.planner, context.forwarder, records.iter());
+    }
+
+    fn handle_end(&mut self, context: &mut Context<'_>) {
+        self.is_scanning = false;
+        self.picks.finish_scan();
+        self.sources.finish_scan(context);
+        self.pinned.expire_if_due(context.now, context.planner);
+    }
+
+    fn end_turn(&mut self, context: &mut Context<'_>) {
+        if !self.has_turn {
+            return;
         }
-        let Some(scan) = &mut self.load.scan else { return };
-        let mut records = Vec::new();
-        let is_complete =
-            scan.advance(&*self.forwarder, self.settings.scan_slice, |record| records.push(*record));
-        self.count_connections(&records);
-        self.count_sources(now, &records);
-        self.pin_slots_of(now, records.iter());
-        if is_complete {
-            self.load.scan = None;
-            self.picks.finish_scan();
-            self.finish_source_count();
-            self.expire_pins_if_due(now);
+        self.picks.write(context);
+        if !context.planner.needs_load_scan() {
+            self.pinned.expire_if_due(context.now, context.planner);
         }
+        self.pinned.share(context.now, context.settings.local, context.view, context.replicator);
+        context.actions.push(Action::ApplyPins);
+        if context.planner.end_lent_picks(context.now) {
+            context.actions.push(Action::Install);
+        }
+    }
+
+    /// The scan has a pace of its own.
+    fn is_urgent(&self, _: Instant) -> bool {
+        false
     }
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_flow::Record;
 use phalanx_forwarder::{NatReply, RowSet};
 
 use super::Control;
 use super::interval_timer::Interval;
-use super::table_scan::TableScan;
+use super::scans::{Action, Context, Scan, Step};
 use crate::planner::nat_replies::needed_by;
 
 /// The interval between scans while a NAT backend that is not configured here may have flows. A scan also finds a record
@@ -19,13 +20,37 @@ pub(super) const SCAN_EVERY: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct NatRetention {
     timer: Interval,
-    /// The scan in progress, and the entries that it has found.
-    scan: Option<(TableScan, BTreeSet<NatReply>)>,
+    /// The entries that the scan in progress has found.
+    used: Option<BTreeSet<NatReply>>,
 }
 
-impl NatRetention {
-    pub(super) const fn is_scanning(&self) -> bool {
-        self.scan.is_some()
+impl Scan for NatRetention {
+    fn schedule(&mut self, context: &mut Context<'_>) -> Step {
+        if self.used.is_some() {
+            return Step::Continue;
+        }
+        if !self.timer.is_due(context.now, SCAN_EVERY) || !context.planner.may_have_unconfigured_nat_flows() {
+            return Step::Wait;
+        }
+        self.used = Some(BTreeSet::new());
+        Step::Begin
+    }
+
+    fn handle_slice(&mut self, _: &mut Context<'_>, records: &[Record]) {
+        if let Some(used) = &mut self.used {
+            used.extend(records.iter().flat_map(needed_by));
+        }
+    }
+
+    fn handle_end(&mut self, context: &mut Context<'_>) {
+        let Some(used) = self.used.take() else { return };
+        if context.planner.finish_nat_scan(used) {
+            context.actions.push(Action::Install);
+        }
+    }
+
+    fn is_urgent(&self, _: Instant) -> bool {
+        self.used.is_some()
     }
 }
 
@@ -41,7 +66,7 @@ impl Control {
         if self.planner.set_peer_nat_replies(entries) {
             self.install();
         }
-        self.scan_nat_replies_if_due(now);
+        self.run_scan(now, |scans| &mut scans.nat);
     }
 
     /// Retains the entries that the records of an earlier process use. The first forwarding plan must have them.
@@ -50,23 +75,6 @@ impl Control {
             let mut used = BTreeSet::new();
             self.forwarder.visit(&RowSet::All, &mut |record| used.extend(needed_by(record)));
             self.planner.retain_nat_replies(used);
-        }
-    }
-
-    pub(super) fn scan_nat_replies_if_due(&mut self, now: Instant) {
-        let nat = &mut self.nat;
-        if !nat.is_scanning()
-            && nat.timer.is_due(now, SCAN_EVERY)
-            && self.planner.may_have_unconfigured_nat_flows()
-        {
-            nat.scan = Some(Default::default());
-        }
-        let (forwarder, slice) = (&*self.forwarder, self.settings.scan_slice);
-        let complete = nat
-            .scan
-            .take_if(|(scan, used)| scan.advance(forwarder, slice, |record| used.extend(needed_by(record))));
-        if complete.is_some_and(|(_, used)| self.planner.finish_nat_scan(used)) {
-            self.install();
         }
     }
 }

@@ -12,6 +12,7 @@ use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Ranking};
 
 use super::Control;
+use super::scans::Context;
 use crate::least_connections::{first_backend, next_picks};
 
 type Counts = BTreeMap<BackendId, u64>;
@@ -64,15 +65,13 @@ impl PickLists {
     pub(super) fn finish_scan(&mut self) {
         self.services.values_mut().for_each(|service| service.counts.clone_from(&service.next_counts));
     }
-}
 
-impl Control {
     /// Adds the picks that SYNs have taken since the last call to the counts.
-    pub(super) fn count_taken_picks(&mut self) {
-        let mut before = std::mem::take(&mut self.picks.services);
-        for (index, key, _) in self.planner.services_with_picks() {
+    pub(super) fn count_taken(&mut self, context: &Context<'_>) {
+        let mut before = std::mem::take(&mut self.services);
+        for (index, key, _) in context.planner.services_with_picks() {
             let mut service = before.remove(&key).unwrap_or_default();
-            let left = self.forwarder.picks_left(index);
+            let left = context.forwarder.picks_left(index);
             service.list = service.list.take().zip(left).map(|(mut list, left)| {
                 for backend in list.drain(..list.len().saturating_sub(left)) {
                     *service.counts.entry(backend).or_default() += 1;
@@ -80,21 +79,21 @@ impl Control {
                 }
                 list
             });
-            self.picks.services.insert(key, service);
+            self.services.insert(key, service);
         }
     }
 
     /// Counts those of the scanned records that are open connections of this member's rows.
-    pub(super) fn count_connections(&mut self, records: &[Record]) {
-        if self.picks.services.is_empty() {
+    pub(super) fn count(&mut self, context: &Context<'_>, records: &[Record]) {
+        if self.services.is_empty() {
             return;
         }
-        let table = self.planner.rows.current();
+        let table = context.planner.rows.current();
         for record in records {
-            if let Some(service) = self.planner.service_of(&record.key)
-                && let Some(picks) = self.picks.services.get_mut(&service.key())
-                && owner(&*table, record) == Some(self.settings.local)
-                && Counted::Load.includes(record, self.planner.recovered_at(record))
+            if let Some(service) = context.planner.service_of(&record.key)
+                && let Some(picks) = self.services.get_mut(&service.key())
+                && owner(&*table, record) == Some(context.settings.local)
+                && Counted::Load.includes(record, context.planner.recovered_at(record))
             {
                 *picks.next_counts.entry(record.backend).or_default() += 1;
             }
@@ -102,19 +101,19 @@ impl Control {
     }
 
     /// Replaces each list that is outdated.
-    pub(super) fn write_picks(&mut self, now: Instant) {
-        if self.picks.services.is_empty() {
+    pub(super) fn write(&mut self, context: &Context<'_>) {
+        if self.services.is_empty() {
             return;
         }
         // A connection off its hashed backend depends on its record, so every member must find that, and keep it.
-        let is_safe = self.all_switched()
-            && !self.picks.may_miss_records(now, &self.view)
-            && !self.planner.is_flooded()
-            && self.forwarder.excess() == 0;
-        let owners: Vec<MemberId> = self.view.ranked().map(|(member, _)| member.id).collect();
-        let rank = owners.iter().filter(|owner| **owner < self.settings.local).count();
-        for (index, key, usable) in self.planner.services_with_picks() {
-            let Some(service) = self.picks.services.get_mut(&key) else { continue };
+        let is_safe = context.activity.have_all_switched
+            && !self.may_miss_records(context.now, context.view)
+            && !context.planner.is_flooded()
+            && context.forwarder.excess() == 0;
+        let owners: Vec<MemberId> = context.view.ranked().map(|(member, _)| member.id).collect();
+        let rank = owners.iter().filter(|owner| **owner < context.settings.local).count();
+        for (index, key, usable) in context.planner.services_with_picks() {
+            let Some(service) = self.services.get_mut(&key) else { continue };
             let length = if is_safe { MAX_PICKS } else { 0 };
             if service.list.as_ref().is_some_and(|list| list.len() == length)
                 && service.listed_for == service.counts
@@ -128,12 +127,14 @@ impl Control {
                 usize::from(key.port) + usize::from(phalanx_flow::key::octets(key.address).0[15]);
             let first = of_service + first_backend(rank, owners.len().max(1), usable.len());
             let list = next_picks(&usable, |id| service.counts.get(id).copied().unwrap_or(0), first, length);
-            self.forwarder.set_picks(index, &list);
+            context.forwarder.set_picks(index, &list);
             service.list = Some(list);
             service.listed_for.clone_from(&service.counts);
         }
     }
+}
 
+impl Control {
     /// Establishes the half-open records that this member shares with a lost holder. That holder may have seen
     /// the handshake complete, and the client may now be silent for longer than a half-open record lasts.
     pub(super) fn establish_carried_records(

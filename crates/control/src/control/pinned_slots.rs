@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::key::TCP;
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, MemberId, Record};
-use phalanx_forwarder::ServiceKey;
-use phalanx_membership::Release;
+use phalanx_forwarder::{Forwarder, ServiceKey};
+use phalanx_membership::{Release, View};
+use phalanx_replication::Replicator;
 use phalanx_replication::codec::PinList;
 
 use super::Control;
 use super::interval_timer::Interval;
 use crate::pins::{Pin, Pins, slack};
+use crate::planner::Planner;
 
 /// Pins expire in batches, because that may take a new forwarding plan.
 const EXPIRE_EVERY: Duration = Duration::from_secs(2);
@@ -35,38 +37,53 @@ pub(super) struct PinnedSlots {
 
 impl Control {
     /// The number of hash slots that are pinned to each backend.
-    pub const fn pin_counts(&self) -> &Arc<PinCounts> {
-        &self.pinned.counts
+    pub fn pin_counts(&self) -> &Arc<PinCounts> {
+        &self.scans.load.pinned.counts
     }
 
     /// The pin that is in force for a flow's hash slot.
     pub fn pin_of(&self, key: &FlowKey) -> Option<Pin> {
         let service = self.planner.service_of(key)?;
-        let pins = self.pinned.pins.of(&service.slot_space()?)?;
+        let pins = self.scans.load.pinned.pins.of(&service.slot_space()?)?;
         pins.get(&self.planner.slot(key))
             .copied()
             .filter(|pin| self.planner.is_pinnable(&service.key(), &pin.backend))
     }
 
+    /// Installs the slot tables that the pins have changed.
+    pub(super) fn apply_pins(&mut self, now: Instant) {
+        if self.scans.load.pinned.pass_to(&mut self.planner) {
+            let usable = self.planner.usable();
+            self.set_usable(now, &usable);
+        }
+    }
+}
+
+impl PinnedSlots {
     /// Pins the hash slots of these flows, in their own service and in the others of its VIP. A protocol such as FTP uses
     /// one service long after it has connected to another.
-    pub(super) fn pin_slots_of<'a>(&mut self, now: Instant, records: impl Iterator<Item = &'a Record>) {
-        let groups: &BTreeMap<(IpAddr, u8), Vec<usize>> = self.planner.pinning_services();
+    pub(super) fn pin_slots_of<'a>(
+        &mut self,
+        now: Instant,
+        planner: &Planner,
+        forwarder: &dyn Forwarder,
+        records: impl Iterator<Item = &'a Record>,
+    ) {
+        let groups: &BTreeMap<(IpAddr, u8), Vec<usize>> = planner.pinning_services();
         if groups.is_empty() {
             return;
         }
-        let since = self.forwarder.timestamp();
+        let since = forwarder.timestamp();
         for record in records.filter(|record| pins_its_slot(record)) {
-            let Some((own, prefix)) = self.planner.service_of(&record.key).and_then(|own| own.slot_space())
-            else {
+            let Some((own, prefix)) = planner.service_of(&record.key).and_then(|own| own.slot_space()) else {
                 continue;
             };
-            let slot = self.planner.slot(&record.key);
+            let slot = planner.slot(&record.key);
             let idle = Duration::from_millis(if record.is_active() { 0 } else { record.idle_ms.into() });
             let group = groups.get(&(own.address, prefix)).into_iter().flatten();
-            for service in group.filter_map(|index| self.planner.service(*index)) {
+            for service in group.filter_map(|index| planner.service(*index)) {
                 let key = service.key();
-                let is_pinnable = |backend: &BackendId| self.planner.is_pinnable(&key, backend);
+                let is_pinnable = |backend: &BackendId| planner.is_pinnable(&key, backend);
                 let on_host =
                     || service.backends.iter().copied().filter(|id| id.address == record.backend.address);
                 let backend = on_host().find(|id| *id == record.backend).or_else(|| on_host().min());
@@ -75,80 +92,61 @@ impl Control {
                     && let Some(left) = timeout.checked_sub(idle)
                 {
                     let wanted = Pin { backend, since, until: now + left };
-                    self.pinned.pins.handle_flow(((key, prefix), slot), wanted, slack(timeout), is_pinnable);
+                    self.pins.handle_flow(((key, prefix), slot), wanted, slack(timeout), is_pinnable);
                 }
             }
         }
     }
 
-    pub(super) fn handle_pins(&mut self, now: Instant, list: PinList) {
-        let planner = &self.planner;
+    pub(super) fn handle_list(&mut self, now: Instant, planner: &Planner, list: PinList) {
         let is_pinnable = |service: &ServiceKey, backend: &BackendId| {
             planner.find(service).is_none() || planner.is_pinnable(service, backend)
         };
-        self.pinned.pins.handle_list(now, list, is_pinnable);
-        self.load.hurry();
+        self.pins.handle_list(now, list, is_pinnable);
     }
 
     /// Only a complete scan shows that no flow renews a pin.
-    pub(super) fn expire_pins_if_due(&mut self, now: Instant) {
-        if self.pinned.expiry.is_due(now, EXPIRE_EVERY) {
-            self.pinned.pins.expire(now, |(service, _)| self.planner.find(service)?.affinity_timeout);
+    pub(super) fn expire_if_due(&mut self, now: Instant, planner: &Planner) {
+        if self.expiry.is_due(now, EXPIRE_EVERY) {
+            self.pins.expire(now, |(service, _)| planner.find(service)?.affinity_timeout);
         }
     }
 
-    /// Sends the pins to a peer that has connected, ahead of any transfer, so that it has them before it owns a row.
-    pub(super) fn send_pins_to_new_stream(&mut self, now: Instant, peer: MemberId) {
-        self.pinned.informed.remove(&peer);
-        self.share_pins(now);
+    /// Has [`Self::share`] send all pins to a peer that has connected.
+    pub(super) fn handle_connected(&mut self, peer: MemberId) {
+        self.informed.remove(&peer);
     }
 
     /// Sends the new pins to the peers, and all pins to those that have none.
-    pub(super) fn share_pins(&mut self, now: Instant) {
-        let PinnedSlots { pins, informed, .. } = &mut self.pinned;
+    pub(super) fn share(&mut self, now: Instant, local: MemberId, view: &View, replicator: &mut Replicator) {
+        let Self { pins, informed, .. } = self;
         if pins.is_empty() {
             return;
         }
         let unsent = pins.poll_unsent(now);
-        informed.retain(|peer| self.view.get(*peer).is_some());
-        for peer in self.view.members.iter().filter(|peer| peer.known && !peer.predates(Release::V0_5)) {
-            if peer.id != self.settings.local {
+        informed.retain(|peer| view.get(*peer).is_some());
+        for peer in view.members.iter().filter(|peer| peer.known && !peer.predates(Release::V0_5)) {
+            if peer.id != local {
                 let lists = if informed.insert(peer.id) { pins.all(now) } else { unsent.clone() };
-                lists.into_iter().for_each(|list| self.replicator.send_pins(peer.id, list));
+                lists.into_iter().for_each(|list| replicator.send_pins(peer.id, list));
             }
         }
     }
 
-    /// Shares the pins, and installs the slot tables that they change.
-    pub(super) fn update_pins(&mut self, now: Instant) {
-        if !self.planner.needs_load_scan() {
-            self.expire_pins_if_due(now);
-        }
-        self.share_pins(now);
-        self.apply_pins(now);
-    }
-
-    pub(super) fn apply_pins(&mut self, now: Instant) {
-        if self.pass_pins_to_planner() {
-            let usable = self.planner.usable();
-            self.set_usable(now, &usable);
-        }
-    }
-
     /// Returns whether a slot table must be rebuilt.
-    pub(super) fn pass_pins_to_planner(&mut self) -> bool {
-        let PinnedSlots { pins, are_outdated, counts, .. } = &mut self.pinned;
+    pub(super) fn pass_to(&mut self, planner: &mut Planner) -> bool {
+        let Self { pins, are_outdated, counts, .. } = self;
         let changed = pins.poll_changed();
         let is_all = std::mem::take(are_outdated) && !(pins.is_empty() && counts.is_empty());
         if changed.is_empty() && !is_all {
             return false;
         }
-        let needs_rebuild = self.planner.set_pins(|space| {
+        let needs_rebuild = planner.set_pins(|space| {
             let backends =
                 || pins.of(space).into_iter().flatten().map(|(slot, pin)| (*slot, pin.backend)).collect();
             (is_all || changed.contains(space)).then(backends)
         });
-        *counts = Arc::new(self.planner.pin_counts());
+        *counts = Arc::new(planner.pin_counts());
         needs_rebuild
     }
 }

@@ -8,11 +8,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{BackendId, key};
+use phalanx_flow::{BackendId, Record, key};
 use phalanx_membership::{Digest, View};
 
-use super::Control;
-use super::table_scan::TableScan;
+use super::scans::{Action, Context, Scan, Step};
 
 /// Delay before a scan after a backend list has changed, because a new configuration reaches the members one by one.
 pub(super) const AFTER_CHANGE: Duration = Duration::from_secs(2);
@@ -44,75 +43,83 @@ pub(super) struct RemovedBackends {
     next_scan: Option<Instant>,
     /// A backend list that only a lost member had stays valid until this time.
     lost_list_until: Option<Instant>,
-    scan: Option<(TableScan, InUse)>,
+    /// What the scan in progress has found.
+    found: Option<InUse>,
 }
 
 impl RemovedBackends {
     /// Replaces the scan that is planned or in progress by one at this time.
     pub(super) fn scan_at(&mut self, time: Option<Instant>) {
         self.next_scan = time;
-        self.scan = None;
+        self.found = None;
     }
 
-    pub(super) const fn is_scanning(&self) -> bool {
-        self.scan.is_some()
-    }
-}
-
-impl Control {
     /// Schedules a scan if the members or their backend lists differ from those in `before`. A change of members brings
     /// records from other flow tables.
-    pub(super) fn note_backend_lists(&mut self, now: Instant, before: &View) {
-        if !lists(before).eq(lists(&self.view)) || before.digest != self.view.digest {
-            self.removed.scan_at(Some(now + AFTER_CHANGE));
+    pub(super) fn handle_view(&mut self, now: Instant, before: &View, view: &View) {
+        if !lists(before).eq(lists(view)) || before.digest != view.digest {
+            self.scan_at(Some(now + AFTER_CHANGE));
         }
-        let mut gone =
-            before.members.iter().filter(|member| member.known && self.view.get(member.id).is_none());
-        if gone.any(|member| lists(&self.view).all(|list| list != member.metadata.backends)) {
-            self.removed.lost_list_until = Some(now + LOST_LIST_LIFETIME);
-        }
-    }
-
-    pub(super) fn find_removed_backends_if_due(&mut self, now: Instant) {
-        let removed = &mut self.removed;
-        if removed.next_scan.is_some_and(|due| due <= now) {
-            removed.next_scan = removed.lost_list_until.filter(|until| now < *until);
-            if removed.next_scan.is_some() || !lists_agree(&self.view) {
-                return self.set_backends_in_use(now, &InUse::new());
-            }
-            removed.scan = Some(Default::default());
-        }
-        let complete = removed.scan.take_if(|(scan, in_use)| {
-            scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
-                if let Some(service) = self.planner.service_index(&record.key) {
-                    in_use.entry(service).or_default().insert(record.backend);
-                }
-            })
-        });
-        if let Some((_, in_use)) = complete {
-            self.set_backends_in_use(now, &in_use);
+        let mut gone = before.members.iter().filter(|member| member.known && view.get(member.id).is_none());
+        if gone.any(|member| lists(view).all(|list| list != member.metadata.backends)) {
+            self.lost_list_until = Some(now + LOST_LIST_LIFETIME);
         }
     }
 
     /// Passes those of the backends to the planner that their service's configuration lacks.
-    fn set_backends_in_use(&mut self, now: Instant, in_use: &InUse) {
+    fn set_backends_in_use(&mut self, context: &mut Context<'_>, in_use: &InUse) {
         let mut lists: Vec<Vec<BackendId>> = Vec::new();
-        for (index, service) in self.planner.services().enumerate() {
+        for (index, service) in context.planner.services().enumerate() {
             let mut removed = in_use.get(&index).cloned().unwrap_or_default();
             for listed in service.destinations() {
                 removed.remove(&listed);
             }
             if service.protocol == key::UDP && !removed.is_empty() {
-                self.removed.next_scan = Some(now + RESCAN_EVERY);
+                self.next_scan = Some(context.now + RESCAN_EVERY);
             }
             lists.push(removed.into_iter().collect());
         }
         let mut changed = false;
         for (service, removed) in lists.iter().enumerate() {
-            changed |= self.planner.set_removed(service, removed);
+            changed |= context.planner.set_removed(service, removed);
         }
         if changed {
-            self.install();
+            context.actions.push(Action::Install);
         }
+    }
+}
+
+impl Scan for RemovedBackends {
+    fn schedule(&mut self, context: &mut Context<'_>) -> Step {
+        let now = context.now;
+        if self.next_scan.is_none_or(|due| now < due) {
+            return if self.found.is_some() { Step::Continue } else { Step::Wait };
+        }
+        self.next_scan = self.lost_list_until.filter(|until| now < *until);
+        if self.next_scan.is_some() || !lists_agree(context.view) {
+            self.set_backends_in_use(context, &InUse::new());
+            return Step::Wait;
+        }
+        self.found = Some(InUse::new());
+        Step::Begin
+    }
+
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        let Some(in_use) = &mut self.found else { return };
+        for record in records {
+            if let Some(service) = context.planner.service_index(&record.key) {
+                in_use.entry(service).or_default().insert(record.backend);
+            }
+        }
+    }
+
+    fn handle_end(&mut self, context: &mut Context<'_>) {
+        if let Some(in_use) = self.found.take() {
+            self.set_backends_in_use(context, &in_use);
+        }
+    }
+
+    fn is_urgent(&self, _: Instant) -> bool {
+        self.found.is_some()
     }
 }

@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{BackendId, FlowKey, FlowState, Record};
 use phalanx_forwarder::ServiceKey;
 
-use super::Control;
 use super::pick_lists::owner;
-use super::table_scan::TableScan;
+use super::scans::{Action, Context, Scan, Step};
 
 /// The number of probes for one connection.
 pub(super) const PROBES: u8 = 5;
@@ -44,14 +43,17 @@ pub struct ProbeCounters {
 pub(super) struct ResetProbes {
     /// The backends whose connections are reset.
     backends: HashSet<(ServiceKey, BackendId)>,
-    scan: Option<(TableScan, Vec<Record>)>,
+    /// The search must begin with the next turn.
+    is_search_due: bool,
+    /// What the search in progress has found.
+    found: Option<Vec<Record>>,
     /// The connections that wait for their first probe. The last one is next.
     waiting: Vec<Record>,
     /// The connections that were probed, in the order of their next turn.
     probed: VecDeque<Probed>,
     /// The time up to which the budget is spent.
     spent_until: Option<Instant>,
-    counters: ProbeCounters,
+    pub(super) counters: ProbeCounters,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,18 +64,15 @@ struct Probed {
 }
 
 impl ResetProbes {
-    /// Whether there is work that waits for nothing but the next turn.
-    pub(super) fn is_busy(&self, now: Instant) -> bool {
-        self.scan.is_some()
-            || !self.waiting.is_empty()
-            || self.probed.front().is_some_and(|first| first.next <= now)
+    /// Sets the backends whose connections are reset, and starts a search for the connections of new ones.
+    pub(super) fn set_backends(&mut self, backends: HashSet<(ServiceKey, BackendId)>) {
+        self.is_search_due |= !backends.is_subset(&self.backends);
+        self.backends = backends;
     }
 
     /// Searches the flow table again, because this member may own other flows now.
     pub(super) fn rescan(&mut self) {
-        if !self.backends.is_empty() {
-            self.scan = Some(Default::default());
-        }
+        self.is_search_due |= !self.backends.is_empty();
     }
 
     /// Probes one more connection.
@@ -88,80 +87,76 @@ impl ResetProbes {
             None => Some((self.waiting.pop()?, 0)),
         }
     }
-}
 
-impl Control {
-    /// The counters of the probes that precede a reset.
-    pub const fn probe_counters(&self) -> ProbeCounters {
-        self.probes.counters
-    }
-
-    /// Starts a search for the connections of backends that are newly reset.
-    pub(super) fn note_reset_backends(&mut self) {
-        let before = std::mem::replace(&mut self.probes.backends, self.planner.reset_backends());
-        if !self.probes.backends.is_subset(&before) {
-            self.probes.rescan();
-        }
-    }
-
-    pub(super) fn probe_clients_if_due(&mut self, now: Instant) {
-        self.find_connections_to_reset();
-        let earliest = now.checked_sub(PACE * BURST).unwrap_or(now);
-        let mut spent_until = self.probes.spent_until.map_or(earliest, |until| until.max(earliest));
-        while spent_until + PACE <= now
-            && let Some((record, probes)) = self.probes.next_due(now)
-        {
-            spent_until += PACE;
-            self.probe(now, &record, probes);
-        }
-        self.probes.spent_until = Some(spent_until);
-    }
-
-    /// Whether this member owns the connection, and it must be reset. After a FIN the client may still wait for a reply.
-    fn awaits_reset(&self, record: &Record) -> bool {
-        if !matches!(record.state, FlowState::Established | FlowState::Closing)
-            || !self.planner.is_reset(record)
-        {
-            return false;
-        }
-        owner(&*self.planner.rows.current(), record) == Some(self.settings.local)
-    }
-
-    fn find_connections_to_reset(&mut self) {
-        let Some((mut scan, mut found)) = self.probes.scan.take() else { return };
-        let is_complete = scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
-            if self.awaits_reset(record) {
-                found.push(*record);
-            }
-        });
-        if !is_complete {
-            self.probes.scan = Some((scan, found));
+    /// Sends the connection's next probe, or gives up.
+    fn probe(&mut self, context: &mut Context<'_>, found: &Record, probes: u8) {
+        let is_same =
+            |record: &Record| record.created_at == found.created_at && awaits_reset(context, record);
+        let Some(record) = context.forwarder.get(&found.key).filter(is_same) else { return };
+        if probes == PROBES {
+            self.counters.unanswered += 1;
+            context.actions.push(Action::MakeDormant(record));
             return;
         }
-        let probed: HashSet<FlowKey> = self.probes.probed.iter().map(|probed| probed.record.key).collect();
+        match context.forwarder.probe_client(&record.key) {
+            Ok(()) => self.counters.sent += 1,
+            Err(_) => self.counters.failed += 1,
+        }
+        self.probed.push_back(Probed { record, probes: probes + 1, next: context.now + PROBE_EVERY });
+    }
+}
+
+impl Scan for ResetProbes {
+    fn schedule(&mut self, _: &mut Context<'_>) -> Step {
+        if std::mem::take(&mut self.is_search_due) {
+            self.found = Some(Vec::new());
+            return Step::Begin;
+        }
+        if self.found.is_some() { Step::Continue } else { Step::Wait }
+    }
+
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        if let Some(found) = &mut self.found {
+            found.extend(records.iter().filter(|record| awaits_reset(context, record)));
+        }
+    }
+
+    fn handle_end(&mut self, _: &mut Context<'_>) {
+        let Some(mut found) = self.found.take() else { return };
+        let probed: HashSet<FlowKey> = self.probed.iter().map(|probed| probed.record.key).collect();
         found.retain(|record| !probed.contains(&record.key));
         // The clients that are most likely still there come first.
         found.sort_unstable_by_key(|record| {
             std::cmp::Reverse((!record.is_active(), record.idle_ms, record.key))
         });
-        self.probes.waiting = found;
+        self.waiting = found;
     }
 
-    /// Sends the connection's next probe, or gives up.
-    fn probe(&mut self, now: Instant, found: &Record, probes: u8) {
-        let is_same = |record: &Record| record.created_at == found.created_at && self.awaits_reset(record);
-        let Some(record) = self.forwarder.get(&found.key).filter(is_same) else { return };
-        if probes == PROBES {
-            self.probes.counters.unanswered += 1;
-            if let Some(dormant) = self.with_flows(now).1.set_dormant(&record) {
-                self.replay(now, dormant);
-            }
-            return;
+    /// Sends the probes that are due, as far as the budget allows.
+    fn end_turn(&mut self, context: &mut Context<'_>) {
+        let now = context.now;
+        let earliest = now.checked_sub(PACE * BURST).unwrap_or(now);
+        let mut spent_until = self.spent_until.map_or(earliest, |until| until.max(earliest));
+        while spent_until + PACE <= now
+            && let Some((record, probes)) = self.next_due(now)
+        {
+            spent_until += PACE;
+            self.probe(context, &record, probes);
         }
-        match self.forwarder.probe_client(&record.key) {
-            Ok(()) => self.probes.counters.sent += 1,
-            Err(_) => self.probes.counters.failed += 1,
-        }
-        self.probes.probed.push_back(Probed { record, probes: probes + 1, next: now + PROBE_EVERY });
+        self.spent_until = Some(spent_until);
     }
+
+    fn is_urgent(&self, now: Instant) -> bool {
+        self.is_search_due
+            || self.found.is_some()
+            || !self.waiting.is_empty()
+            || self.probed.front().is_some_and(|first| first.next <= now)
+    }
+}
+
+/// Whether this member owns the connection, and it must be reset. After a FIN the client may still wait for a reply.
+fn awaits_reset(context: &Context<'_>, record: &Record) -> bool {
+    matches!(record.state, FlowState::Established | FlowState::Closing)
+        && context.planner.is_reset(record)
+        && owner(&*context.planner.rows.current(), record) == Some(context.settings.local)
 }

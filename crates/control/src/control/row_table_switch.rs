@@ -76,8 +76,10 @@ impl Control {
         if loses_members(table_change) {
             self.establish_carried_records(now, change.old, |owner| !change.survivors.keeps_state(owner));
         }
-        self.load.restart();
-        self.table_changed(now);
+        self.scans.load.restart();
+        self.scans.repair.handle_switch(now);
+        // If we are leaving, our rows may have other holders now.
+        self.leave = self.leave.table_switched();
         self.handover.begin(now, self.planner.rows.previous().next().is_some());
     }
 

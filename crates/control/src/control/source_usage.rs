@@ -1,13 +1,12 @@
 //! Estimates how many sources each backend with source NAT has in use, and frees those of dormant flows when they run low.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use phalanx_flow::{BackendId, Method, Record};
 use phalanx_replication::Ranking as _;
 
-use super::Control;
 use super::pick_lists::owner;
+use super::scans::{Action, Context};
 
 /// A backend's records in the whole cluster, estimated from the rows that this member owns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +27,7 @@ impl SourceUsage {
 /// The results of the last scan, and this member's own records in the scan in progress.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    usage: BTreeMap<BackendId, SourceUsage>,
+    pub(super) usage: BTreeMap<BackendId, SourceUsage>,
     counted: BTreeMap<BackendId, SourceUsage>,
 }
 
@@ -36,43 +35,35 @@ impl Sources {
     pub(super) fn begin_scan(&mut self) {
         self.counted.clear();
     }
-}
-
-impl Control {
-    /// The use of sources by backend.
-    pub const fn source_usage(&self) -> &BTreeMap<BackendId, SourceUsage> {
-        &self.sources.usage
-    }
 
     /// Counts the scanned records that have a source, and removes the dormant ones of a backend that runs low.
-    pub(super) fn count_sources(&mut self, now: Instant, records: &[Record]) {
-        let table = self.planner.rows.current();
+    pub(super) fn count(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        let table = context.planner.rows.current();
         for record in records.iter().filter(|record| record.backend.uses(Method::Snat)) {
-            let prefix = self.planner.service_of(&record.key).and_then(|service| service.source);
-            let Some(prefix) = prefix.filter(|_| owner(&*table, record) == Some(self.settings.local)) else {
+            let prefix = context.planner.service_of(&record.key).and_then(|service| service.source);
+            let Some(prefix) = prefix.filter(|_| owner(&*table, record) == Some(context.settings.local))
+            else {
                 continue;
             };
-            if record.is_dormant()
-                && self.sources.usage.get(&record.backend).is_some_and(|usage| usage.is_high())
-            {
-                self.evict_dormant(now, record);
+            if record.is_dormant() && self.usage.get(&record.backend).is_some_and(|usage| usage.is_high()) {
+                context.actions.push(Action::EvictDormant(*record));
                 continue;
             }
             let capacity = phalanx_forwarder::source_capacity(prefix);
-            let usage =
-                self.sources.counted.entry(record.backend).or_insert(SourceUsage { records: 0, capacity });
+            let usage = self.counted.entry(record.backend).or_insert(SourceUsage { records: 0, capacity });
             *usage = SourceUsage { records: usage.records + 1, capacity: usage.capacity.min(capacity) };
         }
     }
 
-    pub(super) fn finish_source_count(&mut self) {
-        self.sources.usage = std::mem::take(&mut self.sources.counted);
-        if self.sources.usage.is_empty() {
+    pub(super) fn finish_scan(&mut self, context: &Context<'_>) {
+        self.usage = std::mem::take(&mut self.counted);
+        if self.usage.is_empty() {
             return;
         }
-        let (table, local) = (self.planner.rows.current(), Some(self.settings.local));
+        let table = context.planner.rows.current();
+        let local = Some(context.settings.local);
         let owned = (0..table.row_count()).filter(|row| table.holders(*row)[0] == local).count() as u64;
-        for usage in self.sources.usage.values_mut() {
+        for usage in self.usage.values_mut() {
             usage.records = usage.records * u64::from(table.row_count()) / owned.max(1);
         }
     }

@@ -97,7 +97,7 @@ impl Control {
         mark_all_stale(&*self.forwarder);
         self.handover.begin_stale_period(now);
         // Members that took over our rows may have recorded guesses for flows that we know.
-        self.compare_soon(now);
+        self.scans.repair.compare_soon(now);
     }
 
     /// Clears the stale marks once peers have had time to send their records.

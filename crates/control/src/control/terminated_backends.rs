@@ -7,13 +7,12 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use phalanx_flow::{BackendId, FlowFlags, FlowState, Record, Upserted};
+use phalanx_flow::{BackendId, FlowFlags, FlowState, Record};
 use phalanx_forwarder::ServiceKey;
-use phalanx_replication::Flows as _;
 
-use super::Control;
 use super::removed_backends::lists_agree;
-use super::table_scan::TableScan;
+use super::scans::{Action, Context, Scan, Step};
+use crate::planner::Planner;
 
 /// Backends, each with the service that has lost it.
 type Backends = HashSet<(ServiceKey, BackendId)>;
@@ -22,63 +21,68 @@ type Backends = HashSet<(ServiceKey, BackendId)>;
 #[derive(Debug, Default)]
 pub(super) struct TerminatedBackends {
     waiting: Backends,
-    scan: Option<(TableScan, Backends)>,
+    /// The backends of the scan in progress.
+    ending: Option<Backends>,
 }
 
 impl TerminatedBackends {
-    pub(super) const fn is_scanning(&self) -> bool {
-        self.scan.is_some()
-    }
-}
-
-impl Control {
-    /// Has this member, once, close its records and remove its cache entries of these former backends of services.
-    pub fn end_flows_of(&mut self, backends: impl IntoIterator<Item = (ServiceKey, BackendId)>) {
-        self.terminated.waiting.extend(backends);
+    pub(super) fn add(&mut self, backends: impl IntoIterator<Item = (ServiceKey, BackendId)>) {
+        self.waiting.extend(backends);
     }
 
     /// Spares the backends that a new configuration has again, because they may get new connections.
-    pub(super) fn forget_returned_backends(&mut self) {
-        let TerminatedBackends { waiting, scan } = &mut self.terminated;
-        let pending = [waiting].into_iter().chain(scan.as_mut().map(|(_, backends)| backends));
+    pub(super) fn forget_returned(&mut self, planner: &Planner) {
+        let pending = [&mut self.waiting].into_iter().chain(&mut self.ending);
         for backends in pending.filter(|backends| !backends.is_empty()) {
-            for service in self.planner.services() {
-                service.backends.iter().for_each(|backend| _ = backends.remove(&(service.key(), *backend)));
+            for service in planner.services() {
+                for backend in &service.backends {
+                    backends.remove(&(service.key(), *backend));
+                }
             }
+        }
+    }
+}
+
+impl Scan for TerminatedBackends {
+    fn schedule(&mut self, context: &mut Context<'_>) -> Step {
+        if self.ending.is_some() {
+            return Step::Continue;
+        }
+        // A member whose list differs may already know that a backend has returned.
+        if self.waiting.is_empty() || !lists_agree(context.view) {
+            return Step::Wait;
+        }
+        self.ending = Some(std::mem::take(&mut self.waiting));
+        Step::Begin
+    }
+
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        let Some(backends) = &self.ending else { return };
+        let terminated = records.iter().filter(|record| is_terminated(context.planner, backends, record));
+        let closed: Vec<Record> = terminated.map(closed).collect();
+        if !closed.is_empty() {
+            context.actions.push(Action::Update(closed));
         }
     }
 
-    pub(super) fn end_terminated_flows_if_due(&mut self, now: Instant) {
-        let TerminatedBackends { waiting, scan } = &mut self.terminated;
-        // A member whose list differs may already know that a backend has returned.
-        if scan.is_none() && !waiting.is_empty() && lists_agree(&self.view) {
-            *scan = Some((TableScan::default(), std::mem::take(waiting)));
-        }
-        let is_terminated = |backends: &Backends, record: &Record| {
-            let service = self.planner.service_of(&record.key).filter(|_| record.state.is_live());
-            service.is_some_and(|service| backends.contains(&(service.key(), record.backend)))
-        };
-        let mut found: Vec<Record> = Vec::new();
-        let complete = scan.take_if(|(scan, backends)| {
-            scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
-                found.extend(is_terminated(backends, record).then(|| closed(record)));
-            })
-        });
-        if let Some((_, backends)) = complete {
-            // A SYN's hand-off would carry a cached record to the owner, however idle it is.
-            let cached =
-                self.forwarder.cached().into_iter().filter(|record| is_terminated(&backends, record));
-            self.forwarder.remove_cache(&cached.map(|record| record.key).collect::<Vec<_>>());
-        }
-        if !found.is_empty() {
-            let results = self.with_flows(now).1.upsert(&found);
-            for (record, _) in
-                found.into_iter().zip(results).filter(|(_, result)| *result == Upserted::Applied)
-            {
-                self.replay(now, record);
-            }
-        }
+    fn handle_end(&mut self, context: &mut Context<'_>) {
+        let Some(backends) = self.ending.take() else { return };
+        // A SYN's hand-off would carry a cached record to the owner, however idle it is.
+        let cached = context.forwarder.cached().into_iter();
+        let terminated = cached.filter(|record| is_terminated(context.planner, &backends, record));
+        context.forwarder.remove_cache(&terminated.map(|record| record.key).collect::<Vec<_>>());
     }
+
+    fn is_urgent(&self, _: Instant) -> bool {
+        self.ending.is_some()
+    }
+}
+
+fn is_terminated(planner: &Planner, backends: &Backends, record: &Record) -> bool {
+    record.state.is_live()
+        && planner
+            .service_of(&record.key)
+            .is_some_and(|service| backends.contains(&(service.key(), record.backend)))
 }
 
 /// Returns the record as a FIN of the client would leave it.

@@ -18,7 +18,7 @@ use phalanx_replication::TransferPlan;
 use phalanx_testkit::conformance::frames::frame;
 use phalanx_testkit::in_memory::MemoryForwarder;
 
-use phalanx_flow::{BackendId, FlowState};
+use phalanx_flow::FlowState;
 
 use super::flow_events::RETRANSMIT_EVERY;
 use super::flow_table_preallocation::expected_records;

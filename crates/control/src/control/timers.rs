@@ -4,29 +4,19 @@ use std::time::Instant;
 
 use super::Control;
 
-const TASKS: [fn(&mut Control, Instant); 16] = [
+const TASKS: [fn(&mut Control, Instant); 13] = [
     Control::report_if_due,
     |control, _| control.report_if_preallocated(),
     Control::read_counters_if_due,
     Control::expire_if_due,
-    Control::catch_up_if_due,
-    Control::repair_if_due,
+    Control::run_scans,
     Control::retransmit_if_due,
-    |control, now| {
-        control.find_removed_backends_if_due(now);
-        control.probe_clients_if_due(now);
-        control.end_terminated_flows_if_due(now);
-    },
     Control::end_handover_if_due,
     Control::clear_stale_if_due,
     Control::sweep_if_due,
     Control::forget_cached_if_due,
-    |control, now| {
-        control.scan_nat_replies_if_due(now);
-        control.forget_backends_if_due(now);
-    },
+    Control::forget_backends_if_due,
     Control::leave_if_due,
-    Control::scan_load_if_due,
     Control::evict_flows_if_due,
 ];
 

@@ -93,7 +93,7 @@ fn large_table_is_compared_in_slices_and_repaired() {
     while cluster.copies(connections[0]) < 2 {
         assert!(cluster.now < limit, "the record was not repaired");
         cluster.step(TICK / 5);
-        scanning_turns += u32::from(cluster.members[&1].0.repair.is_scanning());
+        scanning_turns += u32::from(cluster.members[&1].0.scans.repair.is_scanning());
     }
     assert!(scanning_turns >= 10, "{scanning_turns}");
 }

@@ -291,7 +291,7 @@ fn only_a_reply_to_the_current_comparison_protects() {
     cluster.cut = vec![(1, 2)];
     cluster.pass(Duration::from_secs(4));
     let now = cluster.now;
-    let round = cluster.control(1).repair.round;
+    let round = cluster.control(1).scans.repair.round;
     let table = cluster.table();
     let differs = table.row_of(&key(ours[0]), 0);
     let protected = |cluster: &Cluster| ours.iter().filter(|n| cluster.is_protected(1, **n)).count();

@@ -1,0 +1,272 @@
+//! Schedules the background scans of the flow table. Each turn reads at most one slice for each, so that events and frames
+//! never wait for long.
+//!
+//! ```text
+//!   each turn, for each scan:  schedule ─► handle_slice ─► handle_end ─► end_turn ─► Control carries out the actions
+//!                                 │ Wait        │ not the last slice        ▲
+//!                                 └─────────────┴───────────────────────────┘
+//! ```
+//! Each concern is a type that implements [`Scan`] and owns its state. It sees the member through a [`Context`], and
+//! changes flows and the installed plan only through [`Action`]s. The scans of a handover are not here: they must be
+//! complete before the next input.
+
+use std::ops::{Deref, DerefMut};
+use std::time::Instant;
+
+use phalanx_flow::{Record, Upserted};
+use phalanx_forwarder::{Forwarder, ScanCursor};
+use phalanx_membership::View;
+use phalanx_replication::{Flows as _, Replicator, TransferPlan};
+
+use super::anti_entropy::Repair;
+use super::catch_up::CatchUp;
+use super::dormant_flows::DormantFlows;
+use super::load_scan::LoadScan;
+use super::nat_retention::NatRetention;
+use super::removed_backends::RemovedBackends;
+use super::reset_probes::ResetProbes;
+use super::terminated_backends::TerminatedBackends;
+use super::{Control, Event, Settings};
+use crate::planner::Planner;
+
+/// The normal number of records in a slice, which takes about 3 ms to read from the kernel.
+pub const SCAN_SLICE: usize = 8_192;
+
+/// A concern that reads the whole flow table in the background.
+pub(super) trait Scan {
+    /// Says whether this turn reads a slice.
+    fn schedule(&mut self, context: &mut Context<'_>) -> Step;
+
+    /// Handles the next records.
+    fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]);
+
+    /// Handles the end of the flow table, after its last slice.
+    fn handle_end(&mut self, context: &mut Context<'_>);
+
+    /// Does the concern's other work, also in a turn that has read no slice.
+    fn end_turn(&mut self, _context: &mut Context<'_>) {}
+
+    /// Whether there is work that waits for nothing but the next turn.
+    fn is_urgent(&self, now: Instant) -> bool;
+}
+
+/// What a scan reads in one turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Nothing. A scan in progress keeps its position.
+    Wait,
+    /// The first slice. A scan in progress is abandoned.
+    Begin,
+    /// The next slice.
+    Continue,
+}
+
+/// The member, as a scan sees it during one turn.
+pub(super) struct Context<'a> {
+    pub(super) now: Instant,
+    pub(super) settings: &'a Settings,
+    pub(super) view: &'a View,
+    pub(super) forwarder: &'a dyn Forwarder,
+    pub(super) planner: &'a mut Planner,
+    pub(super) replicator: &'a mut Replicator,
+    pub(super) activity: Activity,
+    /// What the scan leaves to [`Control`], in this order.
+    pub(super) actions: Vec<Action>,
+}
+
+/// What else the member is doing, which a scan may have to wait for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Activity {
+    /// Events or records are waiting.
+    pub(super) has_backlog: bool,
+    /// Replication has not yet made up for an overload.
+    pub(super) is_catching_up: bool,
+    pub(super) is_transferring: bool,
+    /// Every active member has gossiped the digest of this member's view.
+    pub(super) have_all_switched: bool,
+    /// Records may be missing because of a recent membership change.
+    pub(super) is_changing: bool,
+    /// When a flow last changed.
+    pub(super) last_flow_change: Option<Instant>,
+}
+
+/// A change that a scan has found necessary.
+#[derive(Debug)]
+pub(super) enum Action {
+    /// Install the planner's forwarding plan.
+    Install,
+    /// Install the slot tables that the pins have changed.
+    ApplyPins,
+    /// Replicate these records again. If their events were lost, also schedule the removal of those that have ended.
+    Replay { records: Vec<Record>, has_lost_events: bool },
+    /// Store these new versions of records, and replicate those that are still the newest.
+    Update(Vec<Record>),
+    /// Make this active flow dormant.
+    MakeDormant(Record),
+    /// Remove this dormant flow from all its holders.
+    EvictDormant(Record),
+    /// Send these records to other members.
+    Transfer(TransferPlan),
+    /// Bring the next comparison of digests forward.
+    CompareSoon,
+    /// Report an event to the caller.
+    Report(Event),
+}
+
+/// A scan, and its position in the flow table.
+#[derive(Debug, Default)]
+pub(super) struct Scheduled<S: ?Sized> {
+    cursor: ScanCursor,
+    scan: S,
+}
+
+/// All background scans.
+#[derive(Debug, Default)]
+pub(super) struct Scans {
+    pub(super) catch_up: Scheduled<CatchUp>,
+    pub(super) repair: Scheduled<Repair>,
+    pub(super) removed: Scheduled<RemovedBackends>,
+    pub(super) probes: Scheduled<ResetProbes>,
+    pub(super) terminated: Scheduled<TerminatedBackends>,
+    pub(super) nat: Scheduled<NatRetention>,
+    pub(super) load: Scheduled<LoadScan>,
+    /// It gets its turns from [`Control::make_room`], as soon as the flow table is nearly full.
+    pub(super) dormant: Scheduled<DormantFlows>,
+}
+
+/// Selects one of the scans.
+type Select = fn(&mut Scans) -> &mut Scheduled<dyn Scan>;
+
+/// The scans that get a turn with the timers.
+const PERIODIC: [Select; 7] = [
+    |scans| &mut scans.catch_up,
+    |scans| &mut scans.repair,
+    |scans| &mut scans.removed,
+    |scans| &mut scans.probes,
+    |scans| &mut scans.terminated,
+    |scans| &mut scans.nat,
+    |scans| &mut scans.load,
+];
+
+impl Scans {
+    /// Whether any scan [is urgent](Scan::is_urgent).
+    pub(super) fn is_urgent(&self, now: Instant) -> bool {
+        let Self { catch_up, repair, removed, probes, terminated, nat, load, dormant } = self;
+        let all: [&Scheduled<dyn Scan>; _] =
+            [catch_up, repair, removed, probes, terminated, nat, load, dormant];
+        all.iter().any(|scan| scan.is_urgent(now))
+    }
+}
+
+impl Control {
+    /// Gives each periodic scan a turn. Each call starts with a different one, so that none comes to depend on their order.
+    pub(super) fn run_scans(&mut self, now: Instant) {
+        let (last, first) = PERIODIC.split_at(self.turn % PERIODIC.len());
+        for select in first.iter().chain(last) {
+            self.run_scan(now, *select);
+        }
+    }
+
+    /// Gives one scan a turn, and carries out its actions. Returns whether it has read a slice.
+    pub(super) fn run_scan(&mut self, now: Instant, select: Select) -> bool {
+        let mut context = Context {
+            activity: Activity {
+                has_backlog: self.has_backlog(),
+                is_catching_up: self.scans.catch_up.is_active(),
+                is_transferring: self.transferring,
+                have_all_switched: self.all_switched(),
+                is_changing: self.handover.in_handover() || self.handover.in_stale_period() || self.leaving(),
+                last_flow_change: self.last_activity,
+            },
+            now,
+            settings: &self.settings,
+            view: &self.view,
+            forwarder: &*self.forwarder,
+            planner: &mut self.planner,
+            replicator: &mut self.replicator,
+            actions: Vec::new(),
+        };
+        let has_read = select(&mut self.scans).take_turn(&mut context);
+        for action in context.actions {
+            self.carry_out(now, action);
+        }
+        has_read
+    }
+
+    fn carry_out(&mut self, now: Instant, action: Action) {
+        match action {
+            Action::Install => self.install(),
+            Action::ApplyPins => self.apply_pins(now),
+            Action::Replay { records, has_lost_events } => {
+                for record in records {
+                    if has_lost_events {
+                        let is_replicated = self.replicator.needs_replication(&record);
+                        self.ended.schedule(now, &self.planner, &record, is_replicated);
+                    }
+                    self.replay(now, record);
+                }
+            }
+            Action::Update(records) => {
+                let results = self.with_flows(now).1.upsert(&records);
+                for (record, result) in records.into_iter().zip(results) {
+                    if result == Upserted::Applied {
+                        self.replay(now, record);
+                    }
+                }
+            }
+            Action::MakeDormant(record) => {
+                if let Some(dormant) = self.with_flows(now).1.set_dormant(&record) {
+                    self.replay(now, dormant);
+                }
+            }
+            Action::EvictDormant(record) => _ = self.evict_dormant(now, &record),
+            Action::Transfer(transfer) => self.send(now, transfer),
+            Action::CompareSoon => self.scans.repair.compare_soon(now),
+            Action::Report(event) => self.events.push_back(event),
+        }
+    }
+}
+
+impl Scheduled<dyn Scan> {
+    /// Returns whether the scan has read a slice.
+    fn take_turn(&mut self, context: &mut Context<'_>) -> bool {
+        let step = self.scan.schedule(context);
+        if step == Step::Begin {
+            self.cursor = ScanCursor::default();
+        }
+        if step != Step::Wait {
+            self.read_slice(context);
+        }
+        self.scan.end_turn(context);
+        step != Step::Wait
+    }
+
+    fn read_slice(&mut self, context: &mut Context<'_>) {
+        let mut records = Vec::new();
+        let mut next = Some(self.cursor);
+        while let Some(cursor) = next
+            && records.len() < context.settings.scan_slice
+        {
+            next = context.forwarder.visit_slice(cursor, &mut |record| records.push(*record));
+        }
+        self.scan.handle_slice(context, &records);
+        match next {
+            Some(cursor) => self.cursor = cursor,
+            None => self.scan.handle_end(context),
+        }
+    }
+}
+
+impl<S: ?Sized> Deref for Scheduled<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        &self.scan
+    }
+}
+
+impl<S: ?Sized> DerefMut for Scheduled<S> {
+    fn deref_mut(&mut self) -> &mut S {
+        &mut self.scan
+    }
+}

@@ -322,6 +322,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             address: MEMBER,
             liveness: Liveness::Alive,
             is_remote: false,
+            accepts_offloads: true,
         }],
         has_new_suspect: false,
         rows: vec![Row { ranks, flags: 0 }; row_function.row_count() as usize].into(),

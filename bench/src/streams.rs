@@ -79,7 +79,8 @@ impl Testbed {
         match balancer {
             Balancer::None => target.set_ip(site.world.backends[0].v4),
             Balancer::Dnat => {
-                route_replies(&site)?;
+                route_replies(&site);
+                enable_forwarding(&site)?;
                 install_dnat(
                     &site.world,
                     &SERVICES.map(|(_, port, _)| port),
@@ -89,7 +90,10 @@ impl Testbed {
             Balancer::Haproxy => helper = Some(start_haproxy(&site)?),
             Balancer::Phalanx { method } => {
                 if method.ends_with("nat") {
-                    route_replies(&site)?;
+                    route_replies(&site);
+                    if method == "nat" || xdp {
+                        enable_forwarding(&site)?;
+                    }
                 } else if method == "gue" {
                     let mut decap = Command::new(program);
                     helper = Some(KillOnDrop(site.world.backends[0].netns.spawn(decap.arg("decap"))?));
@@ -158,8 +162,11 @@ impl Testbed {
 }
 
 /// Makes the first member's host the backend's router.
-fn route_replies(site: &Site) -> Result<()> {
+fn route_replies(site: &Site) {
     ip(&site.world.backends[0].netns, &format!("route replace default via {}", site.host(1).v4));
+}
+
+fn enable_forwarding(site: &Site) -> Result<()> {
     let redirects = format!("net/ipv4/conf/{INTERFACE}/send_redirects");
     let settings =
         [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/send_redirects", "0"), (&redirects, "0")];

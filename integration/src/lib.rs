@@ -5,6 +5,7 @@
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
 pub mod bgp_router;
+mod bulk_transfer;
 mod command;
 mod fixture;
 pub mod http;
@@ -24,6 +25,7 @@ use phalanx::lab::network::Host;
 use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 
+pub use self::bulk_transfer::transfer_both_ways;
 pub use self::command::{ip, output, received_packets, stdout_of, text};
 pub use self::fixture::{
     Connection, Daemons, FLOWS, MANY, Site, SiteBuilder, SiteDirectory, answers, backend_line, backends,

@@ -129,7 +129,7 @@ groups:
           summary: "Backend {{ $labels.backend }} of {{ $labels.service }} is unhealthy on every member"
           description: "`phalanx services` shows why the health check fails."
       - alert: PhalanxTableFull
-        # XDP also counts a flow that it could not record because another CPU held a lock.
+        # tc and XDP also count a flow that they could not record because another CPU held a lock.
         expr: increase(phalanx_table_full_total[5m]) > 2
         labels: { severity: critical }
         annotations:

@@ -119,6 +119,7 @@ enum Workload {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Forwarders {
+    Tc,
     Xdp,
     Rawsock,
     Both,
@@ -201,6 +202,7 @@ fn run(options: &Options) -> Result<()> {
 
 fn candidates(options: &Options) -> Result<Vec<Candidate>> {
     let forwarders: &[_] = match options.forwarder {
+        Forwarders::Tc => &[ForwarderKind::Tc],
         Forwarders::Xdp => &[ForwarderKind::Xdp],
         Forwarders::Rawsock => &[ForwarderKind::Rawsock],
         Forwarders::Both => &[ForwarderKind::Xdp, ForwarderKind::Rawsock],

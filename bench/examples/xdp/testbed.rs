@@ -381,6 +381,7 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
     // All forwarders share one address, so each needs its own port for fragmented hand-offs.
     plan.handoff.port += subject as u16 - Subject::Owner as u16;
     let config = ForwarderConfig {
+        hook: phalanx_forwarder_xdp::Hook::Xdp,
         interfaces: vec![format!("far{}", subject as u32)],
         limits,
         data_address: plan.members[0].address,
@@ -435,6 +436,7 @@ fn plan(members: u32, ours: bool) -> Plan {
     plan.members = (1..=members)
         .map(|id| PlanMember {
             is_remote: false,
+            accepts_offloads: true,
             id: MemberId(id),
             address: IpAddr::V4((0x0a00_0000 + id).into()),
             liveness: Liveness::Alive,

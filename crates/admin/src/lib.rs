@@ -69,7 +69,8 @@ pub use member_names::{FIRST_DERIVED_ID, MemberNames};
 pub use metrics::{Metric, MetricKind, Sample};
 pub use orders::{Actions, Done, Forecast, ForgetOrder, LeaveOrder, Order};
 pub use overview::{
-    DropCount, MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger, UnhealthyBackend,
+    DropCount, InterfaceHook, MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger,
+    UnhealthyBackend,
 };
 pub use phalanx_forwarder::BackendKey;
 pub use problem::Problem;

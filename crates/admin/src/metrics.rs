@@ -70,7 +70,7 @@ metrics! {
     SITE_LOSS_BREAKS = Gauge "phalanx_site_loss_breaks" ["site"] "Estimated connections that would break if all members of the site failed now";
     /// Growth means lost state or stray packets.
     RECOVERED = Counter "phalanx_recovered" [] "Packets forwarded to the hashed backend because no member had a record of the flow";
-    /// If it keeps growing, raise `max_flows`. XDP also counts a flow that it could not record because another CPU held a lock.
+    /// If it keeps growing, raise `max_flows`. tc and XDP also count a flow that they could not record because another CPU held a lock.
     TABLE_FULL = Counter "phalanx_table_full" [] "Flows not recorded because the flow table was full";
     /// The cause is a SYN flood or a low `max_half_open`.
     HALF_OPEN_EVICTED = Counter "phalanx_half_open_evicted" [] "Half-open flows evicted by newer ones";
@@ -79,12 +79,12 @@ metrics! {
     EVENTS_LOST = Counter "phalanx_events_lost" [] "Forwarder events dropped because the queue was full";
     FOUND_BY_SCAN = Counter "phalanx_found_by_scan" [] "Flows found by a scan of the table after events were lost or a restart";
     /// Many of them mean that a switch is flooding traffic for a backend that is gone or never transmits.
-    OTHER_HOST = Counter "phalanx_other_host" [] "Frames that XDP ignored because they were for another host's MAC address";
-    /// XDP only. A lookup costs more than all other processing. A few are normal after a start.
+    OTHER_HOST = Counter "phalanx_other_host" [] "Frames that the BPF program ignored because they were for another host's MAC address";
+    /// tc and XDP only. A lookup costs more than all other processing. A few are normal after a start.
     FIB_LOOKUPS = Counter "phalanx_fib_lookups" [] "Packets that needed a kernel route lookup because their next hop was unknown";
     /// Examples are packets that are too big, have an expired TTL or no next hop, and fragments that precede their
     /// first fragment.
-    PUNTED = Counter "phalanx_punted" [] "Packets that the XDP program passed to the daemon";
+    PUNTED = Counter "phalanx_punted" [] "Packets that the BPF program passed to the daemon";
     /// Raise the MTU.
     FRAGMENTED = Counter "phalanx_fragmented" ["path"] "Packets fragmented after encapsulation, by path (handoff or backend)";
     /// A member counts as down for 24 hours.

@@ -22,8 +22,14 @@ pub struct Overview {
     pub local: u32,
     /// The responding member's Phalanx version.
     pub version: String,
-    /// The responding member's forwarder: `rawsock` or `xdp`.
+    /// The responding member's forwarder: `rawsock`, `tc` or `xdp`.
     pub forwarder: String,
+    /// Why `kind = "auto"` has chosen that forwarder. Absent with any other kind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarder_reason: Option<String>,
+    /// Where the responding member's BPF program runs on each interface. Absent with raw sockets, and before version 0.6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hooks: Vec<InterfaceHook>,
     /// The time since the responding member's daemon started.
     pub uptime_ms: u64,
     /// Whether the responding member is ready and safe to lose, as in `/healthz`.
@@ -80,6 +86,15 @@ pub struct Overview {
     pub coverage: Option<Coverage>,
     /// The whole cluster's rates in intervals of 5 s, over the last five minutes at most, oldest first.
     pub history: Vec<Rates>,
+}
+
+/// The place in the kernel where the forwarder gets an interface's packets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InterfaceHook {
+    /// The interface's name.
+    pub interface: String,
+    /// `xdp` for the NIC's driver, or `tc`.
+    pub hook: String,
 }
 
 /// The packets that were dropped for one reason.

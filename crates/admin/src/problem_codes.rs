@@ -268,8 +268,8 @@ codes! {
         "Raise `forwarder.max_flows`, and restart the member";
     /// They are the [drops](../on-call/drops.md) with the reason `ring_full`.
     PacketsLost = "packets_lost" Critical raise_after 2 clear_after 10
-        "Packets arrive faster than a member, or the slow path of its XDP forwarder, can handle them"
-        "Add threads or members; with XDP, remove what sends packets to the slow path, such as a small MTU or GRO";
+        "Packets arrive faster than a member, or the slow path of its tc or XDP forwarder, can handle them"
+        "Add threads or members; with tc or XDP, remove what sends packets to the slow path, such as a small MTU";
     /// [Leave the backends unchanged](../operate/security.md#syn-floods) meanwhile.
     SynFlood = "syn_flood" Warning clear_after 5
         "SYNs arrive faster than `forwarder.syn_flood_rate`"
@@ -283,7 +283,7 @@ codes! {
     MemberAddressMissing = "member_address_missing" Critical
         "A member's host no longer has `member.address`"
         "Restore the address; the member rejoins by itself";
-    /// See [XDP's modes](../set-up/xdp.md#native-and-generic-mode).
+    /// See [the slow path](../set-up/forwarders.md#the-slow-path).
     SlowForwarding = "slow_forwarding" Warning raise_after 2
         "An interface has a setting or a driver that slows forwarding"
         "Change what the problem names";

@@ -17,6 +17,9 @@ pub const PLACEHOLDER: &str = include_str!("../../../packaging/phalanx.toml");
 /// The name of the key file, beside the configuration file.
 const KEY_FILE: &str = "cluster.key";
 
+/// A quarter of the default, which is more than most clusters need.
+const MAX_FLOWS: u32 = 250_000;
+
 /// Both files hold secrets.
 const OWNER_ONLY: u32 = 0o600;
 
@@ -33,7 +36,7 @@ pub struct NewCluster {
     pub route_table: Option<u32>,
     /// `member.state_dir`.
     pub state_dir: String,
-    /// `forwarder.kind`, or `None` for the default.
+    /// `forwarder.kind`, or `None` for `auto`.
     pub forwarder: Option<String>,
     /// `forwarder.interfaces`, or empty for the default.
     pub interfaces: Vec<String>,
@@ -98,7 +101,7 @@ impl NewCluster {
         let state_dir = toml::Value::from(self.state_dir.as_str());
         let answer_arp = setting("answer_arp", self.answer_arp.then_some(true), "true");
         let route_table = setting("route_table", self.route_table, "100");
-        let kind = setting("kind", self.forwarder.as_deref(), "\"xdp\"");
+        let kind = toml::Value::from(self.forwarder.as_deref().unwrap_or("auto"));
         let interfaces = Some(self.interfaces.clone()).filter(|names| !names.is_empty());
         let interfaces = setting("interfaces", interfaces, "[\"eth0\"]");
         format!(
@@ -128,8 +131,11 @@ key_file = "{KEY_FILE}"
 hash_seed = "{hash_seed}"
 
 [forwarder]
-# "rawsock" (the default) forwards in user space, and "xdp" in the kernel.
-{kind}
+# "auto" forwards in the kernel ("tc") if the host allows it, and otherwise in user space ("rawsock").
+kind = {kind}
+
+# The most connections that a member records. The kernel's tables take memory in proportion.
+max_flows = {MAX_FLOWS}
 
 # The interfaces that receive packets for the VIPs. The default is the one with the member's address.
 {interfaces}

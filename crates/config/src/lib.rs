@@ -82,7 +82,7 @@ pub use model::settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 pub use model::tracker::TrackerConfig;
 pub use phalanx_forwarder::ForwarderKind;
 pub use read::client_settings::parse_source;
-pub use read::from_toml::{field_names, has_only_services};
+pub use read::from_toml::{field_names, has_only_services, names_forwarder};
 pub use read::validator::{Validated, Validator};
 pub use syntax::file::{read as read_text, read_from as read_text_from};
 pub use syntax::format::DocumentFormat;

@@ -13,6 +13,7 @@ mod bgp;
 mod combinations;
 mod counting_allocator;
 mod definitions;
+mod forwarder;
 mod health_checks;
 mod kubernetes;
 mod large_input;
@@ -229,7 +230,7 @@ fn missing_host_resources_are_reported() {
     assert_error(
         &single_error("interfaces", "kind = \"dpdk\"\ninterfaces"),
         9,
-        &["forwarder.kind", "\"rawsock\" or \"xdp\"", "dpdk"],
+        &["forwarder.kind", "\"tc\" or \"xdp\"", "dpdk"],
     );
 }
 

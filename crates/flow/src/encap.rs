@@ -10,7 +10,7 @@ mod icmp;
 #[cfg(test)]
 mod tests;
 
-pub use decapsulate::{DecapError, open};
+pub use decapsulate::{DecapError, open, parse_inner};
 pub use hand_off::{
     GENEVE_LENGTH, GENEVE_PORT, HandOffError, HandOffFlags, HandOffHeader, hand_off_bytes, parse_hand_off,
 };

@@ -50,6 +50,45 @@ pub enum Checksum {
     Partial,
 }
 
+/// The difference that a rewrite makes to a TCP or UDP checksum.
+#[derive(Clone, Copy, Debug)]
+pub struct ChecksumChange {
+    protocol: u8,
+    pseudo_header: Change,
+    transport_header: Change,
+}
+
+impl ChecksumChange {
+    /// Returns the new content of the checksum field.
+    #[inline(always)]
+    pub const fn applied_to(self, field: [u8; 2], checksum: Checksum) -> [u8; 2] {
+        match checksum {
+            Checksum::Complete => {
+                self.pseudo_header.and(self.transport_header).in_transport_checksum(self.protocol, field)
+            }
+            Checksum::Partial => self.pseudo_header.in_sum(field),
+        }
+    }
+
+    /// The amount that is added to the sum of the pseudo-header, in memory order.
+    #[inline(always)]
+    pub const fn of_pseudo_header(self) -> u16 {
+        fold(self.pseudo_header.0)
+    }
+
+    /// The amount that is added to the sum of the TCP or UDP header, in memory order.
+    #[inline(always)]
+    pub const fn of_transport_header(self) -> u16 {
+        fold(self.transport_header.0)
+    }
+
+    /// Whether the checksum is that of UDP, in which 0 means that there is none.
+    #[inline(always)]
+    pub const fn is_udp(self) -> bool {
+        self.protocol != TCP
+    }
+}
+
 /// Prepares a packet for its next hop: [`translate`], then [`forward_l2`]. After [`EncapError::TooBig`] and
 /// [`EncapError::TtlExpired`] the frame is unchanged.
 #[inline(always)]
@@ -95,15 +134,12 @@ pub fn translate<F: Frame>(
     let l4 = usize::from(packet.l4_offset);
     written(frame.write(l4.wrapping_add(side.port_offset()), to.port))?;
     let at = l4.wrapping_add(checksum_offset(packet.key.protocol));
-    let old = read(frame, at)?;
-    let new = match checksum {
-        Checksum::Complete => {
-            address.and(Change::of_word(from.port, to.port)).in_transport_checksum(packet.key.protocol, old)
-        }
-        // The pseudo-header has no ports.
-        Checksum::Partial => address.in_sum(old),
+    let change = ChecksumChange {
+        protocol: packet.key.protocol,
+        pseudo_header: address,
+        transport_header: Change::of_word(from.port, to.port),
     };
-    written(frame.write(at, new))
+    written(frame.update_checksum(at, change, checksum))
 }
 
 /// Lowers the MSS of a SYN, so that the server's segments can be handed off over a path with this `mtu`. Only an MSS in
@@ -119,19 +155,22 @@ pub fn clamp_mss<F: Frame>(frame: &mut F, packet: &Packet, mtu: u16, checksum: C
     }
     let ip_header: u16 = if packet.key.family == 4 { 20 } else { 40 };
     let limit = mtu.saturating_sub(ip_header.wrapping_add(TCP_HEADER).wrapping_add(hand_off_overhead(6)));
-    let at = usize::from(packet.l4_offset).wrapping_add(TCP_CHECKSUM);
-    // The checksum, the urgent pointer and the first option.
-    let Some([c0, c1, u0, u1, kind, length, m0, m1]) = frame.read(at) else { return };
+    let l4 = usize::from(packet.l4_offset);
+    let option = l4.wrapping_add(TCP_HEADER.into());
+    let Some([kind, length, m0, m1]) = frame.read(option) else { return };
     if [kind, length] != MSS_OPTION || u16::from_be_bytes([m0, m1]) <= limit {
         return;
     }
     let [n0, n1] = limit.to_be_bytes();
-    let [c0, c1] = match checksum {
-        Checksum::Complete => Change::of_word([m0, m1], [n0, n1]).in_checksum([c0, c1]),
-        Checksum::Partial => [c0, c1],
+    let change = ChecksumChange {
+        protocol: TCP,
+        pseudo_header: Change(0),
+        transport_header: Change::of_word([m0, m1], [n0, n1]),
     };
-    // The same bytes have just been read.
-    let _ = frame.write(at, [c0, c1, u0, u1, kind, length, n0, n1]);
+    if frame.write(option, [kind, length, n0, n1]) {
+        // The checksum precedes the option, so it is within the frame.
+        let _ = frame.update_checksum(l4.wrapping_add(TCP_CHECKSUM), change, checksum);
+    }
 }
 
 /// Replaces one side of the flow that a [`PacketKind::IcmpError`] refers to, in its IP header and in its quote
@@ -263,7 +302,7 @@ impl Side {
 
 /// The unfolded amount by which a rewrite changes a ones' complement sum. Words are added in host byte order, on which
 /// the result does not depend (RFC 1071 §2).
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct Change(u64);
 
 impl Change {

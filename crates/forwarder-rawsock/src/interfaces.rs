@@ -245,7 +245,7 @@ fn prepare(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     }
     // LRO does not record how it merged packets, so they cannot be segmented again as those of GRO can. The kernel
     // turns it off for the same reason when a host becomes a router (`dev_disable_lro` in net/core/dev.c).
-    let links = netlink.links().unwrap_or_else(|_| vec![link.clone()]);
+    let links = netlink.stack_candidates(&link).unwrap_or_else(|_| vec![link.clone()]);
     for nic in nics(&links, link.index).into_iter().filter(|nic| has_lro(&nic.name)) {
         switch_lro_off(&nic.name)
             .map_err(|source| StartError::LargeReceive { name: nic.name.clone(), source })?;

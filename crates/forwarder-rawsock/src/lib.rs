@@ -37,7 +37,7 @@ use filter::Selection;
 use filter::ingress::Ingress;
 pub use filter::ingress::{
     STATIC_POD_HANDOFF_PORT, cancel_drop_after_leaving, detach, drop_after_leaving,
-    drop_senders_after_leaving,
+    drop_senders_after_leaving, remove_drop_filter,
 };
 use interfaces::Interfaces;
 use worker::{Worker, WorkerState};

@@ -69,6 +69,8 @@ pub const HAS_NAT_REPLIES: u8 = 8;
 pub const HAS_BLOCKS: u8 = 16;
 /// A bit of [`Header::flags`]: the forwarding plan has source addresses, whose packets may be replies.
 pub const HAS_SOURCE_POOLS: u8 = 32;
+/// The most MAC addresses in `PEER_MACS`.
+pub const MAX_PEER_MACS: u32 = 4 * MAX_MEMBERS;
 /// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other
 /// bits hold the backend's index, or are all set if the slot has none.
 pub const REMAPPED: u32 = 1 << 31;
@@ -189,14 +191,16 @@ pub const fn ecmp_key(plan: u32, group: u8) -> u32 {
     plan.wrapping_mul(ECMP_ENTRIES).wrapping_add(group as u32 * phalanx_flow::encap::ECMP_BUCKETS)
 }
 
-/// A bit of [`Hop::interface`]: the daemon must send the packets that leave through this interface.
+/// A bit of [`Hop::interface`]: XDP cannot transmit on the interface, and punts its packets. The tc hook ignores it.
 pub const BY_DAEMON: u32 = 1 << 31;
+/// A bit of the interface in a cached route: the kernel finds the next hop on it. Only the tc hook can send that way.
+pub const BY_KERNEL: u32 = 1 << 30;
 /// The ingress interface of frames that the daemon reinjects (`LOOPBACK_IFINDEX`, include/net/flow.h). The program
 /// decides these frames and the daemon sends them.
 pub const LOOPBACK: u32 = 1;
 
 impl Hop {
-    /// Returns true if the program can send to this next hop without the daemon.
+    /// Returns true if XDP can send to this next hop without the daemon.
     #[inline(always)]
     pub const fn is_direct(&self) -> bool {
         self.interface.cast_signed() > 0
@@ -219,8 +223,8 @@ pub struct Member {
     pub family: u8,
     /// 1 if the member is at a remote site.
     pub remote: u8,
-    /// Padding, always zero.
-    pub reserved: u8,
+    /// 1 if the member accepts hand-offs that are merged or have a partial checksum. Releases before 0.6 write 0.
+    pub accepts_offloads: u8,
 }
 
 const _: () = assert!(size_of::<Member>() == 44);

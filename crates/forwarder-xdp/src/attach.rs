@@ -1,4 +1,4 @@
-//! Attaches the program to the configured interfaces, and reattaches it when necessary.
+//! Attaches the programs to the configured interfaces, and reattaches them when necessary.
 //!
 //! The kernel attaches a program to an interface index. Restarting a bond, a VLAN or a NIC driver creates a new
 //! interface with the old name and no program, so attachments are tracked by name. An operator may also detach the
@@ -9,17 +9,23 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use phalanx_forwarder::{FaultCause, InterfaceFault, NextHop, NextHops, SlowInterface};
-use phalanx_netlink::{Link as Interface, Netdev, Netlink, has_gro, nics};
+use phalanx_forwarder::{FaultCause, InterfaceFault};
+use phalanx_netlink::{Link as Interface, Netdev, Netlink, has_checksum_offload};
 
-use crate::bpf_link::{Link, Mode};
-use crate::{StartError, attached_program};
+use crate::bpf_link::Link;
+use crate::egresses::Egresses;
+use crate::programs::Programs;
+use crate::tc_filter::Filters;
+use crate::{Config, Hook, StartError, attached_program, pins, receive_offloads};
 
 /// The attachments of all interfaces, in configuration order.
 #[derive(Debug)]
 pub(crate) struct Attachments {
-    program: OwnedFd,
-    netlink: Netlink,
+    /// The hook of the interfaces that support it. The others get tc.
+    preferred: Hook,
+    pins: Option<PathBuf>,
+    filters: Filters,
+    pub(crate) netlink: Netlink,
     /// `None` if the kernel is too old to report XDP features.
     netdev: Option<Netdev>,
     all: Vec<Attachment>,
@@ -29,92 +35,90 @@ pub(crate) struct Attachments {
 #[derive(Debug)]
 struct Attachment {
     name: String,
-    pin: Option<PathBuf>,
     /// The interface's index when the program was attached.
     index: u32,
-    mode: Mode,
+    hook: Hook,
     /// `None` while the program is not attached.
-    link: Option<Link>,
+    holder: Option<Holder>,
 }
 
-/// The interfaces on which the program can transmit.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Egresses {
-    /// All attachments are in generic mode, which can transmit on any interface.
-    any: bool,
-    /// Support for XDP transmission, by interface index. `None` if the kernel does not report it.
-    known: Option<HashMap<u32, bool>>,
-    /// The receiving interface, if there is only one. Packets that leave through it use `XDP_TX` and need no redirect.
-    only: Option<u32>,
+/// What keeps a program attached.
+#[derive(Debug)]
+enum Holder {
+    Link(Link),
+    /// A clsact filter, which runs this program.
+    Filter(OwnedFd),
 }
 
-impl Egresses {
-    /// Returns true if the program can send to this next hop. It always writes an Ethernet header, which rules out some
-    /// interfaces.
-    pub(crate) fn takes(&self, next_hop: &NextHop) -> bool {
-        next_hop.is_ethernet() && self.takes_interface(next_hop.interface)
-    }
-
-    /// Returns true if the program can transmit on this Ethernet interface.
-    pub(crate) fn takes_interface(&self, interface: u32) -> bool {
-        let takes = self.known.as_ref().and_then(|known| known.get(&interface)).copied();
-        self.any || self.only == Some(interface) || takes.unwrap_or(false)
-    }
-
-    /// Returns true if one of the next hops uses an interface that did not exist when the kernel was queried.
-    pub(crate) fn are_outdated(&self, next_hops: &NextHops) -> bool {
-        let mut hops = next_hops.all();
-        self.known.as_ref().is_some_and(|known| hops.any(|hop| !known.contains_key(&hop.interface)))
+impl Holder {
+    /// Returns what is pinned, and where.
+    fn pin(&self, pins: &Path, interface: &str) -> (&OwnedFd, PathBuf) {
+        match self {
+            Self::Link(link) => (link.fd(), pins::link_pin(pins, interface)),
+            Self::Filter(program) => (program, pins::filter_pin(pins, interface)),
+        }
     }
 }
 
 impl Attachments {
-    /// Attaches the program to every interface. If an earlier process left a pinned link, its program is replaced
-    /// atomically. `pin` returns the pin path for an interface name.
+    /// Attaches a program to every interface. One that an earlier process left is replaced without a gap.
     pub(crate) fn open(
-        program: OwnedFd,
-        names: &[String],
-        pin: impl Fn(&str) -> Option<PathBuf>,
+        config: &Config,
+        handoff_port: u16,
+        programs: &mut Programs,
     ) -> Result<Self, StartError> {
         let failed = |error| StartError::system("query the network interfaces", io::Error::other(error));
         let mut netlink = Netlink::open().map_err(failed)?;
         let netdev = Netdev::open().map_err(failed)?;
         // Check all interfaces first. If one is unusable, the previous program stays attached to the others.
-        let mut free = Vec::new();
-        for name in names {
-            let link = netlink.link(name).map_err(|error| {
+        let mut usable = Vec::new();
+        for name in &config.interfaces {
+            let interface = netlink.link(name).map_err(|error| {
                 if error.is_not_found() { StartError::NoInterface(name.clone()) } else { failed(error) }
             })?;
-            let pin = pin(name);
-            let pinned = pin.as_deref().and_then(|pin| pinned(pin, link.index));
-            if pinned.is_none() {
-                refuse_if_occupied(name, link.index)?;
+            if !interface.ethernet {
+                return Err(StartError::NotEthernet(name.clone()));
             }
-            free.push((link, pin, pinned));
+            let pinned = config.pins.as_deref().and_then(|pins| Link::open(&pins::link_pin(pins, name)).ok());
+            let has_own_xdp =
+                pinned.as_ref().and_then(|link| link.hook_on(interface.index)) == Some(Hook::Xdp);
+            if config.hook == Hook::Xdp && !has_own_xdp {
+                refuse_if_occupied(name, interface.index)?;
+            }
+            usable.push((interface, pinned));
         }
-        let mut opened = Self { program, netlink, netdev, all: Vec::new() };
-        for (interface, pin, pinned) in free {
-            let name = interface.name.clone();
-            let mut attachment =
-                Attachment { name, pin, index: interface.index, mode: Mode::Native, link: None };
-            match pinned {
-                Some(link) if link.replace(opened.program.as_fd()).is_ok() => {
-                    tracing::info!(interface = interface.name, "attached XDP program replaced");
-                    attachment.mode = attached_program::mode(interface.index).unwrap_or(Mode::Native);
-                    attachment.link = Some(link);
-                }
-                _ => opened.attach(&mut attachment, &interface)?,
-            }
+        let mut opened = Self {
+            preferred: config.hook,
+            pins: config.pins.clone(),
+            filters: Filters::of(handoff_port),
+            netlink,
+            netdev,
+            all: Vec::new(),
+        };
+        for (interface, pinned) in usable {
+            let attachment = opened.attach(programs, &interface, pinned)?;
             opened.all.push(attachment);
         }
+        let with_filter =
+            opened.all.iter().filter(|attachment| matches!(attachment.holder, Some(Holder::Filter(_))));
+        let kept: Vec<u32> = with_filter.map(|attachment| attachment.index).collect();
+        opened.filters.remove(&mut opened.netlink, &kept);
         Ok(opened)
     }
 
+    /// The paths at which the attachments are pinned.
+    pub(crate) fn pins(&self) -> Vec<PathBuf> {
+        let pin = |attachment: &Attachment| {
+            Some(attachment.holder.as_ref()?.pin(self.pins.as_deref()?, &attachment.name).1)
+        };
+        self.all.iter().filter_map(pin).collect()
+    }
+
     /// Reattaches the program wherever it was detached, and returns the interfaces that cannot receive packets.
-    pub(crate) fn follow(&mut self) -> Vec<InterfaceFault> {
+    pub(crate) fn follow(&mut self, programs: &mut Programs) -> Vec<InterfaceFault> {
         let mut faults = Vec::new();
         for mut attachment in std::mem::take(&mut self.all) {
-            if let Err(why) = self.follow_one(&mut attachment) {
+            if let Err(why) = self.follow_one(programs, &mut attachment) {
                 faults.push(InterfaceFault { interface: attachment.name.clone(), why });
             }
             self.all.push(attachment);
@@ -122,24 +126,51 @@ impl Attachments {
         faults
     }
 
-    fn follow_one(&mut self, attachment: &mut Attachment) -> Result<(), FaultCause> {
+    /// Queries on which interfaces XDP can transmit, whichever interface a packet arrives on.
+    pub(crate) fn egresses(&mut self) -> Egresses {
+        Egresses {
+            hooks: self.all.iter().map(|attachment| (attachment.name.clone(), attachment.hook)).collect(),
+            known: if self.preferred == Hook::Xdp { self.accepts_xdp_frames() } else { None },
+            only: match &self.all[..] {
+                [only] => Some(only.index),
+                _ => None,
+            },
+        }
+    }
+
+    /// Detaches all programs at once.
+    pub(crate) fn detach(&mut self) {
+        for attachment in &mut self.all {
+            match attachment.holder.take() {
+                Some(Holder::Link(link)) => drop(link.detach()),
+                Some(Holder::Filter(_)) => self.filters.remove_from(&mut self.netlink, attachment.index),
+                None => {}
+            }
+        }
+    }
+
+    fn follow_one(&mut self, programs: &mut Programs, attachment: &mut Attachment) -> Result<(), FaultCause> {
         let interface = self.netlink.link(&attachment.name).map_err(|error| {
             if error.is_not_found() { FaultCause::Gone } else { FaultCause::Unusable(error.to_string()) }
         })?;
-        let on = attachment.link.as_ref().and_then(|link| link.interface().ok().flatten());
-        if on != Some(interface.index) || attachment.mode == Mode::Native && !self.is_tx_delivered(&interface)
-        {
-            self.attach(attachment, &interface).map_err(|error| FaultCause::Unusable(error.to_string()))?;
-            tracing::info!(interface = attachment.name, index = interface.index, "XDP program reattached");
-        } else if let (Some(link), Some(pin)) = (&attachment.link, &attachment.pin)
-            && !pin.exists()
-        {
-            match link.pin(pin) {
-                Ok(()) => {
-                    tracing::warn!(pin = %pin.display(), "XDP link pin was removed; pinned it again")
-                }
-                Err(error) => tracing::debug!(%error, pin = %pin.display(), "cannot pin XDP link"),
+        let unusable = |error: StartError| FaultCause::Unusable(error.to_string());
+        if self.is_attached(attachment, &interface) {
+            self.renew_pin(attachment);
+            if attachment.hook == Hook::Tc {
+                receive_offloads::prepare(&mut self.netlink, &interface).map_err(unusable)?;
             }
+        } else {
+            let previous = match attachment.holder.take() {
+                Some(Holder::Link(link)) => Some(link),
+                // An interface that was renamed still has its filter.
+                Some(Holder::Filter(_)) => {
+                    self.filters.remove_from(&mut self.netlink, attachment.index);
+                    None
+                }
+                None => None,
+            };
+            *attachment = self.attach(programs, &interface, previous).map_err(unusable)?;
+            tracing::info!(interface = attachment.name, index = interface.index, "BPF program reattached");
         }
         match interface {
             Interface { up: false, .. } => Err(FaultCause::Down),
@@ -148,56 +179,148 @@ impl Attachments {
         }
     }
 
-    /// Attaches the program to the interface, replacing the attachment's previous link.
-    fn attach(&mut self, attachment: &mut Attachment, interface: &Interface) -> Result<(), StartError> {
-        let Attachment { name, pin, index, mode, link } = attachment;
-        *link = None;
-        if let Some(pin) = pin
-            && pin.exists()
-        {
-            // The pin belongs to the previous link.
-            std::fs::remove_file(&*pin).map_err(|source| StartError::Pin { path: pin.clone(), source })?;
-        }
-        refuse_if_occupied(name, interface.index)?;
-        let is_tx_delivered = self.is_tx_delivered(interface);
-        let program = self.program.as_fd();
-        let generic = |reason: &str| {
-            tracing::warn!(
-                interface = name,
-                reason,
-                "XDP runs in generic mode, which is several times slower than native mode"
-            );
-            Link::create(program, interface.index, Mode::Generic).map(|link| (link, Mode::Generic))
-        };
-        let attached = match Link::create(program, interface.index, Mode::Native) {
-            Ok(native) if is_tx_delivered => Ok((native, Mode::Native)),
-            Ok(native) => {
-                drop(native);
-                refuse_if_occupied(name, interface.index)?;
-                generic(
-                    "the veth peer has neither GRO nor an XDP program, so it drops frames sent by native XDP; run `ethtool -K PEER gro on` and restart",
-                )
+    /// Returns true if the program is attached to the interface, at a hook that still works there.
+    fn is_attached(&mut self, attachment: &Attachment, interface: &Interface) -> bool {
+        match &attachment.holder {
+            None => false,
+            Some(Holder::Filter(_)) => {
+                attachment.index == interface.index
+                    && self.filters.find(&mut self.netlink, interface.index).is_some()
             }
-            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                generic("the driver does not support native XDP")
-            }
-            Err(error) => Err(error),
-        };
-        let (attached, attached_mode) =
-            attached.map_err(|error| attach_error(name, interface.index, error))?;
-        if let Some(pin) = pin {
-            attached.pin(pin).map_err(|source| StartError::Pin { path: pin.clone(), source })?;
+            Some(Holder::Link(link)) => match link.hook_on(interface.index) {
+                None => false,
+                Some(Hook::Tc) => true,
+                Some(Hook::Xdp) => self.veth_obstacle(interface).is_none(),
+            },
         }
-        (*index, *mode, *link) = (interface.index, attached_mode, Some(attached));
-        Ok(())
     }
 
-    /// Returns true if frames sent with `XDP_TX` in native mode reach the other side. A veth's peer may drop all of
-    /// them, which the kernel reports in the veth's features (`veth_set_xdp_features` in drivers/net/veth.c). Other
-    /// drivers send to a wire.
-    fn is_tx_delivered(&mut self, interface: &Interface) -> bool {
-        interface.kind.as_deref() != Some("veth")
-            || self.accepts_xdp_frames().is_none_or(|known| known.get(&interface.index) == Some(&true))
+    fn renew_pin(&self, attachment: &Attachment) {
+        let (Some(holder), Some(pins)) = (&attachment.holder, &self.pins) else { return };
+        let (fd, pin) = holder.pin(pins, &attachment.name);
+        if pin.exists() {
+            return;
+        }
+        match pins::replace(fd, &pin) {
+            Ok(()) => tracing::warn!(pin = %pin.display(), "BPF link pin was removed; pinned it again"),
+            Err(error) => tracing::debug!(%error, pin = %pin.display(), "cannot pin BPF link"),
+        }
+    }
+
+    /// Attaches a program to the interface. `previous` is detached afterwards, unless it gets the new program.
+    fn attach(
+        &mut self,
+        programs: &mut Programs,
+        interface: &Interface,
+        mut previous: Option<Link>,
+    ) -> Result<Attachment, StartError> {
+        let name = &interface.name;
+        let native = match self.preferred {
+            Hook::Xdp => Some(self.attach_native(programs, interface, &mut previous)?),
+            Hook::Tc => None,
+        };
+        let (hook, holder) = match native {
+            Some(Ok(link)) => (Hook::Xdp, Holder::Link(link)),
+            refused => {
+                if let Some(Err(reason)) = refused {
+                    tracing::warn!(
+                        interface = name,
+                        reason,
+                        "native XDP is unavailable, so the interface uses the tc hook"
+                    );
+                }
+                (Hook::Tc, self.attach_tc(programs, interface, &mut previous)?)
+            }
+        };
+        if let Some(previous) = previous {
+            // This fails if it is detached already.
+            let _ = previous.detach();
+        }
+        if let Some(pins) = &self.pins {
+            let (fd, path) = holder.pin(pins, name);
+            pins::replace(fd, &path).map_err(|source| StartError::Pin { path, source })?;
+        }
+        Ok(Attachment { name: name.clone(), index: interface.index, hook, holder: Some(holder) })
+    }
+
+    /// The inner error is the reason why the interface cannot use native XDP.
+    fn attach_native(
+        &mut self,
+        programs: &mut Programs,
+        interface: &Interface,
+        previous: &mut Option<Link>,
+    ) -> Result<Result<Link, String>, StartError> {
+        let Interface { name, index, .. } = interface;
+        if let Some(obstacle) = self.veth_obstacle(interface) {
+            return Ok(Err(obstacle.to_owned()));
+        }
+        // The kernel allows no native program beside a generic one, and detaching that first would leave a gap.
+        if previous.is_some() && attached_program::is_generic(*index) {
+            return Ok(Err("the previous daemon used generic XDP".to_owned()));
+        }
+        let program = programs.entry(Hook::Xdp)?;
+        if let Some(link) = reuse(previous, &program, Hook::Xdp, interface) {
+            return Ok(Ok(link));
+        }
+        refuse_if_occupied(name, *index)?;
+        let error = match Link::create(program.as_fd(), *index, Hook::Xdp) {
+            Ok(link) => return Ok(Ok(link)),
+            Err(error) => error,
+        };
+        match error.raw_os_error() {
+            Some(libc::EPERM | libc::EACCES) => Err(StartError::Permission(error.to_string())),
+            Some(libc::EBUSY | libc::EEXIST) => Err(StartError::Occupied {
+                name: name.clone(),
+                other: attached_program::of(*index)
+                    .unwrap_or_else(|| "possibly offloaded to the NIC".to_owned()),
+            }),
+            _ => Ok(Err(match self.netlink.native_xdp_refusal(*index, program.as_fd()) {
+                Some(reason) => format!("{reason}: {error}"),
+                None => format!("{error}; the driver may have logged the reason (dmesg)"),
+            })),
+        }
+    }
+
+    fn attach_tc(
+        &mut self,
+        programs: &mut Programs,
+        interface: &Interface,
+        previous: &mut Option<Link>,
+    ) -> Result<Holder, StartError> {
+        let program = programs.entry(Hook::Tc)?;
+        receive_offloads::prepare(&mut self.netlink, interface)?;
+        if let Some(link) = reuse(previous, &program, Hook::Tc, interface) {
+            return Ok(Holder::Link(link));
+        }
+        // Linux has tcx from 6.6 on.
+        if let Ok(link) = Link::create(program.as_fd(), interface.index, Hook::Tc) {
+            return Ok(Holder::Link(link));
+        }
+        match self.filters.attach(&mut self.netlink, interface.index, &program) {
+            Ok(()) => Ok(Holder::Filter(program)),
+            Err(error) if error.is_permission() => Err(StartError::Permission(error.to_string())),
+            Err(error) => {
+                Err(StartError::Attach { name: interface.name.clone(), source: io::Error::other(error) })
+            }
+        }
+    }
+
+    /// Returns why native XDP would not work on a veth, which accepts a program regardless.
+    fn veth_obstacle(&mut self, interface: &Interface) -> Option<&'static str> {
+        if interface.kind.as_deref() != Some("veth") {
+            return None;
+        }
+        // The setting of the peer matters, but that is usually in another network namespace, and has the same one.
+        if has_checksum_offload(&interface.name) {
+            return Some(
+                "the veth has transmit checksum offload on, and XDP would forward incomplete checksums",
+            );
+        }
+        // The kernel reports this in the veth's features (`veth_set_xdp_features` in drivers/net/veth.c).
+        if self.accepts_xdp_frames().is_some_and(|known| known.get(&interface.index) != Some(&true)) {
+            return Some("the veth's peer drops the frames that XDP sends");
+        }
+        None
     }
 
     /// Returns by index whether each interface supports XDP transmission, or `None` if the kernel does not report it.
@@ -209,124 +332,31 @@ impl Attachments {
             )
             .ok()
     }
+}
 
-    /// Returns the receiving interfaces, and the interfaces of these next hops, whose packets take a slow path.
-    pub(crate) fn slow(&mut self, egresses: &Egresses, next_hops: &NextHops) -> Vec<SlowInterface> {
-        let links = self.netlink.links().unwrap_or_default();
-        let mut slow = Vec::new();
-        for attachment in self.all.iter().filter(|attachment| attachment.mode == Mode::Generic) {
-            let ours = &attachment.name;
-            slow.extend(merging(&links, attachment.index).into_iter().map(|nic| SlowInterface {
-                why: format!(
-                    "{nic} merges packets (GRO) before XDP sees them on {ours}, so the daemon must segment them again; turn GRO off (ethtool -K {nic} gro off)"
-                ),
-                interface: nic,
-            }));
-        }
-        let mut leaving: Vec<u32> =
-            next_hops.all().filter(|hop| !egresses.takes(hop)).map(|hop| hop.interface).collect();
-        leaving.sort_unstable();
-        leaving.dedup();
-        slow.extend(leaving.into_iter().filter_map(|index| {
-            let name = &links.iter().find(|link| link.index == index)?.name;
-            let why = format!(
-                "XDP cannot send on {name}, which is the route to members or backends; the daemon sends these packets instead, which is several times slower"
-            );
-            Some(SlowInterface { interface: name.clone(), why })
-        }));
-        slow
-    }
-
-    /// Queries on which interfaces the program can transmit, whichever interface a packet arrives on.
-    pub(crate) fn egresses(&mut self) -> Egresses {
-        Egresses {
-            any: self.all.iter().all(|attachment| attachment.mode == Mode::Generic),
-            known: self.accepts_xdp_frames(),
-            only: match &self.all[..] {
-                [only] => Some(only.index),
-                _ => None,
-            },
+/// Without pins, nothing outlives the forwarder.
+impl Drop for Attachments {
+    fn drop(&mut self) {
+        if self.pins.is_none() {
+            self.detach();
         }
     }
 }
 
-/// The NICs below the interface `index` that merge packets (GRO). The interface itself does not while a program is attached to it
-/// (`netif_elide_gro` in include/linux/netdevice.h).
-fn merging(links: &[Interface], index: u32) -> Vec<String> {
-    let below = nics(links, index).into_iter().filter(|nic| nic.index != index);
-    below.filter(|nic| has_gro(&nic.name)).map(|nic| nic.name.clone()).collect()
-}
-
-/// Opens the link that an earlier process pinned, if it belongs to this interface. The name may have moved to another
-/// interface.
-fn pinned(pin: &Path, index: u32) -> Option<Link> {
-    let link = Link::open(pin).ok()?;
-    (link.interface().ok()? == Some(index)).then_some(link)
+/// Takes the previous link and replaces its program atomically, if it is at `hook` of this interface.
+fn reuse(previous: &mut Option<Link>, program: &OwnedFd, hook: Hook, interface: &Interface) -> Option<Link> {
+    let link = previous.take_if(|link| link.hook_on(interface.index) == Some(hook))?;
+    if link.replace(program.as_fd()).is_err() {
+        let _ = link.detach();
+        return None;
+    }
+    tracing::info!(interface = interface.name, "attached BPF program replaced");
+    Some(link)
 }
 
 fn refuse_if_occupied(name: &str, index: u32) -> Result<(), StartError> {
     match attached_program::of(index) {
         Some(other) => Err(StartError::Occupied { name: name.to_owned(), other }),
         None => Ok(()),
-    }
-}
-
-/// Explains why the kernel did not attach the program.
-fn attach_error(name: &str, index: u32, error: io::Error) -> StartError {
-    let name = name.to_owned();
-    match error.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => StartError::Permission(error.to_string()),
-        Some(libc::EBUSY | libc::EEXIST) => StartError::Occupied {
-            name,
-            other: attached_program::of(index).unwrap_or_else(|| "possibly offloaded to the NIC".to_owned()),
-        },
-        // Native XDP needs a frame to fit in a page. veth returns ERANGE, and most drivers EINVAL or EOPNOTSUPP.
-        Some(libc::ERANGE | libc::EINVAL) => StartError::Attach {
-            name,
-            source: io::Error::other(format!(
-                "{error}; is its MTU, or that of its peer, too large for native XDP (about 3,500 bytes)?"
-            )),
-        },
-        _ => StartError::Attach { name, source: error },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const HOP: NextHop =
-        NextHop { interface: 3, source_mac: [2; 6], destination_mac: [4; 6], mtu: 1500, group: 0 };
-
-    #[test]
-    fn program_sends_only_on_interfaces_that_support_xdp() {
-        let known = |takes: bool| Some(HashMap::from([(3, takes)]));
-        let takes = |any, known, only, hop: &NextHop| Egresses { any, known, only }.takes(hop);
-        assert!(takes(false, known(true), None, &HOP));
-        assert!(!takes(false, known(false), None, &HOP));
-        assert!(takes(true, known(false), None, &HOP), "generic mode sends by any interface");
-        assert!(takes(false, known(false), Some(3), &HOP), "XDP_TX needs no redirect");
-        assert!(!takes(false, None, None, &HOP), "support is not assumed if the kernel does not report it");
-        let tunnel = NextHop { source_mac: [0; 6], destination_mac: [0; 6], ..HOP };
-        assert!(
-            !takes(true, known(true), Some(3), &tunnel),
-            "XDP cannot transmit on a non-Ethernet interface"
-        );
-    }
-
-    #[test]
-    fn next_hop_on_new_interface_outdates_egresses() {
-        let egresses = Egresses { any: false, known: Some(HashMap::from([(3, true)])), only: None };
-        let next_hops = |interface| NextHops {
-            members: vec![None],
-            backends: vec![Some(NextHop { interface, ..HOP })],
-            ..NextHops::default()
-        };
-        assert!(!egresses.are_outdated(&next_hops(3)));
-        assert!(egresses.are_outdated(&next_hops(4)));
-        assert!(
-            !Egresses { known: None, ..egresses }.are_outdated(&next_hops(4)),
-            "a new query would not help"
-        );
     }
 }

@@ -7,7 +7,6 @@ use aya::programs::loaded_programs;
 use phalanx_netlink::{Netlink, XdpProgram};
 
 use crate::abi::ENTRY;
-use crate::bpf_link::Mode;
 
 /// The time to wait for a link that was just closed. The kernel detaches it asynchronously.
 const GRACE: Duration = Duration::from_millis(500);
@@ -37,9 +36,9 @@ pub fn program_id(index: u32) -> io::Result<Option<u32>> {
     Ok(query(index)?.map(|program| program.id))
 }
 
-/// Returns the mode of the program that is attached to an interface.
-pub(crate) fn mode(index: u32) -> io::Result<Mode> {
-    Ok(if query(index)?.is_some_and(|program| program.is_generic) { Mode::Generic } else { Mode::Native })
+/// Returns true if an interface has a program in generic mode, which releases before 0.6 use.
+pub(crate) fn is_generic(index: u32) -> bool {
+    query(index).is_ok_and(|program| program.is_some_and(|program| program.is_generic))
 }
 
 /// Queries rtnetlink. An interface that no longer exists has no program.

@@ -21,11 +21,11 @@ pub struct BackendStats {
 }
 
 impl BackendStats {
-    /// Counts a packet.
+    /// Counts forwarded packets.
     #[inline(always)]
-    pub const fn count(&mut self, bytes: u16) {
-        self.packets = self.packets.wrapping_add(1);
-        self.bytes = self.bytes.wrapping_add(bytes as u64);
+    pub const fn count(&mut self, packets: u64, bytes: u64) {
+        self.packets = self.packets.wrapping_add(packets);
+        self.bytes = self.bytes.wrapping_add(bytes);
     }
 }
 

@@ -1,29 +1,21 @@
-//! XDP attachments. A `bpf_link` stays attached for as long as a descriptor or a pin refers to it.
+//! Attachments at XDP and tcx. A `bpf_link` stays attached for as long as a descriptor or a pin refers to it.
 
-use std::ffi::CString;
 use std::io;
-use std::mem::offset_of;
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use crate::map_syscalls::{bpf, open, open_pin, pin};
+use crate::Hook;
+use crate::map_syscalls::{bpf, open, open_path, read_info};
 
 /// Commands of `bpf(2)` (`include/uapi/linux/bpf.h`).
-const INFO: libc::c_int = 15;
 const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
-const ATTACH_TYPE_XDP: u32 = 37;
-
-/// The XDP mode (`XDP_FLAGS_*_MODE`, include/uapi/linux/if_link.h).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u32)]
-pub(crate) enum Mode {
-    /// The program runs in the network stack. This works on any interface, and is several times slower.
-    Generic = 2,
-    /// The program runs in the NIC driver.
-    Native = 4,
-}
+const LINK_DETACH: libc::c_int = 34;
+/// `BPF_XDP` with `XDP_FLAGS_DRV_MODE`, and `BPF_TCX_INGRESS` with `BPF_F_BEFORE`, which puts the program before all others.
+const NATIVE_XDP: (u32, u32) = (37, 4);
+const FIRST_ON_TCX: (u32, u32) = (46, 1 << 3);
+/// `BPF_LINK_TYPE_XDP`.
+const LINK_TYPE_XDP: u32 = 6;
 
 /// The attachment of a program to an interface.
 #[derive(Debug)]
@@ -45,28 +37,6 @@ struct UpdateAttr {
     old_program: u32,
 }
 
-#[repr(C)]
-struct InfoAttr {
-    fd: u32,
-    length: u32,
-    info: u64,
-}
-
-/// `struct bpf_link_info` of an XDP program.
-#[repr(C)]
-#[derive(Default)]
-struct Info {
-    kind: u32,
-    id: u32,
-    program: u32,
-    pad: u32,
-    /// 0 if the interface is gone or the link was detached.
-    interface: u32,
-    rest: [u32; 11],
-}
-
-const _: () = assert!(offset_of!(Info, interface) == 16);
-
 impl From<Link> for OwnedFd {
     fn from(link: Link) -> Self {
         link.0
@@ -79,16 +49,18 @@ fn number(fd: BorrowedFd<'_>) -> u32 {
 
 impl Link {
     /// Attaches a program to an interface of the calling thread's namespace.
-    pub(crate) fn create(program: BorrowedFd<'_>, interface: u32, mode: Mode) -> io::Result<Self> {
-        let program = number(program);
-        let mut attribute =
-            CreateAttr { program, interface, attach_type: ATTACH_TYPE_XDP, flags: mode as u32 };
-        open(LINK_CREATE, &mut attribute).map(Self)
+    pub(crate) fn create(program: BorrowedFd<'_>, interface: u32, hook: Hook) -> io::Result<Self> {
+        let (attach_type, flags) = match hook {
+            Hook::Xdp => NATIVE_XDP,
+            Hook::Tc => FIRST_ON_TCX,
+        };
+        open(LINK_CREATE, &mut CreateAttr { program: number(program), interface, attach_type, flags })
+            .map(Self)
     }
 
     /// Opens a pinned link.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        open_pin(&CString::new(path.as_os_str().as_bytes())?).map(Self)
+        open_path(path).map(Self)
     }
 
     /// Replaces the attached program atomically.
@@ -98,17 +70,22 @@ impl Link {
         bpf(LINK_UPDATE, &mut UpdateAttr { link, program, flags: 0, old_program: 0 })
     }
 
-    /// Pins the link, so that it outlives the process.
-    pub(crate) fn pin(&self, path: &Path) -> io::Result<()> {
-        pin(&self.0, &CString::new(path.as_os_str().as_bytes())?)
+    /// Detaches the program at once. Closing the last descriptor does that only some time later.
+    pub(crate) fn detach(&self) -> io::Result<()> {
+        bpf(LINK_DETACH, &mut [self.0.as_raw_fd()])
     }
 
-    /// Returns the interface's index, or `None` if the interface is gone or the program was detached.
-    pub(crate) fn interface(&self) -> io::Result<Option<u32>> {
-        let mut info = Info::default();
-        let fd = self.0.as_raw_fd().cast_unsigned();
-        let length = size_of::<Info>() as u32;
-        bpf(INFO, &mut InfoAttr { fd, length, info: (&raw mut info) as usize as u64 })?;
-        Ok((info.interface != 0).then_some(info.interface))
+    /// The descriptor, for pinning.
+    pub(crate) const fn fd(&self) -> &OwnedFd {
+        &self.0
+    }
+
+    /// Returns the link's hook if it is attached to the interface with this index.
+    pub(crate) fn hook_on(&self, interface: u32) -> Option<Hook> {
+        let mut info = [0_u32; 6];
+        read_info(&self.0, &mut info).ok()?;
+        // `struct bpf_link_info`. The interface is 0 if it is gone or the link was detached.
+        let [kind, _id, _program, _padding, attached_to, _] = info;
+        (attached_to == interface).then_some(if kind == LINK_TYPE_XDP { Hook::Xdp } else { Hook::Tc })
     }
 }

@@ -32,8 +32,8 @@ struct TestAttr {
     pad: u32,
 }
 
-/// Runs the program on `bytes`, and returns its result and the modified bytes. Without a `context` (`struct xdp_md`),
-/// the ingress interface is the loopback.
+/// Runs the program on `bytes`, and returns its result and the modified bytes. Without a `context` (`struct xdp_md` or
+/// `struct __sk_buff`), the ingress interface is the loopback.
 pub(crate) fn run(
     program: BorrowedFd<'_>,
     bytes: &[u8],

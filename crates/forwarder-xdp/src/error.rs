@@ -4,27 +4,29 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use crate::Hook;
+
 /// An error from [`XdpForwarder::start`](crate::XdpForwarder::start). Previously pinned programs are unchanged and keep
 /// forwarding.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The process may not use `bpf(2)`. Run it as root, or with both capabilities.
+    /// The process may not use `bpf(2)`. Run it as root, or with these capabilities.
     #[error(
-        "no permission for XDP: the process needs CAP_BPF and CAP_NET_ADMIN (run it as root or grant both): {0}"
+        "no permission for tc and XDP: the process needs CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN (run it as root or grant them): {0}"
     )]
     Permission(String),
     /// The configuration names no interface.
     #[error("interfaces: at least one interface is required")]
     NoInterfaces,
     /// There are more interfaces than the program has room for MAC addresses.
-    #[error("interfaces: {0} are configured, but XDP supports at most {max}", max = crate::abi::MAX_MACS)]
+    #[error("interfaces: {0} are configured, but tc and XDP support at most {max}", max = crate::abi::MAX_MACS)]
     TooManyInterfaces(usize),
     /// There is no interface of that name.
     #[error("interfaces: there is no interface {0}")]
     NoInterface(String),
     /// Another XDP program is attached, and Phalanx never replaces a foreign one. Detach it
     /// (`ip link set NAME xdp off`, or `phalanx detach` if a dead daemon with another configuration left it), or use
-    /// the rawsock forwarder.
+    /// another forwarder.
     #[error(
         "interfaces: {name} already has another XDP program: {other}; detach it or use another interface"
     )]
@@ -34,8 +36,11 @@ pub enum StartError {
         /// The attached program's name and id, if they are known.
         other: String,
     },
-    /// The interface does not accept the program, even in generic mode.
-    #[error("interfaces: cannot attach the XDP program to {name}: {source}")]
+    /// The interface's frames have no Ethernet header.
+    #[error("interfaces: {0} is not an Ethernet interface")]
+    NotEthernet(String),
+    /// The interface accepts the program at neither hook.
+    #[error("interfaces: cannot attach the tc program to {name}: {source}")]
     Attach {
         /// The interface.
         name: String,
@@ -57,7 +62,7 @@ pub enum StartError {
     },
     /// The limit on open files is too low. Nothing was changed.
     #[error(
-        "the limit on open files is {limit}, but XDP needs {needed}; raise it (`ulimit -n 1024`, or `LimitNOFILE=` in the systemd unit)"
+        "the limit on open files is {limit}, but tc and XDP need {needed}; raise it (`ulimit -n 1024`, or `LimitNOFILE=` in the systemd unit)"
     )]
     OpenFiles {
         /// The current limit.
@@ -66,7 +71,7 @@ pub enum StartError {
         needed: u64,
     },
     /// The object cannot be read or is incomplete. It is damaged or belongs to another version.
-    #[error("cannot load the XDP object {path}: {message}")]
+    #[error("cannot load the BPF object {path}: {message}")]
     Object {
         /// The object's path.
         path: String,
@@ -75,18 +80,21 @@ pub enum StartError {
     },
     /// The kernel did not load one of the programs.
     #[error(
-        "Linux {kernel} refused the XDP program {program}: {cause}; forwarder.kind = \"rawsock\" works without it"
+        "Linux {kernel} refused the {} program {program}: {cause}; forwarder.kind = \"rawsock\" works without it",
+        hook.label()
     )]
     Refused {
+        /// The hook that the program is for.
+        hook: Hook,
         /// The program's name.
-        program: &'static str,
+        program: String,
         /// The running kernel's release.
         kernel: String,
         /// The cause, with the verifier's objection if it made one.
         cause: String,
     },
     /// The kernel lacks something that the program needs.
-    #[error("Linux {kernel} is too old for XDP: it lacks {feature} (added in Linux {since})")]
+    #[error("Linux {kernel} is too old for tc and XDP: it lacks {feature} (added in Linux {since})")]
     Kernel {
         /// The running kernel's release.
         kernel: String,

@@ -139,7 +139,7 @@ impl FlowTable for XdpForwarder {
         if let Some(ahead_ms) = self.engine.follow_timestamp(created_at)
             && let Err(error) = lock(&self.writer).set_ahead(&self.maps, ahead_ms)
         {
-            tracing::warn!(%error, "cannot advance the XDP program's clock to match peers; new flows get local timestamps");
+            tracing::warn!(%error, "cannot advance the BPF program's clock to match peers; new flows get local timestamps");
         }
     }
 
@@ -206,7 +206,7 @@ impl FlowTable for XdpForwarder {
             }
             self.caching.store(true, Ordering::Relaxed);
             if let Err(error) = self.write() {
-                tracing::error!(%error, "cannot enable the flow cache in the XDP program");
+                tracing::error!(%error, "cannot enable the flow cache in the BPF program");
                 self.caching.store(false, Ordering::Relaxed);
                 return;
             }

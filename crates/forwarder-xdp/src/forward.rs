@@ -7,15 +7,15 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberId, MemberSlot, Requester};
 use phalanx_forwarder::engine::FlowSnapshot;
 use phalanx_forwarder::{
-    Counters, Draft, Drop as Reason, Forwarder, InstallError, InterfaceFault, NextHops, Plan, SendError,
-    SlowInterface, Totals, rewrite,
+    Counters, Draft, Drop as Reason, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops, Plan,
+    SendError, SlowInterface, Totals, rewrite,
 };
 
 use crate::abi;
 use crate::event_ring::kind_of;
 use crate::map_syscalls::Map;
 use crate::maps::{Kind, now_ms};
-use crate::{XdpForwarder, check_limits, lock, nat_replies, read};
+use crate::{Hook, XdpForwarder, check_limits, lock, nat_replies, read};
 
 impl XdpForwarder {
     /// Queries on which interfaces the program can transmit. Returns true if the answer has changed.
@@ -47,7 +47,7 @@ impl Forwarder for XdpForwarder {
         if plan.members.len() > abi::MAX_MEMBERS as usize {
             return Err(InstallError::Inconsistent(format!("more than {} members", abi::MAX_MEMBERS)));
         }
-        check_limits(&plan)?;
+        check_limits(self.hook, &plan)?;
         if plan.services.len() > self.engine.plan().plan.services.len()
             || !self.installed.load(Ordering::Relaxed)
         {
@@ -83,12 +83,17 @@ impl Forwarder for XdpForwarder {
             self.rewrite_plan();
         }
         let mut faults = lock(&self.attached).as_mut().map_or_else(Vec::new, |attached| {
-            let faults = attached.interfaces.follow();
+            let faults = attached.follow_interfaces();
             attached.renew_pins();
             faults
         });
         if self.refresh_egresses() && installed {
             self.rewrite_plan();
+        }
+        if let Some(routes) = &self.client_routes
+            && let Err(error) = lock(routes).update(&self.engine.plan().plan, &self.interfaces)
+        {
+            tracing::debug!(%error, "cannot copy the host's routes; the previous ones stay in force");
         }
         for overflowing in lock(&self.links).overflowing() {
             if faults.iter().all(|known| known.interface != overflowing.interface) {
@@ -98,13 +103,35 @@ impl Forwarder for XdpForwarder {
         faults
     }
 
+    fn hooks(&self) -> Vec<(String, ForwarderKind)> {
+        lock(&self.egresses).hooks.iter().map(|(name, hook)| (name.clone(), hook.kind())).collect()
+    }
+
     fn slow_interfaces(&self) -> Vec<SlowInterface> {
-        let (egresses, next_hops) = (lock(&self.egresses).clone(), self.engine.next_hops());
-        let mut slow = nat_replies::slow_interfaces(&self.engine.plan().plan, &next_hops, &lock(&self.links));
+        let egresses = lock(&self.egresses).clone();
+        let next_hops = self.engine.next_hops();
+        let has_routes = |interface: &str, version| {
+            egresses.hook(interface) == Some(Hook::Tc)
+                && self.client_routes.as_ref().is_some_and(|routes| lock(routes).are_routed(version))
+        };
+        let plan = self.engine.plan();
+        let mut slow = nat_replies::slow_interfaces(&plan.plan, &next_hops, &lock(&self.links), has_routes);
         if let Some(attached) = lock(&self.attached).as_mut() {
-            slow.extend(attached.interfaces.slow(&egresses, &next_hops));
+            slow.extend(egresses.slow(&mut attached.interfaces.netlink, &next_hops));
         }
         slow
+    }
+
+    /// Only the tc hook looks at a frame's source.
+    fn set_peer_macs(&self, peer_macs: &[[u8; 6]]) -> bool {
+        let Some(map) = &self.peer_macs else { return peer_macs.is_empty() };
+        // A restarted daemon does not know all members' addresses yet.
+        let only_add = now_ms() < self.adopted_hops.until_ms;
+        if let Err(error) = lock(map).write(peer_macs, only_add) {
+            tracing::debug!(%error, "cannot write the members' MAC addresses");
+            return peer_macs.is_empty();
+        }
+        peer_macs.is_empty() || !lock(&self.egresses).has_xdp()
     }
 
     fn renew_lease(&self, term: Duration) {
@@ -118,7 +145,7 @@ impl Forwarder for XdpForwarder {
     fn set_syn_flood_rate(&self, per_second: u32) {
         lock(&self.filter_builder).stop();
         if let Err(error) = self.maps.syn_meter.put(&0, &SynMeter::new(per_second)) {
-            tracing::error!(%error, "cannot set the SYN flood rate in the XDP program; the previous rate stays in force");
+            tracing::error!(%error, "cannot set the SYN flood rate in the BPF program; the previous rate stays in force");
         }
     }
 
@@ -126,7 +153,7 @@ impl Forwarder for XdpForwarder {
         if let Err(error) =
             self.maps.replicate_after.put(&0, &u32::try_from(age.as_millis()).unwrap_or(u32::MAX))
         {
-            tracing::error!(%error, "cannot set replicate_after in the XDP program; the previous value stays in force");
+            tracing::error!(%error, "cannot set replicate_after in the BPF program; the previous value stays in force");
         }
     }
 
@@ -254,6 +281,6 @@ impl Forwarder for XdpForwarder {
 fn extend(until: &Map<u32, u64>, term: Duration) {
     let until_ms = if term.is_zero() { 0 } else { now_ms() + term.as_millis() as u64 };
     if let Err(error) = until.put(&0, &until_ms) {
-        tracing::error!(%error, "cannot renew the lease in the XDP program");
+        tracing::error!(%error, "cannot renew the lease in the BPF program");
     }
 }

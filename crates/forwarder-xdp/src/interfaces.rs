@@ -1,4 +1,4 @@
-//! The MAC addresses and MTUs of the receiving interfaces.
+//! The MAC addresses of the receiving interfaces.
 
 use std::net::IpAddr;
 
@@ -23,7 +23,6 @@ struct Interface {
     mac: Option<[u8; 6]>,
     /// The MAC addresses of the ports of `balance-alb` bonds. See [`port_macs`].
     port_macs: Vec<[u8; 6]>,
-    mtu: u32,
 }
 
 impl Interfaces {
@@ -82,11 +81,6 @@ impl Interfaces {
         self.all.iter().find(|link| link.index == index).map(|link| link.name.as_str())
     }
 
-    /// Returns the smallest MTU.
-    pub(crate) fn least_mtu(&self) -> u16 {
-        self.all.iter().filter_map(|link| u16::try_from(link.mtu).ok()).min().unwrap_or(u16::MAX)
-    }
-
     /// Has the kernel verify a stale neighbour entry, as it would if it sent a packet there itself.
     pub(crate) fn verify_neighbour(&mut self, index: u32, address: IpAddr) -> phalanx_netlink::Result<()> {
         match self.netlink.neighbour(index, address)? {
@@ -94,25 +88,12 @@ impl Interfaces {
             _ => Ok(()),
         }
     }
-
-    /// Returns the MTU of a receiving interface, or `None` for any other interface.
-    pub(crate) fn mtu(&self, index: u32) -> Option<usize> {
-        self.all.iter().find(|link| link.index == index).map(|link| link.mtu as usize)
-    }
 }
 
 fn read(netlink: &mut Netlink, name: &str) -> phalanx_netlink::Result<Interface> {
     let link = netlink.link(name)?;
-    // Neither a NIC nor a veth has a bond below it, and listing all links is slow on hosts with many containers.
-    let is_stacked = link.kind.as_deref().is_some_and(|kind| kind != "veth");
-    let port_macs = if is_stacked { port_macs(&netlink.links()?, link.index) } else { Vec::new() };
-    Ok(Interface {
-        name: name.to_owned(),
-        index: link.index,
-        mac: link.mac.map(|mac| mac.0),
-        port_macs,
-        mtu: link.mtu,
-    })
+    let port_macs = port_macs(&netlink.stack_candidates(&link)?, link.index);
+    Ok(Interface { name: name.to_owned(), index: link.index, mac: link.mac.map(|mac| mac.0), port_macs })
 }
 
 /// The MAC addresses of the ports of each `balance-alb` bond at or below the interface `index`. Such a bond rewrites ARP replies to
@@ -141,7 +122,7 @@ fn overflowing(links: &[Interface]) -> Vec<InterfaceFault> {
     let left_out = all.get(MAX_MACS..).unwrap_or_default();
     let affected = links.iter().filter(|link| link.port_macs.iter().any(|mac| left_out.contains(mac)));
     let why = format!(
-        "the interfaces and the ports of their balance-alb bonds have {} MAC addresses, and XDP accepts {MAX_MACS}; \
+        "the interfaces and the ports of their balance-alb bonds have {} MAC addresses, and the BPF program accepts {MAX_MACS}; \
          use fewer ports, another bond mode, or forwarder.kind = \"rawsock\"",
         all.len()
     );
@@ -156,7 +137,7 @@ mod tests {
 
     fn link(name: &str, own: u8, ports: impl IntoIterator<Item = u8>) -> Interface {
         let port_macs = ports.into_iter().map(|port| [port; 6]).collect();
-        Interface { name: name.to_owned(), index: own.into(), mac: Some([own; 6]), port_macs, mtu: 1500 }
+        Interface { name: name.to_owned(), index: own.into(), mac: Some([own; 6]), port_macs }
     }
 
     #[test]

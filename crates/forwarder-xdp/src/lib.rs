@@ -1,4 +1,4 @@
-//! The XDP forwarder: the whole packet decision runs in the kernel, for IPv4 and IPv6.
+//! The kernel forwarder: the whole packet decision runs in a BPF program, for IPv4 and IPv6. Its [`Hook`] is XDP or tc.
 //!
 //! ```text
 //!  daemon ── install, next hops ──► Writer ──► maps: two plans, one of them active ───┐
@@ -21,6 +21,8 @@ pub mod backend_stats;
 mod bpf_link;
 mod bpf_prog_test_run;
 mod checkpoint;
+mod client_routes;
+mod egresses;
 mod error;
 mod event_ring;
 mod expiry_scan;
@@ -41,14 +43,16 @@ mod mirror;
 mod nat_replies;
 pub mod object;
 mod pass_all_program;
+mod peer_macs;
 mod pick_lists;
 mod pins;
 mod port_ranges;
 mod prefixes;
+mod programs;
 mod punted_packets;
+mod receive_offloads;
 mod reinject;
 mod running;
-mod segmentation_offload;
 mod sender;
 mod slot_preparation;
 mod slot_table;
@@ -56,6 +60,7 @@ mod slot_table_swap;
 mod snapshot;
 mod source_filter;
 mod source_index;
+mod tc_filter;
 mod traffic_stats;
 mod tuple_filter;
 pub mod tuple_filter_layout;
@@ -63,7 +68,7 @@ mod writer;
 
 use std::io;
 use std::net::{IpAddr, Shutdown};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -73,13 +78,14 @@ use std::thread::JoinHandle;
 use phalanx_flow::decide::DropReason;
 use phalanx_flow::{BackendId, FlowEntry, FlowKey};
 use phalanx_forwarder::engine::{CompiledPlan, Engine, TableLimits};
-use phalanx_forwarder::{Drop as Reason, ForwarderKind, InstallError, NextHops, Plan};
+use phalanx_forwarder::{Drop as Reason, InstallError, NextHops, Plan};
 use phalanx_netlink::{FrameSender, RoutedSender, tunnel_socket};
 
 use abi::drops;
-use attach::Egresses;
 pub use attached_program::program_id as attached_program;
 use bpf_prog_test_run::run;
+use client_routes::ClientRoutes;
+use egresses::Egresses;
 pub use error::StartError;
 use event_ring::Events;
 use expiry_scan::Scan;
@@ -87,11 +93,14 @@ use flow_tables::AnyFlows;
 use interfaces::Interfaces;
 use maps::{Kind, Maps, now_ms};
 pub use pass_all_program::attach_pass;
-pub use pins::{default_pin_directory, detach, pinned_entries};
+use peer_macs::PeerMacs;
+pub use pins::{detach, mount_bpf_file_system, pinned_entries, usual_pin_directory};
+pub use programs::Hook;
 use reinject::Reinjector;
 use sender::Sender;
 use slot_table::SlotTable;
-use slot_table_swap::Relinker;
+use slot_table_swap::StageLoader;
+pub use tc_filter::remove_filters;
 use tuple_filter::FilterBuilder;
 use writer::{HostState, Names, Writer};
 
@@ -114,6 +123,8 @@ const _: () = assert!(
 /// The settings that an [`XdpForwarder`] needs before its first forwarding plan.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// Where the programs run. An interface that cannot use XDP gets tc.
+    pub hook: Hook,
     /// The interfaces to receive on. The forwarder sends on whichever interfaces the next hops name.
     pub interfaces: Vec<String>,
     /// The sizes of the flow tables, which are fixed at startup.
@@ -138,6 +149,11 @@ pub struct XdpForwarder {
     filter_builder: Mutex<FilterBuilder>,
     links: Arc<Mutex<Interfaces>>,
     egresses: Mutex<Egresses>,
+    hook: Hook,
+    /// These two are `None` if the object has no tc programs.
+    peer_macs: Option<Mutex<PeerMacs>>,
+    client_routes: Option<Mutex<ClientRoutes>>,
+    interfaces: Vec<String>,
     frames: Arc<FrameSender>,
     to_clients: Mutex<RoutedSender>,
     /// True once this or an earlier process has put anything into the flow cache. Until then the program skips the
@@ -205,7 +221,7 @@ impl XdpForwarder {
         if config.interfaces.len() > abi::MAX_MACS {
             return Err(StartError::TooManyInterfaces(config.interfaces.len()));
         }
-        check_limits(&plan)?;
+        check_limits(config.hook, &plan)?;
         fd_limit::ensure_fd_limit()?;
         let least = if config.pins.is_some() { 0 } else { slot_table::UNPINNED_SERVICES };
         let slot_blocks = slot_table::blocks_for(plan.services.len().max(least));
@@ -231,12 +247,21 @@ impl XdpForwarder {
         lock: Option<pins::Lock>,
     ) -> Result<Self, StartError> {
         let mut loaded = object::load(config, room, lock)?;
-        let relinker = config.pins.as_deref().map(|pins| Relinker::new(&loaded, pins));
-        let slots = SlotTable::open(&loaded.ebpf)
-            .map_err(|error| StartError::system("open the slot table", error))?;
+        let unopened = |error| StartError::system("open the BPF maps", error);
+        let loader = config.pins.as_deref().map(|pins| StageLoader::new(&loaded, pins));
+        let loader = loader.transpose().map_err(unopened)?;
+        let ebpf = &mut loaded.programs.ebpf;
+        let slots =
+            SlotTable::open(ebpf).map_err(|error| StartError::system("open the slot table", error))?;
         let seed = engine.plan().plan.seed;
-        let maps =
-            Maps::open(&loaded.ebpf, seed).map_err(|error| StartError::system("open the BPF maps", error))?;
+        let maps = Maps::open(ebpf, seed).map_err(unopened)?;
+        let peer_macs = PeerMacs::open(ebpf).map_err(unopened)?;
+        let mut client_routes = ClientRoutes::open(ebpf).map_err(unopened)?;
+        if let Some(routes) = &mut client_routes {
+            routes
+                .update(&engine.plan().plan, &config.interfaces)
+                .map_err(|error| StartError::system("copy the host's routes", error))?;
+        }
         let checkpoint = match &config.pins {
             Some(pins) => Some(
                 checkpoint::Checkpoint::open(&pins::tables(pins))
@@ -280,11 +305,10 @@ impl XdpForwarder {
             };
             writer.write(&maps, &mut names, &engine.plan(), &engine.next_hops(), host)?;
         }
-        let events = maps::ring(&mut loaded.ebpf, "EVENTS")
+        let events = maps::ring(ebpf, "EVENTS")
             .map_err(|error| StartError::system("open the event ring buffer", error))?;
         let mut punts = |name| {
-            maps::ring(&mut loaded.ebpf, name)
-                .map_err(|error| StartError::system("open the punt ring buffers", error))
+            maps::ring(ebpf, name).map_err(|error| StartError::system("open the punt ring buffers", error))
         };
         let rings = [punts("PUNTS")?, punts("LARGE_PUNTS")?];
         let (address, port) = (config.data_address, engine.plan().plan.handoff.port);
@@ -294,7 +318,7 @@ impl XdpForwarder {
             source,
         })?;
         let has_adopted_maps = loaded.adopted;
-        let mut attached = running::attach(config, loaded, relinker)?;
+        let mut attached = running::attach(config, port, loaded, loader)?;
         maps.writes.set_attached();
         if has_adopted_maps {
             maps.count_adopted_flows();
@@ -310,7 +334,8 @@ impl XdpForwarder {
         let frames = Arc::new(frames);
         let to_clients =
             RoutedSender::open().map_err(|error| StartError::system("open raw sockets", error))?.into();
-        let entry = entry(&attached).map_err(|error| StartError::system("open the XDP program", error))?;
+        let entry =
+            attached.entry.try_clone().map_err(|error| StartError::system("open the BPF program", error))?;
         let worker = punted_packets::Worker {
             rings,
             hand_offs,
@@ -336,6 +361,10 @@ impl XdpForwarder {
             filter_builder: Mutex::default(),
             links,
             egresses: Mutex::new(egresses),
+            hook: config.hook,
+            peer_macs: peer_macs.map(Mutex::new),
+            client_routes: client_routes.map(Mutex::new),
+            interfaces: config.interfaces.clone(),
             frames,
             to_clients,
             caching: AtomicBool::new(caching),
@@ -376,23 +405,23 @@ impl XdpForwarder {
         let _ = self.maps.half_open.each(visitor);
     }
 
-    /// Runs the attached program on `frame` through `BPF_PROG_TEST_RUN`, and returns the XDP action and the resulting
+    /// Runs the configured hook's program on `frame` through `BPF_PROG_TEST_RUN`, and returns its verdict and the resulting
     /// frame. `ingress` must be one of the forwarder's interfaces, in the calling thread's network namespace.
     pub fn test_run(&self, ingress: u32, frame: &[u8]) -> io::Result<(u32, Vec<u8>)> {
-        let program = match lock(&self.attached).as_ref() {
-            Some(attached) => entry(attached)?,
-            None => return Err(io::ErrorKind::NotConnected.into()),
+        let program = lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.entry.try_clone()?;
+        let context: &[u32] = match self.hook {
+            // `struct xdp_md`: data, data_end, data_meta, ingress_ifindex, rx_queue_index, egress_ifindex.
+            Hook::Xdp => &[0, frame.len() as u32, 0, ingress, 0, 0],
+            // `struct __sk_buff`, up to ingress_ifindex and ifindex.
+            Hook::Tc => &[0, 0, 0, 0, 0, 0, 0, 0, 0, ingress, ingress],
         };
-        // `struct xdp_md`: data, data_end, data_meta, ingress_ifindex, rx_queue_index, egress_ifindex.
-        let context = [0, frame.len() as u32, 0, ingress, 0, 0].map(u32::to_ne_bytes).concat();
+        let context: Vec<u8> = context.iter().flat_map(|field| field.to_ne_bytes()).collect();
         run(program.as_fd(), frame, Some(&context))
     }
 
-    /// Returns the attached program's id, by which other programs and tools can find it.
+    /// Returns the id of that program, by which other programs and tools can find it.
     pub fn program_id(&self) -> io::Result<u32> {
-        let attached = lock(&self.attached);
-        let Some(attached) = attached.as_ref() else { return Err(io::ErrorKind::NotConnected.into()) };
-        Ok(attached.program(abi::ENTRY)?.info().map_err(io::Error::other)?.id())
+        map_syscalls::program_id(&lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.entry)
     }
 
     /// Stops the forwarder, but leaves pinned programs attached and their maps intact.
@@ -412,7 +441,7 @@ impl XdpForwarder {
             // Closing alone would not suffice while a forked child has a copy of the descriptor.
             let _ = stop.shutdown(Shutdown::Both);
             if thread.join().is_err() {
-                tracing::error!("the thread that handles packets punted by XDP panicked");
+                tracing::error!("the thread that handles packets punted by the BPF program panicked");
             }
         }
         if let Some(attached) = lock(&self.attached).take() {
@@ -450,15 +479,10 @@ impl Drop for XdpForwarder {
     }
 }
 
-fn check_limits(plan: &Plan) -> Result<(), InstallError> {
+fn check_limits(hook: Hook, plan: &Plan) -> Result<(), InstallError> {
     const { assert!(phalanx_forwarder::MAX_XDP_BACKENDS == abi::MAX_BACKENDS as usize) };
-    ForwarderKind::Xdp.check_backends(plan.backends.iter().filter(|backend| !backend.is_vacant()).count())?;
-    ForwarderKind::Xdp.check_limits(plan.services.iter().map(|service| service.address))
-}
-
-/// Returns a new descriptor for the attached program.
-fn entry(attached: &running::Attached) -> io::Result<OwnedFd> {
-    attached.program(abi::ENTRY)?.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()
+    hook.kind().check_backends(plan.backends.iter().filter(|backend| !backend.is_vacant()).count())?;
+    hook.kind().check_limits(plan.services.iter().map(|service| service.address))
 }
 
 fn clear(maps: &Maps, kind: Kind, table: &dyn AnyFlows) {

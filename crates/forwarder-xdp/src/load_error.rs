@@ -5,7 +5,7 @@ use std::io;
 use aya::programs::ProgramError;
 use phalanx_netlink::kernel_release;
 
-use crate::StartError;
+use crate::{Hook, StartError};
 
 /// The lines of the verifier's log to quote. It states its objection last.
 const QUOTED_LINES: usize = 3;
@@ -14,7 +14,7 @@ const QUOTED_LINES: usize = 3;
 const STATISTICS: [&str; 3] = ["verification time", "stack depth", "processed "];
 
 /// The error for a program that did not load.
-pub(crate) fn refused(program: &'static str, error: &ProgramError) -> StartError {
+pub(crate) fn refused(hook: Hook, program: &str, error: &ProgramError) -> StartError {
     let cause = match error {
         ProgramError::LoadError { io_error, .. } if io_error.raw_os_error() == Some(libc::EPERM) => {
             return StartError::Permission(io_error.to_string());
@@ -22,7 +22,7 @@ pub(crate) fn refused(program: &'static str, error: &ProgramError) -> StartError
         ProgramError::LoadError { io_error, verifier_log } => cause(io_error, &verifier_log.to_string()),
         other => chain(other),
     };
-    StartError::Refused { program, kernel: kernel_release(), cause }
+    StartError::Refused { hook, program: program.to_owned(), kernel: kernel_release(), cause }
 }
 
 /// Formats an error with all its causes.

@@ -14,9 +14,9 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    Backend, BackendName, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header, HeaderExtension,
-    Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey, ServiceValue,
-    Written,
+    Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
+    HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey,
+    ServiceValue,
 };
 use crate::backend_stats::{BackendStats, Pair, RowStarts};
 
@@ -25,6 +25,7 @@ const MAP_CREATE: libc::c_int = 0;
 const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
 const MAP_BY_ID: libc::c_int = 14;
+const OBJ_INFO: libc::c_int = 15;
 /// `BPF_MAP_TYPE_HASH` and `BPF_MAP_TYPE_ARRAY`.
 pub(crate) const HASH: u32 = 1;
 pub(crate) const ARRAY: u32 = 2;
@@ -53,8 +54,8 @@ pub(crate) unsafe trait Plain: Copy {}
 unsafe impl Plain for u32 {}
 // SAFETY: an integer has no padding and is valid for any bit pattern.
 unsafe impl Plain for u64 {}
-// SAFETY: an array of integers has no padding and is valid for any bit pattern.
-unsafe impl Plain for Written {}
+// SAFETY: an array of such elements has no padding and is valid for any bit pattern.
+unsafe impl<T: Plain, const N: usize> Plain for [T; N] {}
 // SAFETY: this is a `#[repr(C)]` struct of three words.
 unsafe impl Plain for SynMeter<u64> {}
 
@@ -67,7 +68,7 @@ macro_rules! plain {
     };
 }
 plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats Pair);
-plain!(FrontReply HeaderExtension Hop Picks Prefix ReplySource SourceKey SourcePool);
+plain!(ClientRoute FrontReply HeaderExtension Hop Picks Prefix ReplySource SourceKey SourcePool);
 
 #[repr(C)]
 #[derive(Default)]
@@ -140,6 +141,29 @@ pub(crate) fn open_pin(path: &CStr) -> io::Result<OwnedFd> {
 pub(crate) fn pin(fd: &OwnedFd, path: &CStr) -> io::Result<()> {
     let fd = fd.as_raw_fd().cast_unsigned();
     bpf(OBJ_PIN, &mut ObjectAttr { path: address(path.as_ptr()), fd, flags: 0 })
+}
+
+/// Reads the kernel's description of a program or link into `info`, which may be the beginning of its structure.
+pub(crate) fn read_info<T: Plain>(fd: &OwnedFd, info: &mut T) -> io::Result<()> {
+    #[repr(C)]
+    struct InfoAttr {
+        fd: u32,
+        length: u32,
+        info: u64,
+    }
+    let fd = fd.as_raw_fd().cast_unsigned();
+    bpf(
+        OBJ_INFO,
+        &mut InfoAttr { fd, length: size_of::<T>() as u32, info: address(std::ptr::from_mut(info)) },
+    )
+}
+
+/// Returns a program's id.
+pub(crate) fn program_id(program: &OwnedFd) -> io::Result<u32> {
+    // `struct bpf_prog_info` begins with the type and the id.
+    let mut info = [0_u32; 2];
+    read_info(program, &mut info)?;
+    Ok(info[1])
 }
 
 /// Pins the map with this id.

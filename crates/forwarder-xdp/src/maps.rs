@@ -18,7 +18,7 @@ use crate::abi::{
 use crate::apply::Apply;
 use crate::flow_tables::{AnyFlows, Flows, Writes};
 use crate::half_open_table::HalfOpen;
-use crate::map_syscalls::{Map, data};
+use crate::map_syscalls::{Map, Plain, data};
 use crate::traffic_stats::TrafficStats;
 use crate::tuple_filter::TupleFilter;
 
@@ -52,7 +52,7 @@ pub(crate) const PINNED_MAPS: [&str; 19] = [
 
 /// The pinned maps that earlier releases lack. They start empty then, and no forwarding plan of such a release refers to
 /// them.
-pub(crate) const ADDED_MAPS: [&str; 8] = [
+pub(crate) const ADDED_MAPS: [&str; 9] = [
     "EXTENSIONS",
     "PORT_RANGES",
     "SOURCES",
@@ -61,7 +61,13 @@ pub(crate) const ADDED_MAPS: [&str; 8] = [
     "OWN_ADDRESSES",
     "SOURCE_POOLS",
     "SOURCE_INDEX",
+    "PEER_MACS",
 ];
+
+/// Opens a map that only the tc programs read. The object of an earlier release lacks it.
+pub(crate) fn optional<K: Plain, V: Plain>(ebpf: &Ebpf, name: &str) -> io::Result<Option<Map<K, V>>> {
+    ebpf.map(name).map(|map| Map::new(data(map)?)).transpose()
+}
 
 /// Returns the names of all pinned maps.
 pub(crate) fn pinned_maps() -> impl Iterator<Item = &'static str> {

@@ -7,6 +7,7 @@ use phalanx_flow::key::octets;
 use phalanx_forwarder::{NatReply, NextHops, Plan, PlanService, ServiceKey, ServiceSettings, SlowInterface};
 
 use crate::abi::{FRONT_REPLY_ENTRIES, FrontReply, Prefix, ReplySource, exempt, front_reply_index};
+use crate::client_routes::{forwarding_setting, is_forwarding_off};
 use crate::interfaces::Interfaces;
 use crate::maps::Maps;
 use crate::mirror::{ArrayMirror, TrieMirror};
@@ -79,18 +80,23 @@ impl NatReplies {
 }
 
 /// Returns the interfaces of NAT backends on which IP forwarding is off. FIB lookups fail there (`bpf_ipv4_fib_lookup` in
-/// net/core/filter.c), so the program punts every reply.
-pub(crate) fn slow_interfaces(plan: &Plan, next_hops: &NextHops, links: &Interfaces) -> Vec<SlowInterface> {
+/// net/core/filter.c), so the program punts every reply, unless `has_routes` for the interface and the IP version.
+pub(crate) fn slow_interfaces(
+    plan: &Plan,
+    next_hops: &NextHops,
+    links: &Interfaces,
+    has_routes: impl Fn(&str, u8) -> bool,
+) -> Vec<SlowInterface> {
     let backends = plan.backends.iter().zip(&next_hops.backends);
     let used: BTreeSet<(&str, u8)> = backends
         .filter(|(backend, _)| backend.id.is_translated())
         .filter_map(|(backend, hop)| Some((links.name(hop.as_ref()?.interface)?, backend.id.family)))
         .collect();
     let slow = used.into_iter().filter_map(|(name, family)| {
-        let setting = format!("net/ipv{family}/conf/{name}/forwarding");
-        let is_off = std::fs::read_to_string(format!("/proc/sys/{setting}")).ok()?.trim() == "0";
+        let setting = forwarding_setting(name, family);
+        let is_off = !has_routes(name, family) && is_forwarding_off(name, family);
         let why = format!(
-            "XDP cannot route NAT replies that arrive on {name}, because IPv{family} forwarding is off; the daemon sends them instead, which is several times slower; turn it on (sysctl {setting}=1)"
+            "the BPF program cannot route NAT replies that arrive on {name}, because IPv{family} forwarding is off; the daemon sends them instead, which is several times slower; turn it on (sysctl {setting}=1)"
         );
         is_off.then(|| SlowInterface { interface: name.to_owned(), why })
     });

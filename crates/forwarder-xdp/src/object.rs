@@ -5,19 +5,19 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use aya::maps::{MapData, ProgramArray};
-use aya::programs::{ProgramError, ProgramType, Xdp};
+use aya::programs::{ProgramError, ProgramType};
 use aya::sys::{BpfHelper, is_helper_supported};
-use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
+use aya::{EbpfLoader, VerifierLogLevel};
 use phalanx_flow::microflow_cache;
 use phalanx_flow::siphash::siphash;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_netlink::kernel_release;
 
-use crate::abi::{APPLY, BLOCK_WORDS, ENTRY, STAGES};
+use crate::abi::{APPLY, BLOCK_WORDS};
 use crate::half_open_set::SET_FLOWS;
-use crate::load_error::{chain, refused};
+use crate::load_error::chain;
 use crate::maps::pinned_maps;
+use crate::programs::{self, Hook, Programs};
 use crate::{Config, StartError, pins, slot_table, tuple_filter};
 
 /// The little-endian object file that `cargo xtask ebpf build` produces.
@@ -84,11 +84,9 @@ fn add_sources(directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
 
 /// The programs and maps after loading, before they are attached.
 pub(crate) struct Loaded {
-    pub(crate) ebpf: Ebpf,
+    pub(crate) programs: Programs,
     /// The object file that they came from.
     pub(crate) bytes: Cow<'static, [u8]>,
-    /// The tail call table. The kernel clears it when its last descriptor or pin goes away.
-    pub(crate) stages: ProgramArray<MapData>,
     /// The maps were pinned by an earlier process.
     pub(crate) adopted: bool,
     /// The lock on the pin directory.
@@ -197,11 +195,13 @@ pub(crate) fn load(
         }
     }
     if let Some(pins) = &config.pins {
-        let path = pins::new_stages(pins);
-        let _ = std::fs::remove_file(&path);
-        loader.map_pin_path("STAGES", path);
+        for hook in Hook::ALL {
+            let path = pins::new_stages(pins, hook);
+            let _ = std::fs::remove_file(&path);
+            loader.map_pin_path(hook.table(), path);
+        }
     }
-    let mut ebpf = loader.load(&bytes).map_err(|error| {
+    let ebpf = loader.load(&bytes).map_err(|error| {
         let message = chain(&error);
         if is_permission(&error) {
             StartError::Permission(message)
@@ -209,36 +209,11 @@ pub(crate) fn load(
             StartError::Object { path: path.clone(), message }
         }
     })?;
-    let mut stages = match ebpf.take_map("STAGES").map(ProgramArray::try_from) {
-        Some(Ok(stages)) => stages,
-        _ => return Err(StartError::Object { path, message: "it has no tail call map STAGES".to_owned() }),
-    };
-    for (index, name) in (0_u32..).zip(STAGES) {
-        let program = program(&mut ebpf, name, &path)?;
-        load_program(program, name)?;
-        let fd = program.fd().map_err(|error| refused(name, &error))?;
-        stages
-            .set(index, fd, 0)
-            .map_err(|error| StartError::Object { path: path.clone(), message: chain(&error) })?;
-    }
-    for name in [ENTRY, APPLY] {
-        load_program(program(&mut ebpf, name, &path)?, name)?;
-    }
-    Ok(Loaded { ebpf, bytes, stages, adopted, lock })
-}
-
-fn program<'e>(ebpf: &'e mut Ebpf, name: &'static str, path: &str) -> Result<&'e mut Xdp, StartError> {
-    match ebpf.program_mut(name).map(TryInto::try_into) {
-        Some(Ok(program)) => Ok(program),
-        _ => Err(StartError::Object {
-            path: path.to_owned(),
-            message: format!("it has no XDP program {name}"),
-        }),
-    }
-}
-
-fn load_program(program: &mut Xdp, name: &'static str) -> Result<(), StartError> {
-    program.load().map_err(|error| refused(name, &error))
+    let mut programs = Programs::new(ebpf, path);
+    programs.entry(config.hook)?;
+    // This program is never attached, so its type does not depend on the hook.
+    programs::load(&mut programs.ebpf, &programs.path, Hook::Xdp, APPLY)?;
+    Ok(Loaded { programs, bytes, adopted, lock })
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 
-use crate::bpf_link::{Link, Mode};
+use crate::Hook;
+use crate::bpf_link::Link;
 use crate::map_syscalls::open as bpf;
 
 /// The `bpf(2)` command and program type (`include/uapi/linux/bpf.h`).
@@ -37,5 +38,5 @@ pub fn attach_pass(interface: u32) -> io::Result<OwnedFd> {
         ..ProgramAttr::default()
     };
     let program = bpf(PROG_LOAD, &mut program)?;
-    Link::create(program.as_fd(), interface, Mode::Native).map(OwnedFd::from)
+    Link::create(program.as_fd(), interface, Hook::Xdp).map(OwnedFd::from)
 }

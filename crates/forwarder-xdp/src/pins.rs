@@ -2,7 +2,9 @@
 //!
 //! ```text
 //!  PINS/link-eth0      the attachment; the kernel forwards for as long as it exists
-//!  PINS/stages         the tail call table of the attached programs
+//!  PINS/filter-eth0    instead of a link before Linux 6.6: the program of the clsact filter, by which that is found
+//!  PINS/stages         the tail call table of the XDP programs
+//!  PINS/stages-tc      that of the tc programs
 //!  PINS/v7/FLOWS4, …   the maps, by layout version
 //!  PINS/v7/NOTE        the daemon's checkpoint
 //! ```
@@ -10,38 +12,46 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use aya::maps::{MapData, MapInfo};
+use aya::programs::ProgramInfo;
 use rustix::fs::{FlockOperation, FsWord, flock, statfs};
 
 use crate::abi::{CpuCounters, VERSION};
+use crate::bpf_link::Link;
 use crate::maps::{CACHE, COUNTERS, PINNED_MAPS, pinned_maps};
 use crate::migration::{WIDE_SLOT_TABLE, migrate};
-use crate::{StartError, checkpoint, slot_table};
+use crate::{Hook, StartError, checkpoint, map_syscalls, slot_table, tc_filter};
 
 /// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
 const SERVICES: &str = "SERVICES";
+
+/// The beginnings of the names of attachments.
+const LINK: &str = "link-";
+const FILTER: &str = "filter-";
 
 /// The standard mount point of the BPF file system.
 const BPF_FS: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` (`include/uapi/linux/magic.h`).
 const BPF_FS_MAGIC: FsWord = 0xcafe_4a11;
 
-/// Returns a member's default pin directory below `/sys/fs/bpf`, and mounts the BPF file system if necessary. Returns
-/// `None` if it cannot be mounted.
-pub fn default_pin_directory(name: &str) -> Option<PathBuf> {
+/// Returns a member's default pin directory below `/sys/fs/bpf`.
+pub fn usual_pin_directory(name: &str) -> PathBuf {
+    Path::new(BPF_FS).join("phalanx").join(file_name(name))
+}
+
+/// Mounts the BPF file system at `/sys/fs/bpf` if necessary. Returns false if it cannot be mounted.
+pub fn mount_bpf_file_system() -> bool {
     let root = Path::new(BPF_FS);
     if !is_bpf_fs(root) {
         // SAFETY: the strings are NUL-terminated, and the data argument may be null.
-        let mounted = unsafe {
+        unsafe {
             libc::mount(c"bpf".as_ptr(), c"/sys/fs/bpf".as_ptr(), c"bpf".as_ptr(), 0, std::ptr::null())
         };
-        if mounted != 0 || !is_bpf_fs(root) {
-            return None;
-        }
     }
-    Some(root.join("phalanx").join(file_name(name)))
+    is_bpf_fs(root)
 }
 
 /// Replaces slashes and dots, which the BPF file system forbids in names (`bpf_lookup` in `kernel/bpf/inode.c`).
@@ -86,12 +96,15 @@ pub(crate) fn claim(pins: &Path) -> Result<(Lock, bool), StartError> {
     Ok((lock, linked))
 }
 
-/// Returns the paths of the pinned links.
+/// Returns the paths of the pinned links and filters.
 pub(crate) fn pinned_links(pins: &Path) -> io::Result<Vec<PathBuf>> {
     let mut links = Vec::new();
     for entry in std::fs::read_dir(pins)? {
         let path = entry?.path();
-        if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("link-")) {
+        if path
+            .file_name()
+            .is_some_and(|name| [LINK, FILTER].iter().any(|kind| name.to_string_lossy().starts_with(kind)))
+        {
             links.push(path);
         }
     }
@@ -99,7 +112,19 @@ pub(crate) fn pinned_links(pins: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 pub(crate) fn link_pin(pins: &Path, interface: &str) -> PathBuf {
-    pins.join(format!("link-{}", file_name(interface)))
+    pins.join(format!("{LINK}{}", file_name(interface)))
+}
+
+pub(crate) fn filter_pin(pins: &Path, interface: &str) -> PathBuf {
+    pins.join(format!("{FILTER}{}", file_name(interface)))
+}
+
+/// Pins an object, in place of any other at that path.
+pub(crate) fn replace(fd: &OwnedFd, pin: &Path) -> io::Result<()> {
+    let new = pin.with_file_name("new");
+    let _ = std::fs::remove_file(&new);
+    map_syscalls::pin_at(fd, &new)?;
+    std::fs::rename(new, pin)
 }
 
 /// Returns the directory for the maps of this layout version.
@@ -107,9 +132,19 @@ pub(crate) fn tables(pins: &Path) -> PathBuf {
     pins.join(format!("v{VERSION}"))
 }
 
-/// Returns the path at which the tail call table is pinned until its programs are attached.
-pub(crate) fn new_stages(pins: &Path) -> PathBuf {
-    pins.join("stages-new")
+/// Returns the path of a hook's tail call table.
+pub(crate) fn stages(pins: &Path, hook: Hook) -> PathBuf {
+    pins.join(match hook {
+        Hook::Xdp => "stages",
+        Hook::Tc => "stages-tc",
+    })
+}
+
+/// Returns the path at which that table is pinned until its programs are attached.
+pub(crate) fn new_stages(pins: &Path, hook: Hook) -> PathBuf {
+    let mut path = stages(pins, hook).into_os_string();
+    path.push("-new");
+    path.into()
 }
 
 /// Creates the directory, and returns true if it contains maps that can be adopted. Removes maps that cannot.
@@ -186,6 +221,11 @@ pub fn detach(pins: &Path) -> io::Result<bool> {
 pub(crate) fn remove(pins: &Path) -> io::Result<()> {
     // Remove the links first, so that no program is using the maps when they are removed.
     for link in pinned_links(pins)? {
+        if link.file_name().is_some_and(|name| name.to_string_lossy().starts_with(FILTER)) {
+            tc_filter::remove_program(ProgramInfo::from_pin(&link).map_err(io::Error::other)?.id());
+        } else if let Ok(link) = Link::open(&link) {
+            let _ = link.detach();
+        }
         std::fs::remove_file(link)?;
     }
     std::fs::remove_dir_all(pins)

@@ -1,9 +1,9 @@
-//! Handles the packets that the XDP program punts to user space: packets that exceed the MTU or whose TTL has expired,
+//! Handles the packets that the programs punt to user space: packets that exceed the MTU or whose TTL has expired,
 //! handed-off pings, fragments that arrived before the first one, and packets whose next hop is unresolved or
-//! unreachable with XDP. NAT adds ICMP errors, and packets with incomplete checksums.
+//! unreachable with XDP. NAT adds ICMP errors, and tc the merged packets that a tunnel cannot take.
 //!
 //! ```text
-//!  PUNTS, LARGE_PUNTS ──► PuntHandler ──► segment if merged ──► rewrite::carry_out ──► packet socket
+//!  PUNTS, LARGE_PUNTS ──► PuntHandler ──► rewrite::execute ──► segment if merged ──► packet socket
 //!                          └─► waits for a next hop, or for a first fragment ──► Reinjector
 //!  UDP socket: reassembled hand-offs ────────────────────────────────────────────►┘
 //! ```
@@ -12,7 +12,6 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use aya::maps::{MapData, RingBuf};
@@ -25,14 +24,13 @@ use phalanx_flow::{
 };
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame, WaitingFrames};
-use phalanx_forwarder::rewrite::{self, Scratch};
+use phalanx_forwarder::rewrite::{self, Merged, Offload, Punted, Scratch};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::abi::{PuntHeader, punt};
 use crate::interfaces::Interfaces;
 use crate::maps::{Maps, now_ms};
 use crate::reinject::Reinjector;
-use crate::segmentation_offload;
 use crate::sender::Sender;
 use crate::writer::Names;
 
@@ -46,7 +44,7 @@ const BATCH: usize = 256;
 const MAX_WAITING: usize = 256;
 const WAITING_MS: u64 = 1_000;
 
-/// The thread that carries out the decisions that the XDP program could not.
+/// The thread that carries out the decisions that the programs could not.
 pub(crate) struct Worker {
     /// `PUNTS` and `LARGE_PUNTS`.
     pub(crate) rings: [RingBuf<MapData>; 2],
@@ -242,7 +240,6 @@ impl PuntHandler {
 
     fn execute(&mut self, head: &PuntHeader, frame: &[u8]) {
         let ports = (head.has_ports != 0).then_some(head.ports);
-        let is_nat_reply = head.why == punt::NAT_REPLY;
         let mut key = FlowKey::NONE;
         let verdict = match head.why {
             punt::TO_CLIENT => {
@@ -281,38 +278,24 @@ impl PuntHandler {
             source: head.source,
             ..Decision::PASS
         };
+        let link = link(head);
+        let merged = match head.sizes.segment_size() {
+            0 => None,
+            size => parse(frame, link).ok().map(|packet| Merged::of(&packet, size)),
+        };
+        let mut bytes = [&[0; HEADROOM], frame].concat();
+        let Some(mut frame) = FrameBuf::new(&mut bytes, HEADROOM, frame.len()) else { return };
+        // Each segment of a merged packet gets a new checksum anyway.
+        if merged.is_none() {
+            rewrite::finish_partial_checksum(frame.bytes_mut(), link);
+        }
+        let punted =
+            Punted { frame, link, ingress: head.ingress, offload: Offload { checksum: None, merged } };
         let batch = self.engine.batch();
-        let (scratch, sender) = (&mut self.scratch, &mut self.sender);
-        let mut process = |bytes: &mut [u8], link: Link| {
-            let length = bytes.len().saturating_sub(HEADROOM);
-            let Some(mut frame) = FrameBuf::new(bytes, HEADROOM, length) else { return };
-            if is_nat_reply {
-                rewrite::execute_nat_reply(&batch, scratch, &mut frame, link, ports, sender);
-            } else {
-                rewrite::execute(&batch, scratch, &mut frame, link, head.ingress, &decision, sender);
-            }
-        };
-        let mtu = crate::lock(&self.links).mtu(head.ingress).unwrap_or(usize::MAX);
-        let max_packet_size = if is_nat_reply || verdict == Verdict::ToClient {
-            // The client's interface is normally among the receiving ones.
-            Some(crate::lock(&self.links).least_mtu())
+        if head.why == punt::NAT_REPLY {
+            rewrite::execute_nat_reply(&batch, &mut self.scratch, punted, ports, &mut self.sender);
         } else {
-            segmentation_offload::max_packet_size(&batch, &decision)
-        };
-        let mut bytes = vec![0; HEADROOM];
-        bytes.extend_from_slice(frame);
-        let (_, received) = bytes.split_at_mut(HEADROOM);
-        segmentation_offload::finish_checksum(received, link(head));
-        let segments =
-            segmentation_offload::segment_merged(received, link(head), mtu, max_packet_size, |segment| {
-                process(segment, Link::Ip)
-            });
-        match segments {
-            Ok(0) => process(&mut bytes, link(head)),
-            Ok(_) => {
-                self.engine.counters.segmented.fetch_add(1, Ordering::Relaxed);
-            }
-            Err(_) => self.engine.counters.count_drop(Reason::Malformed),
+            rewrite::execute(&batch, &mut self.scratch, punted, &decision, &mut self.sender);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Reinjects packets into the XDP program through `BPF_PROG_TEST_RUN`, so that it decides them as if they had just
+//! Reinjects packets into the entry program through `BPF_PROG_TEST_RUN`, so that it decides them as if they had just
 //! arrived.
 //!
 //! ```text
-//!  hand-offs that the kernel reassembled ──┬─► XDP program ─► punt ring, with the decision ─► packet socket
+//!  hand-offs that the kernel reassembled ──┬─► BPF program ─► punt ring, with the decision ─► packet socket
 //!  fragments whose first one has arrived ──┘   (it never transmits a frame from the loopback interface)
 //! ```
 //! A test run is limited to one page. The program gets only the prefix of a larger packet, which contains all that the
@@ -38,10 +38,11 @@ const PREFIX_BYTES: usize = 1_024;
 /// program returns.
 const MAX_WAITING: usize = 64;
 
-/// `XDP_TX` (`enum xdp_action`): the program has turned the frame into a reply.
+/// The verdicts of a program that has turned the frame into a reply. Neither is a verdict of the other hook's program.
 const XDP_TX: u32 = 3;
+const TC_ACT_REDIRECT: u32 = 7;
 
-/// Runs the XDP program on packets that the daemon holds.
+/// Runs the entry program on packets that the daemon holds.
 pub(crate) struct Reinjector {
     /// The attached program.
     program: OwnedFd,
@@ -71,7 +72,7 @@ impl Reinjector {
             self.decide(&held.bytes, Link::Ethernet, None)
         };
         match done {
-            Ok((XDP_TX, answer)) => sender.copy(held.ingress, &answer),
+            Ok((XDP_TX | TC_ACT_REDIRECT, answer)) => sender.copy(held.ingress, &answer),
             // The program has either dropped and counted the fragment, or punted it again with its decision.
             Ok(_) => {}
             Err(error) => {

@@ -1,29 +1,29 @@
 //! The programs of a running forwarder, with their attachments and pins.
 
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use aya::Ebpf;
-use aya::maps::{MapData, ProgramArray};
-use aya::programs::Xdp;
+use aya::maps::MapData;
+use phalanx_forwarder::InterfaceFault;
 
-use crate::abi::ENTRY;
 use crate::attach::Attachments;
 use crate::maps::pinned_maps;
 use crate::migration::WIDE_SLOT_TABLE;
 use crate::object::Loaded;
-use crate::pins::{self, Lock, info, link_pin, new_stages, pinned_links, tables};
-use crate::slot_table_swap::{NewStages, Relinker, StageLoader};
-use crate::{Config, StartError, checkpoint, map_syscalls, slot_table};
+use crate::pins::{self, Lock, info, pinned_links, tables};
+use crate::programs::{Programs, Stage};
+use crate::slot_table_swap::{NewStages, StageLoader};
+use crate::{Config, Hook, StartError, checkpoint, map_syscalls, slot_table};
 
 /// The attached programs.
 pub(crate) struct Attached {
-    ebpf: Ebpf,
-    #[expect(dead_code, reason = "the kernel clears the table when its last descriptor is closed")]
-    stages: ProgramArray<MapData>,
+    // Fields are dropped in this order: the attachments before the tail call tables.
     pub(crate) interfaces: Attachments,
+    programs: Programs,
+    /// The entry program of the configured hook.
+    pub(crate) entry: OwnedFd,
     pins: Option<Pins>,
     _lock: Option<Lock>,
 }
@@ -33,26 +33,25 @@ struct Pins {
     directory: PathBuf,
     /// The path and id of each pinned map.
     maps: Vec<(PathBuf, u32)>,
-    /// The error is why this object cannot be relinked.
-    relinker: io::Result<Relinker>,
+    loader: Arc<StageLoader>,
 }
 
 impl Attached {
-    pub(crate) fn program(&self, name: &str) -> io::Result<&Xdp> {
-        program(&self.ebpf, name)
+    /// Reattaches the programs wherever they were detached, and returns the interfaces that cannot receive packets.
+    pub(crate) fn follow_interfaces(&mut self) -> Vec<InterfaceFault> {
+        self.interfaces.follow(&mut self.programs)
     }
 
-    /// Returns the loader of the stages for [`Self::switch_slot_table`].
-    pub(crate) fn stage_loader(&self) -> io::Result<Arc<StageLoader>> {
+    /// Returns the loader for [`Self::switch_slot_table`], and the stages that it must load.
+    pub(crate) fn stage_loader(&self) -> io::Result<(Arc<StageLoader>, Vec<Stage>)> {
         let pins = self.pins.as_ref().ok_or_else(|| io::Error::other("the BPF maps are not pinned"))?;
-        pins.relinker.as_ref().map(Relinker::loader).map_err(|error| io::Error::other(error.to_string()))
+        Ok((Arc::clone(&pins.loader), self.programs.slot_readers.clone()))
     }
 
     /// Makes the programs read another slot table (hash slot to backend). On an error they keep the previous one.
     pub(crate) fn switch_slot_table(&mut self, stages: NewStages) -> io::Result<()> {
         let pins = self.pins.as_mut().ok_or_else(|| io::Error::other("the BPF maps are not pinned"))?;
-        let relinker = pins.relinker.as_mut().map_err(|error| io::Error::other(error.to_string()))?;
-        relinker.switch(&mut self.ebpf, stages)?;
+        stages.switch(&mut self.programs)?;
         let path = tables(&pins.directory).join(slot_table::NAME);
         pins.maps.retain(|(known, _)| *known != path);
         pins.maps.extend(info(&path).map(|info| (path, info.id())));
@@ -86,7 +85,8 @@ impl Attached {
     pub(crate) fn keep(self) {}
 
     /// Detaches the programs and removes the pins.
-    pub(crate) fn remove(self) {
+    pub(crate) fn remove(mut self) {
+        self.interfaces.detach();
         if let Some(pins) = &self.pins
             && let Err(error) = pins::remove(&pins.directory)
             && error.kind() != io::ErrorKind::NotFound
@@ -96,27 +96,32 @@ impl Attached {
     }
 }
 
-fn program<'e>(ebpf: &'e Ebpf, name: &str) -> io::Result<&'e Xdp> {
-    ebpf.program(name).ok_or(io::ErrorKind::NotFound)?.try_into().map_err(io::Error::other)
-}
-
-/// Attaches the entry program to the interfaces. If an earlier process left a link, its program is replaced atomically.
+/// Attaches the entry programs to the interfaces, in place of any that an earlier process left.
 pub(crate) fn attach(
     config: &Config,
+    handoff_port: u16,
     loaded: Loaded,
-    relinker: Option<io::Result<Relinker>>,
+    loader: Option<StageLoader>,
 ) -> Result<Attached, StartError> {
-    let Loaded { ebpf, stages, lock, .. } = loaded;
-    let open = || program(&ebpf, ENTRY)?.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned();
-    let entry = open().map_err(|error| StartError::system("find the XDP program", error))?;
-    let pin = |name: &str| config.pins.as_ref().map(|pins| link_pin(pins, name));
-    let interfaces = Attachments::open(entry, &config.interfaces, pin)?;
+    let Loaded { mut programs, lock, .. } = loaded;
+    let entry = programs.entry(config.hook)?;
+    let interfaces = Attachments::open(config, handoff_port, &mut programs)?;
     let mut pins = None;
-    if let Some((directory, relinker)) = config.pins.as_ref().zip(relinker) {
-        // The old tail call table can be replaced only now, because the previous programs were still using it.
+    if let Some((directory, loader)) = config.pins.as_ref().zip(loader) {
         let failed = |path: PathBuf| move |source| StartError::Pin { path, source };
-        let path = directory.join("stages");
-        std::fs::rename(new_stages(directory), &path).map_err(failed(path.clone()))?;
+        // The object of an earlier release lacks some maps.
+        let has_map = |name: &&str| programs.ebpf.map(name).is_some();
+        let mut maps: Vec<PathBuf> = pinned_maps()
+            .filter(has_map)
+            .chain([checkpoint::NAME])
+            .map(|name| tables(directory).join(name))
+            .collect();
+        // The old tail call tables can be replaced only now, because the previous programs were still using them.
+        for hook in Hook::ALL.into_iter().filter(|hook| has_map(&hook.table())) {
+            let path = pins::stages(directory, hook);
+            std::fs::rename(pins::new_stages(directory, hook), &path).map_err(failed(path.clone()))?;
+            maps.push(path);
+        }
         let wide = tables(directory).join(WIDE_SLOT_TABLE);
         if wide.exists() {
             std::fs::remove_file(&wide).map_err(failed(wide))?;
@@ -128,17 +133,20 @@ pub(crate) fn attach(
                 std::fs::remove_dir_all(&path).map_err(failed(path))?;
             }
         }
-        let wanted: Vec<PathBuf> = config.interfaces.iter().map(|name| link_pin(directory, name)).collect();
+        let wanted = interfaces.pins();
         let linked = pinned_links(directory).map_err(failed(directory.clone()))?;
         for old in linked.into_iter().filter(|link| !wanted.contains(link)) {
             std::fs::remove_file(&old).map_err(failed(old))?;
         }
-        let tables = pinned_maps().chain([checkpoint::NAME]).map(|name| tables(directory).join(name));
-        let maps = tables.chain([path]).map(|path| {
+        let maps = maps.into_iter().map(|path| {
             let id = MapData::from_pin(&path).ok().and_then(|map| map.info().ok()).map(|info| info.id());
             id.map(|id| (path.clone(), id)).ok_or_else(|| failed(path)(io::ErrorKind::NotFound.into()))
         });
-        pins = Some(Pins { directory: directory.clone(), maps: maps.collect::<Result<_, _>>()?, relinker });
+        pins = Some(Pins {
+            directory: directory.clone(),
+            maps: maps.collect::<Result<_, _>>()?,
+            loader: Arc::new(loader),
+        });
     }
-    Ok(Attached { ebpf, stages, interfaces, pins, _lock: lock })
+    Ok(Attached { interfaces, programs, entry, pins, _lock: lock })
 }

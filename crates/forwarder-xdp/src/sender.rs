@@ -2,12 +2,17 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use phalanx_flow::packet::FrameBuf;
+use phalanx_flow::segmentation_offload::segment;
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Offload, Sink};
 use phalanx_netlink::{FrameSender, RoutedSender};
+
+/// The length of an Ethernet header.
+const ETHERNET: usize = 14;
 
 /// Sends frames through a packet socket, and packets for clients by the host's routes.
 pub(crate) struct Sender {
@@ -23,8 +28,20 @@ impl Sender {
 }
 
 impl Sink for Sender {
-    fn frame(&mut self, interface: u32, frame: &mut FrameBuf<'_>, _offload: Offload) {
-        self.copy(interface, frame.bytes());
+    fn frame(&mut self, interface: u32, frame: &mut FrameBuf<'_>, offload: Offload) {
+        let Some((merged, (ethernet, ip))) =
+            offload.merged.zip(frame.bytes().split_first_chunk::<ETHERNET>())
+        else {
+            return self.copy(interface, frame.bytes());
+        };
+        let segmented = segment(ip, merged.size, ETHERNET, &mut Vec::new(), |segment| {
+            segment[..ETHERNET].copy_from_slice(ethernet);
+            self.copy(interface, segment);
+        });
+        match segmented {
+            Ok(_) => _ = self.engine.counters.segmented.fetch_add(1, Ordering::Relaxed),
+            Err(_) => self.engine.counters.count_drop(Reason::Malformed),
+        }
     }
 
     fn copy(&mut self, interface: u32, frame: &[u8]) {

@@ -28,7 +28,9 @@ impl XdpForwarder {
     pub(crate) fn prepare_slots(&self, Draft { plan, standby }: &Draft) {
         // If other backends are added before the draft is installed, it gets other indexes and writes its blocks itself.
         let names = read(&self.names).clone();
-        let Some(numbers) = names.predict(plan).filter(|_| check_limits(plan).is_ok()) else { return };
+        let Some(numbers) = names.predict(plan).filter(|_| check_limits(self.hook, plan).is_ok()) else {
+            return;
+        };
         let services = plan.services.len();
         let is_growing = services > self.engine.plan().plan.services.len();
         if is_growing
@@ -107,8 +109,9 @@ impl XdpForwarder {
         let table = slot_table::create(blocks)?;
         let inventory = lock(&self.writer).slots().inventory();
         inventory.blocks.iter().try_for_each(|index| block::copy(&inventory.map, &table, *index))?;
-        let loader = lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.stage_loader()?;
-        let stages = loader.load(&table)?;
+        let (loader, readers) =
+            lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.stage_loader()?;
+        let stages = loader.load(&table, &readers)?;
         lock(&self.writer).replace_slots(table, blocks, &inventory, || {
             lock(&self.attached).as_mut().ok_or(io::ErrorKind::NotConnected)?.switch_slot_table(stages)
         })?;

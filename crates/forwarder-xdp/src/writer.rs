@@ -24,7 +24,7 @@ use crate::abi::{
     REPLICATES_SYN, ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, backend_key,
     ecmp_key, front_index, picks_key,
 };
-use crate::attach::Egresses;
+use crate::egresses::Egresses;
 use crate::failed_backends;
 use crate::grace_period::wait_for_packets;
 use crate::maps::{Maps, now_ms};
@@ -532,7 +532,7 @@ impl Writer {
                 liveness: member.liveness as u8,
                 family,
                 remote: member.is_remote.into(),
-                reserved: 0,
+                accepts_offloads: member.accepts_offloads.into(),
             });
             let key = MemberKey { id: member.id.0, plan: next };
             maps.member_slots.put(&key, &(slot as u32)).map_err(refused("MEMBER_SLOTS"))?;

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use phalanx_forwarder_xdp::Hook;
 use phalanx_forwarder_xdp::abi::{APPLY, ENTRY, STAGES};
 use phalanx_forwarder_xdp::object::{OBJECT, OBJECT_SOURCES, bench_source_digest, source_digest};
 
@@ -80,8 +81,12 @@ fn digest_covers_program_sources_but_not_tests() {
 
 #[test]
 fn object_has_all_programs_and_maps() {
-    for program in STAGES.into_iter().chain([ENTRY, APPLY]) {
-        assert!(has_symbol(program), "program {program}");
+    let of_both = STAGES
+        .into_iter()
+        .chain([ENTRY])
+        .flat_map(|name| [Hook::Xdp, Hook::Tc].map(|hook| hook.program(name)));
+    for program in of_both.chain([APPLY.to_owned()]) {
+        assert!(has_symbol(&program), "program {program}");
     }
     for map in [
         "ACTIVE",
@@ -118,6 +123,9 @@ fn object_has_all_programs_and_maps() {
         "EVENTS",
         "PUNTS",
         "STAGES",
+        "TC_STAGES",
+        "PEER_MACS",
+        "CLIENT_ROUTES",
         "WORK",
     ] {
         assert!(has_symbol(map), "map {map}");

@@ -7,9 +7,9 @@ use crate::InstallError;
 
 /// The most VIPs of a member. With this many unrelated IPv6 addresses, the jumps in its program on tc ingress still fit 16 bits.
 pub const MAX_VIPS: usize = 2048;
-/// The most services of a member with XDP. Their slot tables then take 770 MiB of kernel memory.
+/// The most services of a member with tc or XDP. Their slot tables then take 770 MiB of kernel memory.
 pub const MAX_XDP_SERVICES: usize = 2048;
-/// The most distinct backends of a member with XDP, whose hash slots have 15 bits for a backend.
+/// The most distinct backends of a member with tc or XDP, whose hash slots have 15 bits for a backend.
 pub const MAX_XDP_BACKENDS: usize = 32_767;
 
 /// A member's forwarder, as set by `forwarder.kind` in its configuration.
@@ -18,7 +18,9 @@ pub enum ForwarderKind {
     /// `AF_PACKET` sockets.
     #[default]
     Rawsock,
-    /// An XDP program in the kernel.
+    /// A BPF program at tc ingress.
+    Tc,
+    /// The same program in the NIC's driver, or else at tc ingress.
     Xdp,
 }
 
@@ -27,15 +29,31 @@ impl ForwarderKind {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Rawsock => "rawsock",
+            Self::Tc => "tc",
             Self::Xdp => "xdp",
+        }
+    }
+
+    /// Whether packets are forwarded in the kernel, by a program that can outlive the daemon.
+    pub const fn is_in_kernel(self) -> bool {
+        !matches!(self, Self::Rawsock)
+    }
+
+    /// The name in messages, with the ending of a possessive.
+    const fn possessive(self) -> &'static str {
+        match self {
+            Self::Rawsock => "raw sockets'",
+            Self::Tc => "tc's",
+            Self::Xdp => "XDP's",
         }
     }
 
     /// Checks the number of distinct backends against this forwarder's limit.
     pub fn check_backends(self, count: usize) -> Result<(), InstallError> {
-        if self == Self::Xdp && count > MAX_XDP_BACKENDS {
+        if self.is_in_kernel() && count > MAX_XDP_BACKENDS {
             return Err(InstallError::Limit(format!(
-                "{count} backends exceed XDP's limit of {MAX_XDP_BACKENDS}"
+                "{count} backends exceed {} limit of {MAX_XDP_BACKENDS}",
+                self.possessive()
             )));
         }
         Ok(())
@@ -44,9 +62,10 @@ impl ForwarderKind {
     /// Checks the number of services and VIPs against this forwarder's limits. `vips` has one item for each service.
     pub fn check_limits(self, vips: impl ExactSizeIterator<Item = IpAddr>) -> Result<(), InstallError> {
         let services = vips.len();
-        if self == Self::Xdp && services > MAX_XDP_SERVICES {
+        if self.is_in_kernel() && services > MAX_XDP_SERVICES {
             return Err(InstallError::Limit(format!(
-                "{services} services exceed XDP's limit of {MAX_XDP_SERVICES}"
+                "{services} services exceed {} limit of {MAX_XDP_SERVICES}",
+                self.possessive()
             )));
         }
         match vips.collect::<HashSet<_>>().len() {

@@ -129,6 +129,11 @@ pub trait Forwarder: FlowTable {
         Vec::new()
     }
 
+    /// The receiving interfaces, each with the hook at which its BPF program runs. Empty for a forwarder in user space.
+    fn hooks(&self) -> Vec<(String, ForwarderKind)> {
+        Vec::new()
+    }
+
     /// The interfaces that forward packets more slowly than they could.
     fn slow_interfaces(&self) -> Vec<SlowInterface> {
         Vec::new()

@@ -150,6 +150,8 @@ pub struct PlanMember {
     pub liveness: Liveness,
     /// Whether it is at a remote site.
     pub is_remote: bool,
+    /// Whether it is known to accept hand-offs that are merged or have a partial checksum, as a veth delivers them.
+    pub accepts_offloads: bool,
 }
 
 /// The settings of the hand-off tunnel between members.

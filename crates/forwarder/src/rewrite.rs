@@ -17,6 +17,7 @@ mod merged_datagrams;
 mod nat;
 mod offload;
 mod oversize_frames;
+mod partial_checksum;
 mod probes;
 mod resets;
 
@@ -41,6 +42,7 @@ use crate::plan::NextHop;
 use crate::traffic::Traffic;
 pub use nat::execute_nat_reply;
 pub use offload::{Merged, Offload};
+pub use partial_checksum::finish_partial_checksum;
 pub use probes::{LocalFrame, echo_frame, probe_frame};
 pub use resets::{bare_packet, reset_probe};
 
@@ -132,28 +134,32 @@ pub fn process_datagram<S: Sink>(
     Processor { batch, scratch, ingress: 0, sink }.receive_hand_off(frame, &outer, Offload::NONE);
 }
 
-/// Executes a decision that the XDP program has already made, recorded and counted, for a packet that it passed to user
-/// space. Replies to Ethernet frames leave by the interface `ingress`.
+/// A packet that the BPF program has passed to user space.
+#[derive(Debug)]
+pub struct Punted<'a> {
+    /// The frame, with [`HEADROOM`] bytes of headroom.
+    pub frame: FrameBuf<'a>,
+    /// The frame's first header.
+    pub link: Link,
+    /// The interface by which replies to an Ethernet frame leave.
+    pub ingress: u32,
+    /// Whether the frame is merged. Its checksum must be complete otherwise.
+    pub offload: Offload,
+}
+
+/// Executes a decision that the BPF program has already made, recorded and counted.
 pub fn execute<S: Sink>(
     batch: &Batch<'_>,
     scratch: &mut Scratch,
-    frame: &mut FrameBuf<'_>,
-    link: Link,
-    ingress: u32,
+    Punted { mut frame, link, ingress, offload }: Punted<'_>,
     decision: &Decision,
     sink: &mut S,
 ) {
-    let Ok(packet) = parse(frame, link) else {
+    let Ok(packet) = parse(&frame, link) else {
         return batch.engine().counters.count_drop(Drop::Malformed);
     };
-    Processor { batch, scratch, ingress, sink }.execute(
-        frame,
-        &packet,
-        link,
-        &Arrival::WIRE,
-        decision,
-        Offload::NONE,
-    );
+    let mut processor = Processor { batch, scratch, ingress, sink };
+    processor.execute(&mut frame, &packet, link, &Arrival::WIRE, decision, offload);
 }
 
 /// Drops an unparsable packet if it is for a VIP, and otherwise leaves it to the kernel.
@@ -226,7 +232,7 @@ impl<S: Sink> Processor<'_, '_, S> {
     }
 
     fn receive_hand_off(&mut self, frame: &mut FrameBuf<'_>, outer: &Packet, offload: Offload) {
-        if let Some(merged) = offload.merged {
+        if let Some(merged) = offload.merged.filter(|merged| !merged.is_tcp()) {
             // UDP GRO has merged several datagrams, each of which is a separate hand-off.
             let ip = ip_packet(frame, outer);
             let mut segments = std::mem::take(&mut self.scratch.segments);
@@ -272,7 +278,7 @@ impl<S: Sink> Processor<'_, '_, S> {
             ports: header.ports().map(|(source, destination)| [source, destination]),
             requester: header.requester(),
         };
-        self.decide_and_execute(frame, &packet, Link::Ip, &arrival, Offload::NONE);
+        self.decide_and_execute(frame, &packet, Link::Ip, &arrival, offload.of_inner_packet(inner));
     }
 
     fn bad_hand_off(&self, reason: Drop) {

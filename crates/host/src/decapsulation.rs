@@ -6,13 +6,14 @@ use std::os::fd::AsFd as _;
 
 use phalanx_flow::encap;
 use phalanx_flow::packet::{FrameBuf, Link, Packet, parse};
-use phalanx_forwarder::rewrite::Offload;
+use phalanx_forwarder::rewrite::{Offload, finish_partial_checksum};
 use phalanx_netlink::{Decapsulated, Tun};
 
 use self::coalescing::Coalescer;
 use crate::DeliveryDevice;
 
-/// Returns the inner packet with the outer header's congestion mark (RFC 6040 §4.2), or `None` if it must be dropped.
+/// Returns the inner packet with a complete checksum and the outer header's congestion mark (RFC 6040 §4.2), or `None`
+/// if it must be dropped.
 pub fn inner_packet(Decapsulated { outer_tos, packet, .. }: Decapsulated<'_>) -> Option<&[u8]> {
     let header_bytes = match packet.first()? >> 4 {
         4 => 20,
@@ -29,6 +30,7 @@ pub fn inner_packet(Decapsulated { outer_tos, packet, .. }: Decapsulated<'_>) ->
         let length = packet.len();
         encap::open(&mut FrameBuf::new(packet, 0, length)?, &Packet { tos: outer_tos, ..inner }, 0).ok()?;
     }
+    finish_partial_checksum(packet, Link::Ip);
     Some(packet)
 }
 

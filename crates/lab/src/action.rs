@@ -25,7 +25,7 @@ pub enum Action {
     /// until then.
     RestartWith(Mistake, u32, Duration),
     /// Restarts a member, or every member in turn if `None`, each time after the cluster reports that it is safe to
-    /// lose one. With raw sockets the member leaves and rejoins. With XDP it is killed and adopts its pinned tables
+    /// lose one. With raw sockets the member leaves and rejoins. With tc or XDP it is killed and adopts its pinned tables
     /// (docs/operate/upgrade.md). A member that ran [`upgrade_from`](super::LabOptions::upgrade_from) runs the
     /// current binary afterwards.
     Upgrade(Option<u32>),

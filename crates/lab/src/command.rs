@@ -56,10 +56,10 @@ pub struct LabArgs {
     /// With --topology fabric, the minimum time between two BGP updates from a rack router to its upstream router.
     #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = humantime::parse_duration)]
     advertisement_interval: Duration,
-    /// The members' forwarder; xdp needs root.
-    #[arg(long, default_value = "rawsock", value_parser = parse_forwarder, value_name = "rawsock|xdp")]
+    /// The members' forwarder; tc and xdp need root.
+    #[arg(long, default_value = "rawsock", value_parser = parse_forwarder, value_name = "rawsock|tc|xdp")]
     forwarder: ForwarderKind,
-    /// With xdp, give every second member raw sockets instead.
+    /// With xdp, give every second member raw sockets instead. With tc, give the members tc, raw sockets and xdp in turn.
     #[arg(long)]
     mixed_forwarders: bool,
     /// Forwarding method to backends; default: l2 for lan, ipip for routed. With nat and snat, backends listen on another
@@ -199,8 +199,9 @@ fn parse_forwarder(text: &str) -> Result<ForwarderKind, String> {
     match text {
         "rawsock" if cfg!(feature = "rawsock") => Ok(ForwarderKind::Rawsock),
         "xdp" if cfg!(feature = "xdp") => Ok(ForwarderKind::Xdp),
-        "rawsock" | "xdp" => Err("this binary was built without that forwarder".to_owned()),
-        _ => Err("expected rawsock or xdp".to_owned()),
+        "tc" if cfg!(feature = "xdp") => Ok(ForwarderKind::Tc),
+        "rawsock" | "tc" | "xdp" => Err("this binary was built without that forwarder".to_owned()),
+        _ => Err("expected rawsock, tc or xdp".to_owned()),
     }
 }
 
@@ -373,11 +374,15 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
 
 /// Returns why a user namespace is not enough for this run, and what to do instead.
 fn why_root_is_needed(options: &LabOptions, can_open_tun: bool) -> Option<String> {
-    let instead = if options.drawn.is_empty() { "without --forwarder xdp" } else { "with another seed" };
+    let instead = if options.drawn.is_empty() {
+        format!("without --forwarder {}", options.forwarder.as_str())
+    } else {
+        "with another seed".to_owned()
+    };
     let decapsulates =
         |service: &DrawnService| service.role == Role::OnMembers && service.method == Method::Gue;
-    let reason = if options.forwarder == ForwarderKind::Xdp {
-        "XDP programs cannot be loaded from a user namespace"
+    let reason = if options.forwarder.is_in_kernel() {
+        "BPF programs cannot be loaded from a user namespace"
     } else if options.uses_fabric() {
         return Some(
             "FRR cannot change to its own user in a user namespace: run the fabric topology as root".into(),

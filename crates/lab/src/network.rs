@@ -21,8 +21,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use phalanx_netlink::classic_bpf::{JEQ, JGE, LD_B_ABS, LD_H_ABS, RET};
 use phalanx_netlink::{
-    Address, BpfFilter, BpfInstruction, Family, Netlink, NextHop, Route, Veth, prepare_xdp_peer,
-    switch_offloads_off,
+    Address, BpfFilter, BpfInstruction, Family, Netlink, NextHop, Route, Veth, switch_offloads_off,
 };
 
 use super::netns::Netns;
@@ -37,6 +36,7 @@ mod drawn_servers;
 pub(crate) mod fabric;
 mod inter_site;
 mod nat_gateway;
+mod xdp_links;
 
 pub use super::topology::{
     CLIENT_MTU, INNER_MTU, INTERFACE, MAX_HOSTS, MAX_SITES, SERVICE_PORT, Topology, client_address,
@@ -214,7 +214,6 @@ pub struct World {
     /// Hosts for backends, in order of number.
     pub backends: Vec<Host>,
     /// Links to the pass-through XDP programs on the router's interfaces, if members use XDP.
-    #[expect(dead_code, reason = "the programs stay attached while these are open")]
     passes: Vec<OwnedFd>,
 }
 
@@ -606,15 +605,10 @@ impl Builder<'_> {
         let setting = format!("net/ipv4/conf/{name}/rp_filter");
         self.router.sysctl(&[(&setting, "0")])?;
         if self.options.xdp {
-            self.router
-                .enter(|| prepare_xdp_peer(name))?
-                .context("cannot prepare the router's interfaces for XDP")?;
-            #[cfg(feature = "xdp")]
-            self.passes.push(
-                self.router
-                    .enter(|| phalanx_forwarder_xdp::attach_pass(index))?
-                    .context("cannot attach an XDP program to the router's interfaces")?,
-            );
+            self.passes.extend(xdp_links::prepare_port(self.router, name, index)?);
+            if netns.name().starts_with("member") {
+                xdp_links::prepare_member(netns, peer)?;
+            }
         }
         Ok(index)
     }

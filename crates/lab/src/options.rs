@@ -209,7 +209,13 @@ impl LabOptions {
 
     /// The forwarder of the member with this ID.
     pub(crate) const fn forwarder_of(&self, id: u32) -> ForwarderKind {
-        if self.mixed_forwarders && id.is_multiple_of(2) { ForwarderKind::Rawsock } else { self.forwarder }
+        match (self.mixed_forwarders, self.forwarder) {
+            (true, ForwarderKind::Tc) => {
+                [ForwarderKind::Xdp, ForwarderKind::Tc, ForwarderKind::Rawsock][id as usize % 3]
+            }
+            (true, ForwarderKind::Xdp) if id.is_multiple_of(2) => ForwarderKind::Rawsock,
+            _ => self.forwarder,
+        }
     }
 
     /// Returns true if there are routers between members and backends.
@@ -257,8 +263,8 @@ impl LabOptions {
             MAX_INTERVAL.as_secs()
         );
         ensure!(
-            !self.mixed_forwarders || self.forwarder == ForwarderKind::Xdp,
-            "--mixed-forwarders needs --forwarder xdp"
+            !self.mixed_forwarders || self.forwarder.is_in_kernel(),
+            "--mixed-forwarders needs --forwarder xdp or tc"
         );
         ensure!(!(self.uses_nat() && self.direct), "method nat needs members to translate the addresses");
         ensure!(

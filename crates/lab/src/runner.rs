@@ -146,7 +146,7 @@ impl Lab {
             }
             highest = (highest.0.max(site.member_hosts()), highest.1.max(site.backend_hosts()));
         }
-        let world = World::build(WorldOptions {
+        let mut world = World::build(WorldOptions {
             topology: options.topology,
             sites: options.sites,
             site_delay: options.site_delay,
@@ -165,6 +165,13 @@ impl Lab {
             nat: options.uses_nat(),
             source_nat: options.method == Some(Method::Snat),
         })?;
+        if options.forwarder == ForwarderKind::Tc {
+            for id in
+                (1..=world.members.len() as u32).filter(|id| options.forwarder_of(*id) == ForwarderKind::Xdp)
+            {
+                world.prepare_for_xdp(id)?;
+            }
+        }
         if options.checks_problems {
             world.add_client_lan_routes()?;
         }
@@ -183,8 +190,8 @@ impl Lab {
         };
         let directory = Directory::new(options.keep.as_deref())?;
         write_key(&directory.path.join("cluster.key"))?;
-        let xdp = options.forwarder == ForwarderKind::Xdp && !options.direct;
-        let pins = xdp.then(|| Pins::mount(&directory.path)).transpose()?;
+        let is_pinned = options.forwarder.is_in_kernel() && !options.direct;
+        let pins = is_pinned.then(|| Pins::mount(&directory.path)).transpose()?;
         let mut router = Routers::new(&world, options.router_detect)?;
         let birds = options
             .uses_bgp()

@@ -73,6 +73,11 @@ impl Error {
         self.errno() == Some(libc::EEXIST)
     }
 
+    /// Whether a tc filter's priority already has filters of another kind or protocol.
+    pub fn is_priority_taken(&self) -> bool {
+        matches!(self.errno(), Some(libc::EINVAL | libc::EEXIST | libc::EOPNOTSUPP))
+    }
+
     /// Whether the caller lacks the privilege (`CAP_NET_ADMIN` in the namespace).
     pub fn is_permission(&self) -> bool {
         matches!(self.errno(), Some(libc::EPERM | libc::EACCES))

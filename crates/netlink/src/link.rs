@@ -12,6 +12,12 @@ use netlink_packet_route::link::{
 
 use crate::{Error, Netlink, Result};
 
+/// `XDP_FLAGS_UPDATE_IF_NOEXIST` and `XDP_FLAGS_DRV_MODE` (include/uapi/linux/if_link.h).
+const XDP_UNLESS_OCCUPIED: u32 = 1;
+const XDP_DRIVER_MODE: u32 = 4;
+/// `GRO_LEGACY_MAX_SIZE`, the default.
+const MAX_MERGED: u32 = 1 << 16;
+
 /// A MAC address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
@@ -110,6 +116,45 @@ impl Netlink {
             0,
         )?;
         Ok(replies.into_iter().find_map(xdp_program_of))
+    }
+
+    /// Returns the kernel's reason for refusing `program` in native mode, or `None` if it gives none. Only netlink
+    /// reports the reason; `bpf(2)` has just an error number.
+    pub fn native_xdp_refusal(&mut self, index: u32, program: BorrowedFd<'_>) -> Option<String> {
+        let mut set = |fd, flags| {
+            let attribute =
+                LinkAttribute::Xdp(vec![LinkXdp::Fd(fd), LinkXdp::Flags(XDP_DRIVER_MODE | flags)]);
+            self.set_attribute(index, attribute, &|| format!("set the XDP program of link {index}"))
+        };
+        match set(program.as_raw_fd(), XDP_UNLESS_OCCUPIED) {
+            Ok(()) => {
+                // The cause has gone meanwhile. The caller has only asked, so the program must not stay.
+                let _ = set(-1, 0);
+                None
+            }
+            Err(Error::Kernel { hint, .. }) => hint,
+            Err(_) => None,
+        }
+    }
+
+    /// Keeps GRO from merging more than fits an IP packet's length field (BIG TCP). Returns true if it could before.
+    pub fn switch_big_tcp_off(&mut self, index: u32) -> Result<bool> {
+        let operation = || format!("limit the size of merged packets on link {index}");
+        let replies = self.request(&operation, RouteNetlinkMessage::GetLink(link_message(index)), 0)?;
+        let Some(RouteNetlinkMessage::NewLink(link)) = replies.into_iter().next() else { return Ok(false) };
+        let mut was_on = false;
+        for attribute in link.attributes {
+            let limited = match attribute {
+                LinkAttribute::GroMaxSize(size) if size > MAX_MERGED => LinkAttribute::GroMaxSize(MAX_MERGED),
+                LinkAttribute::GroIpv4MaxSize(size) if size > MAX_MERGED => {
+                    LinkAttribute::GroIpv4MaxSize(MAX_MERGED)
+                }
+                _ => continue,
+            };
+            self.set_attribute(index, limited, &operation)?;
+            was_on = true;
+        }
+        Ok(was_on)
     }
 
     fn get_link(&mut self, name: &str, message: LinkMessage) -> Result<Link> {

@@ -8,7 +8,7 @@ use socket2::{Domain, Socket, Type};
 /// Commands of include/uapi/linux/ethtool.h: the first two query, the third sets flags, and the others switch on (1) or
 /// off (0).
 const GET_FLAGS: u32 = 0x25;
-const GET_GRO: u32 = 0x2b;
+const GET_SEND_CHECKSUMS: u32 = 0x16;
 const SET_FLAGS: u32 = 0x26;
 const SET_RECEIVE_CHECKSUMS: u32 = 0x15;
 const SET_SEND_CHECKSUMS: u32 = 0x17;
@@ -26,9 +26,9 @@ struct Value {
     data: u32,
 }
 
-/// Whether an interface has generic receive offload (GRO) on; false if it cannot be queried.
-pub fn has_gro(interface: &str) -> bool {
-    ethtool(interface, GET_GRO, 0).is_ok_and(|merges| merges != 0)
+/// Whether an interface has transmit checksum offload on; false if it cannot be queried.
+pub fn has_checksum_offload(interface: &str) -> bool {
+    ethtool(interface, GET_SEND_CHECKSUMS, 0).is_ok_and(|is_on| is_on != 0)
 }
 
 /// Whether an interface reports large receive offload (LRO) as on; false if it cannot be queried.
@@ -57,8 +57,8 @@ pub fn switch_offloads_off(interface: &str) -> io::Result<()> {
     switch(interface, &[SET_TSO, SET_GSO, SET_GRO, SET_SEND_CHECKSUMS, SET_RECEIVE_CHECKSUMS], false)
 }
 
-/// Prepares a veth whose peer has an XDP program. It switches segmentation and transmit checksum offload off, so that
-/// the program sees packets as they would arrive from a wire.
+/// Prepares one end of a veth pair for native XDP. It switches segmentation and transmit checksum offload off, so that
+/// a program on the other end sees packets as they would arrive from a wire.
 pub fn prepare_xdp_peer(interface: &str) -> io::Result<()> {
     switch(interface, &[SET_TSO, SET_GSO, SET_SEND_CHECKSUMS], false)
 }

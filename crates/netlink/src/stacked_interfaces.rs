@@ -1,11 +1,23 @@
 //! Stacked interfaces: the devices that a frame passes before it reaches a bond, bridge or VLAN.
 
-use crate::Link;
+use crate::{Link, Netlink, Result};
 
 /// Kinds of interface that receive from the one interface they name.
 const ON_PARENT: [&str; 5] = ["vlan", "macvlan", "macvtap", "ipvlan", "ipvtap"];
 /// Kinds of interface that receive from their ports.
 const ON_PORTS: [&str; 3] = ["bond", "bridge", "team"];
+
+impl Netlink {
+    /// The interfaces among which [`stack`] finds those of `link`. Listing all is slow on a host with many containers, so a
+    /// NIC or a veth gets only itself.
+    pub fn stack_candidates(&mut self, link: &Link) -> Result<Vec<Link>> {
+        if is_one_of(link, &ON_PARENT) || is_one_of(link, &ON_PORTS) {
+            self.links()
+        } else {
+            Ok(vec![link.clone()])
+        }
+    }
+}
 
 /// The interface `index` and all interfaces below it, each once, from the top down. Empty if `links` lacks it.
 pub fn stack(links: &[Link], index: u32) -> Vec<&Link> {

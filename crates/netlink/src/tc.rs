@@ -1,6 +1,6 @@
 //! tc filters: BPF programs that see a frame before the network stack does.
 
-use std::os::fd::AsRawFd as _;
+use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{DefaultNla, Emitable as _, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -10,7 +10,7 @@ use netlink_packet_route::tc::{
 };
 
 use crate::classic_bpf::BpfInstruction;
-use crate::{LoadedProgram, Netlink, Result};
+use crate::{Netlink, Result};
 
 /// `TCA_BPF_OPS_LEN` and `TCA_BPF_OPS` in include/uapi/linux/pkt_cls.h. `netlink-packet-route` has only the eBPF
 /// attributes.
@@ -54,6 +54,8 @@ pub struct Filter {
     pub kind: String,
     /// The classic program; `None` for an eBPF one and for other kinds.
     pub program: Option<Vec<BpfInstruction>>,
+    /// The kernel's id of the eBPF program; `None` for a classic one and for other kinds.
+    pub program_id: Option<u32>,
 }
 
 impl Netlink {
@@ -96,7 +98,7 @@ impl Netlink {
         index: u32,
         priority: u16,
         handle: u32,
-        program: &LoadedProgram,
+        program: &impl AsRawFd,
     ) -> Result<()> {
         let descriptor = program.as_raw_fd().to_ne_bytes().to_vec();
         let message = message_of(
@@ -268,6 +270,7 @@ fn filter_of(message: RouteNetlinkMessage) -> Option<Filter> {
         handle: message.header.handle.into(),
         kind: String::new(),
         program: None,
+        program_id: None,
     };
     for attribute in message.attributes {
         match attribute {
@@ -278,6 +281,7 @@ fn filter_of(message: RouteNetlinkMessage) -> Option<Filter> {
                         TcOption::Bpf(TcFilterBpfOption::Other(nla)) if nla.kind() == TCA_BPF_OPS => {
                             filter.program = Some(program_of(&nla));
                         }
+                        TcOption::Bpf(TcFilterBpfOption::ProgId(id)) => filter.program_id = Some(id),
                         _ => {}
                     }
                 }
@@ -319,7 +323,13 @@ mod tests {
             filter_of(RouteNetlinkMessage::NewTrafficFilter(filter_message(&filter, ingress()))).unwrap();
         assert_eq!(
             found,
-            Filter { priority: 7, handle: 1, kind: "bpf".to_owned(), program: Some(filter.program.clone()) }
+            Filter {
+                priority: 7,
+                handle: 1,
+                kind: "bpf".to_owned(),
+                program: Some(filter.program.clone()),
+                program_id: None
+            }
         );
         // Negative control: a different program compares as different.
         let mut other = filter.clone();

@@ -42,6 +42,10 @@ pub enum Expected {
     ConfigOrServices,
 }
 
+/// The advice for a file that leaves `forwarder.kind` out.
+pub(crate) const FASTER_FORWARDER: &str = "without forwarder.kind the members use raw sockets; kind = \"auto\" in \
+    [forwarder] forwards in the kernel, which is faster";
+
 /// Returns the configuration if the admin API's certificate, key and tokens are valid.
 pub fn credentials(config: Config) -> Result<Config, Vec<ConfigError>> {
     Credentials::of(&config.admin)?;
@@ -85,6 +89,10 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
         };
     }
     output_lines.extend(capacities(&shown, &config.services));
+    // A node's pod lacks the capabilities for tc.
+    if cfg!(feature = "xdp") && config.kubernetes.is_none() && !phalanx_config::names_forwarder(&text) {
+        output_lines.push(format!("{shown}: note: {FASTER_FORWARDER}."));
+    }
     let member = match config.awaited_node() {
         Some(node) => format!("on Node {node}"),
         None if config.member.id.0 < phalanx_admin::FIRST_DERIVED_ID => config.member.id.to_string(),
@@ -285,8 +293,8 @@ fn mtu_warning(name: &str, mtu: u32, fragments: bool) -> Option<String> {
 
 /// Checks that this process has the privileges that its forwarder needs. The error is one sentence with the remedy.
 pub(crate) fn permission(config: &Config) -> Result<(), String> {
-    if config.forwarder.kind == ForwarderKind::Xdp {
-        xdp_permission()?;
+    if config.forwarder.kind.is_in_kernel() {
+        bpf_permission(config.forwarder.kind)?;
     }
     raw_socket_permission()
 }
@@ -297,7 +305,7 @@ const CAP_SYS_ADMIN: u32 = 21;
 const CAP_PERFMON: u32 = 38;
 const CAP_BPF: u32 = 39;
 
-fn xdp_permission() -> Result<(), String> {
+fn bpf_permission(kind: ForwarderKind) -> Result<(), String> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     // Without /proc the capabilities are unknown. If one is missing, the kernel refuses the call later.
@@ -309,9 +317,11 @@ fn xdp_permission() -> Result<(), String> {
     if bpf && has(CAP_NET_ADMIN) {
         return Ok(());
     }
-    Err("no permission for XDP: run as root, or give the process CAP_BPF, CAP_PERFMON, CAP_NET_ADMIN and \
-         CAP_NET_RAW; or choose kind = \"rawsock\""
-        .to_owned())
+    Err(format!(
+        "no permission for {}: run as root, or give the process CAP_BPF, CAP_PERFMON, CAP_NET_ADMIN and CAP_NET_RAW; \
+         or choose kind = \"rawsock\"",
+        if kind == ForwarderKind::Xdp { "XDP" } else { "tc" }
+    ))
 }
 
 /// Checks that this process may open raw sockets. The error is one sentence with the remedy.

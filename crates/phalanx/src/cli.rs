@@ -33,7 +33,7 @@ pub enum Command {
         /// The configuration file.
         #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
         config: PathBuf,
-        /// For the XDP forwarder: load this BPF object, overriding forwarder.bpf_object.
+        /// For tc and XDP: load this BPF object, overriding forwarder.bpf_object.
         #[arg(long, value_name = "PATH")]
         bpf_object: Option<PathBuf>,
         /// On Kubernetes: the ConfigMap from which the file is mounted. The member reloads when that changes. It keeps

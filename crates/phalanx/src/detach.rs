@@ -117,6 +117,9 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
             interfaces.join(", ")
         ));
     }
+    if daemon::remove_filters(config) {
+        removed.push("removed the tc filter of the forwarder".to_owned());
+    }
     if phalanx_host::own_backend::remove() {
         removed.push("removed the interfaces for the local backend".to_owned());
     }
@@ -138,7 +141,7 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
 fn detach_pins(directory: &Path) -> Result<Option<String>, DetachError> {
     let shown = printable(&directory.to_string_lossy());
     let was_there = retry_while_running(|| daemon::detach(directory)).map_err(DetachError::of(&shown))?;
-    Ok(was_there.then(|| format!("removed the XDP programs and maps pinned in {shown}")))
+    Ok(was_there.then(|| format!("removed the BPF programs and maps pinned in {shown}")))
 }
 
 /// Deletes the routing rules of version 0.1. Returns true if there were any.

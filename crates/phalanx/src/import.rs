@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use phalanx_config::{System, counted, keys, printable};
 use phalanx_import::{Disk, Files as _, FirewallMark, Input, Options, Previous, read_limited};
 
+use crate::check::FASTER_FORWARDER;
 use crate::output::{EXIT_USAGE, print, print_error};
 
 /// The options of `phalanx import`.
@@ -100,6 +101,7 @@ fn import(args: ImportArgs) -> Result<String, String> {
     }
     if !options.services_only {
         provide_key(&options.key_file);
+        print_error(&format!("note: {FASTER_FORWARDER}."));
         print_error(
             "the members will start without advertising: set advertise = true to switch the traffic to them",
         );

@@ -27,8 +27,8 @@ pub struct InitArgs {
     /// The interfaces that receive packets for the VIPs [default: the one with the member's address]
     #[arg(long, alias = "interface", value_name = "NAME", value_delimiter = ',')]
     interfaces: Vec<String>,
-    /// The packet forwarder [default: rawsock]
-    #[arg(long, value_name = "KIND", value_parser = ["rawsock", "xdp"])]
+    /// The packet forwarder [default: auto]
+    #[arg(long, value_name = "KIND", value_parser = ["auto", "rawsock", "tc", "xdp"])]
     forwarder: Option<String>,
     /// The directory that stores applied services and overrides. A relative path starts at the configuration file.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/phalanx")]

@@ -145,6 +145,12 @@ impl CatalogDriver {
         )
     }
 
+    /// Makes edits respect the limits of the forwarder that `kind = "auto"` has chosen.
+    pub const fn set_forwarder(&mut self, handle: &mut CatalogHandle, forwarder: ForwarderKind) {
+        self.forwarder = forwarder;
+        handle.forwarder = forwarder;
+    }
+
     /// The applied services, with which the daemon starts.
     pub fn services(&self) -> Arc<Vec<ServiceSpec>> {
         Arc::clone(&self.applied.services)

@@ -10,7 +10,7 @@ use crate::{Code, Problems, Reporter, Severity, condition};
 #[derive(Debug)]
 pub struct PacketLossMonitor {
     reporter: Reporter,
-    /// The count at the last update. An adopted XDP program has counted before the first one.
+    /// The count at the last update. An adopted BPF program has counted before the first one.
     lost: Option<u64>,
 }
 
@@ -24,13 +24,13 @@ impl PacketLossMonitor {
     pub fn update(&mut self, now: Instant, lost: u64, kind: ForwarderKind) {
         let has_grown = self.lost.replace(lost).is_some_and(|before| lost > before);
         let detail = match kind {
-            ForwarderKind::Xdp => {
-                "this member loses packets on XDP's slow path, because more take it than the daemon can handle; it has \
-                 those that exceed an MTU, were merged by GRO, or lack a next hop; remove that cause"
+            ForwarderKind::Tc | ForwarderKind::Xdp => {
+                "this member loses packets on the BPF program's slow path, because more take it than the daemon can \
+                 handle; it has those that exceed an MTU or lack a next hop; remove that cause"
             }
             ForwarderKind::Rawsock => {
                 "this member loses packets, because they arrive faster than it forwards them; raise forwarder.threads, \
-                 add a member, or use XDP"
+                 add a member, or set forwarder.kind = \"auto\""
             }
         };
         let loss = || condition!(Code::PacketsLost, Severity::Warning, "member loses packets", detail);

@@ -141,6 +141,8 @@ impl AdminSource for Fake {
             local: 1,
             version: version.clone(),
             forwarder: "xdp".into(),
+            forwarder_reason: None,
+            hooks: Vec::new(),
             uptime_ms,
             health: self.health(),
             warnings: Vec::new(),

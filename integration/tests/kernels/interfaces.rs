@@ -1,4 +1,4 @@
-//! Both forwarders on NICs, bonds, VLANs and bridges. `docs/set-up/hosts.md` lists what is tested here.
+//! All forwarders on NICs, bonds, VLANs and bridges. `docs/set-up/hosts.md` lists what is tested here.
 //!
 //! Starting a member is slow under emulation. So one member runs throughout, and its interface is recreated as each kind in turn.
 
@@ -27,6 +27,11 @@ fn rawsock_forwards_on_every_kind_of_interface() {
 }
 
 #[test]
+fn tc_forwards_on_every_kind_of_interface() {
+    every_kind("tc");
+}
+
+#[test]
 fn xdp_forwards_on_every_kind_of_interface() {
     let (site, member) = every_kind("xdp");
 
@@ -44,8 +49,17 @@ fn xdp_forwards_on_every_kind_of_interface() {
 
 #[test]
 fn rawsock_turns_lro_off_on_the_nics_below_its_interface() {
+    turns_lro_off("rawsock");
+}
+
+#[test]
+fn tc_turns_lro_off_on_the_nics_below_its_interface() {
+    turns_lro_off("tc");
+}
+
+fn turns_lro_off(forwarder: &str) {
     let site = GuestSite::new();
-    let _cards = Cards::take(&site, VMXNET3, "nic");
+    let _cards = Cards::take(&site, &site.member, VMXNET3, "nic");
     let create_uplink = || {
         site.member.ip("link add bond0 type bond mode active-backup\nlink set nic master bond0");
         let output = site.member.output(Command::new("ethtool").args(["-K", "nic", "lro", "on"]), "");
@@ -61,7 +75,7 @@ fn rawsock_turns_lro_off_on_the_nics_below_its_interface() {
     };
 
     create_uplink();
-    let member = site.start(&site.member, &config(&site, "rawsock"));
+    let member = site.start(&site.member, &config(&site, forwarder));
     expect_lro_off(&member, 1);
 
     disconnect(&site);
@@ -117,7 +131,7 @@ fn every_kind(forwarder: &str) -> (GuestSite, Daemon) {
 
     for (model, number) in [("virtio-net", VIRTIO), ("e1000", E1000)] {
         println!("{model}");
-        let _cards = Cards::take(&site, number, UPLINK);
+        let _cards = Cards::take(&site, &site.member, number, UPLINK);
         connect(&site);
         expect_forwarding(&site, &member);
     }
@@ -231,20 +245,20 @@ fn mac(host: &Host, device: &str) -> Mac {
 }
 
 /// Two emulated NICs that are cabled to each other: one in the member, and one in the router's bridge. They go back when it is dropped.
-struct Cards<'a>([(&'a Host, u32, String); 2]);
+pub(crate) struct Cards<'a>([(&'a Host, u32, String); 2]);
 
 impl<'a> Cards<'a> {
     /// Takes `card<number>` and the next. The member's is called `name`, and stays down.
-    fn take(site: &'a GuestSite, number: u8, name: &str) -> Self {
+    pub(crate) fn take(site: &'a GuestSite, member: &'a Host, number: u8, name: &str) -> Self {
         let mut guest = Netlink::open().expect("open netlink");
-        let cards = [(&site.member, number), (&site.router, number + 1)].map(|(host, number)| {
+        let cards = [(member, number), (&site.router, number + 1)].map(|(host, number)| {
             let card = format!("card{number}");
             let index = guest.link(&card).expect("the guest has the card").index;
             guest.set_mtu(index, MTU).expect("set the MTU");
             guest.set_netns(index, host.netns.as_fd()).expect("move the card");
             (host, host.index(&card), card)
         });
-        site.member.netlink().set_name(cards[0].1, name).expect("rename the card");
+        member.netlink().set_name(cards[0].1, name).expect("rename the card");
         site.router.ip(&format!("link set {} master br0 up", cards[1].2));
         Self(cards)
     }

@@ -16,4 +16,5 @@ mod network_fixture;
 mod rawsock;
 mod reload;
 mod smoke;
+mod tc;
 mod verifier;

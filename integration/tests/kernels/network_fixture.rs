@@ -167,7 +167,7 @@ impl GuestSite {
     pub(crate) fn config(&self, member: &str, kind: &str, interfaces: &[&str], services: &str) -> String {
         self.configs.set(self.configs.get() + 1);
         let pins = self.directory.pin_dir(self.configs.get());
-        let pin_dir = if kind == "xdp" { format!("pin_dir = {pins:?}") } else { String::new() };
+        let pin_dir = if kind != "rawsock" { format!("pin_dir = {pins:?}") } else { String::new() };
         format!(
             "[member]\n{member}\n\
              [cluster]\nname = \"guest\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\nbootstrap_wait = \"1s\"\n\

@@ -1,22 +1,22 @@
-//! The XDP object loads on this kernel within the verifier's budget, and a refusal names the kernel and the cause.
+//! The BPF object loads on this kernel within the verifier's budget, and a refusal names the kernel and the cause.
 
-use std::collections::BTreeMap;
 use std::fs;
 
 use aya::programs::{ProgramType, loaded_programs};
 use phalanx_forwarder_xdp::abi::STAGES;
 use phalanx_forwarder_xdp::object::OBJECT;
 
-use crate::network_fixture::{GuestSite, MEMBER, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, service};
+use crate::network_fixture::{GuestSite, MEMBER, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, service, within};
 
 /// The verifier refuses a program after 1,000,000 instructions (`BPF_COMPLEXITY_LIMIT_INSNS`). The margin is for other kernels.
 const BUDGET: u32 = 600_000;
 
-/// The loaded XDP programs by name, each with the number of instructions that the verifier followed. The guest has no other XDP users.
-fn verified_instructions() -> BTreeMap<String, u32> {
+/// The loaded programs of one type, each with the number of instructions that the verifier followed. The kernel shortens
+/// their names. The guest has no other BPF users.
+fn verified_instructions(kind: ProgramType) -> Vec<(String, u32)> {
     loaded_programs()
         .flatten()
-        .filter(|program| program.program_type() == ProgramType::Xdp.into())
+        .filter(|program| program.program_type() == kind.into())
         .filter_map(|program| {
             Some((program.name_as_str()?.to_owned(), program.verified_instruction_count()?))
         })
@@ -25,16 +25,26 @@ fn verified_instructions() -> BTreeMap<String, u32> {
 
 #[test]
 fn every_xdp_program_loads_within_the_budget_and_forwards() {
+    // The stages, the entry program, and the program that applies the daemon's changes.
+    loads_within_the_budget_and_forwards("xdp", ProgramType::Xdp, STAGES.len() + 2);
+}
+
+#[test]
+fn every_tc_program_loads_within_the_budget_and_forwards() {
+    loads_within_the_budget_and_forwards("tc", ProgramType::SchedClassifier, STAGES.len() + 1);
+}
+
+fn loads_within_the_budget_and_forwards(forwarder: &str, kind: ProgramType, count: usize) {
     let site = GuestSite::with_veth();
     let services = service(VIP4, "l2", &[NEIGHBOUR4]) + &service(VIP6, "l2", &[NEIGHBOUR6]);
-    let _member = site.start(&site.member, &site.config(MEMBER, "xdp", &["eth0"], &services));
-    let programs = verified_instructions();
-    // The stages, the entry program, and the program that applies the daemon's changes.
-    assert_eq!(programs.len(), STAGES.len() + 2, "{programs:?}");
+    let _member = site.start(&site.member, &site.config(MEMBER, forwarder, &["eth0"], &services));
+    // The kernel frees the programs of an earlier test a moment after it.
+    within(10, "exactly these programs are loaded", || verified_instructions(kind).len() == count);
+    let programs = verified_instructions(kind);
     for (name, instructions) in &programs {
         println!("{name:16} {instructions:>7}");
     }
-    assert!(programs.values().all(|instructions| (1..=BUDGET).contains(instructions)), "{programs:?}");
+    assert!(programs.iter().all(|(_, instructions)| (1..=BUDGET).contains(instructions)), "{programs:?}");
     for vip in [VIP4, VIP6] {
         site.client.upload(vip, 100_000, 20).unwrap_or_else(|error| panic!("upload to {vip}: {error}"));
     }

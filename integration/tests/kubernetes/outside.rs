@@ -16,6 +16,7 @@ fn xdp_member_outside_the_cluster_serves_services() {
     // A veth receives from XDP only while it has a program itself.
     let port = router.netlink().unwrap().link(&outside.name).unwrap().index;
     router.enter(|| prepare_xdp_peer(&outside.name)).unwrap().unwrap();
+    outside.netns.enter(|| prepare_xdp_peer("eth0")).unwrap().unwrap();
     let _pass = router.enter(|| phalanx_forwarder_xdp::attach_pass(port)).unwrap().unwrap();
 
     let _member = cluster.start_outside_member(r#"kind = "xdp", max_flows = 65536, pin_dir = """#, "");

@@ -1,7 +1,7 @@
-//! Runs the forwarder conformance suite and the packet fixtures against the XDP program. Needs root.
+//! Runs the forwarder conformance suite and the packet fixtures against the BPF programs of both hooks. Needs root.
 //!
 //! ```text
-//!  BPF_PROG_TEST_RUN ─► phalanx (on `us`) ─► the XDP action and the resulting frame
+//!  BPF_PROG_TEST_RUN ─► phalanx (on `us`) ─► the verdict and the resulting frame
 //!  `router` ══ veth ══ `us`: frames that user space sends (too big, TTL, held fragments), and in the live harness all of them
 //! ```
 //! Both ends of the pair are in one network namespace, which goes with the test's thread.
@@ -12,14 +12,16 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use phalanx_flow::checksum;
 use phalanx_flow::decide::Outcome;
+use phalanx_flow::packet::{Link, parse};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Counters, FlowTable as _, Forwarder, Plan, RowSet};
-use phalanx_forwarder_xdp::{Config, XdpForwarder, attach_pass};
+use phalanx_forwarder_xdp::{Config, Hook, XdpForwarder, attach_pass};
 use phalanx_integration::veth_fixture::receive_one;
-use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth};
+use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, prepare_xdp_peer};
 use phalanx_testkit::conformance::fixtures::{self, Case};
-use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};
+use phalanx_testkit::conformance::frames::{self, OUR_MAC, ROUTER_MAC};
 use phalanx_testkit::conformance::{self, Emitted, Harness, world};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -38,6 +40,10 @@ const MTU: u32 = 2_000;
 const XDP_DROP: u32 = 1;
 const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
+/// The same for tc (`include/uapi/linux/pkt_cls.h`).
+const TC_ACT_SHOT: u32 = 2;
+const TC_ACT_UNSPEC: u32 = u32::MAX;
+const TC_ACT_REDIRECT: u32 = 7;
 
 /// Fixtures that cannot be run against an XDP program, each with the reason.
 const NOT_EXPRESSIBLE: &[(&str, &str)] = &[(
@@ -60,11 +66,12 @@ struct Xdp {
     router: Socket,
     interface: u32,
     netlink: Netlink,
+    hook: Hook,
     input_method: InputMethod,
 }
 
 impl Xdp {
-    fn start(plan: Plan, limits: TableLimits, input_method: InputMethod) -> Self {
+    fn start(hook: Hook, plan: Plan, limits: TableLimits, input_method: InputMethod) -> Self {
         let mut netlink = Netlink::open().expect("netlink");
         netlink
             .create_veth(&Veth {
@@ -106,7 +113,9 @@ impl Xdp {
             }
         }
         let pass = attach_pass(router).expect("a program on the router's end");
+        prepare_xdp_peer("us").expect("offloads");
         let config = Config {
+            hook,
             interfaces: vec!["us".to_owned()],
             limits,
             data_address: world::OUR_ADDRESS.parse().expect("an address"),
@@ -114,7 +123,16 @@ impl Xdp {
             object: None,
         };
         let forwarder = XdpForwarder::start(&config, plan).unwrap_or_else(|error| panic!("{error}"));
-        Self { forwarder, _pass: pass, router: packet_socket(router), interface: us, netlink, input_method }
+        assert_eq!(forwarder.hooks()[0].1.as_str(), if hook == Hook::Tc { "tc" } else { "xdp" });
+        Self {
+            forwarder,
+            _pass: pass,
+            router: packet_socket(router),
+            interface: us,
+            netlink,
+            hook,
+            input_method,
+        }
     }
 
     /// Resets the forwarder with a new plan, because reloading the program for every fixture would take minutes.
@@ -146,7 +164,19 @@ impl Xdp {
                 assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}");
                 return None;
             }
+            // A test run with a socket buffer also needs a whole IP header.
+            Err(error) if self.hook == Hook::Tc && error.kind() == io::ErrorKind::InvalidInput => {
+                self.router.send(frame).expect("send");
+                return None;
+            }
             Err(error) => panic!("BPF_PROG_TEST_RUN: {error}"),
+        };
+        let returned = match (self.hook, returned) {
+            (Hook::Xdp, action) => action,
+            (Hook::Tc, TC_ACT_SHOT) => XDP_DROP,
+            (Hook::Tc, TC_ACT_UNSPEC) => XDP_PASS,
+            (Hook::Tc, TC_ACT_REDIRECT) => XDP_TX,
+            (Hook::Tc, other) => panic!("the program returned {other}"),
         };
         match returned {
             XDP_DROP | XDP_PASS => {
@@ -307,9 +337,22 @@ fn cases() -> Vec<Case> {
 
 #[test]
 fn xdp_program_matches_every_fixture() {
-    in_namespace(|| {
-        let cases = cases();
+    matches_every_fixture(Hook::Xdp);
+}
+
+#[test]
+fn tc_program_matches_every_fixture() {
+    matches_every_fixture(Hook::Tc);
+}
+
+fn matches_every_fixture(hook: Hook) {
+    in_namespace(move || {
+        let mut cases = cases();
         assert!(cases.len() >= 210, "{} cases", cases.len());
+        if hook == Hook::Tc {
+            // tc leaves tagged frames to the VLAN's interface.
+            cases.retain(|case| case.frames.iter().all(|frame| !frame.contains("vlan")));
+        }
         let mut running: Option<(TableLimits, Rc<Xdp>)> = None;
         let differing: Vec<(Case, Case)> = cases
             .into_iter()
@@ -324,7 +367,7 @@ fn xdp_program_matches_every_fixture() {
                     _ => {
                         // Drop the previous forwarder first, because the new one reuses its interface names.
                         running = None;
-                        let xdp = Rc::new(Xdp::start(plan, limits, InputMethod::TestRun));
+                        let xdp = Rc::new(Xdp::start(hook, plan, limits, InputMethod::TestRun));
                         running = Some((limits, Rc::clone(&xdp)));
                         Box::new(SharedHarness(xdp))
                     }
@@ -354,7 +397,7 @@ fn corrupted_fixture_is_detected() {
         let mut case =
             cases().into_iter().find(|case| case.name.starts_with("a retransmitted SYN goes")).expect("it");
         let mut start = |plan, limits| -> Box<dyn Harness> {
-            Box::new(SharedHarness(Rc::new(Xdp::start(plan, limits, InputMethod::TestRun))))
+            Box::new(SharedHarness(Rc::new(Xdp::start(Hook::Xdp, plan, limits, InputMethod::TestRun))))
         };
         assert_eq!(fixtures::play(&case, &mut start), case);
         case.output[0].replace_range(0..2, "04");
@@ -366,9 +409,46 @@ fn corrupted_fixture_is_detected() {
 
 #[test]
 fn xdp_forwarder_conforms_with_live_frames() {
-    in_namespace(|| {
+    conforms_with_live_frames(Hook::Xdp);
+}
+
+#[test]
+fn tc_forwarder_conforms_with_live_frames() {
+    conforms_with_live_frames(Hook::Tc);
+}
+
+fn conforms_with_live_frames(hook: Hook) {
+    in_namespace(move || {
         conformance::run(&mut |plan, limits| {
-            Box::new(SharedHarness(Rc::new(Xdp::start(plan, limits, InputMethod::Live))))
+            Box::new(SharedHarness(Rc::new(Xdp::start(hook, plan, limits, InputMethod::Live))))
         });
+    });
+}
+
+#[test]
+fn tc_hands_partial_checksums_only_to_members_that_complete_them() {
+    /// The offset of the TCP checksum, and the length of a hand-off's headers.
+    const CHECKSUM: usize = 50;
+    const HAND_OFF: usize = 68;
+    in_namespace(|| {
+        let complete = frames::frame("ip4 10.9.0.7>192.0.2.1 tcp 40000>80 A len=100");
+        let packet = parse(&complete[..], Link::Ethernet).expect("a packet");
+        let key = packet.key;
+        let sum =
+            checksum::pseudo_header(4, &key.source, &key.destination, key.protocol, packet.l4_length.into());
+        let mut partial = complete.clone();
+        partial[CHECKSUM..][..2].copy_from_slice(&checksum::fold(sum).to_be_bytes());
+        for (accepts_offloads, expected) in [(true, &partial), (false, &complete)] {
+            let world = world::World { row: vec![2, 3, 4], ..world::World::default() };
+            let mut plan = world.plan();
+            plan.members.iter_mut().for_each(|member| member.accepts_offloads = accepts_offloads);
+            let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
+            let mut harness = SharedHarness(Rc::new(Xdp::start(Hook::Tc, plan, limits, InputMethod::Live)));
+            harness.forwarder().set_next_hops(world.next_hops(harness.interface()));
+            harness.forwarder().renew_lease(Duration::from_secs(60));
+            let emitted = harness.exchange(std::slice::from_ref(&partial), 1);
+            let [Emitted::Frame(hand_off)] = &emitted[..] else { panic!("{emitted:?}") };
+            assert_eq!(hand_off[CHECKSUM + HAND_OFF..], expected[CHECKSUM..], "{accepts_offloads}");
+        }
     });
 }

@@ -165,7 +165,7 @@ fn new_object_replaces_the_program_under_load() {
     lossless_with_a_third_deviating(options);
     upgrade.join().expect("the object was replaced");
     let log = log(keep.path(), 2);
-    assert!(log.contains(ADOPTED) && log.contains("attached XDP program replaced"), "{log}");
+    assert!(log.contains(ADOPTED) && log.contains("attached BPF program replaced"), "{log}");
 }
 
 /// Runs `phalanx detach` on member 1's host, with its configuration or its pin directory.

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use phalanx::lab::netns::Netns;
 use phalanx_integration::{open_directory, program};
-use phalanx_netlink::Veth;
+use phalanx_netlink::{Veth, merge_received, prepare_xdp_peer};
 
 /// Numbers of capabilities (`include/uapi/linux/capability.h`).
 const CAP_SYS_ADMIN: i32 = 21;
@@ -25,7 +25,7 @@ fn configuration(interfaces: &str, more: &str) -> String {
     )
 }
 
-/// A host with a pair of veths, eth0 and its peer, both of this MTU.
+/// A host with a pair of veths, eth0 and its peer, both of this MTU and fit for native XDP.
 fn host(mtu: u32) -> Netns {
     let netns = Netns::new("host").expect("a namespace");
     let mut netlink = netns.netlink().expect("netlink");
@@ -35,6 +35,10 @@ fn host(mtu: u32) -> Netns {
     for name in ["eth0", "peer0"] {
         let index = netlink.link(name).expect("link").index;
         netlink.set_up(index).expect("up");
+        netns
+            .enter(|| prepare_xdp_peer(name).and_then(|()| merge_received(name)))
+            .expect("enter")
+            .expect("offloads");
     }
     netns
 }
@@ -116,7 +120,7 @@ fn low_file_limit_is_raised_or_reported() {
     let message = refusal(&start("64:64"));
     assert_contains_all(
         &message,
-        &["the limit on open files is 64, but XDP needs", "ulimit -n", "LimitNOFILE"],
+        &["the limit on open files is 64, but tc and XDP need", "ulimit -n", "LimitNOFILE"],
     );
 }
 
@@ -137,13 +141,6 @@ fn another_program_is_named_and_never_replaced() {
 }
 
 #[test]
-fn mtu_too_large_for_native_xdp_is_named() {
-    let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
-    let message = refusal(&start(&host(9000), &text, &[]));
-    assert_contains_all(&message, &["interfaces", "eth0", "cannot attach the XDP program", "MTU"]);
-}
-
-#[test]
 fn pin_dir_outside_bpffs_is_named() {
     let directory: &Path = Path::new("/tmp/phalanx-no-bpf-file-system");
     let text = configuration("[\"eth0\"]", &format!("pin_dir = \"{}\"", directory.display()));
@@ -156,25 +153,28 @@ fn pin_dir_outside_bpffs_is_named() {
 fn invalid_object_is_named() {
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"\nbpf_object = \"/etc/hostname\"");
     let message = refusal(&start(&host(1500), &text, &[]));
-    assert_contains_all(&message, &["XDP object", "/etc/hostname"]);
+    assert_contains_all(&message, &["BPF object", "/etc/hostname"]);
     // The command line overrides the configuration file.
     let message = refusal(&start_with(&host(1500), &text, &[], &["--bpf-object", "/etc/os-release"]));
-    assert_contains_all(&message, &["XDP object", "/etc/os-release"]);
+    assert_contains_all(&message, &["BPF object", "/etc/os-release"]);
 }
 
 #[test]
-fn driver_without_native_xdp_falls_back_to_generic_mode() {
+fn interface_without_native_xdp_gets_tc_and_the_reason() {
+    let warning = |netns: &Netns, interface: &str| {
+        let output = start(netns, &configuration(&format!("[{interface:?}]"), "pin_dir = \"\""), &[]);
+        let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), RAN, "{stderr_text}");
+        stderr_text.lines().find(|line| line.contains("uses the tc hook")).unwrap_or_default().to_owned()
+    };
     let netns = host(1500);
+    assert_eq!(warning(&netns, "eth0"), "", "the control");
+    // These two reasons are the kernel's.
+    assert_contains_all(&warning(&host(9000), "eth0"), &["WARN", "eth0", "Peer MTU is too large to set XDP"]);
     netns.netlink().expect("netlink").create_bridge("br0").expect("a bridge");
-    let output = start(&netns, &configuration("[\"br0\"]", "pin_dir = \"\""), &[]);
-    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), RAN, "{stderr_text}");
-    assert_contains_all(&stderr_text, &["WARN", "br0", "generic mode", "does not support native XDP"]);
-    // Control: the veth driver supports native mode.
-    let output = start(&netns, &configuration("[\"eth0\"]", "pin_dir = \"\""), &[]);
-    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), RAN, "{stderr_text}");
-    assert!(!stderr_text.contains("does not support native XDP"), "{stderr_text}");
+    assert_contains_all(&warning(&netns, "br0"), &["WARN", "br0", "does not support XDP in native mode"]);
+    phalanx_integration::ip(&netns, "link add untuned up type veth");
+    assert_contains_all(&warning(&netns, "untuned"), &["WARN", "untuned", "transmit checksum offload"]);
 }
 
 #[test]

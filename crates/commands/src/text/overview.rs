@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use phalanx_admin::{
-    BgpPeering, ClusterProblem, Code, MemberNames, Overview, Reload, ReloadTrigger, Takeover, TakeoverState,
-    VipStatus,
+    BgpPeering, ClusterProblem, Code, InterfaceHook, MemberNames, Overview, Reload, ReloadTrigger, Takeover,
+    TakeoverState, VipStatus,
 };
 
 use super::on_call::{problem_count, problem_heading};
@@ -56,6 +56,12 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
     }
     let _ =
         writeln!(out, "version {version}, {forwarder} forwarder, up {}", rough_duration(overview.uptime_ms));
+    if let Some(reason) = &overview.forwarder_reason {
+        let _ = writeln!(out, "  kind = \"auto\" chose {forwarder}, because {reason}");
+    }
+    for InterfaceHook { interface, hook } in overview.hooks.iter().filter(|on| on.hook != *forwarder) {
+        let _ = writeln!(out, "  {interface} uses the {hook} hook; the log has the reason");
+    }
     let _ = writeln!(out, "services: {}, backends: {}", overview.services, overview.backends);
     if let Some(usage) = &overview.usage {
         let _ = writeln!(

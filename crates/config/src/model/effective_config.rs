@@ -384,7 +384,7 @@ impl Config {
                 flush_on_leave: cluster.flush_on_leave,
             },
             forwarder: Forwarder {
-                kind: forwarder.kind.as_str(),
+                kind: forwarder.kind_name(),
                 interfaces: &forwarder.interfaces,
                 threads: forwarder.threads,
                 max_flows: forwarder.max_flows,

@@ -295,27 +295,30 @@ pub enum Replicate {
 /// The `[forwarder]` section: the settings of the packet forwarder.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForwarderConfig {
-    /// Forward with raw sockets in user space, or with XDP in the kernel. The program must be built with the Cargo
-    /// feature of that name.
+    /// `rawsock` forwards in user space. `tc` forwards in the kernel, on any interface. `xdp` does so in the NIC's driver,
+    /// and at tc where the driver cannot. `auto` is `tc` if that works when the member starts, and otherwise `rawsock`.
+    /// `tc` and `xdp` need a program with the Cargo feature `xdp`.
     ///
     /// Default: `"rawsock"`.
     pub kind: ForwarderKind,
+    /// True for `kind = "auto"`. `kind` is then raw sockets, until the daemon has started tc.
+    pub is_auto: bool,
     /// The interfaces on which packets arrive. They must exist at start. If one is removed later, `/healthz` returns
     /// 503 until it is recreated under the same name.
     ///
     /// Value: a list of interface names. Default: the interface that has the member's address, unless that is `lo`. A
-    /// Kubernetes node adds those that its pools name, and with raw sockets its other NICs, bonds and VLANs.
+    /// Kubernetes node adds those that its pools name, and with raw sockets or `auto` its other NICs, bonds and VLANs.
     pub interfaces: Vec<String>,
     /// Raw sockets only: the number of forwarding threads. More threads than free CPUs slow it down.
     ///
     /// Default: `1`.
     pub threads: u16,
-    /// The flow table's capacity; with XDP, per address family. Closed flows are evicted when it is nearly full. When
+    /// The flow table's capacity; with tc and XDP, per address family. Closed flows are evicted when it is nearly full. When
     /// it is full, new connections go to their hashed backend without a record.
     ///
     /// Default: `1000000`.
     pub max_flows: u32,
-    /// The capacity for half-open flows; the oldest is evicted first. XDP evicts the oldest in a hash bucket of eight,
+    /// The capacity for half-open flows; the oldest is evicted first. tc and XDP evict the oldest in a hash bucket of eight,
     /// so eviction starts before the table is full: 0.8 % of flows at half the capacity. With `replicate_after`, the
     /// table also holds the connections that are, or ended, younger than that.
     ///
@@ -326,20 +329,27 @@ pub struct ForwarderConfig {
     ///
     /// Default: `250000`.
     pub syn_flood_rate: u32,
-    /// XDP only: where programs and tables are pinned, so that they outlive the process. Each member has its own
+    /// tc and XDP only: where programs and tables are pinned, so that they outlive the process. Each member has its own
     /// directory, which is created if it is missing. For the default, the member mounts the file system if necessary;
     /// if that fails, it warns and pins nothing.
     ///
     /// Value: a directory on a BPF file system, or `""` to pin nothing. Default: `/sys/fs/bpf/phalanx/NAME-ID`, with
     /// the cluster's name and the member's id.
     pub pin_dir: PinDir,
-    /// XDP only: a BPF object to load instead of the built-in one. `phalanx run --bpf-object` takes precedence.
+    /// tc and XDP only: a BPF object to load instead of the built-in one. `phalanx run --bpf-object` takes precedence.
     ///
     /// Value: a path. Default: none.
     pub bpf_object: Option<PathBuf>,
 }
 
-/// The values of `forwarder.pin_dir`: where the XDP forwarder pins its programs and maps.
+impl ForwarderConfig {
+    /// The value of `forwarder.kind` as it is written.
+    pub const fn kind_name(&self) -> &'static str {
+        if self.is_auto { "auto" } else { self.kind.as_str() }
+    }
+}
+
+/// The values of `forwarder.pin_dir`: where the kernel forwarder pins its programs and maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PinDir {
     /// `/sys/fs/bpf/phalanx/CLUSTER-ID`, if a BPF file system is mounted or can be mounted.

@@ -47,7 +47,16 @@ pub fn field_names() -> impl Iterator<Item = &'static str> {
 pub fn has_only_services(text: &str) -> bool {
     let sections: Vec<&str> =
         field_names().filter(|name| !name.contains('.') && *name != "service").collect();
-    document::has_only(text, |key| !sections.contains(&key))
+    document::satisfies(text, |table| {
+        !table.is_empty() && table.keys().all(|key| !sections.contains(&key.get_ref().as_ref()))
+    })
+}
+
+/// Returns true for TOML that sets `forwarder.kind`.
+pub fn names_forwarder(text: &str) -> bool {
+    document::satisfies(text, |table| {
+        table.get("forwarder").is_some_and(|section| section.get_ref().get("kind").is_some())
+    })
 }
 
 pub(crate) fn build(
@@ -304,19 +313,31 @@ fn forwarder(
     environment: &dyn Environment,
     purpose: Purpose<'_>,
 ) -> ForwarderConfig {
-    let kinds = [("rawsock", ForwarderKind::Rawsock), ("xdp", ForwarderKind::Xdp)];
-    let kind = section.take("kind", |value| match values::choice(value, &kinds)? {
-        ForwarderKind::Rawsock if cfg!(feature = "rawsock") => Ok(ForwarderKind::Rawsock),
-        ForwarderKind::Xdp if cfg!(feature = "xdp") => Ok(ForwarderKind::Xdp),
+    let kinds = [
+        ("auto", None),
+        ("rawsock", Some(ForwarderKind::Rawsock)),
+        ("tc", Some(ForwarderKind::Tc)),
+        ("xdp", Some(ForwarderKind::Xdp)),
+    ];
+    let written = section.take("kind", |value| match values::choice(value, &kinds)? {
+        None => Ok(None),
+        Some(ForwarderKind::Rawsock) if cfg!(feature = "rawsock") => Ok(Some(ForwarderKind::Rawsock)),
+        Some(kind) if kind.is_in_kernel() && cfg!(feature = "xdp") => Ok(Some(kind)),
         _ => Err((
             Kind::Environment,
             format!(
-                "this binary was built without the {} forwarder: rebuild it with that Cargo feature, or choose \
+                "this binary was built without the {} forwarder: rebuild it with the default Cargo features, or choose \
                  another kind",
                 values::show(value)
             ),
         )),
     });
+    let (kind, is_auto) = match (written.map(|at| at.value), purpose) {
+        // The choice is made once, at the start.
+        (Some(None), Purpose::Reload(running)) if running.forwarder.is_auto => (running.forwarder.kind, true),
+        (Some(None), _) => (ForwarderKind::Rawsock, true),
+        (named, _) => (named.flatten().unwrap_or_default(), false),
+    };
     let mut interfaces: Vec<String> = Vec::new();
     match section.short_list("interfaces", |text| Ok(text.to_owned())) {
         None if section.skip("interfaces").is_some() => {}
@@ -352,7 +373,8 @@ fn forwarder(
         }
     }
     ForwarderConfig {
-        kind: kind.map(|at| at.value).unwrap_or_default(),
+        kind,
+        is_auto,
         interfaces,
         threads: section.integer("threads", 1..=64, 1) as u16,
         max_flows: section.integer("max_flows", 1024..=67_108_864, 1_000_000),
@@ -394,8 +416,8 @@ fn add_node_interfaces(
     let uplinks = match (purpose, forwarder.kind) {
         (Purpose::Reload(running), _) => running.forwarder.interfaces.clone(),
         (_, ForwarderKind::Rawsock) => environment.network().map(Network::uplinks).unwrap_or_default(),
-        // Attaching a program resets some NICs.
-        (_, ForwarderKind::Xdp) => Vec::new(),
+        // The BPF programs take only eight interfaces, and attaching XDP resets some NICs.
+        (_, ForwarderKind::Tc | ForwarderKind::Xdp) => Vec::new(),
     };
     let of_pools = kubernetes.pools.iter().flat_map(|pool| &pool.interfaces);
     for name in uplinks.iter().chain(of_pools.filter(|name| environment.interface_exists(name))) {

@@ -57,12 +57,10 @@ pub(crate) fn read<T>(
     }
 }
 
-/// Returns true if a TOML document has keys, and `is_wanted` holds for all at its top level, even if it has syntax errors.
-/// The answer is false for a document that cannot be parsed at all.
-pub(crate) fn has_only(text: &str, is_wanted: impl Fn(&str) -> bool) -> bool {
-    let fits = |table: &DeTable<'_>| !table.is_empty() && table.keys().all(|key| is_wanted(key.get_ref()));
+/// Returns true if what can be parsed of a TOML document `fits`.
+pub(crate) fn satisfies(text: &str, fits: impl Fn(&DeTable<'_>) -> bool) -> bool {
     size_limits::estimate(text, DocumentFormat::Toml).is_ok_and(|bytes| {
-        with_parsed(bytes, || parse_toml(text), |(table, _)| table.as_ref().is_some_and(fits))
+        with_parsed(bytes, || parse_toml(text), |(table, _)| table.as_ref().is_some_and(&fits))
     })
 }
 

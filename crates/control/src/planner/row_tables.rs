@@ -83,6 +83,7 @@ impl Rows {
                 address: fixed.address,
                 liveness: Liveness::Alive,
                 is_remote: false,
+                accepts_offloads: true,
             }],
             rows: table.to_rows(|_| MemberSlot::NONE).into(),
             current: Arc::new(TableRanking::new(Arc::new(table), fixed.seed, fixed.backups)),
@@ -209,6 +210,7 @@ impl Rows {
                 address: member.address.ip(),
                 liveness: member.liveness,
                 is_remote: are_different_sites(own_site, &member.metadata.site),
+                accepts_offloads: member.release() >= Some(Release::V0_6),
             };
             match self.members.iter_mut().find(|known| known.id == member.id) {
                 Some(known) => *known = seen,

@@ -27,6 +27,12 @@ pub fn open<F: Frame>(frame: &mut F, outer: &Packet, inner_offset: usize) -> Res
     if inner_offset > end || !frame.truncate(end) || !frame.move_head(inner_offset as isize) {
         return Err(DecapError::NoRoom);
     }
+    parse_inner(frame, outer)
+}
+
+/// The second half of [`open`], for a frame from which the headers of `outer` have been stripped.
+#[inline(always)]
+pub fn parse_inner<F: Frame>(frame: &mut F, outer: &Packet) -> Result<Packet, DecapError> {
     let mut packet = match parse(frame, Link::Ip) {
         Ok(packet) => packet,
         Err(error) => return Err(DecapError::Parse(error)),

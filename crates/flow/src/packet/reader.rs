@@ -1,5 +1,7 @@
 //! Access to a frame's bytes. Headers are read by value with one bounds check each, which the BPF verifier can follow.
 
+use crate::nat::{Checksum, ChecksumChange};
+
 /// The bytes to reserve in front of a frame: enough for Ethernet (14), IPv6 (40), UDP (8), a hand-off's Geneve header
 /// (40) and two VLAN tags.
 pub const HEADROOM: usize = 128;
@@ -56,6 +58,15 @@ pub trait Frame: Reader {
 
     /// Shortens the frame to `length` bytes. Returns false and changes nothing if the frame is shorter than that.
     fn truncate(&mut self, length: usize) -> bool;
+
+    /// Applies `change` to the TCP or UDP checksum at `offset`. Returns false if the frame is too short.
+    ///
+    /// A frame whose offload state only the kernel knows overrides this, and ignores `checksum`.
+    #[inline(always)]
+    fn update_checksum(&mut self, offset: usize, change: ChecksumChange, checksum: Checksum) -> bool {
+        let Some(field) = self.read(offset) else { return false };
+        self.write(offset, change.applied_to(field, checksum))
+    }
 }
 
 /// A frame in a user-space buffer, with headroom.

@@ -45,9 +45,6 @@ const MAX_SENDERS: usize = 1024;
 /// The last priority that is tried. Version 0.1 put its filter there.
 const LAST_PRIORITY: u16 = 0x5048;
 
-/// The errors for a priority that already has filters of another kind or protocol.
-const TAKEN: [i32; 3] = [libc::EINVAL, libc::EEXIST, libc::EOPNOTSUPP];
-
 /// The handles of the chain that starts with `first`.
 fn chain(first: u32) -> impl Iterator<Item = u32> {
     (0..MAX_CHAIN).map(move |part| first + part * HANDLE_STEP)
@@ -249,8 +246,7 @@ impl Ingress {
     /// net/sched/cls_bpf.c).
     fn add_filter(&mut self, mut filter: BpfFilter) -> Result<u16> {
         while let Err(error) = self.netlink.replace_bpf_filter(&filter) {
-            let is_taken = error.errno().is_some_and(|number| TAKEN.contains(&number));
-            if !is_taken || filter.priority == LAST_PRIORITY {
+            if !error.is_priority_taken() || filter.priority == LAST_PRIORITY {
                 return Err(error);
             }
             filter.priority += 1;
@@ -406,6 +402,11 @@ fn install_temporary(
 /// Removes the filters of [`drop_after_leaving`] from every interface, when the member starts again.
 pub fn cancel_drop_after_leaving(hand_off: (IpAddr, u16)) -> Result<()> {
     clean(hand_off, &[DropKind::Left, DropKind::LeftSenders]).map(drop)
+}
+
+/// Removes the drop filter that a killed member left, when it starts again with another forwarder.
+pub fn remove_drop_filter(hand_off: (IpAddr, u16)) -> Result<()> {
+    clean(hand_off, &ALL_KINDS).map(drop)
 }
 
 /// Removes all tc ingress filters of the member at `hand_off`, and returns the names of the interfaces that had any.

@@ -14,8 +14,8 @@ use crate::abi::{Change, CpuCounters, Header, MAX_CHANGES, change};
 use crate::decision_tables::coarse_ms;
 use crate::flow_tables;
 use crate::half_open_table::{self, Changed};
+use crate::hook::Hook as _;
 use crate::maps::{ACTIVE, CACHE};
-use crate::packet_access::XdpFrame;
 use crate::stages::write_flow_record::send_event;
 use crate::stages::{counters, header, line};
 
@@ -26,7 +26,7 @@ pub fn phalanx_apply(ctx: XdpContext) -> u32 {
     // SAFETY: the program has taken no other reference.
     let (Some(counters), Some(&plans)) = (unsafe { (counters(), ACTIVE.get(0)) }) else { return 0 };
     let Some(header) = header(plans & 1) else { return 0 };
-    let mut frame = XdpFrame { ctx: &ctx };
+    let mut frame = ctx.frame();
     let mut at = 0usize;
     for _ in 0..MAX_CHANGES {
         let Some(bytes) = frame.read::<{ size_of::<Change>() }>(at) else { break };

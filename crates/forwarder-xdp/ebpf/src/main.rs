@@ -1,15 +1,15 @@
-//! The XDP program. It connects packets and maps to `phalanx-flow`, which makes the decisions.
+//! The BPF programs, for XDP and for tc. They connect packets and maps to `phalanx-flow`, which makes the decisions.
 //!
 //! ```text
-//!  wire ─► phalanx: parse ─┬────────────────► gather ─► resolve ─┬──────────┬─► forward  ─► XDP_TX, redirect
-//!                          └─► open a hand-off ─┘                └─► record ┼─► hand_off ─► XDP_TX, redirect
+//!  wire ─► phalanx: parse ─┬────────────────► gather ─► resolve ─┬──────────┬─► forward  ─► transmit
+//!                          └─► open a hand-off ─┘                └─► record ┼─► hand_off ─► transmit
 //!                                  └─► reply (echo)                         ├─► reply (ping)
 //!                                                                           └─► punt: too big, TTL, a fragment before its first
-//!  a NAT backend's reply ─► nat, if its route is not cached ─► XDP_TX, redirect, punt
+//!  a NAT backend's reply ─► nat, if its route is not cached ─► transmit, punt
 //!  source NAT: resolve ─► claim ─► record;  gather ─► gather_reply ─► resolve_reply ─► to_client, hand_off
 //! ```
 //! Each stage is a separate program, reached by a tail call, because the stack is limited to 512 bytes. Stages pass
-//! data in the per-CPU [`Work`], which is safe because an XDP program runs to completion on one CPU.
+//! data in the per-CPU [`Work`], which is safe because a program runs to completion on one CPU.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch, core_intrinsics)]
@@ -27,6 +27,7 @@ mod flow_updates;
 #[path = "../../src/half_open_set.rs"]
 mod half_open_set;
 mod half_open_table;
+mod hook;
 mod lookup_results;
 mod maps;
 mod packet_access;

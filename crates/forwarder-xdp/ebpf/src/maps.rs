@@ -11,10 +11,10 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
+    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
     FRONT_REPLY_ENTRIES, FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4,
-    MAX_MEMBERS, MAX_PREFIXES, Member, MemberKey, NamedKey, PLANS, Picks, Ports, ROW_BLOCKS, ROWS,
-    ReplySource, ServiceKey, ServiceValue, Written, stage,
+    MAX_CLIENT_ROUTES, MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, Member, MemberKey, NamedKey, PLANS, Picks,
+    Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, Written, stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::half_open_set::HalfOpenSet;
@@ -79,6 +79,12 @@ pub(crate) static FRONT_REPLIES: Array<FrontReply> = Array::with_max_entries(PLA
 /// The destinations that are exempt from NAT or from the decision: see [`crate::abi::exempt`].
 #[map]
 pub(crate) static OWN_ADDRESSES: Trie<u32> = Trie::with_max_entries(MAX_PREFIXES, 0);
+/// The interfaces of the host's routes, for the tc hook on a host that has IP forwarding off. Not pinned.
+#[map]
+pub(crate) static CLIENT_ROUTES: Trie<ClientRoute> = Trie::with_max_entries(2 * MAX_CLIENT_ROUTES, 0);
+/// The MAC addresses of the members that use this host as a backend, little-endian. Only the tc hook reads them.
+#[map]
+pub(crate) static PEER_MACS: HashMap<u64, u32> = HashMap::with_max_entries(MAX_PEER_MACS, NO_PREALLOC);
 /// The next hops of the [`route_cache`]. Not pinned.
 #[map]
 pub(crate) static NEXT_HOPS: Array<route_cache::Entry> = Array::with_max_entries(route_cache::ENTRIES, 0);
@@ -164,9 +170,11 @@ pub(crate) static PAIRS: PerCpuHashMap<Pair, BackendStats> =
 /// The state that stages pass to each other.
 #[map]
 pub(crate) static WORK: PerCpuArray<Work> = PerCpuArray::with_max_entries(1, 0);
-/// The tail call table.
+/// The tail call tables. A table holds programs of one type.
 #[map]
 pub(crate) static STAGES: ProgramArray = ProgramArray::with_max_entries(stage::COUNT, 0);
+#[map]
+pub(crate) static TC_STAGES: ProgramArray = ProgramArray::with_max_entries(stage::COUNT, 0);
 
 impl Work {
     /// Saves the packet for the next stage, with `words` as its key.
@@ -208,7 +216,7 @@ pub(crate) struct Work {
     pub(crate) plan: u32,
     /// The value of `ACTIVE` when the packet arrived.
     pub(crate) plans: u32,
-    /// 1 if the frame starts with the IP header.
+    /// 1 if the frame is an opened hand-off, which has no valid Ethernet header.
     pub(crate) bare: u32,
     /// The offset of a hand-off's inner packet or echo token, or 0 for a ping.
     pub(crate) echo: u32,

@@ -3,43 +3,25 @@
 use core::arch::asm;
 use core::intrinsics::is_val_statically_known;
 
-use aya_ebpf::helpers::{bpf_xdp_adjust_head, bpf_xdp_adjust_tail};
-use aya_ebpf::programs::XdpContext;
-use phalanx_flow::packet::{Frame, Reader};
+use phalanx_flow::nat::{Checksum, ChecksumChange};
+use phalanx_flow::packet::{Frame, Packet, Reader};
 
-/// The largest offset that is read. Larger frames are multi-buffer, which the program does not support (no
-/// `xdp.frags`).
+use crate::hook::{Hook, Tunnel};
+
+/// The largest offset that is read. Headers end well before it.
 const MAX_OFFSET: usize = 0x3fff;
 
-/// The frame of an XDP context.
-pub(crate) struct XdpFrame<'a> {
-    pub(crate) ctx: &'a XdpContext,
+/// The length of an Ethernet header.
+pub(crate) const ETHERNET: usize = 14;
+
+/// The frame of a context.
+pub(crate) struct PacketFrame<'a, H> {
+    pub(crate) ctx: &'a H,
+    /// The tunnel whose headers fill the bytes that are added in front.
+    pub(crate) tunnel: Tunnel,
 }
 
-impl XdpFrame<'_> {
-    /// Returns the frame's start. It uses assembly because LLVM widens the 32-bit field with shifts, which the verifier
-    /// forbids on a pointer.
-    #[inline(always)]
-    fn data(&self) -> usize {
-        let data: usize;
-        // SAFETY: the kernel's context is valid, and the instruction only reads one of its fields.
-        unsafe {
-            asm!("{0} = *(u32 *)({1} + 0)", out(reg) data, in(reg) self.ctx.ctx, options(pure, readonly, nostack, preserves_flags));
-        }
-        data
-    }
-
-    /// Returns the frame's end.
-    #[inline(always)]
-    fn end(&self) -> usize {
-        let end: usize;
-        // SAFETY: the kernel's context is valid, and the instruction only reads one of its fields.
-        unsafe {
-            asm!("{0} = *(u32 *)({1} + 4)", out(reg) end, in(reg) self.ctx.ctx, options(pure, readonly, nostack, preserves_flags));
-        }
-        end
-    }
-
+impl<H: Hook> PacketFrame<'_, H> {
     /// Returns a pointer to `N` bytes at `offset`, with a bounds check that the verifier recognises.
     #[inline(always)]
     fn at<const N: usize>(&self, offset: usize) -> Option<*mut [u8; N]> {
@@ -49,8 +31,8 @@ impl XdpFrame<'_> {
         let mut ptr = offset;
         if is_val_statically_known(offset) {
             // The verifier tracks a constant offset without a mask.
-            ptr = ptr.wrapping_add(self.data());
-            return if ptr.wrapping_add(N) > self.end() { None } else { Some(ptr as *mut [u8; N]) };
+            ptr = ptr.wrapping_add(self.ctx.start());
+            return if ptr.wrapping_add(N) > self.ctx.end() { None } else { Some(ptr as *mut [u8; N]) };
         }
         // SAFETY: the assembly only does arithmetic. It keeps LLVM from dropping the mask, which only the verifier
         // needs, and from recomputing the address, which the verifier would not recognise as the one that was checked.
@@ -59,11 +41,11 @@ impl XdpFrame<'_> {
                 "{ptr} &= 0x3fff",
                 "{ptr} += {data}",
                 ptr = inout(reg) ptr,
-                data = in(reg) self.data(),
+                data = in(reg) self.ctx.start(),
                 options(pure, nomem, nostack, preserves_flags)
             );
         }
-        if ptr.wrapping_add(N) > self.end() {
+        if ptr.wrapping_add(N) > self.ctx.end() {
             return None;
         }
         Some(ptr as *mut [u8; N])
@@ -173,10 +155,10 @@ unsafe fn store<const N: usize>(ptr: *mut [u8; N], bytes: [u8; N]) {
     }
 }
 
-impl Reader for XdpFrame<'_> {
+impl<H: Hook> Reader for PacketFrame<'_, H> {
     #[inline(always)]
     fn len(&self) -> usize {
-        self.end().wrapping_sub(self.data())
+        self.ctx.len()
     }
 
     #[inline(always)]
@@ -187,7 +169,7 @@ impl Reader for XdpFrame<'_> {
     }
 }
 
-impl Frame for XdpFrame<'_> {
+impl<H: Hook> Frame for PacketFrame<'_, H> {
     #[inline(always)]
     fn write<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> bool {
         match self.at::<N>(offset) {
@@ -202,8 +184,7 @@ impl Frame for XdpFrame<'_> {
 
     #[inline(always)]
     fn move_head(&mut self, delta: isize) -> bool {
-        // SAFETY: the context pointer comes from the kernel.
-        unsafe { bpf_xdp_adjust_head(self.ctx.ctx, delta as i32) == 0 }
+        self.ctx.move_head(delta, self.tunnel)
     }
 
     #[inline(always)]
@@ -212,8 +193,49 @@ impl Frame for XdpFrame<'_> {
         if length > now {
             return false;
         }
-        // SAFETY: the context pointer comes from the kernel.
-        length == now
-            || unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, (length as i32).wrapping_sub(now as i32)) == 0 }
+        length == now || self.ctx.trim(length)
+    }
+
+    #[inline(always)]
+    fn update_checksum(&mut self, offset: usize, change: ChecksumChange, checksum: Checksum) -> bool {
+        self.ctx.update_checksum(offset, change, checksum)
+    }
+}
+
+/// A frame without its Ethernet header. Its length cannot change.
+pub(crate) struct AfterEthernet<F>(pub(crate) F);
+
+/// Makes the offsets of a packet that was parsed from [`AfterEthernet`] refer to the whole frame.
+#[inline(always)]
+pub(crate) fn with_ethernet(packet: Packet) -> Packet {
+    Packet { l3_offset: ETHERNET as u16, l4_offset: packet.l4_offset.wrapping_add(ETHERNET as u16), ..packet }
+}
+
+impl<F: Reader> Reader for AfterEthernet<F> {
+    #[inline(always)]
+    fn len(&self) -> usize {
+        self.0.len().wrapping_sub(ETHERNET)
+    }
+
+    #[inline(always)]
+    fn read<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
+        self.0.read(offset.wrapping_add(ETHERNET))
+    }
+}
+
+impl<F: Frame> Frame for AfterEthernet<F> {
+    #[inline(always)]
+    fn write<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> bool {
+        self.0.write(offset.wrapping_add(ETHERNET), bytes)
+    }
+
+    #[inline(always)]
+    fn move_head(&mut self, _delta: isize) -> bool {
+        false
+    }
+
+    #[inline(always)]
+    fn truncate(&mut self, _length: usize) -> bool {
+        false
     }
 }

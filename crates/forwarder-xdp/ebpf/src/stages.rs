@@ -3,6 +3,7 @@
 mod decide;
 mod entry_point;
 mod nat_reply;
+mod programs;
 mod receive_hand_off;
 mod reply;
 mod send;
@@ -14,16 +15,16 @@ pub(crate) mod write_flow_record;
 use core::arch::asm;
 use core::ptr::NonNull;
 
-use aya_ebpf::bindings::xdp_action::XDP_DROP;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::BackendIndex;
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::microflow_cache::{LineWords, WORDS_PER_LINE, line_of};
+use phalanx_flow::packet::Packet;
 
 use crate::abi::{CpuCounters, DROP_REASONS, Header, OUTCOME_COUNTERS};
 use crate::backend_stats::{BackendStats, NO_ROW, Pair, bucket_of};
 use crate::flow_tables::NO_EXIST;
-use crate::maps::{COUNTERS, HEADERS, INDEX, PAIRS, STAGES, STARTS, TALLIES, WORK, Work};
+use crate::hook::Hook;
+use crate::maps::{COUNTERS, HEADERS, INDEX, PAIRS, STARTS, TALLIES, WORK, Work};
 use crate::services::identifying_port;
 
 /// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
@@ -83,11 +84,11 @@ pub(crate) fn line(hash: u64, header: &Header) -> Option<SharedLine> {
 
 /// Tail-calls another stage. Returns only if the call fails.
 #[inline(always)]
-fn tail_call(ctx: &XdpContext, counters: &mut CpuCounters, stage: u32) -> u32 {
+fn tail_call<H: Hook>(ctx: &H, counters: &mut CpuCounters, stage: u32) -> u32 {
     // SAFETY: the context comes from the kernel.
-    unsafe { STAGES.tail_call(ctx, stage) };
+    unsafe { H::stages().tail_call(ctx, stage) };
     counters.faults = counters.faults.wrapping_add(1);
-    XDP_DROP
+    H::FAULT
 }
 
 /// Masks `index` to below 16 for the verifier. LLVM knows that an enum's discriminant is small, and would drop an
@@ -123,10 +124,18 @@ fn count_hit(counters: &mut CpuCounters, is_from_cache: bool) {
 struct Stats(NonNull<BackendStats>);
 
 impl Stats {
+    /// Counts a packet. A merged one counts as its segments.
     #[inline(always)]
-    fn count_packet(&self, bytes: u16) {
+    fn count_packet(&self, ctx: &impl Hook, packet: &Packet) {
+        let mut packets = 1;
+        let mut bytes = u64::from(packet.l3_length);
+        if let size @ 1.. = u64::from(ctx.segment_size()) {
+            let payload = u64::from(packet.payload_length);
+            packets = payload.div_ceil(size);
+            bytes = bytes.wrapping_sub(payload).wrapping_mul(packets).wrapping_add(payload);
+        }
         // SAFETY: the pointer is that of a value in a per-CPU map, and no reference to it outlives a method.
-        unsafe { (*self.0.as_ptr()).count(bytes) }
+        unsafe { (*self.0.as_ptr()).count(packets, bytes) }
     }
 
     #[inline(always)]
@@ -164,9 +173,9 @@ fn pair_stats(pair: &Pair) -> Option<*mut BackendStats> {
 }
 
 #[inline(always)]
-fn drop(counters: &mut CpuCounters, reason: usize) -> u32 {
+fn drop<H: Hook>(counters: &mut CpuCounters, reason: usize) -> u32 {
     if let Some(counter) = counters.drops.get_mut(below_16(reason)) {
         *counter = counter.wrapping_add(1);
     }
-    XDP_DROP
+    H::DROP
 }

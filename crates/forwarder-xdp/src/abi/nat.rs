@@ -51,3 +51,17 @@ pub const FRONT_REPLY_ENTRIES: u32 = 1 << 12;
 pub const fn front_reply_index([first, second]: [u64; 2], rest: u32) -> u32 {
     (super::mix(first ^ second ^ rest as u64) >> (u64::BITS - FRONT_REPLY_ENTRIES.ilog2())) as u32
 }
+
+/// The most routes in `CLIENT_ROUTES`.
+pub const MAX_CLIENT_ROUTES: u32 = 4096;
+
+/// Where replies leave a host that has IP forwarding off: the value of `CLIENT_ROUTES`. Its key has the IP version as
+/// the protocol.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct ClientRoute {
+    /// The egress interface, or 0 if the daemon must route the replies.
+    pub interface: u32,
+    /// The largest IP packet, in bytes.
+    pub mtu: u32,
+}

@@ -40,7 +40,8 @@ pub mod stage {
     pub const COUNT: u32 = 17;
 }
 
-/// The program names, indexed by stage. The attached program, [`ENTRY`], is not a stage.
+/// The names of the XDP programs, indexed by stage. The attached program, [`ENTRY`], is not a stage. The names of the tc
+/// programs begin with `phalanx_tc` instead of `phalanx`.
 #[cfg(not(target_arch = "bpf"))]
 pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_gather",

@@ -25,12 +25,15 @@ pub mod punt {
     pub const NEIGHBOUR_IN_USE: u8 = 9;
     /// A reply to a source address that the program cannot translate or send. The daemon does both.
     pub const TO_CLIENT: u8 = 10;
+    /// The packet is merged or has a partial checksum, which its tunnel or its receiver cannot take. The daemon
+    /// segments it and completes the checksums.
+    pub const OFFLOADED: u8 = 11;
 }
 
 /// The largest frame that fits the `PUNTS` ring, in bytes.
 pub const PUNT_BYTES: usize = 2048;
-/// The largest frame that fits the `LARGE_PUNTS` ring, in bytes. That ring takes jumbo frames, and the GRO-merged
-/// frames of generic mode, which have up to 64 kB plus a link header.
+/// The largest frame that fits the `LARGE_PUNTS` ring, in bytes. That ring takes jumbo frames, and the merged
+/// frames of the tc hook, which have up to 64 kB plus a link header.
 pub const LARGE_PUNT_BYTES: usize = PUNT_BYTES + (1 << 16);
 
 /// A punted packet: the decision, followed by the frame in its current state.
@@ -54,8 +57,8 @@ pub struct PuntHeader {
     pub meta: u64,
     /// The ingress interface.
     pub ingress: u32,
-    /// The frame's length in bytes.
-    pub length: u32,
+    /// The frame's length and segment size.
+    pub sizes: Sizes,
     /// The backend's index in the `BACKENDS` map, if the packet goes to a backend.
     pub backend: u32,
     /// The position of the flow's service in the forwarding plan's service list.
@@ -88,6 +91,36 @@ pub struct PuntHeader {
     pub rows_or_bypassed: u32,
 }
 
+/// The length of a punted frame, and the payload of each segment if it is merged. They share a word, because `PUNTS`
+/// is pinned, and releases before 0.6 store only the length there.
+#[derive(Clone, Copy, Debug)]
+#[repr(transparent)]
+pub struct Sizes(u32);
+
+impl Sizes {
+    /// The bits that hold any length up to [`LARGE_PUNT_BYTES`].
+    const LENGTH_BITS: u32 = 17;
+    /// Only TCP can merge larger segments, and those may be split further.
+    const MAX_SEGMENT_SIZE: u32 = u32::MAX >> Self::LENGTH_BITS;
+
+    /// `segment_size` is 0 if the frame is not merged.
+    #[inline(always)]
+    pub fn new(length: usize, segment_size: u32) -> Self {
+        Self(length as u32 | segment_size.min(Self::MAX_SEGMENT_SIZE) << Self::LENGTH_BITS)
+    }
+
+    /// The frame's length in bytes.
+    pub const fn length(self) -> usize {
+        (self.0 & ((1 << Self::LENGTH_BITS) - 1)) as usize
+    }
+
+    /// The payload of each segment in bytes, or 0 if the frame is not merged.
+    pub const fn segment_size(self) -> u16 {
+        (self.0 >> Self::LENGTH_BITS) as u16
+    }
+}
+
+const _: () = assert!(LARGE_PUNT_BYTES < 1 << Sizes::LENGTH_BITS);
 const _: () = assert!(size_of::<PuntHeader>() == 56 && core::mem::offset_of!(Punt<1>, frame) == 56);
 
 #[cfg(not(target_arch = "bpf"))]
@@ -97,6 +130,6 @@ impl PuntHeader {
         let (head, frame) = bytes.split_at_checked(size_of::<Self>())?;
         // SAFETY: `head` has the size of `Self`, which consists of integers and is valid for any bit pattern.
         let head: Self = unsafe { core::ptr::read_unaligned(head.as_ptr().cast()) };
-        Some((head, frame.get(..head.length as usize)?))
+        Some((head, frame.get(..head.sizes.length())?))
     }
 }

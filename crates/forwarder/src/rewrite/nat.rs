@@ -18,24 +18,23 @@ use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
 use phalanx_flow::packet::{Fragment, FrameBuf, Link, Packet, PacketKind, parse};
 use phalanx_flow::{Arrival, FlowKey, Method, segmentation_offload};
 
-use super::{Encapsulation, Offload, Processor, Scratch, Sink, finish, ip_packet};
+use super::{Encapsulation, Offload, Processor, Punted, Scratch, Sink, finish, ip_packet};
 use crate::engine::Batch;
 use crate::{Drop, NextHop, ServiceKey};
 
-/// Translates and sends a NAT reply that the XDP program has already counted, and passed to user space. For a later
+/// Translates and sends a NAT reply that the BPF program has already counted, and passed to user space. For a later
 /// fragment, `ports` has the source and destination port of the first one.
 pub fn execute_nat_reply<S: Sink>(
     batch: &Batch<'_>,
     scratch: &mut Scratch,
-    frame: &mut FrameBuf<'_>,
-    link: Link,
+    Punted { mut frame, link, offload, .. }: Punted<'_>,
     ports: Option<[[u8; 2]; 2]>,
     sink: &mut S,
 ) {
     let mut processor = Processor { batch, scratch, ingress: 0, sink };
-    let Ok(packet) = parse(frame, link) else { return processor.drop(Drop::Malformed) };
+    let Ok(packet) = parse(&frame, link) else { return processor.drop(Drop::Malformed) };
     match batch.plan().nat_service_of(&with_ports(&packet.key, ports)) {
-        Some(service) => processor.send_nat_reply(frame, &packet, service, Offload::NONE),
+        Some(service) => processor.send_nat_reply(&mut frame, &packet, service, offload),
         // The entry was removed while the packet was queued.
         None => processor.drop(Drop::NoService),
     }

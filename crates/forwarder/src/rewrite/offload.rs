@@ -1,5 +1,6 @@
 //! The offload state of a frame, and its encoding as a virtio header.
 
+use phalanx_flow::key::TCP;
 use phalanx_flow::packet::Packet;
 
 /// `VIRTIO_NET_HDR_F_NEEDS_CSUM`
@@ -33,6 +34,24 @@ impl Merged {
     pub const TCP_V6: u8 = 4;
     /// `VIRTIO_NET_HDR_GSO_UDP_L4`
     pub const UDP: u8 = 5;
+
+    /// `VIRTIO_NET_HDR_GSO_ECN`
+    const ECN: u8 = 0x80;
+
+    /// The parameters of `packet`, if each of its segments has `size` bytes of payload.
+    pub const fn of(packet: &Packet, size: u16) -> Self {
+        let kind = match (packet.key.protocol, packet.key.family) {
+            (TCP, 4) => Self::TCP_V4,
+            (TCP, _) => Self::TCP_V6,
+            _ => Self::UDP,
+        };
+        Self { kind, size, header_length: packet.payload_offset() }
+    }
+
+    /// Whether the segments are those of TCP, possibly inside a tunnel.
+    pub(super) const fn is_tcp(self) -> bool {
+        matches!(self.kind & !Self::ECN, Self::TCP_V4 | Self::TCP_V6)
+    }
 
     /// The length of the IP packet that carries a full segment of `packet`.
     pub(super) fn segment_length(self, packet: &Packet) -> u16 {
@@ -78,6 +97,12 @@ impl Offload {
             header[4..6].copy_from_slice(&merged.size.to_ne_bytes());
         }
         header
+    }
+
+    /// The work that is left for the packet at `offset` in a tunnel. A tc hook on the same host leaves it to a veth.
+    pub(super) fn of_inner_packet(self, offset: usize) -> Self {
+        let checksum = self.checksum.filter(|(start, _)| usize::from(*start) > offset);
+        Self { checksum, ..self }.moved(offset.cast_signed())
     }
 
     /// Adjusts the offsets after the frame's head has moved by `delta` bytes. A positive `delta` means that bytes were

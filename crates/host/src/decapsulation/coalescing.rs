@@ -100,20 +100,18 @@ fn data_segment(bytes: &[u8]) -> Option<Packet> {
 fn finish_headers(packet: &mut [u8], first: &Packet) -> Offload {
     let total = packet.len() as u16;
     let (ip, tcp) = packet.split_at_mut(first.l4_offset.into());
-    let kind = if first.key.family == 4 {
+    if first.key.family == 4 {
         let sum = checksum::update(u16::from_be_bytes([ip[10], ip[11]]), first.l3_length, total);
         ip[2..4].copy_from_slice(&total.to_be_bytes());
         ip[10..12].copy_from_slice(&sum.to_be_bytes());
-        Merged::TCP_V4
     } else {
         ip[4..6].copy_from_slice(&(tcp.len() as u16).to_be_bytes());
-        Merged::TCP_V6
-    };
+    }
     let partial = checksum::fold(pseudo_header(first, tcp.len()));
     tcp[CHECKSUM..CHECKSUM + 2].copy_from_slice(&partial.to_be_bytes());
     Offload {
         checksum: Some((first.l4_offset, CHECKSUM as u16)),
-        merged: Some(Merged { kind, size: first.payload_length, header_length: first.payload_offset() }),
+        merged: Some(Merged::of(first, first.payload_length)),
     }
 }
 

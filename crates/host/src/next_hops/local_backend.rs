@@ -93,12 +93,12 @@ impl LocalBackend {
         if !local.backends.is_empty() {
             peer_macs.extend(self.netlink.link(OUT).ok().and_then(|link| link.mac).map(|mac| mac.0));
         }
-        // Raw sockets recognise members by their source address. XDP needs a second destination address.
+        // Raw sockets and tc recognise members by their source address. XDP needs a second destination address.
         let hidden = if forwarder.set_peer_macs(&peer_macs) { &[][..] } else { &l2 };
         let l2_problem = self.accept_second_macs(hidden).err().map(|error| {
             format!(
                 "other members cannot reach the l2 backend on this host, which needs a second MAC address with XDP: \
-                 {error:#}; use method ipip or gue, or set forwarder.kind = \"rawsock\""
+                 {error:#}; use method ipip or gue, or set forwarder.kind = \"auto\""
             )
         });
 

@@ -24,7 +24,7 @@ impl Lab {
             self.member(id)?.1.set_program(&program);
             match self.options.forwarder_of(id) {
                 // The pinned flow tables survive the restart.
-                ForwarderKind::Xdp => self.carry_out(Action::Restart(id))?,
+                ForwarderKind::Tc | ForwarderKind::Xdp => self.carry_out(Action::Restart(id))?,
                 ForwarderKind::Rawsock => self.leave_and_join(id)?,
             }
         }

@@ -15,10 +15,12 @@ use super::restart_checkpoint::Adopted;
 
 /// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
 pub fn pin_directory(config: &Config) -> Option<PathBuf> {
-    match config.forwarder.kind {
-        #[cfg(feature = "xdp")]
-        ForwarderKind::Xdp => xdp::pin_directory(config),
-        _ => None,
+    #[cfg(feature = "xdp")]
+    return xdp::pin_directory(config);
+    #[cfg(not(feature = "xdp"))]
+    {
+        let _ = config;
+        None
     }
 }
 
@@ -34,34 +36,75 @@ pub fn detach(directory: &Path) -> std::io::Result<bool> {
     }
 }
 
+/// Removes the tc forwarder's filters, which outlive the daemon before Linux 6.6 even if nothing is pinned. Returns true
+/// if there were any.
+pub fn remove_filters(config: &Config) -> bool {
+    #[cfg(feature = "xdp")]
+    return phalanx_forwarder_xdp::remove_filters(config.cluster.handoff_port);
+    #[cfg(not(feature = "xdp"))]
+    {
+        let _ = config;
+        false
+    }
+}
+
 /// A running forwarder.
 pub(super) struct Started {
     pub(super) forwarder: Arc<dyn Forwarder>,
-    /// The pinned XDP state adopted from an earlier daemon process.
+    /// The pinned state adopted from an earlier daemon process.
     pub(super) adopted: Option<Adopted>,
     /// Stops the forwarder. If the argument is true, the pinned programs and maps stay in place.
     pub(super) end: Box<dyn FnOnce(bool) + Send>,
 }
 
-/// Starts the forwarder that the configuration names.
-pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
-    match config.forwarder.kind {
+/// The forwarder that runs.
+#[derive(Clone, Debug)]
+pub(super) struct Choice {
+    pub(super) kind: ForwarderKind,
+    /// Why `kind = "auto"` has chosen it, or `None` if the configuration names it.
+    pub(super) reason: Option<String>,
+}
+
+/// Starts the forwarder that the configuration names, or for `auto` the fastest that works.
+pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<(Started, Choice)> {
+    if !config.forwarder.is_auto {
+        let kind = config.forwarder.kind;
+        return Ok((start_kind(config, kind, plan)?, Choice { kind, reason: None }));
+    }
+    let (started, kind, reason) = match start_kind(config, ForwarderKind::Tc, plan.clone()) {
+        Ok(started) => (started, ForwarderKind::Tc, "this host supports it".to_owned()),
+        Err(error) if cfg!(feature = "rawsock") => {
+            let started = start_kind(config, ForwarderKind::Rawsock, plan)?;
+            (started, ForwarderKind::Rawsock, format!("tc is unavailable: {error:#}"))
+        }
+        Err(error) => return Err(error),
+    };
+    tracing::info!(forwarder = kind.as_str(), reason, "forwarder chosen");
+    Ok((started, Choice { kind, reason: Some(reason) }))
+}
+
+fn start_kind(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow::Result<Started> {
+    match kind {
         #[cfg(feature = "rawsock")]
         ForwarderKind::Rawsock => {
+            #[cfg(feature = "xdp")]
+            xdp::detach_previous(config)?;
             let forwarder = rawsock::start(config, plan)?;
+            // The forwarder has the hand-off port now, so these are no running member's.
+            remove_filters(config);
             Ok(Started { forwarder, adopted: None, end: Box::new(|_| ()) })
         }
         #[cfg(not(feature = "rawsock"))]
         ForwarderKind::Rawsock => {
-            let _ = plan;
-            anyhow::bail!("forwarder.kind = \"rawsock\": this binary was built without the `rawsock` feature")
+            let _ = (config, plan);
+            anyhow::bail!("this binary was built without the `rawsock` feature")
         }
         #[cfg(feature = "xdp")]
-        ForwarderKind::Xdp => xdp::start(config, plan),
+        ForwarderKind::Tc | ForwarderKind::Xdp => xdp::start(config, kind, plan),
         #[cfg(not(feature = "xdp"))]
-        ForwarderKind::Xdp => {
-            let _ = plan;
-            anyhow::bail!("forwarder.kind = \"xdp\": this binary was built without the `xdp` feature")
+        ForwarderKind::Tc | ForwarderKind::Xdp => {
+            let _ = (config, plan);
+            anyhow::bail!("this binary was built without the `xdp` feature")
         }
     }
 }

@@ -35,6 +35,7 @@ use super::control::reachability::Reachability;
 use super::control::report::Monitors;
 use super::control::withdrawal::Withdrawal;
 use super::control::{ControlDriver, Ended, inboxes};
+use super::forwarder::Choice;
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
 use super::peers::{Identity, Peers};
@@ -60,6 +61,7 @@ pub(super) struct Member {
     pub(super) state: Reconciler,
     pub(super) identity: Identity,
     pub(super) forwarder: Arc<dyn Forwarder>,
+    pub(super) choice: Choice,
     pub(super) resumed: Option<Resumed>,
 }
 
@@ -139,7 +141,13 @@ impl Member {
             requests.clone(),
         ));
         tokio::spawn(catalog_driver.run(Arc::new(CatalogDaemon { counter: Arc::clone(&queries.counter) })));
-        let source = Arc::new(Source::new(file, queries.clone(), Arc::clone(&reloader), catalog.clone()));
+        let source = Arc::new(Source::new(
+            file,
+            self.choice.clone(),
+            queries.clone(),
+            Arc::clone(&reloader),
+            catalog.clone(),
+        ));
         let _admin = AdminServer::start(&file.admin, reloader.credentials(), &source)?;
         if let Some(kubernetes) = requesters.kubernetes {
             kubernetes.spawn(&reloader, Arc::clone(&shared), requests.clone())?;
@@ -212,8 +220,8 @@ impl Member {
         events: mpsc::UnboundedSender<MembershipEvent>,
     ) -> anyhow::Result<MembershipDriver> {
         let longest_lease = match self.file.forwarder.kind {
-            // An XDP program outlives this process, so its lease must be short.
-            ForwarderKind::Xdp => XDP_LEASE,
+            // A BPF program outlives this process, so its lease must be short.
+            ForwarderKind::Tc | ForwarderKind::Xdp => XDP_LEASE,
             ForwarderKind::Rawsock => Duration::MAX,
         };
         MembershipDriver::start(

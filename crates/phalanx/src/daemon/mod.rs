@@ -42,7 +42,7 @@ use phalanx_status::Problems;
 use self::alarm::Alarm;
 pub use self::config_map::ConfigMap;
 pub use self::control::Ended;
-pub use self::forwarder::{detach, pin_directory};
+pub use self::forwarder::{detach, pin_directory, remove_filters};
 use self::kubernetes::Kubernetes;
 use self::member::{Member, Requesters};
 #[doc(hidden)]
@@ -111,29 +111,41 @@ async fn load(
 /// Starts the forwarder, runs the member, and then removes the forwarder or leaves it pinned.
 async fn run_forwarder(
     file: Arc<Config>,
-    stored: StoredState,
+    mut stored: StoredState,
     requesters: Requesters<'_>,
     alarm: &Alarm,
 ) -> anyhow::Result<Ended> {
     let identity = Identity::generate()?;
     let start = |applied, kubernetes| {
-        let sources = Sources::new(Arc::clone(&file), applied, kubernetes)?;
-        let own = OwnState::new(identity.fingerprint(), stored.catalog.summary());
-        let inputs = Inputs::new(sources, Arc::new(stored.overrides.clone()), own);
-        let state = Reconciler::new(Instant::now(), inputs);
+        let derive = |file: &Arc<Config>| {
+            let sources = Sources::new(Arc::clone(file), Arc::clone(&applied), Arc::clone(&kubernetes))?;
+            let own = OwnState::new(identity.fingerprint(), stored.catalog.summary());
+            let inputs = Inputs::new(sources, Arc::new(stored.overrides.clone()), own);
+            anyhow::Ok(Reconciler::new(Instant::now(), inputs))
+        };
+        let mut state = derive(&file)?;
         let planner = first_planner(state.desired())?;
-        let started = forwarder::start(&file, planner.plan())?;
-        anyhow::Ok((state, planner, started))
+        let (started, choice) = forwarder::start(&file, planner.plan())?;
+        let mut file = Arc::clone(&file);
+        if choice.kind != file.forwarder.kind {
+            // The services fit this forwarder, so they stay the same. Its limits apply to later changes.
+            Arc::make_mut(&mut file).forwarder.kind = choice.kind;
+            state = derive(&file)?;
+        }
+        anyhow::Ok((file, state, planner, started, choice))
     };
     let applied = stored.catalog_driver.services();
-    let (state, mut planner, started) = match start(Arc::clone(&applied), Arc::clone(&stored.kubernetes)) {
-        // Stored services must not keep the member from starting. Their drivers try again, and report why.
-        Err(_) if !applied.is_empty() || !stored.kubernetes.services.is_empty() => {
-            let none = KubernetesServices { is_provisional: file.kubernetes.is_some(), ..Default::default() };
-            start(Arc::default(), Arc::new(none))?
-        }
-        result => result?,
-    };
+    let (file, state, mut planner, started, choice) =
+        match start(Arc::clone(&applied), Arc::clone(&stored.kubernetes)) {
+            // Stored services must not keep the member from starting. Their drivers try again, and report why.
+            Err(_) if !applied.is_empty() || !stored.kubernetes.services.is_empty() => {
+                let none =
+                    KubernetesServices { is_provisional: file.kubernetes.is_some(), ..Default::default() };
+                start(Arc::default(), Arc::new(none))?
+            }
+            result => result?,
+        };
+    stored.catalog_driver.set_forwarder(&mut stored.catalog, choice.kind);
     drop_after_leave::remove_drop_filter(&file);
     let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
@@ -148,7 +160,7 @@ async fn run_forwarder(
         tracing::info!(boot, "resuming from pinned maps");
         phalanx_control::mark_all_stale(&*started.forwarder);
     }
-    let member = Member { file, state, identity, forwarder: Arc::clone(&started.forwarder), resumed };
+    let member = Member { file, state, identity, forwarder: Arc::clone(&started.forwarder), choice, resumed };
     let ended = member.run(planner, stored, requesters, alarm).await;
     // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
     // running as they did before this start.

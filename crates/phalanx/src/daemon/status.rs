@@ -17,6 +17,7 @@ use phalanx_services::CatalogHandle;
 use phalanx_status::lock;
 use tokio::sync::oneshot;
 
+use super::forwarder::Choice;
 use super::operator_request::{Request, liveness_name};
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status, notes};
@@ -99,13 +100,14 @@ pub(super) struct Source {
     reloader: Arc<Reloader>,
     catalog: CatalogHandle,
     cluster: String,
-    forwarder_kind: &'static str,
+    forwarder: Choice,
     started: SystemTime,
 }
 
 impl Source {
     pub(super) fn new(
         file: &Config,
+        forwarder: Choice,
         queries: Queries,
         reloader: Arc<Reloader>,
         catalog: CatalogHandle,
@@ -116,7 +118,7 @@ impl Source {
             reloader,
             catalog,
             cluster: file.cluster.name.clone(),
-            forwarder_kind: file.forwarder.kind.as_str(),
+            forwarder,
             started: SystemTime::now(),
         }
     }

@@ -252,6 +252,7 @@ impl World {
             members: (1..=4)
                 .map(|id| PlanMember {
                     is_remote: false,
+                    accepts_offloads: true,
                     id: MemberId(id),
                     address: ip(&format!("10.0.0.{id}")),
                     liveness: liveness(id),

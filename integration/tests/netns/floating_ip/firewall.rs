@@ -72,6 +72,11 @@ fn rules_for_the_interface_apply_with_xdp() {
 }
 
 #[test]
+fn rules_for_the_interface_apply_with_tc() {
+    ["l2", "gue"].into_iter().for_each(|method| rules_for_the_interface_apply(ForwarderKind::Tc, method));
+}
+
+#[test]
 fn rules_for_the_named_interface_apply_to_a_vip_in_no_subnet() {
     for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
         let mut pair = Pair::new(forwarder);

@@ -208,6 +208,16 @@ fn xdp_ipip_with_strict_default_filter() {
     both_servers_work(Xdp, "ipip", false, ["0", "1"]);
 }
 
+#[test]
+fn tc_l2_over_ipv6() {
+    both_servers_work(ForwarderKind::Tc, "l2", true, ["0", "0"]);
+}
+
+#[test]
+fn tc_gue_with_strict_filter() {
+    both_servers_work(ForwarderKind::Tc, "gue", false, ["1", "1"]);
+}
+
 fn new_member_reaches_a_host_that_has_left(forwarder: ForwarderKind, ipv6: bool) {
     let (mut site, servers) = start(forwarder, "l2", ipv6, ["0", "0"]);
     until_both_servers_reply(&site);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Forwarder, Plan};
 use phalanx_forwarder_rawsock::RawsockForwarder;
-use phalanx_forwarder_xdp::{XdpForwarder, attach_pass};
+use phalanx_forwarder_xdp::{Hook, XdpForwarder, attach_pass};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip};
 use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC, frame};
 use phalanx_testkit::conformance::world::{HANDOFF_PORT, World};
@@ -337,9 +337,20 @@ fn rawsock_output_passes_independent_parsers() {
 
 #[test]
 fn xdp_output_passes_independent_parsers() {
-    on_host(|wire| {
+    kernel_output_passes_independent_parsers(Hook::Xdp);
+}
+
+#[test]
+fn tc_output_passes_independent_parsers() {
+    kernel_output_passes_independent_parsers(Hook::Tc);
+}
+
+fn kernel_output_passes_independent_parsers(hook: Hook) {
+    on_host(move |wire| {
+        phalanx_netlink::prepare_xdp_peer(INTERFACE).expect("offloads");
         validate_all(wire, &|plan| {
             let config = phalanx_forwarder_xdp::Config {
+                hook,
                 interfaces: vec![INTERFACE.to_owned()],
                 limits: LIMITS,
                 data_address: ip("10.0.0.1"),

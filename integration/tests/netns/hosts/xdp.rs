@@ -60,7 +60,7 @@ fn upload(lab: &Lab, server: &TcpListener, length: usize) {
     });
 }
 
-/// Replaces the host's interface with a bridge that has it as its only port. Bridges support only generic XDP.
+/// Replaces the host's interface with a bridge that has it as its only port. A bridge has no native XDP.
 fn bridge(host: &Host) {
     const PORT: &str = "wire0";
     let mut netlink = host.netns.netlink().expect("netlink");
@@ -156,6 +156,9 @@ fn packets_that_xdp_can_send_bypass_the_daemon() {
     let before = value(&lab, "phalanx_punted_total");
     upload(&lab, &server, 300_000);
     assert!(value(&lab, "phalanx_punted_total") - before < 5.0);
+    let (_, status) = metrics::get(&lab.world().members[0].netns, "/v1/status").expect("the status");
+    let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+    assert_eq!(status["hooks"], serde_json::json!([{ "interface": INTERFACE, "hook": "xdp" }]));
 }
 
 #[test]
@@ -167,17 +170,20 @@ fn uploads_pass_a_bridge_whose_port_has_gro() {
         method: Some(Method::IpIp),
         ..site(0, &[])
     };
-    let (mut lab, server) = start(options, |lab| {
+    let (lab, server) = start(options, |lab| {
         let member = &lab.world().members[0];
         bridge(member);
         member.netns.enter(|| merge_received("wire0")).expect("enter").expect("GRO on");
     });
-    upload(&lab, &server, 3_000_000);
-    assert!(value(&lab, "phalanx_punted_total") > 20.0, "nothing was merged: this test shows nothing");
-    poll_until(&mut lab, TIMEOUT, "a warning", |_| {
-        let log = std::fs::read_to_string(keep.path().join("member1.log")).expect("the member's log");
-        log.lines().any(|line| line.contains("WARN") && line.contains("ethtool -K wire0 gro off"))
-    });
+    const LENGTH: usize = 3_000_000;
+    upload(&lab, &server, LENGTH);
+    let passes = value(&lab, "phalanx_packets_total{verdict=\"hit\"}");
+    assert!((10.0..LENGTH as f64 / 3_000.0).contains(&passes), "{passes} packets were not merged ones");
+    assert!(value(&lab, "phalanx_punted_total") < 5.0);
+    let log = std::fs::read_to_string(keep.path().join("member1.log")).expect("the member's log");
+    let warning =
+        log.lines().find(|line| line.contains("uses the tc hook")).unwrap_or_else(|| panic!("{log}"));
+    assert!(warning.contains("WARN") && warning.contains(INTERFACE), "{warning}");
 }
 
 #[test]

@@ -103,6 +103,7 @@ impl Network {
             if forwarder == ForwarderKind::Xdp {
                 let index = switch.netlink().unwrap().link(&port).unwrap().index;
                 switch.enter(|| prepare_xdp_peer(&port)).unwrap().unwrap();
+                netns.enter(|| prepare_xdp_peer(interface)).unwrap().unwrap();
                 pass_programs
                     .push(switch.enter(|| phalanx_forwarder_xdp::attach_pass(index)).unwrap().unwrap());
             }

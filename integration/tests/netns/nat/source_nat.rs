@@ -81,6 +81,11 @@ fn xdp_serves_unchanged_backends() {
     serves_unchanged_backends(ForwarderKind::Xdp);
 }
 
+#[test]
+fn tc_serves_unchanged_backends() {
+    serves_unchanged_backends(ForwarderKind::Tc);
+}
+
 fn serves_unchanged_backends(forwarder: ForwarderKind) {
     let mut site = NatSite::new(forwarder);
     site.start(ANSWER_ARP, "");
@@ -212,6 +217,11 @@ fn rawsock_connections_survive_each_member() {
 #[test]
 fn xdp_connections_survive_each_member() {
     connections_survive_each_member(ForwarderKind::Xdp);
+}
+
+#[test]
+fn tc_connections_survive_each_member() {
+    connections_survive_each_member(ForwarderKind::Tc);
 }
 
 /// With XDP, the restarted daemon adopts the source index.

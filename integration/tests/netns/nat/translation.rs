@@ -30,6 +30,11 @@ fn xdp_translates_an_applied_service() {
     translates_an_applied_service(ForwarderKind::Xdp);
 }
 
+#[test]
+fn tc_translates_an_applied_service() {
+    translates_an_applied_service(ForwarderKind::Tc);
+}
+
 fn translates_an_applied_service(forwarder: ForwarderKind) {
     let mut site = NatSite::new(forwarder);
     // The members answer for no address until a service brings a gateway.

@@ -28,7 +28,7 @@ use phalanx_forwarder::{Drop as Reason, FlowTable as _, Forwarder, RowSet, Upser
 use phalanx_forwarder_xdp::object::map_sizes;
 use phalanx_forwarder_xdp::{Config, StartError, XdpForwarder, pinned_entries};
 use phalanx_integration::open_directory;
-use phalanx_netlink::{Mac, Veth};
+use phalanx_netlink::{Mac, Veth, merge_received, prepare_xdp_peer};
 use phalanx_testkit::conformance::frames::{OUR_MAC, frame};
 use phalanx_testkit::conformance::world::{OUR_ADDRESS, World, backends, ip};
 use socket2::{Domain, Socket, Type};
@@ -69,6 +69,10 @@ fn start_pinned(limits: TableLimits, pins: Option<PathBuf>) -> VethForwarder {
         netlink.set_up(index).expect("up");
         index
     });
+    netns
+        .enter(|| prepare_xdp_peer("peer0").and_then(|()| merge_received("peer0")))
+        .expect("enter")
+        .expect("offloads");
     let forwarder = forwarder(&netns, limits, pins);
     let wire = netns.enter(|| packet_socket(peer)).expect("enter");
     VethForwarder { forwarder, wire, interface, netns }
@@ -84,7 +88,11 @@ fn try_forwarder(
     limits: TableLimits,
     pins: Option<PathBuf>,
 ) -> Result<XdpForwarder, StartError> {
+    for name in interfaces {
+        netns.enter(|| prepare_xdp_peer(name)).expect("enter").expect("offloads");
+    }
     let config = Config {
+        hook: phalanx_forwarder_xdp::Hook::Xdp,
         interfaces: interfaces.iter().map(|name| (*name).to_owned()).collect(),
         limits,
         data_address: ip(OUR_ADDRESS),

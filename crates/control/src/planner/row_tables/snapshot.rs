@@ -68,8 +68,9 @@ impl Rows {
                 id: MemberId(id),
                 address,
                 liveness: if in_view { Liveness::Alive } else { Liveness::Down },
-                // The next membership view sets whether the member is remote.
+                // The next membership view has the member's site and release.
                 is_remote: false,
+                accepts_offloads: false,
             })
             .collect();
         // The members' versions are unknown until the next view.

@@ -2,9 +2,6 @@
 
 use core::hint::black_box;
 
-use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Action, Decision, DropReason, Outcome};
 use phalanx_flow::rules::{gather, may_be_reply, needs_claim, resolve};
 use phalanx_flow::{Verdict, syn_flood};
@@ -12,47 +9,45 @@ use phalanx_flow::{Verdict, syn_flood};
 use super::{count, counters, drop, header, shared_vip, tail_call, work};
 use crate::abi::{CpuCounters, HAS_NAT_REPLIES, HAS_SOURCE_POOLS, Header, drops, punt, stage};
 use crate::decision_tables::{View, coarse_ms};
+use crate::hook::Hook;
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::Work;
 use crate::syn_flood_guard::Guard;
 
 /// Runs the first half of the decision.
-// Inlined into the wrapper that the macro generates: without BTF the kernel forbids tail calls in a subprogram.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_gather(ctx: XdpContext) -> u32 {
+pub(super) fn gather_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     work.lookups = Lookups::new();
     work.now_ms = coarse_ms(counters);
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     if gather(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view) {
-        return tail_call(&ctx, counters, stage::RESOLVE);
+        return tail_call(ctx, counters, stage::RESOLVE);
     }
     if header.flags & HAS_NAT_REPLIES != 0 && work.arrival.hops == 0 {
         if matches!(work.decision.verdict, Verdict::Pass) {
             work.is_foreign = 1;
-            return tail_call(&ctx, counters, stage::NAT_REPLY);
+            return tail_call(ctx, counters, stage::NAT_REPLY);
         }
         if shared_vip::keeps_refused(work) {
             count(counters, Outcome::Passed);
-            return XDP_PASS;
+            return H::PASS;
         }
     }
     if header.flags & HAS_SOURCE_POOLS != 0 && may_be_reply(&work.packet, &work.decision) {
-        return tail_call(&ctx, counters, stage::GATHER_REPLY);
+        return tail_call(ctx, counters, stage::GATHER_REPLY);
     }
-    finish(&ctx, counters, work)
+    finish(ctx, counters, work)
 }
 
 /// Runs the second half, with the forwarding plan and the clock reading of the first.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
+pub(super) fn resolve_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     resolve(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view);
     // The barrier lets the verifier merge the paths through the decision.
@@ -61,9 +56,9 @@ pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
         guard_syn(header, work);
     }
     if needs_claim(&work.packet, &work.decision) {
-        return tail_call(&ctx, counters, stage::CLAIM);
+        return tail_call(ctx, counters, stage::CLAIM);
     }
-    finish(&ctx, counters, work)
+    finish(ctx, counters, work)
 }
 
 /// Applies the SYN flood guard to a SYN that the fast path left to the full decision, usually because it was handed off.
@@ -81,7 +76,7 @@ fn guard_syn(header: &'static Header, work: &mut Work) {
 
 /// Counts a complete decision. [`super::write_flow_record`] writes it to the flow tables if it changes them.
 #[inline(always)]
-pub(super) fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
+pub(super) fn finish<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     count(counters, work.decision.outcome);
     if needs_recording(&work.decision, &work.lookups) {
         // Erasing takes a lock even if the cache lacks the flow, as it does for nearly every SYN.
@@ -105,7 +100,7 @@ fn needs_recording(decision: &Decision, lookups: &Lookups) -> bool {
 
 /// Carries out the decision's verdict.
 #[inline(always)]
-pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
+pub(super) fn execute<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     match work.decision.verdict {
         Verdict::Forward(_) => tail_call(ctx, counters, stage::FORWARD),
         Verdict::HandOff(_) => tail_call(ctx, counters, stage::HAND_OFF),
@@ -124,16 +119,16 @@ pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut W
             work.why = punt::HOLD;
             tail_call(ctx, counters, stage::PUNT)
         }
-        Verdict::Pass if work.arrival.hops == 0 => XDP_PASS,
+        Verdict::Pass if work.arrival.hops == 0 => H::PASS,
         // The sender of the hand-off has a service that this member's configuration lacks.
-        Verdict::Pass => drop(counters, drops::NO_SERVICE),
-        Verdict::Drop(DropReason::NotJoined) => drop(counters, drops::NOT_JOINED),
-        Verdict::Drop(DropReason::SourceNotAllowed) => drop(counters, drops::SOURCE_NOT_ALLOWED),
+        Verdict::Pass => drop::<H>(counters, drops::NO_SERVICE),
+        Verdict::Drop(DropReason::NotJoined) => drop::<H>(counters, drops::NOT_JOINED),
+        Verdict::Drop(DropReason::SourceNotAllowed) => drop::<H>(counters, drops::SOURCE_NOT_ALLOWED),
         Verdict::Drop(DropReason::NoBackend) if work.lookups.refuses.get() != 0 => {
-            drop(counters, DropReason::NoBackend as usize);
+            drop::<H>(counters, DropReason::NoBackend as usize);
             work.why = punt::REFUSE;
             tail_call(ctx, counters, stage::PUNT)
         }
-        Verdict::Drop(reason) => drop(counters, reason as usize),
+        Verdict::Drop(reason) => drop::<H>(counters, reason as usize),
     }
 }

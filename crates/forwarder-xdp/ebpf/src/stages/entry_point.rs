@@ -1,63 +1,77 @@
 //! The entry program and the fast path. Packets that the fast path cannot handle continue in other stages.
 
-use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Outcome, hit};
-use phalanx_flow::encap::{EncapError, Outer, encapsulate};
+use phalanx_flow::encap::{EncapError, Outer};
+use phalanx_flow::key::mapped;
 use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey, is_eligible};
 use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, parse, parse_plain};
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
-use super::send::{backend, hop_of_flow, is_translatable, link_in_words, transmit};
+use super::send::{backend, hop_of_flow, is_translatable, link_in_words, to_backend};
 use super::{count, count_hit, counters, drop, header, line, nat_reply, shared_vip, stats, tail_call, work};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
 use crate::decision_tables::{View, coarse_ms};
 use crate::flow_keys::{halves, in_words, of_words, opaque};
+use crate::hook::Hook;
 use crate::lookup_results::Lookups;
-use crate::maps::{ACTIVE, Work};
-use crate::packet_access::{XdpFrame, read};
+use crate::maps::{ACTIVE, PEER_MACS, Work};
+use crate::packet_access::{AfterEthernet, PacketFrame, read, with_ethernet};
 use crate::services::is_service_address;
 
+/// The bytes that the fast paths read: the Ethernet, IP and TCP headers without options.
+const PLAIN_IPV4_HEADERS: usize = 54;
+const PLAIN_IPV6_HEADERS: usize = 74;
+/// The offset of the ethertype, which the IP version follows.
+const ETHERTYPE: usize = 12;
+
 /// The attached program, which includes the IPv4 fast path.
-#[xdp]
-pub fn phalanx(ctx: XdpContext) -> u32 {
+#[inline(always)]
+pub(super) fn entry_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let Some(counters) = (unsafe { counters() }) else { return XDP_DROP };
+    let Some(counters) = (unsafe { counters() }) else { return H::DROP };
     // Without a forwarding plan, all packets go to the network stack.
-    let Some(&plans) = ACTIVE.get(0) else { return XDP_PASS };
-    let Some(header) = header(plans & 1) else { return XDP_PASS };
-    let frame = XdpFrame { ctx: &ctx };
-    if !has_local_mac(&frame, header, counters) {
-        return XDP_PASS;
+    let Some(&plans) = ACTIVE.get(0) else { return H::PASS };
+    let Some(header) = header(plans & 1) else { return H::PASS };
+    if ctx.is_for_vlan() {
+        return H::PASS;
     }
-    if let Some(action) = nat_reply::fast_path::<4>(&ctx, counters, header, plans) {
+    ctx.pull(PLAIN_IPV4_HEADERS);
+    let frame = ctx.frame();
+    if H::IS_SKB && is_balanced(&frame, header) {
+        count(counters, Outcome::Passed);
+        return H::PASS;
+    }
+    if !has_local_mac(&frame, header, counters) {
+        return H::PASS;
+    }
+    if let Some(action) = nat_reply::fast_path::<H, 4>(ctx, counters, header, plans) {
         return action;
     }
     match parse_plain::<_, 4>(&frame) {
-        Some(packet) => fast_path(&ctx, counters, header, plans, packet),
+        Some(packet) => fast_path(ctx, counters, header, plans, packet),
         // SAFETY: the program has taken no other reference.
         None => match unsafe { start_work(plans) } {
-            Some(_) => tail_call(&ctx, counters, stage::V6),
-            None => XDP_DROP,
+            Some(_) => tail_call(ctx, counters, stage::V6),
+            None => H::DROP,
         },
     }
 }
 
 /// The IPv6 fast path. It is a separate program because both families together exceed the stack limit.
-#[xdp]
-pub fn phalanx_v6(ctx: XdpContext) -> u32 {
+#[inline(always)]
+pub(super) fn v6_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
     // The reference to the per-packet state ends here, because the fast paths take their own.
     let plans = work.plans;
-    let Some(header) = header(plans & 1) else { return XDP_DROP };
-    if let Some(action) = nat_reply::fast_path::<6>(&ctx, counters, header, plans) {
+    let Some(header) = header(plans & 1) else { return H::DROP };
+    ctx.pull(PLAIN_IPV6_HEADERS);
+    if let Some(action) = nat_reply::fast_path::<H, 6>(ctx, counters, header, plans) {
         return action;
     }
-    match parse_plain::<_, 6>(&XdpFrame { ctx: &ctx }) {
-        Some(packet) => fast_path(&ctx, counters, header, plans, packet),
-        None => tail_call(&ctx, counters, stage::PARSE),
+    match parse_plain::<_, 6>(&ctx.frame()) {
+        Some(packet) => fast_path(ctx, counters, header, plans, packet),
+        None => tail_call(ctx, counters, stage::PARSE),
     }
 }
 
@@ -89,8 +103,8 @@ pub(super) unsafe fn start_work<'a>(plans: u32) -> Option<&'a mut Work> {
 /// Forwards a packet of a known flow without a tail call, and passes other packets to their stages. It is inlined once
 /// for each address family, which makes the family a constant.
 #[inline(always)]
-fn fast_path(
-    ctx: &XdpContext,
+fn fast_path<H: Hook>(
+    ctx: &H,
     counters: &mut CpuCounters,
     header: &'static Header,
     plans: u32,
@@ -126,17 +140,16 @@ fn fast_path(
         (found.backend, reported) = (hit.backend, hit.is_owner_report_due);
     }
     if let Some(backend) = backend(plan, found.backend)
-        && backend.hop.is_direct()
+        && H::can_send(&backend.hop)
         && let Some(method) = Method::from_u8(backend.method)
-        && (!method.translates()
-            || method == Method::Nat && is_translatable(&XdpFrame { ctx }, packet, words))
+        && (!method.translates() || method == Method::Nat && is_translatable(&ctx.frame(), packet, words))
     {
         let port = u16::from_be_bytes(backend.port_be);
         let (source, destination) = (read(&backend.source), read(&backend.address));
         let outer = Outer::new(method, backend.family, source, destination, port, hash);
-        let hop = hop_of_flow(plan, &backend.hop, hash);
+        let hop = hop_of_flow::<H>(plan, &backend.hop, hash);
         let stats = stats(header, plan, words, found.backend);
-        match encapsulate(&mut XdpFrame { ctx }, packet, &outer, backend.hop.mtu, &link_in_words(hop)) {
+        match to_backend(ctx, packet, &outer, backend.hop.mtu, &link_in_words(hop)) {
             Ok(()) => {
                 if !microflow_hit {
                     view.touch(reported);
@@ -146,61 +159,84 @@ fn fast_path(
                 }
                 count_hit(counters, found.is_from_cache);
                 if let Some(stats) = stats {
-                    stats.count_packet(packet.l3_length);
+                    stats.count_packet(ctx, packet);
                 }
-                return transmit(ctx, hop);
+                return ctx.transmit(hop.interface);
             }
-            Err(EncapError::NoRoom) => {
+            Err(EncapError::NoRoom) if !H::IS_SKB => {
                 count_hit(counters, false);
-                return drop(counters, drops::TRANSMIT);
+                return drop::<H>(counters, drops::TRANSMIT);
             }
             // The frame is unchanged. The full decision reaches the same result, and handles these errors.
-            Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => {}
+            Err(_) => {}
         }
     }
     // SAFETY: a fast path holds no reference to the per-packet state.
-    let Some(work) = (unsafe { start_work(plans) }) else { return XDP_DROP };
+    let Some(work) = (unsafe { start_work(plans) }) else { return H::DROP };
     work.keep(packet, words);
     // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
     if handed_off { tail_call(ctx, counters, stage::OPEN) } else { tail_call(ctx, counters, stage::GATHER) }
 }
 
 /// Parses the packets that the fast path cannot parse.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_parse(ctx: XdpContext) -> u32 {
+pub(super) fn parse_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let plan = work.plan;
-    let Some(header) = header(plan) else { return XDP_DROP };
-    let frame = XdpFrame { ctx: &ctx };
-    match parse(&frame, Link::Ethernet) {
-        Ok(packet) => {
-            let words = in_words(&packet.key);
-            let handed_off = is_handed_off(&packet, words, header);
-            work.keep(&packet, words);
-            // The barrier lets the verifier merge the paths through the parser.
-            if shared_vip::keeps_fragment(counters, header, core::hint::black_box(work)) {
-                count(counters, Outcome::Passed);
-                return XDP_PASS;
-            }
-            // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
-            if handed_off {
-                tail_call(&ctx, counters, stage::OPEN)
-            } else {
-                tail_call(&ctx, counters, stage::GATHER)
-            }
-        }
-        Err(error) => {
-            if error.family != 0 && is_service_address(&error.destination, plan) {
-                count(counters, Outcome::Dropped);
-                drop(counters, drops::MALFORMED)
-            } else {
-                count(counters, Outcome::Passed);
-                XDP_PASS
-            }
-        }
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
+    let frame = ctx.frame();
+    if !H::IS_SKB {
+        return match parse(&frame, Link::Ethernet) {
+            Ok(packet) => continue_with(ctx, counters, header, work, &packet),
+            Err(error) => reject::<H>(counters, work, (error.family != 0).then_some(&error.destination)),
+        };
     }
+    // The helpers that resize a socket buffer cannot remove a VLAN tag that is still in the frame.
+    let family =
+        match frame.read(ETHERTYPE).map(|[high, low, first]| (u16::from_be_bytes([high, low]), first >> 4)) {
+            Some((0x0800, 4)) => 4,
+            Some((0x86dd, 6)) => 6,
+            _ => return reject::<H>(counters, work, None),
+        };
+    ctx.pull_all_headers();
+    match parse(&AfterEthernet(frame), Link::Ip) {
+        Ok(packet) => continue_with(ctx, counters, header, work, &with_ethernet(packet)),
+        // If the error's destination were used, LLVM would also compute it after a success, from undefined values.
+        // Linux 6.1 refuses that.
+        Err(_) => reject::<H>(counters, work, destination(&ctx.frame(), family).as_ref()),
+    }
+}
+
+/// Passes a parsed packet to its next stage.
+#[inline(always)]
+fn continue_with<H: Hook>(
+    ctx: &H,
+    counters: &mut CpuCounters,
+    header: &Header,
+    work: &mut Work,
+    packet: &Packet,
+) -> u32 {
+    let words = in_words(&packet.key);
+    let handed_off = is_handed_off(packet, words, header);
+    work.keep(packet, words);
+    // The barrier lets the verifier merge the paths through the parser.
+    if shared_vip::keeps_fragment(counters, header, core::hint::black_box(work)) {
+        count(counters, Outcome::Passed);
+        return H::PASS;
+    }
+    // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
+    if handed_off { tail_call(ctx, counters, stage::OPEN) } else { tail_call(ctx, counters, stage::GATHER) }
+}
+
+/// Drops a frame that cannot be parsed if it is for a VIP, and otherwise leaves it to the network stack.
+#[inline(always)]
+fn reject<H: Hook>(counters: &mut CpuCounters, work: &Work, destination: Option<&[u8; 16]>) -> u32 {
+    if destination.is_some_and(|address| is_service_address(address, work.plan)) {
+        count(counters, Outcome::Dropped);
+        return drop::<H>(counters, drops::MALFORMED);
+    }
+    count(counters, Outcome::Passed);
+    H::PASS
 }
 
 /// Returns true if the packet is addressed to this member's hand-off address and port.
@@ -215,10 +251,28 @@ fn is_handed_off(packet: &Packet, words: [u64; 5], header: &Header) -> bool {
         && (a, b) == halves(&read(&header.local_address))
 }
 
+/// Returns true if a member has already balanced the frame to a backend on this host. Only hand-offs come from such a
+/// member too, and they are for this member's own address.
+#[inline(always)]
+fn is_balanced<H: Hook>(frame: &PacketFrame<'_, H>, header: &Header) -> bool {
+    let Some(source) = frame.read::<8>(6) else { return false };
+    if PEER_MACS.get_ptr(&(u64::from_le_bytes(source) & MAC_BITS)).is_none() {
+        return false;
+    }
+    destination(frame, header.local_family)
+        .is_none_or(|address| halves(&address) != halves(&read(&header.local_address)))
+}
+
+/// Reads the destination address of an untagged frame, as if it had this IP version.
+#[inline(always)]
+fn destination<H: Hook>(frame: &PacketFrame<'_, H>, family: u8) -> Option<[u8; 16]> {
+    if family == 4 { frame.read(30).map(mapped) } else { frame.read(38) }
+}
+
 /// Returns true if the frame's destination is a local MAC address. A switch floods frames for unknown addresses, and a
 /// port may be promiscuous. If members forwarded such frames, each would forward the others' copies again.
 #[inline(always)]
-fn has_local_mac(frame: &XdpFrame<'_>, header: &Header, counters: &mut CpuCounters) -> bool {
+fn has_local_mac<H: Hook>(frame: &PacketFrame<'_, H>, header: &Header, counters: &mut CpuCounters) -> bool {
     let Some(start) = frame.read::<8>(0) else { return false };
     let address = u64::from_le_bytes(start) & MAC_BITS;
     let mut index = 0;

@@ -8,9 +8,6 @@
 //! Only `phalanx_nat` checks that the destination is a client. It caches a route for no other destination, and a new
 //! forwarding plan empties the cache, so the fast path need not check again.
 
-use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::encap::EncapError;
 use phalanx_flow::key::mapped;
@@ -19,25 +16,26 @@ use phalanx_flow::packet::{Fragment, Packet, PacketKind, Reader as _, parse_plai
 
 use super::entry_point::start_work;
 use super::reply::report_neighbour;
-use super::send::{fib_lookup, is_translatable, transmit_on};
+use super::send::{FORWARDING_OFF, fib_lookup, is_translatable};
 use super::write_flow_record::store_fragment_ports;
 use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{
-    BY_DAEMON, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, LOOPBACK, ReplySource, drops,
-    exempt, front_reply_index, punt, stage,
+    BY_DAEMON, BY_KERNEL, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, Hop, LOOPBACK,
+    ReplySource, drops, exempt, front_reply_index, punt, stage,
 };
 use crate::decision_tables::{coarse_ms, fragment_ports};
 use crate::flow_keys::{halves, in_map, in_words, of_words, opaque};
-use crate::maps::{EXTENSIONS, FRONT_REPLIES, NAT_REPLIES, OWN_ADDRESSES, Work};
-use crate::packet_access::{XdpFrame, read};
+use crate::hook::Hook;
+use crate::maps::{CLIENT_ROUTES, EXTENSIONS, FRONT_REPLIES, NAT_REPLIES, OWN_ADDRESSES, Work};
+use crate::packet_access::{PacketFrame, read};
 use crate::prefix_tries::Query;
 use crate::route_cache::{Place, Route};
 use crate::services::{self, is_service_address};
 
 /// Handles the frame if it is a plain packet from a NAT backend. Otherwise returns `None`, having changed nothing.
 #[inline(always)]
-pub(super) fn fast_path<const FAMILY: u8>(
-    ctx: &XdpContext,
+pub(super) fn fast_path<H: Hook, const FAMILY: u8>(
+    ctx: &H,
     counters: &mut CpuCounters,
     header: &Header,
     plans: u32,
@@ -45,8 +43,8 @@ pub(super) fn fast_path<const FAMILY: u8>(
     if header.flags & HAS_NAT_REPLIES == 0 {
         return None;
     }
-    let frame = XdpFrame { ctx };
-    let (address, rest) = peek_source::<FAMILY>(&frame)?;
+    let frame = ctx.frame();
+    let (address, rest) = peek_source::<H, FAMILY>(&frame)?;
     let source = find_in_front(plans & 1, address, rest)?;
     let packet = parse_plain::<_, FAMILY>(&frame)?;
     let words = in_words(&packet.key);
@@ -62,46 +60,45 @@ pub(super) fn fast_path<const FAMILY: u8>(
         return Some(action);
     }
     // SAFETY: a fast path holds no reference to the per-packet state.
-    let Some(work) = (unsafe { start_work(plans) }) else { return Some(XDP_DROP) };
+    let Some(work) = (unsafe { start_work(plans) }) else { return Some(H::DROP) };
     work.keep(packet, words);
     work.is_foreign = 0;
     Some(tail_call(ctx, counters, stage::NAT_REPLY))
 }
 
 /// Handles a packet that may be a reply.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_nat(ctx: XdpContext) -> u32 {
+pub(super) fn nat_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     let source = match classify(counters, header, work) {
         Class::Reply(source) => source,
-        Class::Other if work.is_foreign == 0 => return tail_call(&ctx, counters, stage::PARSE),
+        Class::Other if work.is_foreign == 0 => return tail_call(ctx, counters, stage::PARSE),
         Class::Other => {
             count(counters, Outcome::Passed);
-            return XDP_PASS;
+            return H::PASS;
         }
         Class::EarlyFragment => {
             count(counters, Outcome::Held);
-            return punt(&ctx, counters, work, punt::HOLD);
+            return punt(ctx, counters, work, punt::HOLD);
         }
     };
     count(counters, Outcome::NatReply);
     // The barrier lets the verifier merge the paths through the lookups.
     let work = core::hint::black_box(work);
     let words = in_map(&work.packet.key);
-    if ctx.ingress_ifindex() as u32 != LOOPBACK
-        && is_translatable(&XdpFrame { ctx: &ctx }, &work.packet, words)
+    if ctx.ingress() != LOOPBACK
+        && is_translatable(&ctx.frame(), &work.packet, words)
         && let ends = [&source.address, &work.packet.key.destination]
         && let scope = cache_scope(source, work.packet.key.protocol)
         // The fast path has just looked in the cache.
-        && let Some(route) = find_route(&ctx, counters, header, work, ends, scope, work.is_foreign != 0)
-        && let Some(action) = send(&ctx, counters, &work.packet, &endpoint(source), route)
+        && let Some(route) = find_route(ctx, counters, header, work, ends, scope, work.is_foreign != 0)
+        && let Some(action) = send(ctx, counters, &work.packet, &endpoint(source), route)
     {
         return action;
     }
-    punt(&ctx, counters, work, punt::NAT_REPLY)
+    punt(ctx, counters, work, punt::NAT_REPLY)
 }
 
 /// What a packet from the wire is, as far as NAT is concerned.
@@ -186,7 +183,7 @@ fn cache_scope(source: &ReplySource, protocol: u8) -> u32 {
 
 /// Reads the key of `FRONT_REPLIES` from where a plain packet has it, so that other packets are not parsed twice.
 #[inline(always)]
-fn peek_source<const FAMILY: u8>(frame: &XdpFrame<'_>) -> Option<([u64; 2], u32)> {
+fn peek_source<H: Hook, const FAMILY: u8>(frame: &PacketFrame<'_, H>) -> Option<([u64; 2], u32)> {
     // The offsets include the Ethernet header. The port comes first, because its bounds check covers the others.
     let (port, [protocol], address) = if FAMILY == 4 {
         (frame.read(34)?, frame.read(23)?, mapped(frame.read(26)?))
@@ -218,8 +215,8 @@ fn endpoint(source: &ReplySource) -> Endpoint {
 
 /// Returns the next hop from the VIP to the client, from the cache or else from the kernel's FIB.
 #[inline(always)]
-pub(super) fn find_route(
-    ctx: &XdpContext,
+pub(super) fn find_route<H: Hook>(
+    ctx: &H,
     counters: &mut CpuCounters,
     header: &Header,
     work: &Work,
@@ -233,7 +230,15 @@ pub(super) fn find_route(
     if may_be_cached && let Some(route) = place.get() {
         return Some(route);
     }
-    let lookup = fib_lookup(ctx, family, &read(vip), &read(client))?;
+    let lookup = match fib_lookup(ctx, family, &read(vip), &read(client)) {
+        Ok(lookup) => lookup,
+        Err(FORWARDING_OFF) if H::IS_SKB => {
+            let route = route_by_kernel(family, client)?;
+            place.put(route, now_ms);
+            return Some(route);
+        }
+        Err(_) => return None,
+    };
     let is_egress = EXTENSIONS.get(work.plan)?.egresses.contains(&lookup.interface);
     let route = Route::new(&lookup.hop(is_egress));
     if place.put(route, now_ms) {
@@ -243,33 +248,43 @@ pub(super) fn find_route(
     Some(route)
 }
 
+/// Returns a route without MAC addresses, on which the kernel finds the next hop as it does for its own packets.
+#[inline(always)]
+fn route_by_kernel(family: u8, client: &[u8; 16]) -> Option<Route> {
+    let query = Query { protocol: family, ..Query::new(0, halves(&read(client)).into()) };
+    let route = query.find(&CLIENT_ROUTES).filter(|route| route.interface != 0)?;
+    let interface = route.interface | BY_KERNEL | BY_DAEMON;
+    Some(Route::new(&Hop { interface, mtu: route.mtu as u16, ..Hop::default() }))
+}
+
 /// Translates and sends the reply. Returns `None`, with the frame unchanged, if the daemon must do that.
 #[inline(always)]
-pub(super) fn send(
-    ctx: &XdpContext,
+pub(super) fn send<H: Hook>(
+    ctx: &H,
     counters: &mut CpuCounters,
     packet: &Packet,
     vip: &Endpoint,
     route: Route,
 ) -> Option<u32> {
     let interface = egress(ctx, route)?;
-    let frame = &mut XdpFrame { ctx };
-    match nat::forward(frame, packet, Side::Source, vip, Checksum::Complete, route.mtu(), &route.link()) {
-        Ok(()) => Some(transmit_on(ctx, interface)),
-        Err(EncapError::NoRoom) => Some(drop(counters, drops::TRANSMIT)),
+    let frame = &mut ctx.frame();
+    let mtu = ctx.mtu_for(packet, route.mtu());
+    match nat::forward(frame, packet, Side::Source, vip, Checksum::Complete, mtu, &route.link()) {
+        Ok(()) => Some(ctx.transmit(interface)),
+        Err(EncapError::NoRoom) => Some(drop::<H>(counters, drops::TRANSMIT)),
         Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => None,
     }
 }
 
 /// Returns the route's interface, if the program can transmit on it.
 #[inline(always)]
-pub(super) fn egress(ctx: &XdpContext, route: Route) -> Option<u32> {
+pub(super) fn egress<H: Hook>(ctx: &H, route: Route) -> Option<u32> {
     let interface = route.interface() & !BY_DAEMON;
-    (interface == route.interface() || interface == ctx.ingress_ifindex() as u32).then_some(interface)
+    (H::IS_SKB || interface == route.interface() || interface == ctx.ingress()).then_some(interface)
 }
 
 #[inline(always)]
-pub(super) fn punt(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work, why: u8) -> u32 {
+pub(super) fn punt<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut Work, why: u8) -> u32 {
     // After the fast path, the verdict is still that of an earlier packet.
     work.decision.verdict = phalanx_flow::Verdict::Pass;
     work.why = why;

@@ -2,31 +2,29 @@
 
 use core::hint::black_box;
 
-use aya_ebpf::bindings::xdp_action::XDP_DROP;
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::Outcome;
-use phalanx_flow::encap::{DecapError, HandOffError, HandOffFlags, open, parse_hand_off};
+use phalanx_flow::encap::{DecapError, HandOffError, HandOffFlags, parse_hand_off};
 use phalanx_flow::packet::Reader as _;
 use phalanx_flow::{Arrival, FlowEntry};
 
 use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{CpuCounters, EVENT_ECHO, RawEvent, drops, stage};
+use crate::hook::Hook;
 use crate::maps::{EVENTS, Work};
-use crate::packet_access::XdpFrame;
+use crate::packet_access::PacketFrame;
 
 /// Validates and decapsulates a hand-off.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_open(ctx: XdpContext) -> u32 {
+pub(super) fn open_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
-    let frame = XdpFrame { ctx: &ctx };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
+    ctx.pull_all_headers();
+    let frame = ctx.frame();
     let reason = match parse_hand_off(&frame, usize::from(work.packet.payload_offset()), header.cookies) {
         Ok((hand_off, inner)) => {
             if hand_off.flags.is_echo() {
-                return echo_in(&ctx, counters, work, &frame, hand_off.flags, inner);
+                return echo_in(ctx, counters, work, &frame, hand_off.flags, inner);
             }
             work.echo = inner as u32;
             work.arrival = Arrival {
@@ -40,20 +38,19 @@ pub fn phalanx_open(ctx: XdpContext) -> u32 {
                 requester: hand_off.requester(),
             };
             // The barrier lets the verifier merge the paths through the header's options.
-            return decapsulate(&ctx, counters, black_box(work));
+            return decapsulate(ctx, counters, black_box(work));
         }
         Err(HandOffError::Cookie) => drops::BAD_COOKIE,
         Err(_) => drops::BAD_HANDOFF,
     };
     count(counters, Outcome::Dropped);
-    drop(counters, reason)
+    drop::<H>(counters, reason)
 }
 
 /// Removes the outer headers, and parses the inner packet.
 #[inline(always)]
-fn decapsulate(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
-    let mut frame = XdpFrame { ctx };
-    let reason = match open(&mut frame, &work.packet, work.echo as usize) {
+fn decapsulate<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut Work) -> u32 {
+    let reason = match ctx.open(&work.packet, work.echo as usize) {
         Ok(packet) => {
             counters.handoffs_in = counters.handoffs_in.wrapping_add(1);
             work.packet = packet;
@@ -64,22 +61,22 @@ fn decapsulate(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) ->
         Err(DecapError::NoRoom | DecapError::Congestion) => drops::BAD_HANDOFF,
     };
     count(counters, Outcome::Dropped);
-    drop(counters, reason)
+    drop::<H>(counters, reason)
 }
 
 /// Handles an echo: answers a request, or reports a reply to the daemon.
 #[inline(always)]
-fn echo_in(
-    ctx: &XdpContext,
+fn echo_in<H: Hook>(
+    ctx: &H,
     counters: &mut CpuCounters,
     work: &mut Work,
-    frame: &XdpFrame<'_>,
+    frame: &PacketFrame<'_, H>,
     flags: HandOffFlags,
     inner: usize,
 ) -> u32 {
     let Some(token) = frame.read::<8>(inner) else {
         count(counters, Outcome::Dropped);
-        return drop(counters, drops::BAD_HANDOFF);
+        return drop::<H>(counters, drops::BAD_HANDOFF);
     };
     count(counters, Outcome::Echo);
     if !flags.has(HandOffFlags::ECHO_REPLY) {
@@ -102,7 +99,7 @@ fn echo_in(
     } else {
         counters.events_lost = counters.events_lost.wrapping_add(1);
     }
-    XDP_DROP
+    H::DROP
 }
 
 const EMPTY: FlowEntry = FlowEntry {

@@ -2,37 +2,33 @@
 
 use core::arch::asm;
 
-use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_TX};
-use aya_ebpf::helpers::bpf_xdp_load_bytes;
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::encap::{HandOffFlags, HandOffHeader, LinkHeader, Outer, echo_reply, hand_off};
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{FlowKey, Method, Verdict};
 
 use super::{counters, drop, header, work};
-use crate::abi::{FibLookup, LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHeader, drops, punt};
+use crate::abi::{FibLookup, LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHeader, Sizes, drops, punt};
+use crate::hook::Hook;
 use crate::maps::{LARGE_PUNTS, PUNTS, Work};
-use crate::packet_access::XdpFrame;
 
 /// Answers pings to a VIP and echoes from other members, through the ingress interface.
-#[xdp]
-pub fn phalanx_reply(ctx: XdpContext) -> u32 {
+#[inline(always)]
+pub(super) fn reply_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let mut frame = XdpFrame { ctx: &ctx };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let mut frame = ctx.frame();
     if work.echo == 0 {
         return match echo_reply(&mut frame, &work.packet, None) {
-            Ok(()) => XDP_TX,
-            Err(_) => drop(counters, drops::MALFORMED),
+            Ok(()) => ctx.transmit(ctx.ingress()),
+            Err(_) => drop::<H>(counters, drops::MALFORMED),
         };
     }
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     let inner = work.echo as usize;
     let (Some([d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5]), Some(token)) =
         (frame.read::<12>(0), frame.read::<8>(inner))
     else {
-        return drop(counters, drops::BAD_HANDOFF);
+        return drop::<H>(counters, drops::BAD_HANDOFF);
     };
     let link = LinkHeader { source: [d0, d1, d2, d3, d4, d5], destination: [s0, s1, s2, s3, s4, s5] };
     // The token stays in place, because the kernel does not allow a frame to shrink below an Ethernet header.
@@ -44,8 +40,8 @@ pub fn phalanx_reply(ctx: XdpContext) -> u32 {
     let (family, to) = (header.local_family, work.packet.key.source);
     let outer = Outer::new(Method::Gue, family, header.local_address, to, port, hash);
     match hand_off(&mut frame, &packet, &geneve, &outer, u16::MAX, &link) {
-        Ok(()) => XDP_TX,
-        Err(_) => drop(counters, drops::BAD_HANDOFF),
+        Ok(()) => ctx.transmit(ctx.ingress()),
+        Err(_) => drop::<H>(counters, drops::BAD_HANDOFF),
     }
 }
 
@@ -53,20 +49,25 @@ pub fn phalanx_reply(ctx: XdpContext) -> u32 {
 const TOKEN: Packet = Packet { l3_length: 8, ..Packet::bare(FlowKey::NONE, PacketKind::Other) };
 
 /// Punts the packet to user space, together with the decision.
-#[xdp]
-pub fn phalanx_punt(ctx: XdpContext) -> u32 {
+#[inline(always)]
+pub(super) fn punt_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let frame = XdpFrame { ctx: &ctx };
-    let length = frame.len();
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let length = ctx.len().wrapping_sub(first_byte::<H>(work));
     let given =
-        if length <= PUNT_BYTES { punt_small(&ctx, work, length) } else { punt_large(&ctx, work, length) };
+        if length <= PUNT_BYTES { punt_small(ctx, work, length) } else { punt_large(ctx, work, length) };
     if given {
         counters.punted = counters.punted.wrapping_add(1);
     } else {
         counters.punts_lost = counters.punts_lost.wrapping_add(1);
     }
-    XDP_DROP
+    H::DROP
+}
+
+/// The offset of the first byte that the daemon gets. Of an opened hand-off, it expects only the inner packet.
+#[inline(always)]
+fn first_byte<H: Hook>(work: &Work) -> usize {
+    if work.bare == 0 { 0 } else { H::BEFORE_INNER }
 }
 
 /// Tells the daemon that the program sends to the next hop that `lookup` found.
@@ -79,7 +80,7 @@ pub(super) fn report_neighbour(lookup: &FibLookup) {
         (*ptr).head.why = punt::NEIGHBOUR_IN_USE;
         (*ptr).head.ingress = lookup.interface;
         // An IPv4 route may have an IPv6 next hop.
-        (*ptr).head.length = if lookup.family == FibLookup::IPV4 { 4 } else { 16 };
+        (*ptr).head.sizes = Sizes::new(if lookup.family == FibLookup::IPV4 { 4 } else { 16 }, 0);
         (*ptr).frame = lookup.destination;
     }
     reserved.submit(0);
@@ -87,7 +88,7 @@ pub(super) fn report_neighbour(lookup: &FibLookup) {
 
 /// Copies the frame to `PUNTS`. Returns false if that fails, for example because the ring buffer is full.
 #[inline(always)]
-fn punt_small(ctx: &XdpContext, work: &Work, length: usize) -> bool {
+fn punt_small<H: Hook>(ctx: &H, work: &Work, length: usize) -> bool {
     if length == 0 {
         return false;
     }
@@ -96,7 +97,12 @@ fn punt_small(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     // SAFETY: the reservation has room for the header and for all the bytes that are copied.
     let copied = unsafe {
         write_head(ctx, work, length, &raw mut (*ptr).head);
-        copy::<{ PUNT_BYTES as i32 - 1 }>(ctx, 0, length, (&raw mut (*ptr).frame).cast())
+        copy::<H, { PUNT_BYTES as i32 - 1 }>(
+            ctx,
+            first_byte::<H>(work),
+            length,
+            (&raw mut (*ptr).frame).cast(),
+        )
     };
     if copied {
         reserved.submit(0);
@@ -109,7 +115,7 @@ fn punt_small(ctx: &XdpContext, work: &Work, length: usize) -> bool {
 
 /// Copies a frame that exceeds [`PUNT_BYTES`] to `LARGE_PUNTS`. Returns false if that fails.
 #[inline(always)]
-fn punt_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
+fn punt_large<H: Hook>(ctx: &H, work: &Work, length: usize) -> bool {
     if length > LARGE_PUNT_BYTES {
         return false;
     }
@@ -121,8 +127,13 @@ fn punt_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
         let frame = (&raw mut (*ptr).frame).cast::<u8>();
         // Copy in two parts. Masks prove the bounds to the verifier, and a merged frame is slightly longer than a power
         // of two.
-        copy::<{ PUNT_BYTES as i32 - 1 }>(ctx, 0, PUNT_BYTES, frame)
-            && copy::<0xffff>(ctx, PUNT_BYTES, length.wrapping_sub(PUNT_BYTES), frame.add(PUNT_BYTES))
+        copy::<H, { PUNT_BYTES as i32 - 1 }>(ctx, first_byte::<H>(work), PUNT_BYTES, frame)
+            && copy::<H, 0xffff>(
+                ctx,
+                first_byte::<H>(work).wrapping_add(PUNT_BYTES),
+                length.wrapping_sub(PUNT_BYTES),
+                frame.add(PUNT_BYTES),
+            )
     };
     if copied {
         reserved.submit(0);
@@ -137,14 +148,14 @@ fn punt_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
 /// # Safety
 /// `to` must have room for `MASK` + 1 bytes.
 #[inline(always)]
-unsafe fn copy<const MASK: i32>(ctx: &XdpContext, from: usize, length: usize, to: *mut u8) -> bool {
+unsafe fn copy<H: Hook, const MASK: i32>(ctx: &H, from: usize, length: usize, to: *mut u8) -> bool {
     let mut bounded = length.wrapping_sub(1);
     // SAFETY: the assembly only does arithmetic. It keeps LLVM from dropping the mask, which only the verifier needs.
     unsafe {
         asm!("{0} &= {1}", inout(reg) bounded, const MASK, options(pure, nomem, nostack, preserves_flags));
     }
     // SAFETY: at most `MASK` + 1 bytes are copied, for which the caller guarantees room.
-    unsafe { bpf_xdp_load_bytes(ctx.ctx, from as u32, to.cast(), bounded.wrapping_add(1) as u32) == 0 }
+    unsafe { ctx.load_bytes(from as u32, to, bounded.wrapping_add(1) as u32) }
 }
 
 /// Writes the decision to a punt's header.
@@ -152,12 +163,12 @@ unsafe fn copy<const MASK: i32>(ctx: &XdpContext, from: usize, length: usize, to
 /// # Safety
 /// `head` must be valid for writes.
 #[inline(always)]
-unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut PuntHeader) {
+unsafe fn write_head<H: Hook>(ctx: &H, work: &Work, length: usize, head: *mut PuntHeader) {
     // SAFETY: the caller guarantees that `head` is writable.
     unsafe {
         (*head).hash = work.decision.hash;
-        (*head).ingress = ctx.ingress_ifindex() as u32;
-        (*head).length = length as u32;
+        (*head).ingress = ctx.ingress();
+        (*head).sizes = Sizes::new(length, ctx.segment_size());
         (*head).backend = u32::MAX;
         (*head).service = work.decision.service;
         (*head).member = u16::MAX;

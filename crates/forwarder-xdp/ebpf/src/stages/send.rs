@@ -1,12 +1,10 @@
 //! The stages that send a packet to a backend or hand it off to another member.
 
-use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_REDIRECT, XDP_TX};
-use aya_ebpf::helpers::bpf_redirect;
 use aya_ebpf::helpers::generated::bpf_fib_lookup;
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::checksum::fold;
-use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, ecmp_bucket, encapsulate, hand_off};
+use phalanx_flow::encap::{
+    EncapError, HandOffHeader, LinkHeader, Outer, ecmp_bucket, encapsulate, hand_off, hand_off_overhead,
+};
 use phalanx_flow::key::TCP;
 use phalanx_flow::nat::{Checksum, Side, clamp_mss};
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
@@ -18,74 +16,84 @@ use crate::abi::{
     backend_key, drops, ecmp_key, punt, stage,
 };
 use crate::flow_keys::in_map;
+use crate::hook::{Hook, Tunnel};
 use crate::maps::{BACKENDS, ECMP_GROUPS, MEMBERS, Work};
-use crate::packet_access::{XdpFrame, load};
+use crate::packet_access::{PacketFrame, load};
 
 /// Sends the packet to its backend.
-#[xdp]
-pub fn phalanx_forward(ctx: XdpContext) -> u32 {
+#[inline(always)]
+pub(super) fn forward_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Verdict::Forward(index) = work.decision.verdict else { return XDP_DROP };
-    let Some(backend) = backend(work.plan, index) else { return drop(counters, drops::NO_NEXT_HOP) };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Verdict::Forward(index) = work.decision.verdict else { return H::DROP };
+    let Some(backend) = backend(work.plan, index) else { return drop::<H>(counters, drops::NO_NEXT_HOP) };
+    let Some(header) = header(work.plan) else { return H::DROP };
     let stats = stats(header, work.plan, in_map(&work.decision.key), index);
     if let Some(stats) = &stats
         && work.decision.begins_connection(&work.packet)
     {
         stats.count_connection();
     }
-    let mut hop = Hop { mtu: backend.hop.mtu, ..*hop_of_flow(work.plan, &backend.hop, work.decision.hash) };
-    let Some(method) = Method::from_u8(backend.method) else { return drop(counters, drops::NO_NEXT_HOP) };
+    let mut hop =
+        Hop { mtu: backend.hop.mtu, ..*hop_of_flow::<H>(work.plan, &backend.hop, work.decision.hash) };
+    let Some(method) = Method::from_u8(backend.method) else {
+        return drop::<H>(counters, drops::NO_NEXT_HOP);
+    };
     // A FIB lookup may return a router, which would send an `l2` packet back. Only the daemon knows which backends are
     // on-link.
     let is_unknown = method == Method::L2 && hop.interface == 0;
-    if is_unknown || !resolve_hop(&ctx, counters, backend.family, &backend.source, &backend.address, &mut hop)
+    if is_unknown || !resolve_hop(ctx, counters, backend.family, &backend.source, &backend.address, &mut hop)
     {
         work.why = punt::NO_NEXT_HOP;
-        return tail_call(&ctx, counters, stage::PUNT);
+        return tail_call(ctx, counters, stage::PUNT);
     }
-    if method.translates()
-        && !is_translatable(&XdpFrame { ctx: &ctx }, &work.packet, in_map(&work.packet.key))
-    {
+    if method.translates() && !is_translatable(&ctx.frame(), &work.packet, in_map(&work.packet.key)) {
         work.why = punt::NAT_REQUEST;
-        return tail_call(&ctx, counters, stage::PUNT);
+        return tail_call(ctx, counters, stage::PUNT);
     }
-    let mut frame = XdpFrame { ctx: &ctx };
     if method == Method::Snat {
         // The service may have lost the prefix that the connection uses.
         let Some(source) = source_nat::source_of(header, work) else {
-            return drop(counters, drops::NO_SERVICE);
+            return drop::<H>(counters, drops::NO_SERVICE);
         };
-        if let Err(error) = source_nat::translate(&mut frame, &work.packet, Side::Source, &source, hop.mtu) {
-            return sent(&ctx, counters, work, &hop, Err(error));
+        if let Err(error) = source_nat::translate(ctx, &work.packet, Side::Source, &source, hop.mtu) {
+            return sent(ctx, counters, work, &hop, Err(error));
         }
-        clamp_mss(&mut frame, &work.packet, hop.mtu, Checksum::Complete);
+        if matches!(work.packet.kind, PacketKind::TcpSyn) {
+            ctx.pull_all_headers();
+        }
+        clamp_mss(&mut ctx.frame(), &work.packet, hop.mtu, Checksum::Complete);
     }
     let port = u16::from_be_bytes(backend.port_be);
     let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);
-    let wrapped = encapsulate(&mut frame, &work.packet, &outer, hop.mtu, &link(&hop));
+    let wrapped = to_backend(ctx, &work.packet, &outer, hop.mtu, &link(&hop));
     // A punted packet is counted by the daemon.
     if let Some(stats) = stats
         && wrapped.is_ok()
     {
-        stats.count_packet(work.packet.l3_length);
+        stats.count_packet(ctx, &work.packet);
     }
-    sent(&ctx, counters, work, &hop, wrapped)
+    sent(ctx, counters, work, &hop, wrapped)
 }
 
 /// Hands the packet off to another member.
-#[xdp]
-pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
+#[inline(always)]
+pub(super) fn hand_off_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
-    let Verdict::HandOff(to) = work.decision.verdict else { return XDP_DROP };
-    let Some(member) = member(work.plan, to.to) else { return drop(counters, drops::NO_NEXT_HOP) };
-    let mut hop = Hop { mtu: member.hop.mtu, ..*hop_of_flow(work.plan, &member.hop, work.decision.hash) };
-    if !resolve_hop(&ctx, counters, member.family, &header.local_address, &member.address, &mut hop) {
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
+    let Verdict::HandOff(to) = work.decision.verdict else { return H::DROP };
+    let Some(member) = member(work.plan, to.to) else { return drop::<H>(counters, drops::NO_NEXT_HOP) };
+    let mut hop =
+        Hop { mtu: member.hop.mtu, ..*hop_of_flow::<H>(work.plan, &member.hop, work.decision.hash) };
+    if !resolve_hop(ctx, counters, member.family, &header.local_address, &member.address, &mut hop) {
         work.why = punt::NO_NEXT_HOP;
-        return tail_call(&ctx, counters, stage::PUNT);
+        return tail_call(ctx, counters, stage::PUNT);
+    }
+    // A NIC would segment the packet and complete its checksum, but a veth delivers it as it is.
+    if H::IS_SKB && member.accepts_offloads == 0 && is_offloaded(ctx, &work.packet) {
+        work.why = punt::OFFLOADED;
+        return tail_call(ctx, counters, stage::PUNT);
     }
     let mut geneve = HandOffHeader::new(to.hops, to.meta, header.cookies[0])
         .with_wire_version(to.wire_version)
@@ -102,24 +110,54 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
     let port = u16::from_be_bytes(header.handoff_port_be);
     let hash = work.decision.hash;
     let outer = Outer::new(Method::Gue, member.family, header.local_address, member.address, port, hash);
-    let mut frame = XdpFrame { ctx: &ctx };
-    let wrapped = hand_off(&mut frame, &work.packet, &geneve, &outer, hop.mtu, &link(&hop));
+    let mut mtu = ctx.mtu_for(&work.packet, hop.mtu);
+    // TCP allows smaller segments, which spares the daemons from fragmenting and reassembling full ones.
+    let overhead = hand_off_overhead(member.family);
+    let length = work.packet.l3_length;
+    let shrinks_segments = ctx.segment_size() != 0 && length <= mtu && length > mtu.saturating_sub(overhead);
+    if shrinks_segments {
+        mtu = mtu.saturating_add(overhead);
+    }
+    let mut frame = ctx.frame_for(Tunnel { shrinks_segments, ..tunnel(&work.packet, &outer) });
+    let wrapped = hand_off(&mut frame, &work.packet, &geneve, &outer, mtu, &link(&hop));
     // A punted packet is counted by the daemon.
     if wrapped.is_ok() {
         let remote = &mut counters.outcomes[crate::abi::HANDOFFS_REMOTE];
         *remote = remote.wrapping_add(member.remote.into());
     }
-    sent(&ctx, counters, work, &hop, wrapped)
+    sent(ctx, counters, work, &hop, wrapped)
+}
+
+/// Prepares the packet for its backend.
+#[inline(always)]
+pub(super) fn to_backend<H: Hook>(
+    ctx: &H,
+    packet: &Packet,
+    outer: &Outer,
+    mtu: u16,
+    link: &LinkHeader,
+) -> Result<(), EncapError> {
+    encapsulate(&mut ctx.frame_for(tunnel(packet, outer)), packet, outer, ctx.mtu_for(packet, mtu), link)
+}
+
+#[inline(always)]
+fn tunnel(packet: &Packet, outer: &Outer) -> Tunnel {
+    Tunnel {
+        family: outer.family,
+        is_udp: outer.method == Method::Gue,
+        inner_protocol: packet.key.protocol,
+        shrinks_segments: false,
+    }
 }
 
 /// Returns the interface and MAC addresses for the flow with this hash. The MTU is that of `hop`.
 #[inline(always)]
-pub(super) fn hop_of_flow(plan: u32, hop: &'static Hop, hash: u64) -> &'static Hop {
+pub(super) fn hop_of_flow<H: Hook>(plan: u32, hop: &'static Hop, hash: u64) -> &'static Hop {
     if hop.group == 0 {
         return hop;
     }
     match ECMP_GROUPS.get(ecmp_key(plan, hop.group).wrapping_add(ecmp_bucket(hash))) {
-        Some(bucket) if bucket.is_direct() => bucket,
+        Some(bucket) if H::can_send(bucket) => bucket,
         _ => hop,
     }
 }
@@ -127,21 +165,21 @@ pub(super) fn hop_of_flow(plan: u32, hop: &'static Hop, hash: u64) -> &'static H
 /// Resolves the next hop if necessary, and returns true if the program can send to it. Otherwise the daemon sends the
 /// packet.
 #[inline(always)]
-fn resolve_hop(
-    ctx: &XdpContext,
+fn resolve_hop<H: Hook>(
+    ctx: &H,
     counters: &mut CpuCounters,
     family: u8,
     source: &[u8; 16],
     destination: &[u8; 16],
     hop: &mut Hop,
 ) -> bool {
-    let ingress = ctx.ingress_ifindex() as u32;
+    let ingress = ctx.ingress();
     if ingress == LOOPBACK {
         return false;
     }
     if hop.interface == 0 {
         counters.fib_lookups = counters.fib_lookups.wrapping_add(1);
-        let Some(lookup) = fib_lookup(ctx, family, source, destination) else { return false };
+        let Ok(lookup) = fib_lookup(ctx, family, source, destination) else { return false };
         // Only the daemon knows whether another interface supports XDP transmission.
         *hop = lookup.hop(false);
     }
@@ -149,26 +187,30 @@ fn resolve_hop(
     if hop.interface & !BY_DAEMON == ingress {
         hop.interface = ingress;
     }
-    hop.is_direct()
+    H::can_send(hop)
 }
 
 /// `BPF_FIB_LKUP_RET_SUCCESS`.
 const FIB_SUCCESS: i64 = 0;
+/// `BPF_FIB_LKUP_RET_FWD_DISABLED`. The lookup always fails with this if the ingress interface has IP forwarding off,
+/// whatever the flags (`bpf_ipv4_fib_lookup` in net/core/filter.c).
+pub(super) const FORWARDING_OFF: i64 = 5;
 
 /// Looks up a next hop in the kernel's FIB. This costs more than all other processing of a packet.
 #[inline(always)]
-pub(super) fn fib_lookup(
-    ctx: &XdpContext,
+pub(super) fn fib_lookup<H: Hook>(
+    ctx: &H,
     family: u8,
     source: &[u8; 16],
     destination: &[u8; 16],
-) -> Option<FibLookup> {
+) -> Result<FibLookup, i64> {
     let mut lookup = FibLookup {
         family: if family == 4 { FibLookup::IPV4 } else { FibLookup::IPV6 },
         protocol: 0,
         ports: [0; 2],
-        length_mtu: 0,
-        interface: ctx.ingress_ifindex() as u32,
+        // Without a length, a lookup at tc would return the interface's MTU instead of the route's.
+        length_mtu: 1,
+        interface: ctx.ingress(),
         tos_metric: 0,
         source: [0; 16],
         destination: [0; 16],
@@ -186,21 +228,37 @@ pub(super) fn fib_lookup(
         lookup.destination = *destination;
     }
     let size = size_of::<FibLookup>() as i32;
-    // The lookup always fails on a host that has IP forwarding disabled, whatever the flags (`bpf_ipv4_fib_lookup` in
-    // net/core/filter.c, Linux 6.18). User space then resolves the next hop.
     // SAFETY: the context comes from the kernel, and the structure outlives the call.
-    let result = unsafe { bpf_fib_lookup(ctx.ctx.cast(), (&raw mut lookup).cast(), size, 0) };
-    (result == FIB_SUCCESS).then_some(lookup)
+    let result = unsafe { bpf_fib_lookup(ctx.as_ptr(), (&raw mut lookup).cast(), size, 0) };
+    if result == FIB_SUCCESS { Ok(lookup) } else { Err(result) }
 }
 
 /// Returns true if the program can translate the packet, whose key is `words`. The daemon translates ICMP errors, and
-/// packets whose checksum is only the sum of the pseudo-header, as it is after GRO. XDP cannot tell those from the one
-/// complete checksum in 65,536 that has this value, but the daemon's treatment is right for both.
+/// for XDP the packets with a partial checksum.
 #[inline(always)]
-pub(super) fn is_translatable(frame: &XdpFrame<'_>, packet: &Packet, words: [u64; 5]) -> bool {
-    if !matches!(packet.kind, PacketKind::TcpSyn | PacketKind::Tcp { .. } | PacketKind::Datagram) {
+pub(super) fn is_translatable<H: Hook>(frame: &PacketFrame<'_, H>, packet: &Packet, words: [u64; 5]) -> bool {
+    if !has_transport_header(packet) {
         return matches!(packet.kind, PacketKind::LaterFragment);
     }
+    H::IS_SKB || has_complete_checksum(frame, packet, words)
+}
+
+/// Returns true if the packet is merged, or its checksum may be partial.
+#[inline(always)]
+fn is_offloaded<H: Hook>(ctx: &H, packet: &Packet) -> bool {
+    ctx.segment_size() != 0
+        || has_transport_header(packet) && !has_complete_checksum(&ctx.frame(), packet, in_map(&packet.key))
+}
+
+#[inline(always)]
+fn has_transport_header(packet: &Packet) -> bool {
+    matches!(packet.kind, PacketKind::TcpSyn | PacketKind::Tcp { .. } | PacketKind::Datagram)
+}
+
+/// Returns false if the TCP or UDP checksum is the sum of the pseudo-header, as it is with checksum offload. One complete
+/// checksum in 65,536 has that value too, but the daemon's treatment is right for both.
+#[inline(always)]
+fn has_complete_checksum<H: Hook>(frame: &PacketFrame<'_, H>, packet: &Packet, words: [u64; 5]) -> bool {
     // If this depended on the packet's kind, LLVM would compute it in the parser, for packets without NAT too.
     let offset = if packet.key.protocol == TCP { 16 } else { 6 };
     let Some(field) = frame.read(usize::from(packet.l4_offset).wrapping_add(offset)) else { return false };
@@ -248,33 +306,17 @@ pub(super) fn link_in_words(hop: &'static Hop) -> LinkHeader {
     LinkHeader { destination: [a, b, c, d, e, f], source: [g, h, i, j, k, l] }
 }
 
-/// Sends the frame on the hop's interface.
-#[inline(always)]
-pub(super) fn transmit(ctx: &XdpContext, hop: &Hop) -> u32 {
-    transmit_on(ctx, hop.interface)
-}
-
-#[inline(always)]
-pub(super) fn transmit_on(ctx: &XdpContext, interface: u32) -> u32 {
-    if interface == ctx.ingress_ifindex() as u32 {
-        return XDP_TX;
-    }
-    // SAFETY: the helper takes no pointers.
-    let _ = unsafe { bpf_redirect(interface, 0) };
-    XDP_REDIRECT
-}
-
 /// Transmits an encapsulated frame, or punts or drops it if encapsulation failed.
 #[inline(always)]
-fn sent(
-    ctx: &XdpContext,
+fn sent<H: Hook>(
+    ctx: &H,
     counters: &mut CpuCounters,
     work: &mut Work,
     hop: &Hop,
     wrapped: Result<(), EncapError>,
 ) -> u32 {
     match wrapped {
-        Ok(()) => transmit(ctx, hop),
+        Ok(()) => ctx.transmit(hop.interface),
         Err(EncapError::TooBig { .. }) => {
             work.why = punt::TOO_BIG;
             tail_call(ctx, counters, stage::PUNT)
@@ -283,6 +325,11 @@ fn sent(
             work.why = punt::TTL;
             tail_call(ctx, counters, stage::PUNT)
         }
-        Err(EncapError::NoRoom) => drop(counters, drops::TRANSMIT),
+        // The kernel has refused to resize the socket buffer, which is unchanged.
+        Err(EncapError::NoRoom) if H::IS_SKB => {
+            work.why = punt::OFFLOADED;
+            tail_call(ctx, counters, stage::PUNT)
+        }
+        Err(EncapError::NoRoom) => drop::<H>(counters, drops::TRANSMIT),
     }
 }

@@ -2,9 +2,6 @@
 
 use core::hint::black_box;
 
-use aya_ebpf::bindings::xdp_action::XDP_DROP;
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{SourceTables, Tables as _};
 use phalanx_flow::encap::{EncapError, check_mtu_and_ttl};
 use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
@@ -20,20 +17,20 @@ use super::{counters, header, tail_call, work};
 use crate::abi::{Header, LOOPBACK, picks_key, punt, stage};
 use crate::decision_tables::View;
 use crate::flow_keys::in_map;
+use crate::hook::Hook;
 use crate::maps::{SOURCE_INDEX, SOURCE_POOLS, Work};
-use crate::packet_access::{XdpFrame, read};
+use crate::packet_access::read;
 use crate::{flow_tables, half_open_table, services};
 
 /// Keeps these routes apart from those of NAT replies, whose presence in the cache says that the destination is a client.
 const CACHE_SCOPE: u32 = u32::MAX;
 
 /// Completes a decision that needs a claim.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_claim(ctx: XdpContext) -> u32 {
+pub(super) fn claim_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     if claim_source(&work.context, &mut work.claim, &mut work.decision, &work.packet, &work.arrival, &view)
         && SOURCE_INDEX.insert(&work.claim.source, &work.decision.key, flow_tables::ANY).is_err()
@@ -41,16 +38,15 @@ pub fn phalanx_claim(ctx: XdpContext) -> u32 {
         counters.table_full = counters.table_full.wrapping_add(1);
     }
     // The barrier lets the verifier merge the paths through the claim.
-    finish(&ctx, counters, black_box(work))
+    finish(ctx, counters, black_box(work))
 }
 
 /// Runs the first half of the decision on a packet that may be a reply.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_reply_gather(ctx: XdpContext) -> u32 {
+pub(super) fn reply_gather_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     if gather_reply(
         &mut work.context,
@@ -60,56 +56,55 @@ pub fn phalanx_reply_gather(ctx: XdpContext) -> u32 {
         &work.arrival,
         &view,
     ) {
-        return tail_call(&ctx, counters, stage::RESOLVE_REPLY);
+        return tail_call(ctx, counters, stage::RESOLVE_REPLY);
     }
-    finish(&ctx, counters, work)
+    finish(ctx, counters, work)
 }
 
 /// Runs the second half.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_reply_resolve(ctx: XdpContext) -> u32 {
+pub(super) fn reply_resolve_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     resolve_reply(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view);
     // The barrier lets the verifier merge the paths through the decision.
-    finish(&ctx, counters, black_box(work))
+    finish(ctx, counters, black_box(work))
 }
 
 /// Translates a reply, and sends it to the client of the decision's key.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_to_client(ctx: XdpContext) -> u32 {
+pub(super) fn to_client_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
-    let (frame, packet, flow) = (&mut XdpFrame { ctx: &ctx }, &work.packet, &work.decision.key);
-    if ctx.ingress_ifindex() as u32 != LOOPBACK
-        && is_translatable(frame, packet, in_map(&packet.key))
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
+    let packet = &work.packet;
+    let flow = &work.decision.key;
+    if ctx.ingress() != LOOPBACK
+        && is_translatable(&ctx.frame(), packet, in_map(&packet.key))
         && let ends = [&flow.destination, &flow.source]
-        && let Some(route) = find_route(&ctx, counters, header, work, ends, CACHE_SCOPE, true)
-        && egress(&ctx, route).is_some()
-        && translate(frame, packet, Side::Destination, &Side::Source.of(flow), route.mtu()).is_ok()
-        && let Some(action) = send(&ctx, counters, packet, &Side::Destination.of(flow), route)
+        && let Some(route) = find_route(ctx, counters, header, work, ends, CACHE_SCOPE, true)
+        && egress(ctx, route).is_some()
+        && translate(ctx, packet, Side::Destination, &Side::Source.of(flow), route.mtu()).is_ok()
+        && let Some(action) = send(ctx, counters, packet, &Side::Destination.of(flow), route)
     {
         return action;
     }
-    punt(&ctx, counters, work, punt::TO_CLIENT)
+    punt(ctx, counters, work, punt::TO_CLIENT)
 }
 
 /// Translates the first of a packet's two sides. If the packet cannot be forwarded, it fails with the frame unchanged.
 #[inline(always)]
-pub(super) fn translate(
-    frame: &mut XdpFrame<'_>,
+pub(super) fn translate<H: Hook>(
+    ctx: &H,
     packet: &Packet,
     side: Side,
     to: &Endpoint,
     mtu: u16,
 ) -> Result<(), EncapError> {
-    check_mtu_and_ttl(packet, mtu)?;
-    nat::translate(frame, packet, side, to, Checksum::Complete)
+    check_mtu_and_ttl(packet, ctx.mtu_for(packet, mtu))?;
+    nat::translate(&mut ctx.frame(), packet, side, to, Checksum::Complete)
 }
 
 /// Returns the source that the packet gets on its way to the backend.

@@ -1,53 +1,51 @@
 //! The fast path for new connections, which records and forwards a SYN in one program.
 
-use aya_ebpf::bindings::xdp_action::XDP_DROP;
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Outcome, new_flow};
-use phalanx_flow::encap::{Outer, encapsulate, is_forwardable};
+use phalanx_flow::encap::{Outer, is_forwardable};
 use phalanx_flow::packet::{Packet, parse_plain};
 use phalanx_flow::syn_flood::is_recoverable;
 use phalanx_flow::{FlowEventKind, FlowKey, Method, Requester};
 
 use super::entry_point::start_work;
-use super::send::{backend, hop_of_flow, is_translatable, link_in_words, transmit};
+use super::send::{backend, hop_of_flow, is_translatable, link_in_words, to_backend};
 use super::write_flow_record::send_event;
 use super::{count, counters, drop, header, stats, tail_call};
 use crate::abi::{CpuCounters, Header, drops, stage};
 use crate::decision_tables::{View, coarse_ms};
 use crate::flow_keys::{Aligned, in_words, of_words};
 use crate::half_open_table::{self, Put};
+use crate::hook::Hook;
 use crate::lookup_results::Lookups;
 use crate::maps::ACTIVE;
-use crate::packet_access::{XdpFrame, read};
+use crate::packet_access::read;
 use crate::syn_flood_guard::Guard;
 
-/// Handles an IPv4 SYN whose destination MAC address [`super::entry_point::phalanx`] has checked.
-#[xdp]
-pub fn phalanx_syn4(ctx: XdpContext) -> u32 {
-    syn::<4>(&ctx)
+/// Handles an IPv4 SYN whose destination MAC address the entry program has checked.
+#[inline(always)]
+pub(super) fn syn4_stage<H: Hook>(ctx: &H) -> u32 {
+    syn::<H, 4>(ctx)
 }
 
-/// Handles an IPv6 SYN whose destination MAC address [`super::entry_point::phalanx`] has checked.
-#[xdp]
-pub fn phalanx_syn6(ctx: XdpContext) -> u32 {
-    syn::<6>(&ctx)
+/// Handles an IPv6 SYN whose destination MAC address the entry program has checked.
+#[inline(always)]
+pub(super) fn syn6_stage<H: Hook>(ctx: &H) -> u32 {
+    syn::<H, 6>(ctx)
 }
 
 #[inline(always)]
-fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
+fn syn<H: Hook, const FAMILY: u8>(ctx: &H) -> u32 {
     // Nothing has been decided yet, so it does not matter if the forwarding plan has changed since the previous stage.
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(&plans)) = (unsafe { (counters(), ACTIVE.get(0)) }) else { return XDP_DROP };
-    let Some(header) = header(plans & 1) else { return XDP_DROP };
-    let Some(packet) = parse_plain::<_, FAMILY>(&XdpFrame { ctx }) else { return XDP_DROP };
+    let (Some(counters), Some(&plans)) = (unsafe { (counters(), ACTIVE.get(0)) }) else { return H::DROP };
+    let Some(header) = header(plans & 1) else { return H::DROP };
+    let Some(packet) = parse_plain::<_, FAMILY>(&ctx.frame()) else { return H::DROP };
     let words = in_words(&packet.key);
     let packet = Packet { key: of_words(words, FAMILY), ..packet };
     if let Some(returned) = record_and_send(ctx, counters, header, plans & 1, &packet, words) {
         return returned;
     }
     // SAFETY: a fast path holds no reference to the per-packet state.
-    let Some(work) = (unsafe { start_work(plans) }) else { return XDP_DROP };
+    let Some(work) = (unsafe { start_work(plans) }) else { return H::DROP };
     work.keep(&packet, words);
     tail_call(ctx, counters, stage::GATHER)
 }
@@ -55,8 +53,8 @@ fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
 /// Forwards a new flow, and records it unless the SYN flood guard declines. Returns `None`, having changed nothing, if
 /// the full decision is needed.
 #[inline(always)]
-fn record_and_send(
-    ctx: &XdpContext,
+fn record_and_send<H: Hook>(
+    ctx: &H,
     counters: &mut CpuCounters,
     header: &'static Header,
     plan: u32,
@@ -68,10 +66,10 @@ fn record_and_send(
     let new = new_flow(packet, &view)?;
     let backend = backend(plan, new.entry.backend)?;
     let method = Method::from_u8(backend.method)?;
-    if !backend.hop.is_direct() || !is_forwardable(packet, method, backend.family, backend.hop.mtu) {
+    if !H::can_send(&backend.hop) || !is_forwardable(packet, method, backend.family, backend.hop.mtu) {
         return None;
     }
-    if method.translates() && !is_translatable(&XdpFrame { ctx }, packet, words) {
+    if method.translates() && !is_translatable(&ctx.frame(), packet, words) {
         return None;
     }
     // The fast view reads only the main flow table, so both branches must detect a half-open flow.
@@ -98,15 +96,15 @@ fn record_and_send(
     let port = u16::from_be_bytes(backend.port_be);
     let (source, destination) = (read(&backend.source), read(&backend.address));
     let outer = Outer::new(method, backend.family, source, destination, port, new.hash);
-    let hop = hop_of_flow(plan, &backend.hop, new.hash);
-    let wrapped = encapsulate(&mut XdpFrame { ctx }, packet, &outer, backend.hop.mtu, &link_in_words(hop));
+    let hop = hop_of_flow::<H>(plan, &backend.hop, new.hash);
+    let wrapped = to_backend(ctx, packet, &outer, backend.hop.mtu, &link_in_words(hop));
     // `is_forwardable` has ruled out every error except a lack of headroom.
     if wrapped.is_err() {
-        return Some(drop(counters, drops::TRANSMIT));
+        return Some(drop::<H>(counters, drops::TRANSMIT));
     }
     if let Some(stats) = stats(header, plan, words, new.entry.backend) {
-        stats.count_packet(packet.l3_length);
+        stats.count_packet(ctx, packet);
         stats.count_connection();
     }
-    Some(transmit(ctx, hop))
+    Some(ctx.transmit(hop.interface))
 }

@@ -3,9 +3,6 @@
 //! It is a separate program because the verifier would otherwise follow every path of the decision through the lock
 //! loop of the half-open table.
 
-use aya_ebpf::bindings::xdp_action::XDP_DROP;
-use aya_ebpf::macros::xdp;
-use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Action, Decision, Outcome};
 use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey, is_cacheable};
 use phalanx_flow::{FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowState, Requester, Verdict};
@@ -16,16 +13,16 @@ use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, Header, Ports, RawEvent};
 use crate::decision_tables::coarse_ms;
 use crate::flow_tables::{self, ANY};
 use crate::half_open_table::{self, Changed};
+use crate::hook::Hook;
 use crate::lookup_results::FoundIn;
 use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
 
 /// Writes the decision to the flow tables, and then carries out its verdict.
-#[xdp]
 #[inline(always)]
-pub fn phalanx_record(ctx: XdpContext) -> u32 {
+pub(super) fn record_stage<H: Hook>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
-    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return XDP_DROP };
-    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
+    let Some(header) = header(work.plan) else { return H::DROP };
     if work.decision.action == Action::Update && work.decision.entry.is_young() {
         update_young(counters, header, &mut work.decision);
     }
@@ -33,7 +30,7 @@ pub fn phalanx_record(ctx: XdpContext) -> u32 {
     let work = core::hint::black_box(work);
     record(counters, header, work);
     update_microflow_cache(counters, header, work);
-    execute(&ctx, counters, work)
+    execute(ctx, counters, work)
 }
 
 /// Writes a young flow's entry in place. If the daemon has just released the flow, or its set is locked, the flow is no

@@ -1,26 +1,48 @@
-//! Starts the XDP forwarder.
+//! Starts the kernel forwarder, at XDP or tc.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use phalanx_config::{CacheMode, Config, PinDir};
+use phalanx_config::{CacheMode, Config, ForwarderKind, PinDir};
 use phalanx_forwarder::Plan;
 use phalanx_forwarder::engine::TableLimits;
-use phalanx_forwarder_xdp::{Config as Settings, XdpForwarder, default_pin_directory};
+use phalanx_forwarder_xdp::{
+    Config as Settings, Hook, XdpForwarder, mount_bpf_file_system, usual_pin_directory,
+};
 
 use super::Started;
 use crate::daemon::restart_checkpoint::Adopted;
 
-/// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
+/// Returns the directory where the member's BPF programs and maps are pinned, or `None` if it pins nothing. The directory
+/// need not exist.
 pub(super) fn pin_directory(config: &Config) -> Option<PathBuf> {
     match &config.forwarder.pin_dir {
         PinDir::Off => None,
         PinDir::At(directory) => Some(directory.clone()),
-        PinDir::Usual => default_pin_directory(&format!("{}-{}", config.cluster.name, config.member.id)),
+        PinDir::Usual => Some(usual_pin_directory(&format!("{}-{}", config.cluster.name, config.member.id))),
     }
 }
 
-/// Returns the configured sizes of the XDP forwarder's tables.
+/// Detaches the programs that a killed daemon has left. They would go on forwarding by its last plan.
+#[cfg(feature = "rawsock")]
+pub(super) fn detach_previous(config: &Config) -> anyhow::Result<()> {
+    use std::io::ErrorKind;
+
+    let Some(directory) = pin_directory(config) else { return Ok(()) };
+    match phalanx_forwarder_xdp::detach(&directory) {
+        Ok(true) => {
+            tracing::info!(directory = %directory.display(), "BPF programs of the previous daemon detached")
+        }
+        Err(error) if error.kind() == ErrorKind::WouldBlock => {
+            return Err(phalanx_forwarder_xdp::StartError::PinsInUse(directory).into());
+        }
+        // Raw sockets need neither the directory nor access to it.
+        Ok(false) | Err(_) => {}
+    }
+    Ok(())
+}
+
+/// Returns the configured sizes of the forwarder's tables.
 fn limits(config: &Config) -> TableLimits {
     TableLimits {
         flows: config.forwarder.max_flows as usize,
@@ -36,16 +58,22 @@ fn limits(config: &Config) -> TableLimits {
 }
 
 /// Starts the forwarder with the configured settings.
-pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
+pub(super) fn start(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow::Result<Started> {
     let forwarder = &config.forwarder;
-    let pins = pin_directory(config);
-    if pins.is_none() && forwarder.pin_dir == PinDir::Usual {
+    let mut pins = pin_directory(config);
+    if forwarder.pin_dir == PinDir::Usual && !mount_bpf_file_system() {
+        anyhow::ensure!(
+            !forwarder.is_auto,
+            "there is no BPF file system at /sys/fs/bpf, and it cannot be mounted"
+        );
+        pins = None;
         tracing::warn!(
             path = "/sys/fs/bpf",
             "cannot mount the BPF file system; nothing is pinned, so this member stops forwarding whenever the daemon is down"
         );
     }
     let settings = Settings {
+        hook: if kind == ForwarderKind::Xdp { Hook::Xdp } else { Hook::Tc },
         interfaces: forwarder.interfaces.clone(),
         limits: limits(config),
         data_address: config.member.address,
@@ -54,6 +82,11 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
     };
     // The error's message already includes its causes, so drop the source chain.
     let started = XdpForwarder::start(&settings, plan).map_err(|error| anyhow::anyhow!("{error}"))?;
+    // A killed member with raw sockets leaves this, and it would drop packets that the program passes to the host.
+    let hand_offs = (config.member.address, config.cluster.handoff_port);
+    if let Err(error) = phalanx_forwarder_rawsock::remove_drop_filter(hand_offs) {
+        tracing::warn!(%error, "cannot remove the tc ingress drop filter");
+    }
     let forwarder = Arc::new(started);
     let adopted = forwarder.adopted().map(|adopted| Adopted {
         checkpoint: adopted.checkpoint.clone(),

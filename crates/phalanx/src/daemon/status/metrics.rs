@@ -117,7 +117,7 @@ impl Source {
         if let Some(expiry) = self.reloader.credentials().and_then(|in_force| in_force.certificate_expiry()) {
             push(&metrics::ADMIN_CERTIFICATE_EXPIRY, &[], expiry);
         }
-        push(&metrics::BUILD_INFO, &[env!("CARGO_PKG_VERSION"), self.forwarder_kind], 1);
+        push(&metrics::BUILD_INFO, &[env!("CARGO_PKG_VERSION"), self.forwarder.kind.as_str()], 1);
         let started = self.started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         push(&metrics::START_TIME, &[], started.as_secs());
         for takeover in status.services.iter().filter_map(|service| takeover(&status, service, census)) {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use phalanx_admin::{AdminSource as _, ClusterProblems, Overview};
+use phalanx_admin::{AdminSource as _, ClusterProblems, InterfaceHook, Overview};
 use phalanx_flow::decide::Outcome;
 use phalanx_status::{Census, overview};
 
@@ -13,11 +13,16 @@ impl Source {
         let (members, services) = (self.show_members(), self.show_services(census));
         let (status, counters) = (self.member.shared.status.load(), self.member.forwarder.counters());
         let has_nat = status.services.iter().any(|service| service.method.translates());
+        let hooks = self.member.forwarder.hooks().into_iter();
         Overview {
             local: members.local,
             catalog: services.catalog.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            forwarder: self.forwarder_kind.to_owned(),
+            forwarder: self.forwarder.kind.as_str().to_owned(),
+            forwarder_reason: self.forwarder.reason.clone(),
+            hooks: hooks
+                .map(|(interface, hook)| InterfaceHook { interface, hook: hook.as_str().to_owned() })
+                .collect(),
             uptime_ms: self.member.uptime_ms(),
             health: self.health(),
             members: overview::member_overviews(&members, census),

@@ -1,0 +1,197 @@
+//! Tells the tc hook through which interface NAT replies leave a host that has IP forwarding off.
+//!
+//! `bpf_fib_lookup` fails on such a host. `bpf_redirect_neigh` routes a packet as if the host had sent it, but must be
+//! given the interface, and checks no MTU. `CLIENT_ROUTES` therefore has both for each prefix in the host's routing tables.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::time::{Duration, Instant};
+
+use aya::Ebpf;
+use ipnet::IpNet;
+use phalanx_forwarder::Plan;
+use phalanx_netlink::{Family, MAIN_TABLE, Netlink, Route, RouteKind};
+
+use crate::abi::{ClientRoute, MAX_CLIENT_ROUTES, Prefix};
+use crate::map_syscalls::Map;
+use crate::mirror::HashMirror;
+use crate::{maps, prefixes};
+
+/// `RT_TABLE_LOCAL`, which has the host's own addresses.
+const LOCAL_TABLE: u32 = 255;
+/// The delay before a routing table that was too large is read again. A full BGP table takes seconds.
+const RETRY: Duration = Duration::from_secs(600);
+
+/// The route of prefixes whose replies the daemon sends.
+const BY_DAEMON: ClientRoute = ClientRoute { interface: 0, mtu: 0 };
+
+/// The map `CLIENT_ROUTES`, and what it contains.
+#[derive(Debug)]
+pub(crate) struct ClientRoutes {
+    netlink: Netlink,
+    map: Map<Prefix, ClientRoute>,
+    written: HashMirror<Prefix, ClientRoute>,
+    /// When each IP version last had too many routes.
+    too_many_at: HashMap<u8, Instant>,
+    /// The IP versions for which the daemon sends most replies.
+    unrouted: BTreeSet<u8>,
+}
+
+impl ClientRoutes {
+    /// Returns `None` if the object has no tc programs.
+    pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Option<Self>> {
+        let Some(map) = maps::optional(ebpf, "CLIENT_ROUTES")? else { return Ok(None) };
+        Ok(Some(Self {
+            netlink: Netlink::open().map_err(io::Error::other)?,
+            map,
+            written: HashMirror::default(),
+            too_many_at: HashMap::new(),
+            unrouted: BTreeSet::new(),
+        }))
+    }
+
+    /// Copies the routes of the IP versions that have NAT backends, and IP forwarding off on one of `interfaces`.
+    pub(crate) fn update(&mut self, plan: &Plan, interfaces: &[String]) -> io::Result<()> {
+        let translated = plan.backends.iter().filter(|backend| backend.id.is_translated());
+        let mut versions: BTreeSet<u8> = translated.map(|backend| backend.id.family).collect();
+        versions.retain(|version| interfaces.iter().any(|name| is_forwarding_off(name, *version)));
+        let mut wanted = HashMap::new();
+        self.unrouted.clear();
+        for version in versions {
+            let routes = self.read(version)?;
+            let is_default_ambiguous = |routes: &BTreeMap<IpNet, ClientRoute>| {
+                routes.iter().any(|(prefix, route)| prefix.prefix_len() == 0 && *route == BY_DAEMON)
+            };
+            if routes.as_ref().is_none_or(is_default_ambiguous) {
+                self.unrouted.insert(version);
+            }
+            let key = |prefix| Prefix { protocol: version, ..prefixes::network(0, &prefix) };
+            wanted.extend(routes.into_iter().flatten().map(|(prefix, route)| (key(prefix), route)));
+        }
+        self.written.write(&self.map, &wanted)
+    }
+
+    /// Returns true if the tc hook can send the replies of this IP version without IP forwarding.
+    pub(crate) fn are_routed(&self, version: u8) -> bool {
+        !self.unrouted.contains(&version)
+    }
+
+    /// Returns `None` if the host has too many routes.
+    fn read(&mut self, version: u8) -> io::Result<Option<BTreeMap<IpNet, ClientRoute>>> {
+        if self.too_many_at.get(&version).is_some_and(|at| at.elapsed() < RETRY) {
+            return Ok(None);
+        }
+        let routes = self
+            .netlink
+            .routes(if version == 4 { Family::V4 } else { Family::V6 })
+            .map_err(io::Error::other)?;
+        if routes.len() > MAX_CLIENT_ROUTES as usize {
+            self.too_many_at.insert(version, Instant::now());
+            return Ok(None);
+        }
+        let links = self.netlink.links().map_err(io::Error::other)?;
+        let mtus =
+            links.iter().filter(|link| link.running && !link.loopback).map(|link| (link.index, link.mtu));
+        Ok(Some(by_prefix(&routes, &mtus.collect())))
+    }
+}
+
+/// The sysctl that allows forwarding from an interface.
+pub(crate) fn forwarding_setting(interface: &str, version: u8) -> String {
+    format!("net/ipv{version}/conf/{interface}/forwarding")
+}
+
+/// Reads that sysctl in the calling thread's network namespace.
+pub(crate) fn is_forwarding_off(interface: &str, version: u8) -> bool {
+    let path = format!("/proc/sys/{}", forwarding_setting(interface, version));
+    std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
+}
+
+/// Returns the interface and MTU of each prefix. `mtus` has the interfaces that can send.
+///
+/// Routing rules choose among the tables by more than the destination. A prefix therefore gets an interface only if all
+/// tables that cover it agree.
+fn by_prefix(routes: &[Route], mtus: &HashMap<u32, u32>) -> BTreeMap<IpNet, ClientRoute> {
+    let mut tables: BTreeMap<u32, HashMap<IpNet, ClientRoute>> = BTreeMap::new();
+    let mut preferred_first: Vec<&Route> = routes.iter().collect();
+    preferred_first.sort_by_key(|route| route.priority());
+    for route in preferred_first {
+        let Ok(prefix) = IpNet::new(route.destination, route.prefix) else { continue };
+        let egress = if route.kind == RouteKind::Unicast {
+            let mut hops = route.hops.iter().filter_map(|hop| Some((hop.index, *mtus.get(&hop.index)?)));
+            let Some((interface, mtu)) = hops.next() else { continue };
+            ClientRoute { interface, mtu: route.mtu.unwrap_or(mtu).min(mtu).min(u16::MAX.into()) }
+        } else if [MAIN_TABLE, LOCAL_TABLE].contains(&route.table) {
+            BY_DAEMON
+        } else {
+            // Such a route serves marked packets, as for a transparent proxy.
+            continue;
+        };
+        tables.entry(route.table).or_default().entry(prefix.trunc()).or_insert(egress);
+    }
+    let agreed = |prefix: IpNet| {
+        let longest_match = |table: &HashMap<IpNet, ClientRoute>| {
+            std::iter::successors(Some(prefix), IpNet::supernet)
+                .find_map(|covering| table.get(&covering).copied())
+        };
+        let merge = |one: ClientRoute, other: ClientRoute| {
+            if one.interface == other.interface {
+                ClientRoute { mtu: one.mtu.min(other.mtu), ..one }
+            } else {
+                BY_DAEMON
+            }
+        };
+        tables.values().filter_map(longest_match).reduce(merge).unwrap_or(BY_DAEMON)
+    };
+    tables.values().flat_map(HashMap::keys).map(|prefix| (*prefix, agreed(*prefix))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_netlink::NextHop;
+
+    use super::*;
+
+    fn route(prefix: &str, interfaces: &[u32]) -> Route {
+        let prefix: IpNet = prefix.parse().unwrap();
+        Route::new(
+            prefix.addr(),
+            prefix.prefix_len(),
+            interfaces.iter().copied().map(NextHop::direct).collect(),
+        )
+    }
+
+    #[test]
+    fn prefix_gets_the_interface_on_which_all_tables_agree() {
+        // Interface 4 has no carrier.
+        let mtus = HashMap::from([(2, 1500), (3, 9000)]);
+        let to = |interface, mtu| ClientRoute { interface, mtu };
+        let in_table = |table, route| Route { table, ..route };
+        let net = "10.1.0.0/16";
+        let cases = [
+            ("a longer prefix", route(net, &[3]), Some(to(3, 9000))),
+            ("the route's MTU", Route { mtu: Some(1400), ..route(net, &[3]) }, Some(to(3, 1400))),
+            ("ECMP with a dead link", route(net, &[4, 3]), Some(to(3, 9000))),
+            ("only a dead link", route(net, &[4]), None),
+            ("a blackhole", Route { kind: RouteKind::Blackhole, ..route(net, &[]) }, Some(BY_DAEMON)),
+            (
+                "own addresses",
+                in_table(LOCAL_TABLE, Route { kind: RouteKind::Local, ..route(net, &[2]) }),
+                Some(BY_DAEMON),
+            ),
+            (
+                "another table agrees",
+                in_table(9, Route { mtu: Some(1300), ..route(net, &[2]) }),
+                Some(to(2, 1300)),
+            ),
+            ("another table differs", in_table(9, route(net, &[3])), Some(BY_DAEMON)),
+            ("a transparent proxy", in_table(9, Route { kind: RouteKind::Local, ..route(net, &[1]) }), None),
+        ];
+        for (case, other, expected) in cases {
+            let fallback = Route { metric: Some(100), ..route("0.0.0.0/0", &[3]) };
+            let found = by_prefix(&[fallback, route("0.0.0.0/0", &[2]), other], &mtus);
+            assert_eq!(found.get(&net.parse().unwrap()).copied(), expected, "{case}");
+            assert_eq!(found[&"0.0.0.0/0".parse().unwrap()], to(2, 1500), "{case}");
+        }
+    }
+}

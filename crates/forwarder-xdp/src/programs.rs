@@ -1,0 +1,177 @@
+//! The programs of each hook. They are loaded when the first interface needs them, because the verifier takes a while.
+
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+
+use aya::Ebpf;
+use aya::programs::Program;
+use phalanx_forwarder::ForwarderKind;
+
+use crate::abi::{ENTRY, STAGES};
+use crate::load_error::refused;
+use crate::map_syscalls::{Map, data};
+use crate::{StartError, slot_table};
+
+/// The place in the kernel where the programs get an interface's packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hook {
+    /// Native XDP, in the NIC's driver.
+    Xdp,
+    /// tc ingress, which any interface has.
+    Tc,
+}
+
+impl Hook {
+    pub(crate) const ALL: [Self; 2] = [Self::Xdp, Self::Tc];
+
+    /// Returns the name of this hook's version of an XDP program: [`ENTRY`], or one of [`STAGES`].
+    pub fn program(self, name: &str) -> String {
+        match self {
+            Self::Xdp => name.to_owned(),
+            Self::Tc => name.replacen(ENTRY, "phalanx_tc", 1),
+        }
+    }
+
+    /// The name of the tail call table.
+    pub(crate) const fn table(self) -> &'static str {
+        match self {
+            Self::Xdp => "STAGES",
+            Self::Tc => "TC_STAGES",
+        }
+    }
+
+    pub(crate) const fn kind(self) -> ForwarderKind {
+        match self {
+            Self::Xdp => ForwarderKind::Xdp,
+            Self::Tc => ForwarderKind::Tc,
+        }
+    }
+
+    /// The name in messages.
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::Xdp => "XDP",
+            Self::Tc => "tc",
+        }
+    }
+}
+
+/// A program in a tail call table.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stage {
+    hook: Hook,
+    index: u32,
+}
+
+impl Stage {
+    /// Loads the program, unless it is loaded.
+    pub(crate) fn load(self, ebpf: &mut Ebpf, path: &str) -> Result<OwnedFd, StartError> {
+        load(ebpf, path, self.hook, &self.name())
+    }
+
+    fn name(self) -> String {
+        self.hook.program(STAGES[self.index as usize])
+    }
+
+    /// Puts the program into its tail call table.
+    fn enter(self, ebpf: &mut Ebpf, path: &str) -> Result<(), StartError> {
+        let program = self.load(ebpf, path)?;
+        let name = self.hook.table();
+        let table = ebpf.map(name).ok_or_else(|| lacks(path, &format!("tail call map {name}")))?;
+        data(table)
+            .and_then(Map::<u32, u32>::new)
+            .and_then(|table| table.put(&self.index, &program.as_raw_fd().cast_unsigned()))
+            .map_err(|error| StartError::system("fill the tail call table", error))
+    }
+}
+
+/// An object whose maps exist, and those of its programs that have been loaded.
+pub(crate) struct Programs {
+    /// It holds the tail call tables, which the kernel clears when their last descriptor or pin goes away.
+    pub(crate) ebpf: Ebpf,
+    /// The object's path, for messages.
+    pub(crate) path: String,
+    entries: Vec<(Hook, OwnedFd)>,
+    /// The loaded stages that read the slot table.
+    pub(crate) slot_readers: Vec<Stage>,
+}
+
+impl Programs {
+    pub(crate) const fn new(ebpf: Ebpf, path: String) -> Self {
+        Self { ebpf, path, entries: Vec::new(), slot_readers: Vec::new() }
+    }
+
+    /// Returns a new descriptor for the program that is attached at `hook`. The first call loads it and its stages.
+    pub(crate) fn entry(&mut self, hook: Hook) -> Result<OwnedFd, StartError> {
+        if let Some((_, entry)) = self.entries.iter().find(|(loaded, _)| *loaded == hook) {
+            return entry.try_clone().map_err(|error| StartError::system("open the BPF program", error));
+        }
+        let mut slot_readers = Vec::new();
+        for stage in (0..STAGES.len() as u32).map(|index| Stage { hook, index }) {
+            stage.enter(&mut self.ebpf, &self.path)?;
+            if self.reads_slot_table(&stage.name())? {
+                slot_readers.push(stage);
+            }
+        }
+        let name = hook.program(ENTRY);
+        let entry = load(&mut self.ebpf, &self.path, hook, &name)?;
+        if self.reads_slot_table(&name)? {
+            let message = format!("{name} reads the slot table but is not a tail call stage");
+            return Err(StartError::Object { path: self.path.clone(), message });
+        }
+        self.slot_readers.extend(slot_readers);
+        self.entries.push((hook, entry));
+        self.entry(hook)
+    }
+
+    /// Replaces the stages that read the slot table by those of `ebpf`, which differs only in that table, and calls
+    /// `commit`. On an error the previous stages run again.
+    pub(crate) fn switch(
+        &mut self,
+        mut ebpf: Ebpf,
+        commit: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let enter = |ebpf: &mut Ebpf| {
+            self.slot_readers
+                .iter()
+                .try_for_each(|stage| stage.enter(ebpf, &self.path))
+                .map_err(io::Error::other)
+        };
+        if let Err(error) = enter(&mut ebpf).and_then(|()| commit()) {
+            return enter(&mut self.ebpf).and(Err(error));
+        }
+        // The tail call tables keep the other stages loaded.
+        self.ebpf = ebpf;
+        Ok(())
+    }
+
+    fn reads_slot_table(&self, name: &str) -> Result<bool, StartError> {
+        let query = || -> io::Result<bool> {
+            let table = data(self.ebpf.map(slot_table::NAME).ok_or(io::ErrorKind::NotFound)?)?;
+            let table = table.info().map_err(io::Error::other)?.id();
+            let program = self.ebpf.program(name).ok_or(io::ErrorKind::NotFound)?;
+            let maps = program.info().and_then(|info| info.map_ids()).map_err(io::Error::other)?;
+            Ok(maps.unwrap_or_default().contains(&table))
+        };
+        query().map_err(|error| StartError::system(format!("list the maps of {name}"), error))
+    }
+}
+
+/// Loads a program unless it is loaded, and returns a new descriptor for it.
+pub(crate) fn load(ebpf: &mut Ebpf, path: &str, hook: Hook, name: &str) -> Result<OwnedFd, StartError> {
+    let missing = || lacks(path, &format!("{} program {name}", hook.label()));
+    let program = ebpf.program_mut(name).ok_or_else(missing)?;
+    let is_loaded = program.fd().is_ok();
+    let loaded = match (&mut *program, hook) {
+        _ if is_loaded => Ok(()),
+        (Program::Xdp(program), Hook::Xdp) => program.load(),
+        (Program::SchedClassifier(program), Hook::Tc) => program.load(),
+        _ => return Err(missing()),
+    };
+    let fd = loaded.and_then(|()| program.fd()).map_err(|error| refused(hook, name, &error))?;
+    fd.as_fd().try_clone_to_owned().map_err(|error| StartError::system("open the BPF program", error))
+}
+
+fn lacks(path: &str, what: &str) -> StartError {
+    StartError::Object { path: path.to_owned(), message: format!("it has no {what}") }
+}

@@ -80,10 +80,8 @@ impl Attachments {
                 return Err(StartError::NotEthernet(name.clone()));
             }
             let pinned = config.pins.as_deref().and_then(|pins| Link::open(&pins::link_pin(pins, name)).ok());
-            let has_own_xdp =
-                pinned.as_ref().and_then(|link| link.hook_on(interface.index)) == Some(Hook::Xdp);
-            if config.hook == Hook::Xdp && !has_own_xdp {
-                refuse_if_occupied(name, interface.index)?;
+            if config.hook == Hook::Xdp {
+                refuse_if_occupied(&interface, pinned.as_ref())?;
             }
             usable.push((interface, pinned));
         }
@@ -251,6 +249,7 @@ impl Attachments {
         previous: &mut Option<Link>,
     ) -> Result<Result<Link, String>, StartError> {
         let Interface { name, index, .. } = interface;
+        refuse_if_occupied(interface, previous.as_ref())?;
         if let Some(obstacle) = self.veth_obstacle(interface) {
             return Ok(Err(obstacle.to_owned()));
         }
@@ -262,7 +261,6 @@ impl Attachments {
         if let Some(link) = reuse(previous, &program, Hook::Xdp, interface) {
             return Ok(Ok(link));
         }
-        refuse_if_occupied(name, *index)?;
         let error = match Link::create(program.as_fd(), *index, Hook::Xdp) {
             Ok(link) => return Ok(Ok(link)),
             Err(error) => error,
@@ -354,9 +352,13 @@ fn reuse(previous: &mut Option<Link>, program: &OwnedFd, hook: Hook, interface: 
     Some(link)
 }
 
-fn refuse_if_occupied(name: &str, index: u32) -> Result<(), StartError> {
-    match attached_program::of(index) {
-        Some(other) => Err(StartError::Occupied { name: name.to_owned(), other }),
+/// Fails if the interface has an XDP program that is not that of the member's `own` link.
+fn refuse_if_occupied(interface: &Interface, own: Option<&Link>) -> Result<(), StartError> {
+    if own.and_then(|link| link.hook_on(interface.index)) == Some(Hook::Xdp) {
+        return Ok(());
+    }
+    match attached_program::of(interface.index) {
+        Some(other) => Err(StartError::Occupied { name: interface.name.clone(), other }),
         None => Ok(()),
     }
 }

@@ -302,6 +302,10 @@ fn create_veth_pairs() -> Result<Vec<(u32, u32)>> {
             mac: Some(Mac(ROUTER_MAC)),
             peer_mac: Some(Mac(OUR_MAC)),
         })?;
+        // Offloads would put the forwarder on the tc hook.
+        for end in [&near, &far] {
+            phalanx_netlink::prepare_xdp_peer(end)?;
+        }
         let (near, far) = (netlink.link(&near)?.index, netlink.link(&far)?.index);
         netlink.set_mtu(far, MTU)?;
         for index in [near, far] {

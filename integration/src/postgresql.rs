@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 
 use phalanx::lab::netns::Netns;
 
@@ -11,34 +11,52 @@ use crate::{output, stdout_of, until};
 /// The server's port.
 pub const PORT: u16 = 5432;
 
-/// A server that trusts all clients. It stops when dropped.
+/// A server. It stops when dropped.
 #[derive(Debug)]
 pub struct Server(Child);
 
 impl Server {
-    /// Creates a database in `directory`, which the user `postgres` must be able to write to, and starts its server.
+    /// Creates a database in `directory`, which the user `postgres` must be able to write to, and starts a server that trusts
+    /// all clients.
     ///
     /// # Panics
     /// If PostgreSQL is not installed, or does not start.
     pub fn start(netns: &Netns, directory: &Path) -> Self {
-        let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed");
-        let programs: PathBuf =
-            versions.flatten().map(|version| version.path().join("bin")).max().expect("a version");
-        let as_postgres = |program: &str| {
-            let mut command = Command::new("setpriv");
-            command
-                .args(["--reuid=postgres", "--regid=postgres", "--clear-groups"])
-                .arg(programs.join(program));
+        Self::with_rules(netns, directory, "host all all all trust\n", &[])
+    }
+
+    /// Like [`Self::start`], with this `pg_hba.conf` and further arguments. The server logs to `postgres.log` in `directory`.
+    pub fn with_rules(netns: &Netns, directory: &Path, rules: &str, arguments: &[&str]) -> Self {
+        let command = |program: &str| {
+            let mut command = as_postgres(programs().join(program));
             command.arg("-D").arg(directory.join("data")).current_dir(directory);
             command
         };
-        stdout_of(netns, as_postgres("initdb").args(["--no-sync", "--auth=trust"]));
-        std::fs::write(directory.join("data/pg_hba.conf"), "host all all all trust\n")
-            .expect("the access rules");
-        let mut postgres = as_postgres("postgres");
-        postgres.args(["-h", "*", "-k", "", "-c", "fsync=off"]).stderr(Stdio::null());
+        stdout_of(netns, command("initdb").args(["--no-sync", "--auth=trust"]));
+        std::fs::write(directory.join("data/pg_hba.conf"), rules).expect("the access rules");
+        let log = std::fs::File::create(directory.join("postgres.log")).expect("the log");
+        let mut postgres = command("postgres");
+        postgres.args(["-h", "*", "-k", "", "-c", "fsync=off"]).args(arguments).stderr(log);
         Self(netns.spawn(&mut postgres).expect("PostgreSQL starts"))
     }
+
+    /// Begins a smart shutdown: the server refuses new sessions, and ends after the last open one.
+    pub fn begin_shutdown(&self) {
+        assert!(Command::new("kill").arg(self.0.id().to_string()).status().expect("kill").success());
+    }
+}
+
+/// Returns the directory of the newest version's programs.
+pub fn programs() -> PathBuf {
+    let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed");
+    versions.flatten().map(|version| version.path().join("bin")).max().expect("a version")
+}
+
+/// Returns a command that runs `program` as the user `postgres`.
+pub fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
+    command
 }
 
 impl Drop for Server {

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 mod balance;
 pub(crate) mod bgp;
 pub(crate) mod client_settings;
+pub(crate) mod database_check;
 pub(crate) mod dns_check;
 pub(crate) mod exchange_check;
 pub(crate) mod from_toml;

@@ -11,7 +11,7 @@ use tokio_rustls::client::TlsStream;
 use super::check_failure::CheckFailure;
 use super::network::Network;
 use super::tls::{self, Application, Curves};
-use crate::{dns, exchange, grpc, http, response_check};
+use crate::{dns, exchange, grpc, http, mysql, postgres, response_check};
 use phalanx_config::{DnsQuery, HealthKind};
 
 /// Runs a check over the TCP connection that `connect` opens, all within `timeout`. `host` is the default Host header.
@@ -49,6 +49,15 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
                 } else {
                     Box::pin(grpc::check(connect().await?, false, host, service)).await
                 }
+            }
+            HealthKind::Mysql { user } => Box::pin(mysql::check(connect().await?, user, deadline)).await,
+            HealthKind::Postgres { tls: true, user, database } => {
+                let connect = || async { postgres::request_tls(connect().await?).await };
+                let stream = Box::pin(connect_tls(connect, host, Application::Postgres)).await?;
+                Box::pin(postgres::check(stream, user, database, deadline)).await
+            }
+            HealthKind::Postgres { tls: false, user, database } => {
+                Box::pin(postgres::check(connect().await?, user, database, deadline)).await
             }
             HealthKind::Dns(query) => {
                 let request = dns::Request::new(query)?;

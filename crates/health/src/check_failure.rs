@@ -44,6 +44,9 @@ pub(super) enum CheckFailure {
     /// The reply was not a valid HTTP/2 response.
     #[error("no valid gRPC response: {0}")]
     Grpc(io::Error),
+    /// The connection broke or ended before a database's verdict.
+    #[error("no valid response from the database: {0}")]
+    Database(io::Error),
     /// The connection ended before the first byte of an expected reply.
     #[error("the server closed the connection without a reply")]
     NoReply,
@@ -112,6 +115,7 @@ impl CheckFailure {
             | Self::Status { .. }
             | Self::Dns(_)
             | Self::Grpc(_)
+            | Self::Database(_)
             | Self::NoReply
             | Self::Incomplete(_)
             | Self::WrongSource(_)
@@ -128,6 +132,7 @@ impl CheckFailure {
             | Self::Http(_)
             | Self::Dns(_)
             | Self::Grpc(_)
+            | Self::Database(_)
             | Self::Incomplete(_) => true,
             // rustls reports protocol errors and alerts as invalid data.
             Self::Tls(error) => error.kind() != io::ErrorKind::InvalidData,

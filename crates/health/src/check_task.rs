@@ -180,9 +180,12 @@ impl<N: Network> Task<N> {
         *lock(&self.send_error) = None;
         let explained = |bad: CheckFailure| bad.explained(lock(&self.send_error).take());
         let host = match kind {
-            HealthKind::Http { .. } | HealthKind::Grpc { .. } => socket.to_string(),
+            HealthKind::Http { .. } | HealthKind::Grpc { .. } | HealthKind::Postgres { .. } => {
+                socket.to_string()
+            }
             HealthKind::Tcp
             | HealthKind::TcpExchange(_)
+            | HealthKind::Mysql { .. }
             | HealthKind::Dns(DnsQuery { protocol: Protocol::Tcp, .. }) => String::new(),
             HealthKind::Dns(query) => {
                 return Some((

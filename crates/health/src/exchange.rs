@@ -13,6 +13,9 @@ const MAX_REPLY: usize = 64 << 10;
 const QUOTED_TEXT: usize = 60;
 const QUOTED_BINARY: usize = 20;
 
+/// The bytes of a database's error message that a failure quotes.
+const QUOTED_ERROR: usize = 200;
+
 /// Sends the request, and reads until the reply decides the check. A reply that is still incomplete at `deadline` is
 /// quoted, but the caller must apply the timeout for silence.
 pub(super) async fn over_tcp(
@@ -38,6 +41,31 @@ pub(super) async fn over_tcp(
         }
     }
     Ok(())
+}
+
+/// Waits until the server has closed the connection, or until `deadline`. A database logs an error if the RST that ends a
+/// check reaches it sooner.
+pub(super) async fn until_closed(stream: impl AsyncRead + Unpin, deadline: Instant) {
+    let mut rest = stream.take(MAX_REPLY as u64);
+    let _ = tokio::time::timeout_at(deadline, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
+}
+
+/// Reads the body of a database's message, whose header has announced this length.
+pub(super) async fn read_body(
+    stream: &mut (impl AsyncRead + Unpin),
+    length: usize,
+) -> Result<Vec<u8>, CheckFailure> {
+    if length > MAX_REPLY {
+        return Err(CheckFailure::Content("the reply is not in the database's protocol".to_owned()));
+    }
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).await.map_err(CheckFailure::Database)?;
+    Ok(body)
+}
+
+/// Quotes the start of a database's error message.
+pub(super) fn quote_error(message: &[u8]) -> String {
+    printable(&String::from_utf8_lossy(&message[..message.len().min(QUOTED_ERROR)])).to_string()
 }
 
 /// Describes how `reply` differs from the expected one, if it does.

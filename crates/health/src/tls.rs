@@ -1,4 +1,4 @@
-//! TLS for `https` and `grpc` health checks.
+//! TLS for `https`, `grpc` and `postgres` health checks.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -51,6 +51,7 @@ pub(super) enum Curves {
 pub(super) enum Application {
     Http1,
     Http2,
+    Postgres,
 }
 
 /// Performs the TLS handshake, with the server name taken from `host`.
@@ -68,6 +69,7 @@ pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     let protocol: &[u8] = match application {
         Application::Http1 => b"http/1.1",
         Application::Http2 => b"h2",
+        Application::Postgres => b"postgresql",
     };
     TlsConnector::from(settings).with_alpn(vec![protocol.to_vec()]).connect(name, stream).await
 }

@@ -18,7 +18,8 @@ impl Release {
     pub const V0_4: Self = Self::new(0, 4);
     /// The first release with dormant records, picks and pins.
     pub const V0_5: Self = Self::new(0, 5);
-    /// The first release that accepts hand-offs which are merged or have a partial checksum.
+    /// The first release that accepts hand-offs which are merged or have a partial checksum. It also has database checks
+    /// and ordered spares, and can release pins.
     pub const V0_6: Self = Self::new(0, 6);
 
     const fn new(major: u32, minor: u32) -> Self {

@@ -69,7 +69,7 @@ pub struct AddService {
     #[arg(long)]
     stateless: bool,
     /// Check the backends' health in this way. By default, they are not checked.
-    #[arg(long, value_name = "KIND", value_parser = ["tcp", "udp", "http", "https", "grpc", "dns"])]
+    #[arg(long, value_name = "KIND", value_parser = ["tcp", "udp", "http", "https", "grpc", "dns", "postgres"])]
     health: Option<String>,
     /// The path that an HTTP or HTTPS check requests, instead of /.
     #[arg(long, value_name = "PATH", requires = "health")]

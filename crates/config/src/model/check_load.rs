@@ -40,14 +40,16 @@ pub struct CheckKey {
 
 impl CheckKey {
     /// Returns the approximate CPU time of one check, from `cargo xtask bench checks`. UDP counts as TCP, DNS and an
-    /// exchange over TCP as HTTP, and gRPC as two HTTP requests. The figure for scripts is an allowance for starting a
-    /// small program.
+    /// exchange over TCP as HTTP, and gRPC and databases as two HTTP requests. The figure for scripts is an allowance for
+    /// starting a small program.
     pub const fn cost(&self) -> Duration {
         Duration::from_micros(match self.kind {
             HealthKind::Tcp | HealthKind::Udp(_) => 80,
             HealthKind::Http { tls: false, .. } | HealthKind::Dns(_) | HealthKind::TcpExchange(_) => 140,
-            HealthKind::Grpc { tls: false, .. } => 280,
-            HealthKind::Grpc { tls: true, .. } => 870,
+            HealthKind::Grpc { tls: false, .. }
+            | HealthKind::Mysql { .. }
+            | HealthKind::Postgres { tls: false, .. } => 280,
+            HealthKind::Grpc { tls: true, .. } | HealthKind::Postgres { tls: true, .. } => 870,
             HealthKind::Script { .. } => 2000,
             HealthKind::Http { tls: true, .. } => 730,
         })
@@ -98,7 +100,7 @@ pub(crate) fn excess_size(services: &[ServiceSpec]) -> Option<(usize, String)> {
 /// Returns the bytes in the parts of a check whose length is not limited to a few hundred.
 fn size(kind: &HealthKind) -> usize {
     match kind {
-        HealthKind::Tcp | HealthKind::Dns(_) => 0,
+        HealthKind::Tcp | HealthKind::Dns(_) | HealthKind::Mysql { .. } | HealthKind::Postgres { .. } => 0,
         HealthKind::Http { path, host, expect, .. } => {
             let texts = [Some(path), host.as_ref(), expect.text.as_ref()].into_iter().flatten();
             texts.map(String::len).sum::<usize>() + size_of_val(expect.statuses.ranges())

@@ -259,8 +259,9 @@ pub struct HealthDefinition {
     /// `tcp` passes if the connection is accepted, and the expected reply arrives if there is one. `udp` sends a datagram
     /// and fails on an ICMP error; silence passes unless a reply is expected. `http` passes if a GET returns the expected
     /// response. `https` sends the GET over TLS 1.2 or 1.3, with a full handshake each time, and does not verify the
-    /// certificate. `grpc` passes if the standard health service reports SERVING, `dns` if a query gets NOERROR, and
-    /// `script` if `command` exits with status 0.
+    /// certificate. `grpc` passes if the standard health service reports SERVING, `dns` if a query gets NOERROR,
+    /// `mysql` if `user` can log in without a password, `postgres` if the server asks `user` for credentials or admits it,
+    /// and `script` if `command` exits with status 0.
     pub kind: CheckProtocol,
     /// The address to check: the VIP on the backend, or the backend's own address. With `backend`, a script gets no VIP
     /// and no port, and runs once for all services that have the same check.
@@ -335,7 +336,7 @@ pub struct HealthDefinition {
     /// Value: a text of up to 1,024 bytes. Default: `""`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grpc_service: Option<String>,
-    /// gRPC only: if true, the check uses TLS, as `https` does. If false, it uses HTTP/2 without TLS.
+    /// gRPC and PostgreSQL only: if true, the check uses TLS, as `https` does.
     ///
     /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -356,12 +357,18 @@ pub struct HealthDefinition {
     /// Value: a list of strings. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
-    /// Scripts only: the user as whom the program runs. That needs the drop-in `script-users.conf` for the systemd unit.
+    /// PostgreSQL only: the database that the check names.
     ///
-    /// Value: a name or a number. Default: the daemon's user.
+    /// Value: a name. Default: `"postgres"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
+    /// For scripts: the user as whom the program runs. That needs the drop-in `script-users.conf` for the systemd unit.
+    /// Required for MySQL: an account without a password. For PostgreSQL: the role that the check names.
+    ///
+    /// Value: a name, or for scripts a number. Default: `"postgres"` for PostgreSQL; for scripts, the daemon's user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// With `user`: the primary group.
+    /// With a script's `user`: the primary group.
     ///
     /// Value: a name or a number. Default: the user's group.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -556,6 +563,10 @@ pub enum CheckProtocol {
     Udp,
     /// The backend's `grpc.health.v1.Health` service must report SERVING.
     Grpc,
+    /// A MySQL or MariaDB server must let `user` log in without a password.
+    Mysql,
+    /// A PostgreSQL server must ask `user` for credentials, or admit it without any.
+    Postgres,
 }
 
 impl ServiceDefinitions {

@@ -93,6 +93,12 @@ impl ServiceSpec {
                 has_check(|kind| matches!(kind, HealthKind::TcpExchange(_))),
                 "a TCP check that expects a reply",
             ),
+            (Release::V0_6, has_check(|kind| matches!(kind, HealthKind::Mysql { .. })), "kind = \"mysql\""),
+            (
+                Release::V0_6,
+                has_check(|kind| matches!(kind, HealthKind::Postgres { .. })),
+                "kind = \"postgres\"",
+            ),
         ];
         features.into_iter().filter_map(|(release, is_used, setting)| is_used.then_some((release, setting)))
     }

@@ -25,6 +25,8 @@ pub(crate) mod defaults {
     pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
     pub(crate) const CHECK_PATH: &str = "/";
     pub(crate) const QUERY_NAME: &str = ".";
+    /// The role and the database that `initdb` creates.
+    pub(crate) const POSTGRES_NAME: &str = "postgres";
     pub(crate) const RISE: u32 = 2;
     pub(crate) const FALL: u32 = 3;
     pub(crate) const PREVIOUS_METHOD: Method = Method::L2;
@@ -363,6 +365,20 @@ pub enum HealthKind {
     },
     /// The check passes if the response to a DNS query has the code NOERROR.
     Dns(DnsQuery),
+    /// The check passes if a MySQL or MariaDB server lets a user log in without a password.
+    Mysql {
+        /// The account's name.
+        user: String,
+    },
+    /// The check passes if a PostgreSQL server asks a user for credentials, or admits it without any.
+    Postgres {
+        /// True if the connection uses TLS. The certificate is not verified.
+        tls: bool,
+        /// The role's name, default `postgres`.
+        user: String,
+        /// The database's name, default `postgres`.
+        database: String,
+    },
     /// The check passes if a program exits with status 0. Only the configuration file can define it.
     Script {
         /// The program's absolute path, followed by its arguments.
@@ -376,7 +392,12 @@ impl HealthKind {
     /// Returns the transport protocol of the check, or `None` for a script.
     pub const fn protocol(&self) -> Option<Protocol> {
         match self {
-            Self::Tcp | Self::TcpExchange(_) | Self::Grpc { .. } | Self::Http { .. } => Some(Protocol::Tcp),
+            Self::Tcp
+            | Self::TcpExchange(_)
+            | Self::Grpc { .. }
+            | Self::Http { .. }
+            | Self::Mysql { .. }
+            | Self::Postgres { .. } => Some(Protocol::Tcp),
             Self::Udp(_) => Some(Protocol::Udp),
             Self::Dns(query) => Some(query.protocol),
             Self::Script { .. } => None,

@@ -176,6 +176,16 @@ impl Defaults {
                 query_type: self.field(query.record_type, RecordType::default()),
                 ..common
             },
+            HealthKind::Mysql { user } => {
+                HealthDefinition { kind: CheckProtocol::Mysql, user: Some(user.clone()), ..common }
+            }
+            HealthKind::Postgres { tls, user, database } => HealthDefinition {
+                kind: CheckProtocol::Postgres,
+                tls: self.field(*tls, false),
+                user: self.field(user.as_str(), defaults::POSTGRES_NAME).map(str::to_owned),
+                database: self.field(database.as_str(), defaults::POSTGRES_NAME).map(str::to_owned),
+                ..common
+            },
             HealthKind::Script { command, run_as } => HealthDefinition {
                 kind: CheckProtocol::Script,
                 // With NAT, the default of a script cannot be written.

@@ -5,11 +5,13 @@ use toml::de::DeValue;
 
 use crate::error::ConfigErrorKind as Kind;
 use crate::host::checks::HostChecks;
-use crate::model::definition::CheckProtocol::{self, Dns, Grpc, Http, Https, Script, Tcp, Udp};
+use crate::model::definition::CheckProtocol::{
+    self, Dns, Grpc, Http, Https, Mysql, Postgres, Script, Tcp, Udp,
+};
 use crate::model::server_name::server_name;
 use crate::model::service_spec::defaults;
 use crate::read::service_fields::Parent;
-use crate::read::{dns_check, exchange_check, http_check, response_check, script_check};
+use crate::read::{database_check, dns_check, exchange_check, http_check, response_check, script_check};
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, MINUTE, MS, Read};
 use crate::{
@@ -24,6 +26,8 @@ const KINDS: &[(&str, CheckProtocol)] = &[
     ("https", Https),
     ("grpc", Grpc),
     ("dns", Dns),
+    ("mysql", Mysql),
+    ("postgres", Postgres),
     ("script", Script),
 ];
 
@@ -37,7 +41,7 @@ pub(crate) fn read(
     let kind = section.require("kind", "\"tcp\"", |value| values::choice(value, KINDS));
     let port = section.take("port", values::port).map(|at| at.value);
     let lacks_port = section.skip("port").is_none();
-    if let Some(At { value: Tcp | Http | Https | Grpc, line }) = kind
+    if let Some(At { value: Tcp | Http | Https | Grpc | Mysql | Postgres, line }) = kind
         && service.protocol == Protocol::Udp
         && lacks_port
     {
@@ -51,7 +55,7 @@ pub(crate) fn read(
         let message = "this kind of check uses UDP, but the service is TCP: set a UDP port that its backends also listen \
             on, or use kind = \"tcp\"";
         section.fail(line, "kind", Kind::Conflict, message);
-    } else if let Some(At { value: Tcp | Udp | Http | Https | Grpc | Dns, line }) = kind
+    } else if let Some(At { value: Tcp | Udp | Http | Https | Grpc | Dns | Mysql | Postgres, line }) = kind
         && service.ports.len() > 1
         && lacks_port
     {
@@ -61,9 +65,10 @@ pub(crate) fn read(
     let is_nat = service.method.is_some_and(Method::translates);
     let port = port.unwrap_or(defaults::check_port(is_nat, *service.ports.start()));
     let mut fields = KindFields { section: &mut section, kind };
-    let target = fields.take("target", &[Tcp, Udp, Http, Https, Grpc, Dns, Script], |value| {
-        values::choice(value, &[("vip", CheckTarget::Vip), ("backend", CheckTarget::Backend)])
-    });
+    let target =
+        fields.take("target", &[Tcp, Udp, Http, Https, Grpc, Dns, Mysql, Postgres, Script], |value| {
+            values::choice(value, &[("vip", CheckTarget::Vip), ("backend", CheckTarget::Backend)])
+        });
     let default_target = defaults::check_target(is_nat && fields.line_if(&[Script]).is_none());
     if let Some(At { value: CheckTarget::Vip, line }) = target.as_ref().filter(|_| is_nat) {
         let message = format!(
@@ -73,12 +78,15 @@ pub(crate) fn read(
         fields.section.fail(*line, "target", Kind::Conflict, message);
     }
     let authority = fields.take("host", &[Http, Https, Grpc], http_check::host);
+    let tls = fields.take("tls", &[Grpc, Postgres], values::boolean).is_some_and(|at| at.value);
+    let user = fields.user();
     let kinds = [
         fields.exchange(),
         fields.http(port, authority.as_ref()),
-        fields.grpc(authority.as_ref()),
+        fields.grpc(tls, authority.as_ref()),
+        fields.database(tls, user.as_ref()),
         fields.dns(service.protocol),
-        fields.script(service.name, host),
+        fields.script(service.name, user, host),
     ];
     let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
     let timeout = section.duration("timeout", 10 * MS..=MINUTE, defaults::check_timeout(interval.value));
@@ -185,18 +193,43 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
         exchange.expect.is_some().then_some(HealthKind::TcpExchange(exchange))
     }
 
-    fn grpc(&mut self, host: Option<&At<String>>) -> Option<HealthKind> {
+    fn grpc(&mut self, tls: bool, host: Option<&At<String>>) -> Option<HealthKind> {
         let service = self.take("grpc_service", &[Grpc], |value| match values::string(value)? {
             "" => Ok(String::new()),
             _ => response_check::text(value),
         });
-        let tls = self.take("tls", &[Grpc], values::boolean).is_some_and(|at| at.value);
         self.line_if(&[Grpc])?;
         Some(HealthKind::Grpc {
             tls,
             service: service.map(|at| at.value).unwrap_or_default(),
             // HTTP/2 cannot send an invalid authority, with or without TLS.
             host: self.host(host, true),
+        })
+    }
+
+    /// Reads the account of a database or of a script.
+    fn user(&mut self) -> Option<At<String>> {
+        let is_database = self.line_if(&[Mysql, Postgres]).is_some();
+        let read = if is_database { database_check::name } else { script_check::account };
+        self.take("user", &[Mysql, Postgres, Script], read)
+    }
+
+    fn database(&mut self, tls: bool, user: Option<&At<String>>) -> Option<HealthKind> {
+        let database = self.take("database", &[Postgres], database_check::name);
+        let user = user.map(|at| at.value.clone());
+        if let Some(line) = self.line_if(&[Mysql]) {
+            if self.section.skip("user").is_none() {
+                let message = "the server blocks a host whose connections do not log in: create an account without a \
+                    password or privileges, and add its name, such as user = \"phalanx\"";
+                self.section.fail(line, "user", Kind::Missing, message);
+            }
+            return Some(HealthKind::Mysql { user: user.unwrap_or_default() });
+        }
+        self.line_if(&[Postgres])?;
+        Some(HealthKind::Postgres {
+            tls,
+            user: user.unwrap_or_else(|| defaults::POSTGRES_NAME.to_owned()),
+            database: database.map_or_else(|| defaults::POSTGRES_NAME.to_owned(), |at| at.value),
         })
     }
 
@@ -248,8 +281,13 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
         }))
     }
 
-    fn script(&mut self, service: &str, host: &HostChecks<'_>) -> Option<HealthKind> {
-        let account = ["user", "group"].map(|key| self.take(key, &[Script], script_check::account));
+    fn script(
+        &mut self,
+        service: &str,
+        user: Option<At<String>>,
+        host: &HostChecks<'_>,
+    ) -> Option<HealthKind> {
+        let account = [user, self.take("group", &[Script], script_check::account)];
         let Some(line) = self.line_if(&[Script]) else {
             self.take("command", &[Script], script_check::command);
             return None;

@@ -75,6 +75,8 @@ backend = [
     { address = "10.0.2.23", health = { kind = "udp", expect_length = 0 } },
     { address = "10.0.2.24", health = { kind = "tcp", port = 123, send = "PING\r\n\u0000", expect = "+PONG" } },
     { address = "10.0.2.25", health = { kind = "grpc", port = 123, tls = true, grpc_service = "a.B", host = "x.example" } },
+    { address = "10.0.2.26", health = { kind = "mysql", port = 3306, user = "a" } },
+    { address = "10.0.2.27", health = { kind = "postgres", port = 5432, tls = true, user = "a", database = "b" } },
 ]
 [[service]]
 name = "unchanged"
@@ -155,11 +157,7 @@ fn definition_has_exactly_the_fields_that_differ_from_their_defaults() {
         let backends = unusual.iter().filter_map(|service| service["backend"].as_array()).flatten();
         let value = unusual.iter().chain(backends).find_map(|one| one.pointer(&pointer));
         // Only the configuration file may have a script.
-        assert_eq!(
-            value.is_some(),
-            !["health.command", "health.user", "health.group"].contains(&field),
-            "{field}"
-        );
+        assert_eq!(value.is_some(), !["health.command", "health.group"].contains(&field), "{field}");
     }
 }
 

@@ -82,10 +82,25 @@ fn invalid_fields_get_advice() {
         ("script", "command = [\"/bin/check\", \"\\u0000\"]", "NUL"),
         ("script", "command = [\"/bin/check\"]\ngroup = \"adm\"", "applies only with user"),
         ("script", "command = [\"/bin/check\"]\nuser = \"a:b\"", "one name or number"),
-        ("tcp", "user = \"nobody\"", "only with kind = \"script\""),
+        ("tcp", "user = \"nobody\"", "only with kind = \"mysql\" or \"postgres\" or \"script\""),
+        ("mysql", "", "create an account without a password"),
+        ("mysql", "user = \"a\\u0000\"", "without control characters"),
+        ("mysql", "user = \"a\"\ndatabase = \"b\"", "only with kind = \"postgres\""),
+        ("postgres", "database = \"\"", "1 to 128 bytes"),
     ] {
         let error = single_error(BACKEND, &with_health(&format!("kind = \"{kind}\"\n{line}")));
         assert!(error.contains(words), "{line}: {error}");
+    }
+}
+
+#[test]
+fn database_checks_are_held_back_from_0_5() {
+    for health in ["kind = \"mysql\"\nuser = \"a\"", "kind = \"postgres\""] {
+        let refusal = |version| {
+            crate::unsupported_setting([&service(health)], [(2, [10, 0, 0, 2].into(), version)].into_iter())
+        };
+        assert!(refusal("0.5.0").expect(health).contains("needs version 0.6"));
+        assert_eq!(refusal("0.6.0"), None);
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod checks;
 pub(crate) mod connections;
+mod databases;
 mod failures;
 mod kinds;
 mod postgresql;

@@ -21,10 +21,10 @@ const CHECK_PORT: u16 = 8008;
 const SLACK: Duration = Duration::from_secs(2);
 
 /// A client of PostgreSQL's simple query protocol.
-struct Session(TcpStream);
+pub(super) struct Session(TcpStream);
 
 impl Session {
-    fn open(netns: &Netns, server: SocketAddr) -> io::Result<Self> {
+    pub(super) fn open(netns: &Netns, server: SocketAddr) -> io::Result<Self> {
         let mut session = Self(netns.connect(server, SOON).map_err(io::Error::other)?);
         session.0.set_read_timeout(Some(SOON))?;
         session.send(b"", b"\0\x03\0\0user\0postgres\0\0")?;

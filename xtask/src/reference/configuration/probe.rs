@@ -77,6 +77,13 @@ port = 80
 method = "l2"
 health = { kind = "grpc" }
 
+[[service]]
+name = "postgres"
+address = "192.0.2.7"
+port = 5432
+method = "l2"
+health = { kind = "postgres" }
+
 [[hook]]
 on_take = ["/bin/true"]
 on_release = ["/bin/true"]

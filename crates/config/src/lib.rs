@@ -44,7 +44,7 @@ pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
-pub use model::balance::Balance;
+pub use model::balance::{Balance, Spares};
 pub use model::bgp::{
     BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
 };

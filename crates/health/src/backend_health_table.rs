@@ -134,7 +134,7 @@ impl HealthTable {
             is_wavering: self.wavering.contains(&(service.key(), service.backend_id(backend))),
         };
         let candidates: Vec<Candidate> = service.backends.iter().map(candidate).collect();
-        usable_backends(&candidates, service.when_all_down(), self.fallback(service.key()))
+        usable_backends(&candidates, service.when_all_down(), service.spares, self.fallback(service.key()))
     }
 
     fn fallback(&self, service: ServiceKey) -> Fallback {

@@ -1,6 +1,6 @@
 //! Selects the backends that receive new flows.
 
-use phalanx_config::AllDown;
+use phalanx_config::{AllDown, Spares};
 
 use super::Health;
 
@@ -52,7 +52,15 @@ pub struct Usable {
 ///
 /// Of the backends that these rules select, spares are used only if there is no regular one. A new regular backend
 /// neither starts nor ends their use either, so a new service does not begin on a spare that happens to be checked first.
-pub(crate) fn usable_backends(candidates: &[Candidate], all_down: AllDown, before: Fallback) -> Usable {
+///
+/// With [`Spares::First`] only the first of those spares is used, and none while an earlier one has no first result: the
+/// other members may be using that one.
+pub(crate) fn usable_backends(
+    candidates: &[Candidate],
+    all_down: AllDown,
+    which_spares: Spares,
+    before: Fallback,
+) -> Usable {
     let is_new = |health| matches!(health, Health::Unknown { in_use: false } | Health::Starting);
     let may_refuse = all_down == AllDown::Refuse;
     let is_unhealthy = |health| health == Health::Unhealthy;
@@ -72,11 +80,22 @@ pub(crate) fn usable_backends(candidates: &[Candidate], all_down: AllDown, befor
         };
     let spares = any(is_selected) && !any_regular(is_selected);
     let is_used = |one: &Candidate| one.weight > 0 && one.spare == spares && is_selected(one.health);
-    let has_successor =
-        candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy && !one.is_wavering);
+    let mut weights: Vec<u32> =
+        candidates.iter().map(|one| if is_used(one) { one.weight } else { 0 }).collect();
+    if spares && which_spares == Spares::First {
+        let may_be_used =
+            |one: &Candidate| is_used(one) || one.spare && one.weight > 0 && one.health == Health::Starting;
+        if let Some(first) = candidates.iter().position(may_be_used) {
+            weights[first + 1..].fill(0);
+        }
+    }
+    let has_successor = candidates
+        .iter()
+        .zip(&weights)
+        .any(|(one, weight)| *weight > 0 && one.health == Health::Healthy && !one.is_wavering);
     let cannot_fail_open = may_refuse || !any(|_| true);
     Usable {
-        weights: candidates.iter().map(|one| if is_used(one) { one.weight } else { 0 }).collect(),
+        weights,
         fallback: Fallback {
             fail_open,
             spares,
@@ -104,7 +123,7 @@ mod tests {
     fn select(candidates: &[(u32, Health)], was_open: bool) -> Usable {
         let candidates: Vec<Candidate> =
             candidates.iter().map(|&(weight, health)| settled(weight, health)).collect();
-        usable_backends(&candidates, AllDown::Use, Fallback { fail_open: was_open, ..NONE })
+        usable_backends(&candidates, AllDown::Use, Spares::All, Fallback { fail_open: was_open, ..NONE })
     }
 
     fn usable(candidates: &[(u32, Health)], was_open: bool) -> (Vec<u32>, bool) {
@@ -156,6 +175,7 @@ mod tests {
         usable_backends(
             &regular.chain([Candidate { spare: true, ..settled(weight, health) }]).collect::<Vec<_>>(),
             AllDown::Use,
+            Spares::All,
             before,
         )
     }
@@ -179,6 +199,30 @@ mod tests {
         ] {
             let usable = with_spare(&[regular], spare, before);
             assert_eq!((usable.weights, usable.fallback), (weights.to_vec(), after), "{regular:?} {spare:?}");
+        }
+    }
+
+    #[test]
+    fn first_spare_stands_in_alone() {
+        for (regular, first, second, which, weights) in [
+            (Unhealthy, (1, Healthy), Healthy, Spares::All, [0, 1, 2]),
+            (Unhealthy, (1, Healthy), Healthy, Spares::First, [0, 1, 0]),
+            (Unhealthy, (1, Unhealthy), Healthy, Spares::First, [0, 0, 2]),
+            (Unhealthy, (0, Healthy), Healthy, Spares::First, [0, 0, 2]),
+            (Unhealthy, (1, NEW), Healthy, Spares::First, [0, 0, 2]),
+            (Unhealthy, (1, Health::Starting), Healthy, Spares::First, [0, 0, 0]),
+            (Unhealthy, (1, Healthy), Health::Starting, Spares::First, [0, 1, 0]),
+            (Healthy, (1, Healthy), Healthy, Spares::First, [9, 0, 0]),
+        ] {
+            let spare = |(weight, health)| Candidate { spare: true, ..settled(weight, health) };
+            let candidates = [settled(9, regular), spare(first), spare((2, second))];
+            for all_down in [AllDown::Use, AllDown::Refuse] {
+                assert_eq!(
+                    usable_backends(&candidates, all_down, which, NONE).weights,
+                    weights,
+                    "{candidates:?}"
+                );
+            }
         }
     }
 
@@ -228,7 +272,11 @@ mod tests {
         ] {
             let candidates = [(9, Unhealthy), other].map(|(weight, health)| settled(weight, health));
             let expected = Usable { weights: vec![0, weight], fallback: after, may_evict: vec![true; 2] };
-            assert_eq!(usable_backends(&candidates, AllDown::Refuse, before), expected, "{other:?}");
+            assert_eq!(
+                usable_backends(&candidates, AllDown::Refuse, Spares::All, before),
+                expected,
+                "{other:?}"
+            );
         }
     }
 
@@ -256,8 +304,15 @@ mod tests {
                 ..settled(1, if matches!(state, '.' | 'f') { Healthy } else { Unhealthy })
             };
             let candidates: Vec<_> = states.chars().map(candidate).collect();
-            assert_eq!(usable_backends(&candidates, AllDown::Use, NONE).may_evict[0], expected, "{states}");
-            assert!(usable_backends(&candidates, AllDown::Refuse, NONE).may_evict[0], "{states}");
+            assert_eq!(
+                usable_backends(&candidates, AllDown::Use, Spares::All, NONE).may_evict[0],
+                expected,
+                "{states}"
+            );
+            assert!(
+                usable_backends(&candidates, AllDown::Refuse, Spares::All, NONE).may_evict[0],
+                "{states}"
+            );
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Converts between the catalog's records and services. A record's value is the JSON form of its definition.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hasher as _;
 use std::sync::Arc;
@@ -14,6 +15,10 @@ use crate::history;
 
 /// The part of a name that [`distinct_name`] keeps, so that the result is within the limit of 64 bytes.
 const KEPT_NAME_BYTES: usize = 55;
+
+/// The field of a backend's record that has its position among [`ServiceSpec::ordered_spares`]. Records have no order of
+/// their own. It is stored, so its name must not change.
+const SPARE_ORDER: &str = "spare_order";
 
 /// A catalog, with its services parsed.
 #[derive(Clone, Debug)]
@@ -100,10 +105,30 @@ pub(crate) fn definition(service: &ServiceSpec) -> Definition {
     let mut settings = service.definition();
     let backends = std::mem::take(&mut settings.backend);
     let backends = service.backends.iter().zip(&backends);
-    Definition {
-        settings: json(&settings),
-        backends: backends.map(|(spec, backend)| (backend_identity(spec), json(backend))).collect(),
+    let mut backends: BTreeMap<String, String> =
+        backends.map(|(spec, backend)| (backend_identity(spec), json(backend))).collect();
+    for (position, spare) in (1_u64..).zip(service.ordered_spares()) {
+        if let Some(record) = backends.get_mut(&backend_identity(spare)) {
+            let mut fields: Fields = serde_json::from_str(record).unwrap_or_default();
+            fields.insert(SPARE_ORDER.to_owned(), position.into());
+            *record = json(&fields);
+        }
     }
+    Definition { settings: json(&settings), backends }
+}
+
+type Fields = serde_json::Map<String, serde_json::Value>;
+
+/// Splits a backend's record into its definition and its [`SPARE_ORDER`].
+fn split_spare_order(record: &str) -> (Cow<'_, str>, Option<u64>) {
+    // Few records have the field, so the others are parsed only once.
+    if record.contains(SPARE_ORDER)
+        && let Ok(mut fields) = serde_json::from_str::<Fields>(record)
+        && let Some(position) = fields.remove(SPARE_ORDER)
+    {
+        return (json(&fields).into(), position.as_u64());
+    }
+    (record.into(), None)
 }
 
 /// Encodes a record's value. This fails only for maps whose keys are no strings, whatever the values are.
@@ -159,10 +184,15 @@ pub(crate) fn parse(
         .ok()
         .map(|valid| valid.value);
     if let Some(spec) = &mut spec {
-        for (key, backend) in backends {
+        let mut positions = BTreeMap::new();
+        for (key, record) in backends {
+            let (backend, position) = split_spare_order(record);
             let what = || format!("backend {key} of service {name}");
-            match validator.backend(spec, key, backend, Json).map(|valid| valid.value) {
-                Ok(backend) if backend_identity(&backend) == *key => spec.backends.push(backend),
+            match validator.backend(spec, key, &backend, Json).map(|valid| valid.value) {
+                Ok(backend) if backend_identity(&backend) == *key => {
+                    positions.extend(position.map(|position| (backend.key(), position)));
+                    spec.backends.push(backend);
+                }
                 // The default port would be a guess, and could duplicate another record.
                 Ok(_) => note(
                     what(),
@@ -171,7 +201,7 @@ pub(crate) fn parse(
                 Err(errors) => note(what(), reason(errors)),
             }
         }
-        spec.backends.sort_by_key(BackendSpec::key);
+        spec.backends.sort_by_key(|backend| (positions.get(&backend.key()).copied(), backend.key()));
     }
     (spec, problems)
 }

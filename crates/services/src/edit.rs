@@ -182,8 +182,10 @@ impl Editor<'_> {
             Edit::PutBackend { service, backend, document: Document { text, format } } => {
                 let mut service = self.existing(service)?.clone();
                 let backend = accept(self.validator.backend(&service, backend, text, *format), warnings)?;
-                service.backends.retain(|other| other.key() != backend.key());
-                service.backends.push(backend);
+                match service.backends.iter_mut().find(|other| other.key() == backend.key()) {
+                    Some(existing) => *existing = backend,
+                    None => service.backends.push(backend),
+                }
                 service
             }
             Edit::RemoveBackend { service, backend } => {

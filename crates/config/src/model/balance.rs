@@ -1,4 +1,4 @@
-//! `service.balance`.
+//! `service.balance` and `service.spares`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -12,4 +12,15 @@ pub enum Balance {
     Hash,
     /// The backend with the fewest connections for its weight.
     LeastConnections,
+}
+
+/// The values of `service.spares`: which spare backends stand in for the regular ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Spares {
+    /// All that are usable.
+    #[default]
+    All,
+    /// The first usable one, in the order of their definition.
+    First,
 }

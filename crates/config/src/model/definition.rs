@@ -236,6 +236,12 @@ pub struct ServiceDefinition {
     /// Default: `"use"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub all_down: Option<AllDown>,
+    /// Which spare backends take new connections while no regular one is usable: all that are usable, or only the first of
+    /// those, in the order of their definition.
+    ///
+    /// Default: `"all"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spares: Option<crate::Spares>,
     /// TCP only: a backend whose handshakes fail while those of other backends complete is drained for this time, and
     /// is then tried again. The last usable backend is never ejected.
     ///

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use phalanx_membership::Release;
 
-use crate::{AllDown, Balance, HealthKind, ServiceSpec};
+use crate::{AllDown, Balance, HealthKind, ServiceSpec, Spares};
 
 impl ServiceSpec {
     /// Returns the settings in use that a member of some earlier release would misread, as they are written in the file.
@@ -44,6 +44,7 @@ impl ServiceSpec {
             fragment: _,
             local_percent: _,
             all_down: _,
+            spares: _,
             eject_for: _,
             bgp: _,
             health: _,
@@ -93,6 +94,7 @@ impl ServiceSpec {
                 has_check(|kind| matches!(kind, HealthKind::TcpExchange(_))),
                 "a TCP check that expects a reply",
             ),
+            (Release::V0_6, self.spares == Spares::First, "spares = \"first\""),
             (Release::V0_6, has_check(|kind| matches!(kind, HealthKind::Mysql { .. })), "kind = \"mysql\""),
             (
                 Release::V0_6,

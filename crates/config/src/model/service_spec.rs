@@ -10,8 +10,8 @@ use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::Balance;
 use crate::model::notation::ports_text;
+use crate::{Balance, Spares};
 use crate::{DnsQuery, Exchange, ExpectedResponse, OnMembers, RouteAttributes, RunAs};
 
 /// The defaults of a service's fields, where they differ from those of the fields' types.
@@ -118,6 +118,8 @@ pub struct ServiceSpec {
     pub local_percent: u32,
     /// The behaviour when no backend is healthy, default use.
     pub all_down: AllDown,
+    /// Which spare backends stand in for the regular ones, default all.
+    pub spares: Spares,
     /// The time for which a backend whose handshakes fail is ejected: 5 s to 1 h. By default none is.
     pub eject_for: Option<Duration>,
     /// The attributes of the BGP route to the VIP, default none.
@@ -461,6 +463,7 @@ impl ServiceSpec {
             fragment: false,
             local_percent: defaults::LOCAL_PERCENT,
             all_down: AllDown::Use,
+            spares: Spares::All,
             eject_for: None,
             affinity_timeout: None,
             balance: Balance::Hash,
@@ -565,6 +568,12 @@ impl ServiceSpec {
     /// Returns true if a regular backend has a weight and is not drained, so that only health can bring in the spares.
     pub fn has_regular_backend(&self) -> bool {
         self.backends.iter().any(|backend| !backend.spare && backend.effective_weight() > 0)
+    }
+
+    /// Iterates over the spares in their order, if that matters.
+    pub fn ordered_spares(&self) -> impl Iterator<Item = &BackendSpec> {
+        let backends = if self.spares == Spares::First { &self.backends[..] } else { &[] };
+        backends.iter().filter(|backend| backend.spare)
     }
 
     /// The service's VIP and first port.

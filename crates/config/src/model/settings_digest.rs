@@ -149,6 +149,7 @@ fn service(service: &ServiceSpec) -> String {
         fragment: _,
         local_percent: _,
         all_down: _,
+        spares: _,
         eject_for: _,
         bgp: _,
         health: _,
@@ -158,6 +159,7 @@ fn service(service: &ServiceSpec) -> String {
     let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
     let denied = lines(service.denied_sources.iter().map(ToString::to_string));
     let direct = lines(service.direct_clients.iter().map(ToString::to_string));
+    let spares: Vec<String> = service.ordered_spares().map(|spare| spare.key().to_string()).collect();
     let parts = [
         Some(format!("{} {}", service.protocol.as_str(), service.socket_text())),
         service.method.translates().then(|| method_name(service.method).to_owned()),
@@ -186,6 +188,7 @@ fn service(service: &ServiceSpec) -> String {
         (!denied.is_empty()).then(|| format!("denied {:016x}", digest("denied", &denied))),
         service.is_stateless.then(|| "stateless".to_owned()),
         service.source.map(|prefix| format!("source {prefix}")),
+        (!spares.is_empty()).then(|| format!("first spare {:016x}", digest("spares", &spares.join(" ")))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }

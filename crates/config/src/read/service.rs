@@ -21,7 +21,7 @@ use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use crate::{
     AllDown, BackendSpec, Balance, DEFAULT_WEIGHT, GUE_PORT, MAX_SERVICES, MAX_WEIGHT, Protocol, ServiceSpec,
-    method_name,
+    Spares, method_name,
 };
 
 /// Reads the `[[service]]` sections of a document, and checks them against each other.
@@ -137,6 +137,7 @@ pub(crate) fn service(
         fragment,
         local_percent,
         all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
+        spares: section.choice("spares", &[("all", Spares::All), ("first", Spares::First)]),
         eject_for: eject_for.map(|at| at.value),
         bgp: super::bgp::subsection(section),
         health,

@@ -25,6 +25,7 @@ reset_linger = "100ms"
 half_open_timeout = "61s"
 fragment = true
 local_percent = 7
+spares = "first"
 all_down = "withdraw"
 health = { kind = "https", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset", on_recovery = "manual", retry_interval = "200ms" }
 backend = [{ address = "10.0.2.21", name = "dns1", weight = 0, drain = true, spare = true, site = "a", health = { kind = "dns", query_name = "example.org", query_type = "AAAA" } }]

@@ -98,6 +98,30 @@ fn remove_backend(backend: &str) -> Edit {
 }
 
 #[test]
+fn spares_keep_their_order_if_only_the_first_is_used() {
+    let with_spares = |setting: &str, hosts: [u8; 2]| {
+        let spares =
+            hosts.map(|host| format!("[[service.backend]]\naddress = \"10.0.2.{host}\"\nspare = true\n"));
+        apply(
+            &(MAIL.replace("port = 25", &format!("port = 25\nspares = \"{setting}\"")) + &spares.concat()),
+            false,
+        )
+    };
+    let order = |member: &Member| -> Vec<String> {
+        member.0.find("mail").unwrap().backends.iter().map(|backend| backend.key().to_string()).collect()
+    };
+    let mut member = Member::new(1);
+    member.commit(with_spares("all", [9, 8]));
+    assert_eq!(order(&member), ["10.0.2.8", "10.0.2.9", "10.0.2.21"]);
+    member.commit(with_spares("first", [8, 9]));
+    assert_eq!(member.commit(with_spares("first", [9, 8])).len(), 1, "another order is a change");
+    member.commit(put_backend("mail", "10.0.2.7", "spare = true"));
+    member.commit(put_backend("mail", "10.0.2.9", "spare = true\nweight = 5"));
+    assert_eq!(order(&member), ["10.0.2.21", "10.0.2.9", "10.0.2.8", "10.0.2.7"]);
+    assert_eq!(member.0.problems, [""; 0]);
+}
+
+#[test]
 fn equal_definition_in_another_spelling_changes_nothing() {
     let mut member = Member::new(1);
     let digest = member.0.catalog.digest();

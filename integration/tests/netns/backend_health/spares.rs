@@ -115,6 +115,35 @@ fn applied_spare_takes_over_from_a_drained_backend() {
 }
 
 #[test]
+fn only_the_first_usable_spare_stands_in_if_configured() {
+    let mut site = Site::builder(2).backends(3).build();
+    (0..3).for_each(|backend| site.serve(backend, PORT));
+    site.start("");
+    let [regular, second, first] = [1, 2, 3].map(|number| site.backend_address(number));
+    let apply = |which: &str| {
+        let spares = [&first, &second]
+            .map(|spare| format!("[[service.backend]]\naddress = \"{spare}\"\nspare = true\n"));
+        let service = site.service_on(0..1, "db", PORT, &format!("spares = \"{which}\""));
+        let path = site.directory.path().join("services.toml");
+        std::fs::write(&path, service + &spares.concat()).expect("write");
+        site.run_ok(1, &["apply", &path.display().to_string()]);
+    };
+    apply("first");
+    connect_to(&site, 0);
+    site.run_ok(1, &["drain", &regular]);
+    connect_to(&site, 2);
+    site.run_ok(1, &["drain", &first]);
+    connect_to(&site, 1);
+    site.run_ok(1, &["undrain", &first]);
+    connect_to(&site, 2);
+
+    // Negative control.
+    apply("all");
+    let reached = answers(&site.connect(PORT));
+    assert!(reached.contains(&Some(1)) && reached.contains(&Some(2)), "{reached:?}");
+}
+
+#[test]
 fn member_that_reaches_only_the_spare_yields() {
     let mut site = site(2, ForwarderKind::Rawsock, false);
     let [(common, _), (own, flag)] = ["never", "down"].map(|flag| services(&site, flag));

@@ -71,8 +71,8 @@ pub use model::row_rules::conflict_with_rows;
 pub use model::run_as::RunAs;
 pub use model::server_name::server_name;
 pub use model::service_spec::{
-    AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous, Protocol,
-    ServiceSpec, method_name,
+    AllDown, BackendSpec, CheckTarget, DatabaseRole, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous,
+    Protocol, ServiceSpec, method_name,
 };
 pub use model::settings::{
     AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,

@@ -65,7 +65,7 @@ pub(super) async fn read_body(
 
 /// Quotes the start of a database's error message.
 pub(super) fn quote_error(message: &[u8]) -> String {
-    printable(&String::from_utf8_lossy(&message[..message.len().min(QUOTED_ERROR)])).to_string()
+    printable(&String::from_utf8_lossy(&message[..message.len().min(QUOTED_ERROR)]))
 }
 
 /// Describes how `reply` differs from the expected one, if it does.

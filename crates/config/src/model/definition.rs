@@ -90,12 +90,17 @@ pub struct ServiceDefinition {
     /// Default: `"0s"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takeover_delay: Option<String>,
-    /// With `backends = "members"`: if true, the check is meant to pass on only one server, such as a database's primary.
-    /// The others' failures are then no problem while one passes, and `phalanx wait --safe` does not wait for a second.
+    /// If true, the check is meant to pass on only one server, such as a database's primary. The others' failures are then
+    /// no problem while one passes. With `backends = "members"`, `phalanx wait --safe` does not wait for a second.
     ///
     /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub primary_only: Option<bool>,
+    /// If true, the check is meant to fail on a database's primary, so that failure is no problem.
+    ///
+    /// Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas_only: Option<bool>,
     /// With `active = "one"`: what happens to open connections when another member becomes the active one. With `reset`,
     /// TCP connections are reset and UDP flows move along. A drain with a deadline waits for that first.
     ///

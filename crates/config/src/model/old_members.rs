@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use phalanx_membership::Release;
 
-use crate::{AllDown, Balance, HealthKind, ServiceSpec, Spares};
+use crate::{AllDown, Balance, DatabaseRole, HealthKind, ServiceSpec, Spares};
 
 impl ServiceSpec {
     /// Returns the settings in use that a member of some earlier release would misread, as they are written in the file.
@@ -48,6 +48,7 @@ impl ServiceSpec {
             eject_for: _,
             bgp: _,
             health: _,
+            role: _,
             on_members: _,
             backends: _,
         } = self;
@@ -75,7 +76,7 @@ impl ServiceSpec {
                 "retry_interval",
             ),
             (Release::V0_5, self.source.is_some(), "source NAT"),
-            (Release::V0_5, self.is_primary_only(), "primary_only"),
+            (Release::V0_5, self.is_primary_only() && self.on_members.is_some(), "primary_only"),
             (Release::V0_5, self.resets_on_move(), "on_move = \"reset\""),
             (Release::V0_5, self.affinity_timeout.is_some(), "affinity_timeout"),
             (Release::V0_5, self.balance == Balance::LeastConnections, "balance = \"least_connections\""),
@@ -94,6 +95,8 @@ impl ServiceSpec {
                 has_check(|kind| matches!(kind, HealthKind::TcpExchange(_))),
                 "a TCP check that expects a reply",
             ),
+            (Release::V0_6, self.is_primary_only() && self.on_members.is_none(), "primary_only"),
+            (Release::V0_6, self.role == Some(DatabaseRole::Replica), "replicas_only"),
             (Release::V0_6, self.spares == Spares::First, "spares = \"first\""),
             (Release::V0_6, has_check(|kind| matches!(kind, HealthKind::Mysql { .. })), "kind = \"mysql\""),
             (
@@ -151,6 +154,23 @@ mod tests {
             let message = with(&sticky, version).expect("a refusal");
             assert!(message.contains("affinity") && message.contains("member 2 (10.0.0.2)"), "{message}");
             assert!(!message.contains("member 1"), "{message}");
+        }
+    }
+
+    #[test]
+    fn settings_of_0_6_are_held_back_from_0_5() {
+        let plain = checked().services.remove(0);
+        let primary = ServiceSpec { role: Some(DatabaseRole::Primary), ..plain.clone() };
+        for (service, is_refused) in [
+            (ServiceSpec { on_members: Some(crate::OnMembers::default()), ..primary.clone() }, false),
+            (primary, true),
+            (ServiceSpec { role: Some(DatabaseRole::Replica), ..plain.clone() }, true),
+            (ServiceSpec { spares: Spares::First, ..plain }, true),
+        ] {
+            let with =
+                |version| unsupported_setting([&service], [(2, [10, 0, 0, 2].into(), version)].into_iter());
+            assert_eq!(with("0.5.0").is_some(), is_refused, "{service:?}");
+            assert_eq!(with("0.6.0"), None);
         }
     }
 

@@ -23,8 +23,6 @@ pub struct OnMembers {
     pub group: Option<String>,
     /// How long no member must have had the VIP before this one takes it: up to 30 min, default 0.
     pub takeover_delay: Duration,
-    /// If true, only one server is expected to pass the check. Default false.
-    pub primary_only: bool,
     /// What happens to the connections of a server that is no longer the active one, default keep.
     pub on_move: OnMove,
 }
@@ -37,7 +35,6 @@ impl Default for OnMembers {
             preempt: true,
             group: None,
             takeover_delay: Duration::ZERO,
-            primary_only: false,
             on_move: OnMove::Keep,
         }
     }

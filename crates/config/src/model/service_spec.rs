@@ -126,6 +126,8 @@ pub struct ServiceSpec {
     pub bgp: RouteAttributes,
     /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
     pub health: Option<HealthSpec>,
+    /// The role that the health check selects, from `primary_only` and `replicas_only`. Default none.
+    pub role: Option<DatabaseRole>,
     /// Present with `backends = "members"`. The daemon then fills `backends` in.
     pub on_members: Option<OnMembers>,
     /// The service's backends, in the order of their definition. Without any, its packets are dropped.
@@ -139,6 +141,15 @@ pub struct Previous {
     pub address: IpAddr,
     /// The method by which packets reach it: l2 (the default), ipip or gue.
     pub method: Method,
+}
+
+/// The servers on which a service's health check is meant to pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DatabaseRole {
+    /// Only one: `primary_only`.
+    Primary,
+    /// All but one: `replicas_only`.
+    Replica,
 }
 
 /// The values of `service.protocol`.
@@ -470,6 +481,7 @@ impl ServiceSpec {
             slow_start: None,
             bgp: RouteAttributes::default(),
             health: None,
+            role: None,
             on_members: None,
             backends: Vec::new(),
         }
@@ -545,9 +557,9 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns true if the service is on the members, and only one server is expected to pass its check.
+    /// Returns true if the service expects only one backend to pass its check.
     pub fn is_primary_only(&self) -> bool {
-        self.on_members.as_ref().is_some_and(|own| own.primary_only)
+        self.role == Some(DatabaseRole::Primary)
     }
 
     /// Returns true if the service is on the members, and only the active server may have connections.

@@ -153,6 +153,7 @@ fn service(service: &ServiceSpec) -> String {
         eject_for: _,
         bgp: _,
         health: _,
+        role: _,
         on_members: _,
         backends: _,
     } = service;

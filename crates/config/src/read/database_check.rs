@@ -1,8 +1,11 @@
-//! Reads the fields of `mysql` and `postgres` health checks.
+//! Reads the fields of `mysql` and `postgres` health checks, and the role that a service's check selects.
 
 use toml::de::DeValue;
 
+use crate::error::ConfigErrorKind as Kind;
+use crate::syntax::toml_reader::Section;
 use crate::syntax::values::{self, Read};
+use crate::{DatabaseRole, ServiceSpec};
 
 /// The longest name that MariaDB accepts for a user. The other limits are lower.
 const MAX_BYTES: usize = 128;
@@ -17,4 +20,22 @@ pub(crate) fn name(value: &DeValue<'_>) -> Read<String> {
         ));
     }
     Ok(text.to_owned())
+}
+
+/// Reads `primary_only` and `replicas_only`. `service` must have its checks.
+pub(crate) fn role(section: &mut Section<'_, '_>, service: &ServiceSpec) -> Option<DatabaseRole> {
+    let mut role = None;
+    for (key, selected) in [("primary_only", DatabaseRole::Primary), ("replicas_only", DatabaseRole::Replica)]
+    {
+        let Some(field) = section.take(key, values::boolean).filter(|at| at.value) else { continue };
+        if role.is_some() {
+            let message = "a check selects the primary or the replicas: remove this or primary_only";
+            section.fail(field.line, key, Kind::Conflict, message);
+        } else if service.checks().next().is_none() {
+            let message = "only a check can tell which server is the primary: add [service.health]";
+            section.fail(field.line, key, Kind::Conflict, message);
+        }
+        role = Some(selected);
+    }
+    role
 }

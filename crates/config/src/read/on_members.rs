@@ -37,11 +37,10 @@ pub(crate) fn read(section: &mut Section<'_, '_>) -> Option<OnMembers> {
         takeover_delay: section
             .duration("takeover_delay", Duration::ZERO..=30 * MINUTE, Duration::ZERO)
             .value,
-        primary_only: section.boolean("primary_only", defaults.primary_only),
         on_move: section.choice("on_move", &[("keep", OnMove::Keep), ("reset", OnMove::Reset)]),
     };
     if section.skip("backends").is_none() {
-        for key in ["active", "priority", "preempt", "group", "takeover_delay", "primary_only", "on_move"] {
+        for key in ["active", "priority", "preempt", "group", "takeover_delay", "on_move"] {
             if let Some(line) = section.skip(key) {
                 section.fail(
                     line,
@@ -94,11 +93,6 @@ pub(crate) fn check(section: &mut Section<'_, '_>, service: &ServiceSpec) {
             "gue_port",
             service.gue_port != GUE_PORT,
             "members receive GUE on the default port: remove the field",
-        ),
-        (
-            "primary_only",
-            service.is_primary_only() && service.health.is_none(),
-            "only a check can tell which server is the primary: add [service.health]",
         ),
         (
             "on_move",

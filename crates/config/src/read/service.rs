@@ -11,7 +11,7 @@ use toml::de::DeValue;
 use crate::model::service_spec::defaults;
 use crate::read::service_rules::{self, Identities, Lines};
 use crate::read::vip_interface;
-use crate::read::{client_settings, gateway, health_check, on_members, takeover};
+use crate::read::{client_settings, database_check, gateway, health_check, on_members, takeover};
 use crate::syntax::{keepalived_terms, port_range};
 
 use crate::error::ConfigErrorKind as Kind;
@@ -141,9 +141,11 @@ pub(crate) fn service(
         eject_for: eject_for.map(|at| at.value),
         bgp: super::bgp::subsection(section),
         health,
+        role: None,
         on_members,
         backends,
     };
+    service.role = database_check::role(section, &service);
     super::balance::read(section, &mut service);
     service.source = super::source_prefix::read(section, &service, host);
     if service.on_members.is_some() && method.is_some() {

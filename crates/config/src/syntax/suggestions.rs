@@ -12,6 +12,9 @@ pub(crate) type Schema = LazyLock<BTreeSet<String>>;
 /// The configuration sections that may occur more than once.
 pub(crate) const REPEATABLE: [&str; 2] = ["service", "service.backend"];
 
+/// The most fields that an error lists. A longer list would bury the error.
+const MAX_LISTED: usize = 32;
+
 /// Formats a section's name as a TOML header.
 pub(crate) fn head(section: &str) -> String {
     if REPEATABLE.contains(&section) { format!("[[{section}]]") } else { format!("[{section}]") }
@@ -39,6 +42,12 @@ pub(crate) fn advice(schema: &Schema, section: &str, name: &str, asked: &BTreeSe
     let all = schema.iter().filter_map(|known| known.rsplit_once('.').map(|(_, field)| field));
     if let Some(elsewhere) = nearest(name, all).and_then(|field| elsewhere(schema, section, field)) {
         return elsewhere;
+    }
+    if asked.len() > MAX_LISTED {
+        return format!(
+            "remove it, or look up the fields of {} in the configuration reference",
+            head(section)
+        );
     }
     let known: Vec<String> = asked.iter().map(|field| written(field)).collect();
     format!("remove it, or use one of {}", known.join(", "))

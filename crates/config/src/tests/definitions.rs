@@ -55,6 +55,7 @@ port = "20000-20100"
 method = "l2"
 affinity = "client"
 previous = "10.0.1.5"
+replicas_only = true
 health = { kind = "dns", port = 20000 }
 [[service]]
 name = "all"

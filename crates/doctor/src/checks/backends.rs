@@ -10,7 +10,7 @@ use phalanx_admin::Subject;
 use phalanx_config::{CheckTarget, source_address};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::Forwarder;
-use phalanx_health::{Health, silent_vip_causes};
+use phalanx_health::{Health, expected_failures, silent_vip_causes};
 use phalanx_netlink::{Lookup, RoutedSender};
 
 use crate::Facts;
@@ -47,7 +47,12 @@ struct Pings<'a> {
 pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Findings) -> anyhow::Result<()> {
     let checks: HashMap<_, _> =
         facts.checks.iter().map(|check| ((check.service, check.backend), check)).collect();
-    let (mut targets, mut indexes, mut open) = (Vec::new(), BTreeMap::new(), Vec::new());
+    let expected = expected_failures(&facts.config.services, |service, backend| {
+        checks.get(&(service.key(), service.backend_id(backend))).map(|check| check.health())
+    });
+    let mut targets = Vec::new();
+    let mut indexes = BTreeMap::new();
+    let mut open = Vec::new();
     for (service, backend) in facts.backends() {
         let (id, subject) = (service.backend_id(backend), Subject::backend(&service.name, backend.key()));
         let name = format!("backend {} of service {}", backend.label(), service.name);
@@ -77,7 +82,9 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
                 });
                 targets.len() - 1
             });
-            open.push((index, subject, name, check.and_then(|check| check.reason())));
+            let is_expected = expected.contains(&(service.key(), backend.key()));
+            let unhealthy = check.filter(|_| !is_expected).and_then(|check| check.reason());
+            open.push((index, subject, name, unhealthy));
         }
     }
     let (count, member) = (targets.len(), facts.config.member.address);

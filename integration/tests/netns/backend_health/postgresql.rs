@@ -39,7 +39,7 @@ impl Session {
         self.send(b"Q", format!("{query}\0").as_bytes())
     }
 
-    fn run(&mut self, query: &str) -> io::Result<()> {
+    pub(super) fn run(&mut self, query: &str) -> io::Result<()> {
         self.begin(query)?;
         self.until_ready()
     }

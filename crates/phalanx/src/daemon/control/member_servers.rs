@@ -148,7 +148,7 @@ impl MemberServers {
                 is_wavering,
                 is_drained: server.effective_weight() == 0,
                 is_exclusive: settings.active == Active::One,
-                must_pass: settings.primary_only
+                must_pass: service.is_primary_only()
                     || settings.active == Active::One && service.all_down == AllDown::Withdraw,
                 priority: settings.priority.of(&file.member.name, file.member.address),
                 preempt: settings.preempt,

@@ -10,7 +10,7 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{self, Overrides};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_health::{Health, HealthTable};
+use phalanx_health::{Health, HealthTable, expected_failures};
 use phalanx_membership::{Release, View};
 use phalanx_status::host_events::{FEW_BACKENDS, SETTLE_TIME};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
@@ -139,11 +139,13 @@ fn unhealthy_backends(
     failed: &[FailedBackend],
 ) -> Vec<Condition> {
     let mut by_host: BTreeMap<IpAddr, Vec<&FailedBackend>> = BTreeMap::new();
-    let has_primary =
-        |service: &&ServiceSpec| service.is_primary_only() && health.healthy_backends(service.key()) > 0;
-    let with_primary: Vec<_> = services.iter().filter(has_primary).map(ServiceSpec::key).collect();
-    // An operator has taken a drained backend out, and may have stopped it. A replica is expected to fail.
-    for one in failed.iter().filter(|one| !one.is_drained && !with_primary.contains(&one.service.0)) {
+    let expected = expected_failures(services, |service, backend| {
+        health.get(service.key(), service.backend_id(backend))
+    });
+    // An operator has taken a drained backend out, and may have stopped it.
+    for one in
+        failed.iter().filter(|one| !one.is_drained && !expected.contains(&(one.service.0, one.backend)))
+    {
         by_host.entry(one.backend.address).or_default().push(one);
     }
     let shared = if by_host.is_empty() { HashSet::new() } else { shared_hosts(services) };

@@ -422,6 +422,8 @@ export interface Usage {
   closing: number;
   /** Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after the client's FIN. */
   finishing: number;
+  /** TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them. Members before version 0.6 count none. */
+  dormant: number;
   /** The rates over the last few seconds. */
   rates: Rates;
   /** The outcomes of the TCP handshakes of the last minute. Absent for a UDP service and its backends. */

@@ -571,6 +571,10 @@ pub struct Usage {
     /// Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after
     /// the client's FIN.
     pub finishing: u64,
+    /// TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them. Members before
+    /// version 0.6 count none.
+    #[serde(default)]
+    pub dormant: u64,
     /// The rates over the last few seconds.
     pub rates: Rates,
     /// The outcomes of the TCP handshakes of the last minute. Absent for a UDP service and its backends.

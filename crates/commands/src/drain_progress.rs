@@ -2,9 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use phalanx_admin::{BackendKey, BackendStatus, MemberNames, MemberStatus, Members, ServiceStatus, Services};
 use phalanx_config::counted;
+
+/// The time after a deadline in which members find a connection and send its five probes, 0.6 s apart.
+const PROBED_WITHIN_MS: u64 = 4_000;
+
+/// The connections for which a member has probes in one millisecond, if none of them answers.
+const PROBED_PER_MS: u64 = 2;
 
 /// The state of a drain. Each variant has a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +23,9 @@ pub(crate) enum DrainProgress {
     /// The deadline has passed, and members are resetting the remaining TCP connections. `otherwise` describes the end if
     /// their number stops falling, as it does on members of versions that probe no client.
     Resetting { line: String, otherwise: String },
+    /// The deadline has passed, and only dormant connections remain. They stay dormant if their clients answer no probe, so
+    /// `otherwise` describes the end once `limit` has passed since the deadline.
+    Probing { line: String, limit: Duration, otherwise: String },
     /// The drain has finished: no connection remains.
     Done(String),
     /// The drain is not expected to finish, so waiting for it is pointless.
@@ -66,19 +76,34 @@ impl DrainedBackend {
         Some(Self::of(found, name))
     }
 
+    fn statuses<'a>(&self, services: &'a Services) -> Vec<&'a BackendStatus> {
+        let (vip, port, protocol) = &self.service;
+        let mut services = services.services.iter();
+        let service = services.find(|one| (&one.address, &one.port, &one.protocol) == (vip, port, protocol));
+        let backends = service.into_iter().flat_map(|service| &service.backends);
+        backends.filter(|one| self.name.selects(one.key())).collect()
+    }
+
     /// Evaluates a response that was requested `elapsed_ms` after all members had applied the drain.
     pub(crate) fn progress(&self, services: &Services, elapsed_ms: u64) -> DrainProgress {
-        let Self { service: (vip, port, protocol), name } = self;
+        self.progress_with(services, elapsed_ms, None)
+    }
+
+    /// Like [`Self::progress`], for a server whose member's drain has a deadline in `member_resets_in_ms`.
+    fn progress_with(
+        &self,
+        services: &Services,
+        elapsed_ms: u64,
+        member_resets_in_ms: Option<u64>,
+    ) -> DrainProgress {
+        let Self { service: (_, _, protocol), name } = self;
         let Some(coverage) = &services.coverage else {
             return DrainProgress::Uncertain(
                 "the daemon does not count the cluster's connections: is it older than this command?"
                     .to_owned(),
             );
         };
-        let mut services = services.services.iter();
-        let service = services.find(|one| (&one.address, &one.port, &one.protocol) == (vip, port, protocol));
-        let backends = service.into_iter().flat_map(|service| &service.backends);
-        let backends: Vec<&BackendStatus> = backends.filter(|one| name.selects(one.key())).collect();
+        let backends = self.statuses(services);
         if let Some(backend) = backends.iter().find(|backend| !backend.drain && backend.weight > 0) {
             return DrainProgress::Failed(format!(
                 "{} takes new connections again: its drain was cleared or has expired",
@@ -87,8 +112,17 @@ impl DrainedBackend {
         }
         let (mut active, mut half_open, mut closing, mut before_deadline) = (0, 0, 0, 0);
         let clients: u64 = backends.iter().filter_map(|backend| backend.pinned_clients).sum();
+        let mut dormant = 0;
+        let mut dormant_before_deadline = 0;
+        let mut dormant_after_deadline = 0;
         for backend in backends {
             let usage = backend.usage.unwrap_or_default();
+            dormant += usage.dormant;
+            match backend.overridden.as_ref().and_then(|set| set.resets_in_ms).or(member_resets_in_ms) {
+                Some(0) => dormant_after_deadline += usage.dormant,
+                Some(_) => dormant_before_deadline += usage.dormant,
+                None => {}
+            }
             active += usage.active;
             half_open += usage.half_open;
             closing += usage.closing;
@@ -101,7 +135,9 @@ impl DrainedBackend {
             0 => String::new(),
             _ => format!(", {} within affinity_timeout", counted(clients as usize, "client", "clients")),
         };
-        let counts = format!("{name}: {active} active, {closing} closing{opening}{pinned}");
+        let idle = if dormant > 0 { format!(", {dormant} dormant") } else { String::new() };
+        let counts = format!("{name}: {active} active, {closing} closing{opening}{idle}{pinned}");
+        let done = format!("{name} has no active connections ({closing} closing{idle})");
         if active > 0 && before_deadline == 0 {
             let otherwise = format!(
                 "{name} has reached its drain deadline; its remaining connections ({active}) end with their next packet"
@@ -114,12 +150,38 @@ impl DrainedBackend {
             } else {
                 DrainProgress::Done(otherwise)
             }
-        } else if before_deadline > 0 || clients > 0 || coverage.age_ms > elapsed_ms {
+        } else if before_deadline > 0
+            || dormant_before_deadline > 0
+            || clients > 0
+            || coverage.age_ms > elapsed_ms
+        {
             DrainProgress::Waiting(counts)
-        } else if coverage.complete {
-            DrainProgress::Done(format!("{name} has no active connections ({closing} closing)"))
-        } else {
+        } else if !coverage.complete {
             DrainProgress::Uncertain(format!("{counts}, but {}", coverage.warnings.join("; ")))
+        } else if dormant_after_deadline > 0 {
+            DrainProgress::Probing {
+                line: format!("{name}: resetting {dormant_after_deadline} dormant connections"),
+                limit: Duration::from_millis(
+                    PROBED_WITHIN_MS + dormant_after_deadline / PROBED_PER_MS + coverage.age_ms,
+                ),
+                otherwise: format!("{done}; the clients of the dormant ones have answered no probe"),
+            }
+        } else if dormant > 0 {
+            DrainProgress::Done(format!(
+                "{done}; the dormant ones may still be open, and a drain with --deadline resets them"
+            ))
+        } else {
+            DrainProgress::Done(done)
+        }
+    }
+}
+
+/// Returns the end of a sentence that says how many dormant connections these backends have, if any.
+fn dormant_note<'a>(backends: impl Iterator<Item = &'a BackendStatus>) -> String {
+    match backends.filter_map(|backend| Some(backend.usage?.dormant)).sum::<u64>() {
+        0 => String::new(),
+        dormant => {
+            format!(", except for {}", counted(dormant as usize, "dormant connection", "dormant connections"))
         }
     }
 }
@@ -152,23 +214,26 @@ impl DrainProgress {
     ) -> Self {
         let (mut waiting, mut uncertain) = (0, None);
         let mut resetting = None;
+        let mut probing = None;
         for backend in backends {
             match backend.progress(services, elapsed_ms) {
                 failed @ Self::Failed(_) => return failed,
                 progress @ Self::Uncertain(_) => uncertain = Some(progress),
                 Self::Waiting(_) => waiting += 1,
                 progress @ Self::Resetting { .. } => resetting = Some(progress),
+                progress @ Self::Probing { .. } => probing = Some(progress),
                 Self::Done(_) => {}
             }
         }
+        let dormant = dormant_note(backends.iter().flat_map(|drained| drained.statuses(services)));
         match uncertain {
             _ if waiting > 0 => {
                 Self::Waiting(format!("{host}: waiting for {waiting} of {} services", backends.len()))
             }
             Some(uncertain) => uncertain,
-            None => {
-                resetting.unwrap_or_else(|| Self::Done(format!("{host} is drained in all of its services")))
-            }
+            None => resetting
+                .or(probing)
+                .unwrap_or_else(|| Self::Done(format!("{host} is drained in all of its services{dormant}"))),
         }
     }
 
@@ -229,9 +294,12 @@ impl DrainProgress {
             };
         }
         for (service, backend) in served() {
-            match DrainedBackend::of(service, backend.key()).progress(services, elapsed_ms) {
+            match DrainedBackend::of(service, backend.key()).progress_with(services, elapsed_ms, resets_in_ms)
+            {
                 Self::Done(_) => {}
-                waiting @ Self::Waiting(_) if backend.pinned_clients.is_some_and(|clients| clients > 0) => {
+                waiting @ Self::Waiting(_)
+                    if open == 0 || backend.pinned_clients.is_some_and(|clients| clients > 0) =>
+                {
                     return waiting;
                 }
                 Self::Waiting(_) => {
@@ -240,8 +308,9 @@ impl DrainProgress {
                 other => return other,
             }
         }
+        let dormant = dormant_note(served().map(|(_, backend)| backend));
         Self::Done(format!(
-            "member {name} can be stopped: its VIPs have moved, and its server has no connections"
+            "member {name} can be stopped: its VIPs have moved, and its server has no connections{dormant}"
         ))
     }
 
@@ -329,6 +398,19 @@ mod tests {
             all.services[0].backends[0].overridden.as_mut().unwrap().resets_in_ms = Some(0);
         });
         assert!(overdue.starts_with("Resetting") && overdue.contains("deadline"), "{overdue}");
+
+        fn with_dormant(services: &mut Services, resets_in_ms: Option<u64>) {
+            usage(services).dormant = 2_000;
+            services.services[0].backends[0].overridden.as_mut().unwrap().resets_in_ms = resets_in_ms;
+        }
+        let without_deadline = progress(|all| with_dormant(all, None));
+        assert!(
+            without_deadline.starts_with("Done") && without_deadline.contains("2000 dormant"),
+            "{without_deadline}"
+        );
+        assert!(progress(|all| with_dormant(all, Some(1))).starts_with("Waiting"));
+        let probing = progress(|all| with_dormant(all, Some(0)));
+        assert!(probing.starts_with("Probing") && probing.contains("limit: 5.1s"), "{probing}");
     }
 
     #[tokio::test]

@@ -63,6 +63,7 @@ pub(crate) async fn after_removal(client: &Client, service: &str, backend: &str)
 async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Result<String> {
     let (mut printed, mut certain_at) = (String::new(), began);
     let mut printed_at = began;
+    let mut overdue_since = None;
     loop {
         let elapsed_ms = millis(began.elapsed());
         let progress = match drained {
@@ -82,6 +83,9 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
                 elapsed_ms,
             ),
         };
+        if matches!(progress, DrainProgress::Resetting { .. } | DrainProgress::Probing { .. }) {
+            overdue_since.get_or_insert_with(Instant::now);
+        }
         let line = match progress {
             DrainProgress::Done(done) => return Ok(done),
             DrainProgress::Failed(why) => bail!("{why}"),
@@ -94,7 +98,14 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
             {
                 return Ok(otherwise);
             }
-            DrainProgress::Waiting(line) | DrainProgress::Resetting { line, .. } => {
+            DrainProgress::Probing { limit, otherwise, .. }
+                if overdue_since.is_some_and(|since| since.elapsed() > limit) =>
+            {
+                return Ok(otherwise);
+            }
+            DrainProgress::Waiting(line)
+            | DrainProgress::Resetting { line, .. }
+            | DrainProgress::Probing { line, .. } => {
                 certain_at = Instant::now();
                 line
             }

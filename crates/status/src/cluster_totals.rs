@@ -10,7 +10,7 @@ use std::time::Instant;
 use phalanx_admin::{Coverage, Rates, Usage};
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowState, MemberId, Record};
-use phalanx_forwarder::{BackendKey, Counted, ServiceKey};
+use phalanx_forwarder::{BackendKey, Counted, FlowClass, ServiceKey};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::handshakes::{Tally, is_opening};
@@ -50,6 +50,9 @@ pub struct Counts {
     /// Sent in [`Report::openings`].
     #[serde(skip)]
     pub openings: Openings,
+    /// Sent in [`Report::dormant`].
+    #[serde(skip)]
+    pub dormant: u64,
 }
 
 /// The figures about handshakes. The order of the fields is the wire format.
@@ -79,15 +82,17 @@ pub struct Report {
     /// The [`Counts::openings`] of `backends`, which version 0.3 could not decode there.
     #[serde(deserialize_with = "appended")]
     pub openings: BTreeMap<ServiceBackend, Openings>,
+    /// The [`Counts::dormant`] of those `backends` that have any, which version 0.5 could not decode there.
+    #[serde(deserialize_with = "appended")]
+    pub dormant: BTreeMap<ServiceBackend, u64>,
 }
 
 impl Report {
     fn counts(&self) -> impl Iterator<Item = (ServiceBackend, Counts)> {
         self.backends.iter().map(|(backend, counts)| {
-            (
-                *backend,
-                Counts { openings: self.openings.get(backend).copied().unwrap_or_default(), ..*counts },
-            )
+            let openings = self.openings.get(backend).copied().unwrap_or_default();
+            let dormant = self.dormant.get(backend).copied().unwrap_or_default();
+            (*backend, Counts { openings, dormant, ..*counts })
         })
     }
 }
@@ -113,6 +118,8 @@ impl FlowCounts {
         if Counted::Open.includes(record, None) {
             counts.active += 1;
             counts.openings.half_open += u64::from(is_opening(record));
+        } else if FlowClass::of(record, None) == FlowClass::Dormant {
+            counts.dormant += 1;
         } else {
             counts.closing += 1;
             counts.finishing +=
@@ -137,6 +144,7 @@ impl Counts {
         self.active = self.active.saturating_add(other.active);
         self.closing = self.closing.saturating_add(other.closing);
         self.finishing = self.finishing.saturating_add(other.finishing);
+        self.dormant = self.dormant.saturating_add(other.dormant);
         self.rates = add_rates(self.rates, other.rates);
         self.openings.half_open = self.openings.half_open.saturating_add(other.openings.half_open);
         self.openings.outcomes = self.openings.outcomes.plus(other.openings.outcomes);
@@ -149,9 +157,10 @@ impl Counts {
     }
 
     const fn usage(self) -> Usage {
-        let Self { active, closing, finishing, rates, openings: Openings { half_open, outcomes } } = self;
+        let Self { active, closing, finishing, dormant, rates, openings: Openings { half_open, outcomes } } =
+            self;
         let (active, handshakes) = (active.saturating_sub(half_open), Some(outcomes.handshakes()));
-        Usage { active, half_open, closing, finishing, rates: api_rates(rates), handshakes }
+        Usage { active, half_open, closing, finishing, dormant, rates: api_rates(rates), handshakes }
     }
 }
 
@@ -310,11 +319,16 @@ mod tests {
             postcard::from_bytes(&of_0_3),
             Ok(Report { takeovers: takeovers.clone(), ..report.clone() })
         );
+        let of_0_5 = postcard::to_stdvec(&(&earlier, &takeovers, &openings)).unwrap();
+        assert_eq!(postcard::from_bytes::<Report>(&of_0_5).unwrap().openings, openings);
+        let dormant = BTreeMap::from([((WEB, address.into()), 4)]);
         let current =
-            postcard::to_stdvec(&Report { takeovers: takeovers.clone(), openings, ..report }).unwrap();
+            postcard::to_stdvec(&Report { takeovers: takeovers.clone(), openings, dormant, ..report })
+                .unwrap();
+        assert!(current.starts_with(&of_0_5));
         assert!(current.starts_with(&of_0_3));
         let (_, counts) = postcard::from_bytes::<Report>(&current).unwrap().counts().next().unwrap();
-        assert_eq!((counts.usage().active, counts.usage().half_open), (2, 1));
+        assert_eq!((counts.usage().active, counts.usage().half_open, counts.usage().dormant), (2, 1, 4));
         assert_eq!(postcard::from_bytes(&current), Ok(earlier));
         assert_eq!(postcard::from_bytes::<Report>(&current).unwrap().takeovers, takeovers);
     }

@@ -44,7 +44,7 @@ const IDLE = { connections_per_second: 0, packets_per_second: 0, bytes_per_secon
  * @param {number} active
  * @returns {model.Usage}
  */
-const usage = (active, closing = 0, rates = IDLE) => ({ active, half_open: 0, closing, finishing: 0, rates });
+const usage = (active, closing = 0, rates = IDLE) => ({ active, half_open: 0, closing, finishing: 0, dormant: 0, rates });
 
 /**
  * @param {string} address

@@ -179,6 +179,21 @@ fn drain_with_a_deadline_returns_although_no_client_answers() {
 }
 
 #[test]
+fn drain_waits_for_dormant_connections_only_with_a_deadline() {
+    let site = site(VARIANTS[0], "idle_timeout = \"2s\"\nlinger = \"1s\"", "");
+    let (drained, _) = open_on_both(&site);
+    within(3 * SOON, SOON / 50, "the connections are dormant", || {
+        site.backend_status(1, 0, 0)["usage"]["dormant"] == drained.len()
+    });
+    let backend = site.backend_address(1);
+    let output = site.run_ok(1, &["drain", &backend, "--wait"]);
+    assert!(output.contains(&format!("{} dormant", drained.len())), "{output}");
+    assert_eq!(resets(&drained, Instant::now()), [0; 2]);
+    let output = site.run_ok(1, &["drain", &backend, "--deadline", "4s", "--wait"]);
+    assert_eq!(resets(&drained, Instant::now()), [drained.len(); 2], "{output}");
+}
+
+#[test]
 fn connection_outlasts_its_idle_timeout_a_change_of_backends_and_a_crash() {
     for variant in VARIANTS {
         let mut site = site(variant, "idle_timeout = \"2s\"\nlinger = \"1s\"", "");

@@ -70,11 +70,10 @@ impl Counter {
         let mut counts = FlowCounts::default();
         let services = service_directory(&status);
         self.member.forwarder.visit(&RowSet::All, &mut |record| {
-            if FlowClass::of(record, None) == FlowClass::Dormant {
-                return;
-            }
             let service = services.key_of(record);
-            *flows.entry((service, record.backend)).or_default() += 1;
+            if FlowClass::of(record, None) != FlowClass::Dormant {
+                *flows.entry((service, record.backend)).or_default() += 1;
+            }
             counts.add(self.member.local, service, record, status.holders(record));
         });
         let scan = Scan {
@@ -97,7 +96,9 @@ impl Counter {
         for (backend, outcomes) in lock(&self.handshakes.ledger).last_minute() {
             backends.entry(backend).or_default().openings.outcomes = outcomes;
         }
+        let with_dormant = backends.iter().filter(|(_, counts)| counts.dormant > 0);
         Report {
+            dormant: with_dormant.map(|(backend, counts)| (*backend, counts.dormant)).collect(),
             openings: backends.iter().map(|(backend, counts)| (*backend, counts.openings)).collect(),
             uptime_ms: self.member.uptime_ms(),
             age_ms: scan.began.elapsed().as_millis() as u64,

@@ -23,6 +23,7 @@ mod cache_recovery;
 mod catch_up;
 mod completed_handshakes;
 mod dormant_flows;
+mod doubtful_flows;
 mod ended_flows;
 mod flow_events;
 mod flow_eviction;
@@ -53,6 +54,7 @@ pub use anti_entropy::{REPAIR_EVERY, RepairCounters};
 use cache_recovery::CacheSnapshot;
 pub use completed_handshakes::CompletedHandshakes;
 pub use dormant_flows::DORMANT_FOR;
+pub use doubtful_flows::Recoveries;
 use ended_flows::EndedFlows;
 use flow_eviction::Evictions;
 use flow_table_preallocation::Preallocation;
@@ -314,6 +316,11 @@ impl Control {
         self.scans.probes.counters
     }
 
+    /// When each backend last recovered from a failed check.
+    pub fn recoveries(&self) -> &Arc<Recoveries> {
+        &self.scans.doubtful.recoveries
+    }
+
     /// The use of sources by backend.
     pub fn source_usage(&self) -> &BTreeMap<BackendId, SourceUsage> {
         &self.scans.load.sources.usage
@@ -418,6 +425,7 @@ impl Control {
         if let Some(change) = change {
             self.switch(now, &change, planned_before.as_deref());
             self.scans.probes.rescan();
+            self.scans.doubtful.rescan();
         } else if dropped {
             self.drop_planned(now, planned_before.as_deref());
         }
@@ -614,14 +622,14 @@ impl Control {
     /// Sets the failed backends of each service, in configuration order.
     pub fn set_failed(&mut self, now: Instant, failed: &[FailedBackends]) {
         let mut changed = false;
-        let timestamp = self.forwarder.timestamp();
         for (index, backends) in failed.iter().enumerate() {
-            changed |= self.planner.set_failed(index, backends, timestamp);
+            changed |= self.planner.set_failed(index, backends, now);
         }
         if changed {
             self.install();
             self.scans.load.pinned.are_outdated = true;
             self.apply_pins(now);
+            self.scans.doubtful.set_recoveries(self.planner.recoveries());
         }
         self.scans.probes.set_backends(self.planner.reset_backends());
     }

@@ -250,10 +250,10 @@ impl Planner {
     }
 
     /// Sets a service's failed backends, at the forwarder's `timestamp`. Returns whether the forwarding plan changed.
-    pub fn set_failed(&mut self, service: usize, failed: &FailedBackends, timestamp: u64) -> bool {
+    pub fn set_failed(&mut self, service: usize, failed: &FailedBackends, now: Instant) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
         let changes = plan.failed != *failed;
-        plan.note_recoveries(failed, timestamp);
+        plan.note_recoveries(failed, now);
         plan.failed.clone_from(failed);
         changes
     }

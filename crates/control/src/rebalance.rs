@@ -2,13 +2,14 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use phalanx_flow::{MemberId, Record};
 use phalanx_forwarder::{BackendKey, Counted, Forwarder, RowSet, ServiceKey};
 use phalanx_replication::Ranking as _;
 use serde::{Deserialize, Serialize};
 
-use crate::TableRanking;
+use crate::{Recoveries, TableRanking};
 
 /// The flows that are worth evicting, which depends on where they go afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +125,8 @@ impl OwnedFlows {
         table: &TableRanking,
         local: MemberId,
         service: ServiceKey,
+        recoveries: &Recoveries,
+        now: Instant,
     ) -> Self {
         let compiled = forwarder.read(&phalanx_flow::FlowKey::NONE).plan;
         let mut flows = Vec::new();
@@ -132,7 +135,9 @@ impl OwnedFlows {
                 return;
             };
             let is_owner = table.holders(table.row_of(&record.key, record.created_at))[0] == Some(local);
-            if is_owner && Counted::Movable.includes(record, None) {
+            let since_recovery =
+                recoveries.get(&(service, record.backend)).map(|at| now.saturating_duration_since(*at));
+            if is_owner && Counted::Movable.includes(record, since_recovery) {
                 let hashed = compiled.backend(own.slots.get(own.slot(compiled.plan.seed, &record.key)));
                 flows.push((*record, hashed.is_some_and(|hashed| hashed.id != record.backend)));
             }
@@ -156,8 +161,9 @@ impl OwnedFlows {
         self.0.retain(|(_, is_misplaced)| *is_misplaced || victims == Victims::Surplus);
         self.0.sort_unstable_by_key(|(record, _)| (Reverse(record.idle_ms), record.key));
         let fits = |record: &Record| {
-            let quota = quotas.get_mut(&BackendKey::of(&record.backend)).filter(|quota| **quota > 0);
-            quota.map(|quota| *quota -= 1).is_some()
+            let Some(quota @ 1..) = quotas.get_mut(&BackendKey::of(&record.backend)) else { return false };
+            *quota -= 1;
+            true
         };
         self.0.into_iter().map(|(record, _)| record).filter(fits).collect()
     }

@@ -1,5 +1,7 @@
 //! Classifies a flow record, and decides which classes each count of connections includes.
 
+use std::time::Duration;
+
 use phalanx_flow::{FlowFlags, FlowState, Record};
 
 /// What a record says about its connection.
@@ -9,8 +11,8 @@ pub enum FlowClass {
     Opening,
     /// The connection is established.
     Active,
-    /// The record is older than its backend's last recovery. The backend has probably restarted, and with DSR no member
-    /// sees the RSTs with which it ends such connections.
+    /// The client has sent nothing since the backend's last recovery. The backend may have restarted, and with DSR no
+    /// member sees the RSTs with which it ends such connections.
     Doubtful,
     /// The connection has been idle for longer than its service's idle timeout.
     Dormant,
@@ -19,12 +21,14 @@ pub enum FlowClass {
 }
 
 impl FlowClass {
-    /// Classifies a record. `recovered_at` is the timestamp of its backend's last recovery, if the caller knows of one.
-    pub fn of(record: &Record, recovered_at: Option<u64>) -> Self {
+    /// Classifies a record. `since_recovery` is the time since its backend's last recovery, if the caller knows of one.
+    pub fn of(record: &Record, since_recovery: Option<Duration>) -> Self {
         match record.state {
             _ if record.is_dormant() => Self::Dormant,
             FlowState::Closing | FlowState::Reset => Self::Ended,
-            _ if recovered_at.is_some_and(|at| record.created_at < at) => Self::Doubtful,
+            _ if since_recovery.is_some_and(|since| Duration::from_millis(record.idle_ms.into()) > since) => {
+                Self::Doubtful
+            }
             FlowState::HalfOpen => Self::Opening,
             FlowState::Established => Self::Active,
         }
@@ -45,16 +49,16 @@ pub enum Counted {
 }
 
 impl Counted {
-    /// Returns true if the count includes the record. `recovered_at` is as for [`FlowClass::of`].
-    pub fn includes(self, record: &Record, recovered_at: Option<u64>) -> bool {
+    /// Returns true if the count includes the record. `since_recovery` is as for [`FlowClass::of`].
+    pub fn includes(self, record: &Record, since_recovery: Option<Duration>) -> bool {
         use FlowClass::{Active, Doubtful, Opening};
-        let class = FlowClass::of(record, recovered_at);
+        let class = FlowClass::of(record, since_recovery);
         let is_evicted = record.flags.has(FlowFlags::EVICTED);
         match self {
             Self::Open => matches!(class, Opening | Active | Doubtful),
             Self::Established => matches!(class, Active | Doubtful),
             Self::Load => matches!(class, Opening | Active) && !is_evicted,
-            Self::Movable => matches!(class, Active | Doubtful) && !is_evicted,
+            Self::Movable => class == Active && !is_evicted,
         }
     }
 }
@@ -69,15 +73,15 @@ mod tests {
     fn each_record_has_one_class_and_each_count_its_classes() {
         use FlowClass::{Active, Dormant, Doubtful, Ended, Opening};
         use FlowState::{Closing, Established, HalfOpen, Reset};
-        // The records are created at 100. The letters are the counts Open, Established, Load and Movable.
-        for (state, flags, recovered_at, class, counts) in [
+        // The records have been idle for 100 ms. The letters are the counts Open, Established, Load and Movable.
+        for (state, flags, since_recovery_ms, class, counts) in [
             (HalfOpen, 0, None, Opening, "o.l."),
             (Established, 0, None, Active, "oelm"),
             (Established, 0, Some(100), Active, "oelm"),
-            (Established, 0, Some(101), Doubtful, "oe.m"),
+            (Established, 0, Some(99), Doubtful, "oe.."),
             (Established, FlowFlags::EVICTED, None, Active, "oe.."),
-            (Established, FlowFlags::DORMANT, Some(101), Dormant, "...."),
-            (Closing, 0, Some(101), Ended, "...."),
+            (Established, FlowFlags::DORMANT, Some(99), Dormant, "...."),
+            (Closing, 0, Some(99), Ended, "...."),
             (Reset, 0, None, Ended, "...."),
         ] {
             let record = Record {
@@ -87,11 +91,12 @@ mod tests {
                 update: 1,
                 state,
                 flags: FlowFlags(flags),
-                idle_ms: 0,
+                idle_ms: 100,
             };
-            assert_eq!(FlowClass::of(&record, recovered_at), class, "{record:?}");
+            let since_recovery = since_recovery_ms.map(Duration::from_millis);
+            assert_eq!(FlowClass::of(&record, since_recovery), class, "{record:?}");
             let all = [Counted::Open, Counted::Established, Counted::Load, Counted::Movable];
-            let included = all.map(|count| count.includes(&record, recovered_at));
+            let included = all.map(|count| count.includes(&record, since_recovery));
             let expected: Vec<bool> = counts.chars().map(|letter| letter != '.').collect();
             assert_eq!(included[..], expected, "{record:?}");
         }

@@ -93,7 +93,7 @@ impl PickLists {
             if let Some(service) = context.planner.service_of(&record.key)
                 && let Some(picks) = self.services.get_mut(&service.key())
                 && owner(&*table, record) == Some(context.settings.local)
-                && Counted::Load.includes(record, context.planner.recovered_at(record))
+                && Counted::Load.includes(record, context.planner.since_recovery(context.now, record))
             {
                 *picks.next_counts.entry(record.backend).or_default() += 1;
             }

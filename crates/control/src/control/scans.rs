@@ -21,6 +21,7 @@ use phalanx_replication::{Flows as _, Replicator, TransferPlan};
 use super::anti_entropy::Repair;
 use super::catch_up::CatchUp;
 use super::dormant_flows::DormantFlows;
+use super::doubtful_flows::DoubtfulFlows;
 use super::load_scan::LoadScan;
 use super::nat_retention::NatRetention;
 use super::removed_backends::RemovedBackends;
@@ -130,6 +131,7 @@ pub(super) struct Scans {
     pub(super) terminated: Scheduled<TerminatedBackends>,
     pub(super) nat: Scheduled<NatRetention>,
     pub(super) load: Scheduled<LoadScan>,
+    pub(super) doubtful: Scheduled<DoubtfulFlows>,
     /// It gets its turns from [`Control::make_room`], as soon as the flow table is nearly full.
     pub(super) dormant: Scheduled<DormantFlows>,
 }
@@ -138,7 +140,7 @@ pub(super) struct Scans {
 type Select = fn(&mut Scans) -> &mut Scheduled<dyn Scan>;
 
 /// The scans that get a turn with the timers.
-const PERIODIC: [Select; 7] = [
+const PERIODIC: [Select; 8] = [
     |scans| &mut scans.catch_up,
     |scans| &mut scans.repair,
     |scans| &mut scans.removed,
@@ -146,14 +148,15 @@ const PERIODIC: [Select; 7] = [
     |scans| &mut scans.terminated,
     |scans| &mut scans.nat,
     |scans| &mut scans.load,
+    |scans| &mut scans.doubtful,
 ];
 
 impl Scans {
     /// Whether any scan [is urgent](Scan::is_urgent).
     pub(super) fn is_urgent(&self, now: Instant) -> bool {
-        let Self { catch_up, repair, removed, probes, terminated, nat, load, dormant } = self;
+        let Self { catch_up, repair, removed, probes, terminated, nat, load, doubtful, dormant } = self;
         let all: [&Scheduled<dyn Scan>; _] =
-            [catch_up, repair, removed, probes, terminated, nat, load, dormant];
+            [catch_up, repair, removed, probes, terminated, nat, load, doubtful, dormant];
         all.iter().any(|scan| scan.is_urgent(now))
     }
 }

@@ -3,33 +3,37 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use phalanx_flow::key::TCP;
 use phalanx_flow::{BackendId, BackendIndex, FlowKey, RankedBackend, Record};
 use phalanx_forwarder::{ServiceKey, Slots};
 
 use super::backend_indexes::Backends;
 use super::services::{ServicePlan, Services};
 use super::{FailedBackends, Planner, Service};
-use crate::PinCounts;
 use crate::pins::SlotSpace;
+use crate::{PinCounts, Recoveries};
 
 /// What one service has beside its hash.
 #[derive(Clone, Default)]
 pub(super) struct Balance {
     /// The backend of each pinned hash slot, whether or not that backend can have pins now.
     pins: Arc<BTreeMap<u16, BackendId>>,
-    /// The timestamp at which each backend last recovered from a failed check.
-    recovered_at: BTreeMap<BackendId, u64>,
+    /// When each backend last recovered from a failed check.
+    recovered_at: BTreeMap<BackendId, Instant>,
     /// The service has picks until this time, for a rebalance.
     picks_until: Option<Instant>,
 }
 
 impl ServicePlan {
     /// Notes the backends that are about to stop being unhealthy.
-    pub(super) fn note_recoveries(&mut self, failed: &FailedBackends, timestamp: u64) {
+    pub(super) fn note_recoveries(&mut self, failed: &FailedBackends, now: Instant) {
+        if self.config.protocol != TCP {
+            return;
+        }
         let recovered = self.failed.unhealthy.iter().filter(|id| !failed.unhealthy.contains(id));
-        self.balance.recovered_at.extend(recovered.map(|id| (*id, timestamp)));
+        self.balance.recovered_at.extend(recovered.map(|id| (*id, now)));
         self.balance.recovered_at.retain(|id, _| self.config.backends.contains(id));
     }
 
@@ -137,10 +141,19 @@ impl Planner {
         ended.count() > 0
     }
 
-    /// The timestamp of the last recovery of the record's backend, for [`phalanx_forwarder::FlowClass`].
-    pub(crate) fn recovered_at(&self, record: &Record) -> Option<u64> {
+    /// The time since the last recovery of the record's backend, for [`phalanx_forwarder::FlowClass`].
+    pub(crate) fn since_recovery(&self, now: Instant, record: &Record) -> Option<Duration> {
         let (_, plan) = self.services.of(&record.key)?;
-        plan.balance.recovered_at.get(&record.backend).copied()
+        plan.balance.recovered_at.get(&record.backend).map(|at| now.saturating_duration_since(*at))
+    }
+
+    /// When each backend of a TCP service last recovered from a failed check. UDP flows have left a failed backend.
+    pub(crate) fn recoveries(&self) -> Recoveries {
+        let of_service = |plan: &ServicePlan| {
+            let key = plan.config.key();
+            plan.balance.recovered_at.clone().into_iter().map(move |(backend, at)| ((key, backend), at))
+        };
+        self.services.iter().flat_map(of_service).collect()
     }
 
     /// The positions of the services with `affinity_timeout`, by their VIP and the length of the client's prefix.

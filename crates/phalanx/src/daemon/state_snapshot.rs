@@ -69,6 +69,8 @@ pub(crate) struct Status {
     pub slow_start: HashMap<(ServiceKey, BackendId), u32>,
     /// The number of hash slots that are pinned to each backend.
     pub pins: Arc<phalanx_control::PinCounts>,
+    /// When each backend last recovered from a failed check.
+    pub recoveries: Arc<phalanx_control::Recoveries>,
     /// The number of flows that wait for their eviction by a rebalance, by service.
     pub evictions: BTreeMap<ServiceKey, u64>,
     /// The current row table, which gives the owner and backups of each hash bucket of flows.
@@ -109,6 +111,7 @@ impl Status {
             unresolved: Vec::new(),
             slow_start: HashMap::new(),
             pins: Arc::clone(core.pin_counts()),
+            recoveries: Arc::clone(core.recoveries()),
             evictions: core.evictions_left(),
             table: core.planner().rows.current(),
             has_sole_survivor: core.planner().rows.has_sole_survivor(),

@@ -35,6 +35,14 @@ impl Replicator {
         current.is_some_and(|current| self.remove(flows, &current, self.now, true))
     }
 
+    /// Asks the backups of an own flow for its last packet. Their replies refresh the record.
+    pub fn query_backups(&mut self, record: &Record) {
+        let Record { key, created_at, .. } = *record;
+        for backup in self.holders(&key, created_at).into_iter().skip(1).flatten() {
+            self.push(backup, Item::IdleQuery { key, created_at });
+        }
+    }
+
     /// Adds the tombstone of an own flow that has ended. The end is announced only if some member may lack the flow's
     /// last update, or keeps the flow in its cache.
     fn finish(&mut self, key: FlowKey, created_at: u64, seen: Instant, is_protected: bool) {
@@ -105,7 +113,17 @@ impl Replicator {
         created_at: u64,
         theirs: Option<u32>,
     ) {
-        let Some(waiting) = self.idle.get(key).cloned() else { return };
+        let Some(waiting) = self.idle.get(key).cloned() else {
+            // This may be the reply to `query_backups`. An idle time that differs only by its time in transit is no news.
+            if let Some(theirs) = theirs
+                && flows.get(key).is_some_and(|ours| {
+                    ours.created_at == created_at && theirs.saturating_add(IDLE_SLACK_MS) < ours.idle_ms
+                })
+            {
+                flows.touch(key, theirs);
+            }
+            return;
+        };
         if waiting.asked != Some(from) || waiting.record.created_at != created_at {
             return;
         }

@@ -400,7 +400,7 @@ pub(super) fn start(
     }
     planner.set_usable_by_site(&usable_elsewhere(settings, node), clock);
     for (service, failed) in failed_lists(settings, node).iter().enumerate() {
-        planner.set_failed(service, failed, 0);
+        planner.set_failed(service, failed, clock);
     }
     planner.expire(clock + REMAPPED);
     let resumed = match (&node.forwarder, &node.checkpoint) {

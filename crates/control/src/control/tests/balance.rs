@@ -60,6 +60,26 @@ impl Cluster {
         self.members.values().filter_map(of).collect()
     }
 
+    fn owned(&self, id: u32) -> OwnedFlows {
+        let control = &self.members[&id].0;
+        let table = control.planner().rows.current();
+        OwnedFlows::scan(
+            self.forwarder(id),
+            &table,
+            MemberId(id),
+            service().key(),
+            control.recoveries(),
+            self.now,
+        )
+    }
+
+    /// The connections of a backend that a rebalance counts.
+    fn movable(&self, number: u8) -> u64 {
+        let of =
+            |id: &u32| self.owned(*id).loads().get(&BackendKey::of(&server(number))).map(|load| load.active);
+        self.members.keys().filter_map(of).sum()
+    }
+
     fn lose(&mut self, lost: u32) {
         self.members.remove(&lost);
         self.cut.extend((1..=3).map(|id| (id, lost)));
@@ -91,6 +111,30 @@ fn restarted_backend_is_refilled_although_its_records_remain() {
     cluster.pass(TICK);
     let [first, second, ..] = cluster.connect(60..84);
     assert!(first <= 4 && second >= 20, "{first} and {second}");
+}
+
+#[test]
+fn connections_of_a_recovered_backend_count_once_their_clients_send_through_any_member() {
+    for entry in 1..=3 {
+        let mut cluster = Cluster::of_three(&[least(2)]);
+        let [_, before, ..] = cluster.connect(0..60);
+        let send_all = |cluster: &mut Cluster| {
+            assert!((0..60).all(|n| cluster.send(entry, n, "A")));
+            cluster.step(TURN);
+        };
+        // This fills the cache of the member where the packets enter.
+        (0..3).for_each(|_| send_all(&mut cluster));
+        cluster.use_only(&[1], &[2]);
+        cluster.use_only(&[1, 2], &[]);
+        assert_eq!(cluster.movable(2), 0, "the backend may have restarted");
+        cluster.pass(4 * TICK);
+        assert_eq!(cluster.movable(2), 0, "a query alone proves nothing");
+        send_all(&mut cluster);
+        cluster.pass(4 * TICK);
+        assert_eq!(cluster.movable(2), before as u64, "entry {entry}");
+        let [first, second, ..] = cluster.connect(60..84);
+        assert!(first.abs_diff(second) <= 6, "{first} and {second}");
+    }
 }
 
 #[test]
@@ -224,17 +268,13 @@ fn rebalance_of_a_hashed_service_resets_its_surplus_at_the_rate_and_refills_even
     cluster.use_only(&[1, 2], &[]);
     cluster.connect(0..200);
     cluster.use_only(&[1, 2, 3, 4], &[]);
-    let scan = |cluster: &Cluster, id| {
-        let table = cluster.members[&id].0.planner().rows.current();
-        OwnedFlows::scan(cluster.forwarder(id), &table, MemberId(id), service().key())
-    };
     let weights = [1, 2, 3, 4].map(|number| (BackendKey::of(&server(number)), 1));
     let plan = |cluster: &Cluster| {
-        Plan::new(Victims::Surplus, &weights, &[1, 2, 3].map(|id| scan(cluster, id).loads()))
+        Plan::new(Victims::Surplus, &weights, &[1, 2, 3].map(|id| cluster.owned(id).loads()))
     };
     let now = cluster.now;
     for (id, quotas) in (1..).zip(plan(&cluster).quotas) {
-        let flows = scan(&cluster, id).select(Victims::Surplus, quotas);
+        let flows = cluster.owned(id).select(Victims::Surplus, quotas);
         cluster.control(id).evict(now, service().key(), flows, Duration::from_secs(4), true);
     }
     let evicted = |cluster: &mut Cluster, tenths| {

@@ -3,7 +3,7 @@
 //! No member keeps more than its own queue, so any member can report the progress or stop it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use phalanx_admin::{ChangeLevel, Done, RebalanceOrder, Refusal};
 use phalanx_config::Protocol;
@@ -169,8 +169,15 @@ impl Rebalancer {
 
     async fn owned_flows(self: Arc<Self>, service: ServiceKey) -> OwnedFlows {
         run_blocking(move || {
-            let table = Arc::clone(&self.member.shared.status.load().table);
-            OwnedFlows::scan(&*self.member.forwarder, &table, self.member.local, service)
+            let status = self.member.shared.status.load_full();
+            OwnedFlows::scan(
+                &*self.member.forwarder,
+                &status.table,
+                self.member.local,
+                service,
+                &status.recoveries,
+                Instant::now(),
+            )
         })
         .await
     }

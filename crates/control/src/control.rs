@@ -46,6 +46,7 @@ mod scans;
 mod slot_tables;
 mod source_usage;
 mod stale_records;
+mod stalled_handshakes;
 mod terminated_backends;
 mod timers;
 mod young_flows;
@@ -140,6 +141,8 @@ pub enum Event {
     /// The handover has ended, and this many records were dropped because their rows now belong to other
     /// members.
     HandoverEnded(usize),
+    /// A handshake with this backend is overdue, and no later one has completed. The caller should check the backend.
+    HandshakesStalled(ServiceKey, BackendId),
     /// This member's records are handed over, so the membership layer may announce its departure.
     ReadyToLeave,
 }

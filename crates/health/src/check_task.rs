@@ -50,6 +50,7 @@ pub(crate) struct Subscriber {
 pub(crate) struct Subscribers {
     list: Mutex<Vec<Subscriber>>,
     joined: Notify,
+    requested: Notify,
 }
 
 impl Subscribers {
@@ -62,6 +63,12 @@ impl Subscribers {
         }
         new.shrink_to_fit();
         *list = new;
+    }
+
+    /// Has the next check start now. That does nothing while a check runs or is being repeated, or if the last request was
+    /// less than an interval ago.
+    pub(crate) fn request_check(&self) {
+        self.requested.notify_waiters();
     }
 }
 
@@ -88,14 +95,26 @@ impl<N: Network> Task<N> {
         let mut next = first(first_within);
         let mut next_hop_waits = NEXT_HOP_WAITS_MS.iter().map(|ms| Duration::from_millis(*ms));
         let mut silence = Silence::default();
+        let mut last_request: Option<Instant> = None;
         loop {
-            if tokio::time::timeout_at(next, self.subscribers.joined.notified()).await.is_ok() {
-                if next > Instant::now() + FIRST_CHECK_WITHIN {
-                    next = first(FIRST_CHECK_WITHIN);
+            tokio::select! {
+                biased;
+                () = self.subscribers.joined.notified() => {
+                    if next > Instant::now() + FIRST_CHECK_WITHIN {
+                        next = first(FIRST_CHECK_WITHIN);
+                    }
+                    // The new subscriber has no diagnosis yet.
+                    diagnosis = None;
+                    continue;
                 }
-                // The new subscriber has no diagnosis yet.
-                diagnosis = None;
-                continue;
+                () = tokio::time::sleep_until(next) => {}
+                () = self.subscribers.requested.notified() => {
+                    // Requests must not shorten the time that `fall` failures take.
+                    if self.is_in_doubt() || last_request.is_some_and(|at| at.elapsed() < self.key.interval) {
+                        continue;
+                    }
+                    last_request = Some(Instant::now());
+                }
             }
             let began = Instant::now();
             let is_cut_off = || self.local_errors.is_cut_off_from(self.key.backend.ip());
@@ -156,6 +175,10 @@ impl<N: Network> Task<N> {
                 diagnosis = Some((Instant::now(), tasks));
             }
         }
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        lock(&self.subscribers.list).iter().any(|one| lock(&one.status).tracker.is_in_doubt())
     }
 
     /// Completes after `wait` if the running check's last packet could not be sent, and otherwise never.

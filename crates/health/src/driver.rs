@@ -150,6 +150,15 @@ impl HealthDriver {
         self.tracked.get(&(service, backend)).map(|tracked| lock(&tracked.status).clone())
     }
 
+    /// Checks a backend ahead of its schedule, at most once in each interval.
+    pub fn check_now(&self, service: ServiceKey, backend: BackendId) {
+        if let Some(running) =
+            self.tracked.get(&(service, backend)).and_then(|tracked| self.running.get(&tracked.key))
+        {
+            running.subscribers.request_check();
+        }
+    }
+
     /// Replaces the health of the members' servers that this member does not check. Returns the changes.
     pub fn set_reports(&mut self, reports: Vec<Report>) -> Vec<HealthChange> {
         let changes = self.reported.replace(reports, &self.servers);

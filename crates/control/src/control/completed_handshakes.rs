@@ -38,7 +38,7 @@ impl CompletedHandshakes {
 
 /// Whether the event reports the first segment after a SYN, other than a RST. An urgent change only stores another
 /// member's record, and a recovered flow has had no SYN here.
-fn completes_handshake(event: &FlowEvent) -> bool {
+pub(super) fn completes_handshake(event: &FlowEvent) -> bool {
     let Record { key, update, state, flags, backend, .. } = event.record;
     // With source NAT, the backend's answer is the first update.
     let first = 1 + u32::from(backend.uses(Method::Snat));

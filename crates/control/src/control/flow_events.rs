@@ -29,6 +29,7 @@ impl Control {
         }
         self.last_activity = Some(now);
         self.completed.count(&self.planner, &events);
+        self.scans.load.picks.handle_events(&self.planner, &*self.forwarder, &events);
         let records = events.iter().map(|event| &event.record);
         self.scans.load.pinned.pin_slots_of(now, &self.planner, &*self.forwarder, records);
         for mut event in events {

@@ -50,8 +50,9 @@ impl LoadScan {
 impl Scan for LoadScan {
     fn schedule(&mut self, context: &mut Context<'_>) -> Step {
         let now = context.now;
-        let is_busy =
-            self.is_scanning || context.activity.last_flow_change.is_some_and(|at| now < at + IDLE_TURN);
+        let is_busy = self.is_scanning
+            || self.picks.awaits_handshakes(now)
+            || context.activity.last_flow_change.is_some_and(|at| now < at + IDLE_TURN);
         self.has_turn = self.turns.is_due(now, if is_busy { BUSY_TURN } else { IDLE_TURN });
         if !self.has_turn {
             return Step::Wait;
@@ -93,6 +94,7 @@ impl Scan for LoadScan {
         if !self.has_turn {
             return;
         }
+        self.picks.watch_handshakes(context);
         self.picks.write(context);
         if !context.planner.needs_load_scan() {
             self.pinned.expire_if_due(context.now, context.planner);

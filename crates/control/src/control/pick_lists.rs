@@ -1,24 +1,32 @@
 //! Counts this member's connections by backend, and keeps the forwarder's lists of picks filled
 //! (docs/contributing/design/balance.md).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::member::Liveness;
 use phalanx_flow::source_nat::is_answered;
-use phalanx_flow::{BackendId, FlowFlags, FlowState, MemberId, Method, Record, Upserted};
-use phalanx_forwarder::{Counted, MAX_PICKS, ServiceKey};
+use phalanx_flow::{
+    BackendId, FlowEvent, FlowFlags, FlowState, MemberId, Method, RankedBackend, Record, Upserted,
+};
+use phalanx_forwarder::{Counted, Forwarder, MAX_PICKS, ServiceKey};
 use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Ranking};
 
-use super::Control;
-use super::scans::Context;
-use crate::least_connections::{first_backend, next_picks};
+use super::completed_handshakes::completes_handshake;
+use super::scans::{Action, Context};
+use super::stalled_handshakes::{DECIDED_WITHIN, Handshakes};
+use super::{Control, Event};
+use crate::least_connections::{Credit, first_backend, next_picks, sum_of_weights};
+use crate::planner::Planner;
 
 type Counts = BTreeMap<BackendId, u64>;
 
 /// The time after a suspicion in which a client retransmits a SYN that it first sent during the suspicion.
 const SYN_RETRANSMITTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The pause that each half-open record adds before they are read again, so that this takes 3 % of a CPU at most.
+const PAUSE_PER_HALF_OPEN: Duration = Duration::from_micros(12);
 
 /// The state of all services that have picks.
 #[derive(Debug, Default)]
@@ -26,6 +34,12 @@ pub(super) struct PickLists {
     services: HashMap<ServiceKey, ServicePicks>,
     /// When this member last replaced a view that had a suspect.
     last_suspicion: Option<Instant>,
+    /// The usable backends that have failed their latest check.
+    failing: HashSet<(ServiceKey, BackendId)>,
+    /// When a pick was last found to be taken.
+    last_taken: Option<Instant>,
+    /// The half-open records are not read before this time.
+    next_reading: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -38,6 +52,29 @@ struct ServicePicks {
     list: Option<Vec<BackendId>>,
     /// The counts from which `list` was computed.
     listed_for: Counts,
+    /// The backends that `list` limits to their share.
+    limited: Vec<BackendId>,
+    credits: BTreeMap<BackendId, Credit>,
+    handshakes: Handshakes,
+}
+
+impl ServicePicks {
+    fn handle_taken(&mut self, taken: &[BackendId], usable: &[RankedBackend]) {
+        let mut own = BTreeMap::<BackendId, usize>::new();
+        for backend in taken {
+            *own.entry(*backend).or_default() += 1;
+            *self.counts.entry(*backend).or_default() += 1;
+            *self.next_counts.entry(*backend).or_default() += 1;
+        }
+        let all_weights = sum_of_weights(usable);
+        let credit = |RankedBackend { id, weight }: &RankedBackend| {
+            let before = self.credits.get(id).copied().unwrap_or_default();
+            (*id, before.after(own.get(id).copied().unwrap_or(0), taken.len(), *weight, all_weights))
+        };
+        self.credits = usable.iter().map(credit).collect();
+        // A backend that returns has passed its checks since.
+        self.handshakes.retain(|id| self.credits.contains_key(id));
+    }
 }
 
 fn has_suspect(view: &View) -> bool {
@@ -58,6 +95,52 @@ impl PickLists {
         has_suspect(view) || self.last_suspicion.is_some_and(|at| now < at + SYN_RETRANSMITTED_WITHIN)
     }
 
+    /// Whether a handshake that has taken a pick may be about to become overdue. No event reports that.
+    pub(super) fn awaits_handshakes(&self, now: Instant) -> bool {
+        self.last_taken.is_some_and(|at| now < at + DECIDED_WITHIN)
+    }
+
+    /// Notes the handshakes that these events complete.
+    pub(super) fn handle_events(
+        &mut self,
+        planner: &Planner,
+        forwarder: &dyn Forwarder,
+        events: &[FlowEvent],
+    ) {
+        if self.services.is_empty() {
+            return;
+        }
+        let timestamp = forwarder.timestamp();
+        for FlowEvent { record, .. } in events.iter().filter(|event| completes_handshake(event)) {
+            if let Some(picks) =
+                planner.service_of(&record.key).and_then(|service| self.services.get_mut(&service.key()))
+            {
+                picks.handshakes.handle_completion(record, timestamp);
+            }
+        }
+    }
+
+    /// Looks for overdue handshakes. A scan of the whole flow table would find them too late.
+    pub(super) fn watch_handshakes(&mut self, context: &mut Context<'_>) {
+        let now = context.now;
+        if !self.awaits_handshakes(now) || self.next_reading.is_some_and(|next| now < next) {
+            return;
+        }
+        let records = context.forwarder.half_open();
+        self.next_reading = Some(now + PAUSE_PER_HALF_OPEN * records.len() as u32);
+        let table = context.planner.rows.current();
+        for record in records {
+            if let Some(service) = context.planner.service_of(&record.key)
+                && let Some(picks) = self.services.get_mut(&service.key())
+                && picks
+                    .handshakes
+                    .handle_record(&record, owner(&*table, &record) == Some(context.settings.local))
+            {
+                context.actions.push(Action::Report(Event::HandshakesStalled(service.key(), record.backend)));
+            }
+        }
+    }
+
     pub(super) fn begin_scan(&mut self) {
         self.services.values_mut().for_each(|service| service.next_counts.clear());
     }
@@ -69,16 +152,19 @@ impl PickLists {
     /// Adds the picks that SYNs have taken since the last call to the counts.
     pub(super) fn count_taken(&mut self, context: &Context<'_>) {
         let mut before = std::mem::take(&mut self.services);
-        for (index, key, _) in context.planner.services_with_picks() {
+        for (index, key, usable) in context.planner.services_with_picks() {
             let mut service = before.remove(&key).unwrap_or_default();
             let left = context.forwarder.picks_left(index);
-            service.list = service.list.take().zip(left).map(|(mut list, left)| {
-                for backend in list.drain(..list.len().saturating_sub(left)) {
-                    *service.counts.entry(backend).or_default() += 1;
-                    *service.next_counts.entry(backend).or_default() += 1;
-                }
-                list
-            });
+            if left.is_none() {
+                service.list = None;
+            }
+            if let Some((list, left)) = service.list.as_mut().zip(left)
+                && left < list.len()
+            {
+                let taken: Vec<BackendId> = list.drain(..list.len() - left).collect();
+                service.handle_taken(&taken, usable);
+                self.last_taken = Some(context.now);
+            }
             self.services.insert(key, service);
         }
     }
@@ -90,9 +176,14 @@ impl PickLists {
         }
         let table = context.planner.rows.current();
         for record in records {
-            if let Some(service) = context.planner.service_of(&record.key)
-                && let Some(picks) = self.services.get_mut(&service.key())
-                && owner(&*table, record) == Some(context.settings.local)
+            let service = context.planner.service_of(&record.key);
+            let Some(picks) = service.and_then(|service| self.services.get_mut(&service.key())) else {
+                continue;
+            };
+            // The client's ACK may have passed only the other holder.
+            picks.handshakes.handle_record(record, false);
+            if owner(&*table, record) == Some(context.settings.local)
+                && !picks.handshakes.is_overdue(record)
                 && Counted::Load.includes(record, context.planner.since_recovery(context.now, record))
             {
                 *picks.next_counts.entry(record.backend).or_default() += 1;
@@ -115,7 +206,12 @@ impl PickLists {
         for (index, key, usable) in context.planner.services_with_picks() {
             let Some(service) = self.services.get_mut(&key) else { continue };
             let length = if is_safe { MAX_PICKS } else { 0 };
+            let is_limited =
+                |id: &BackendId| service.handshakes.is_stalled(id) || self.failing.contains(&(key, *id));
+            let limited: Vec<BackendId> =
+                usable.iter().map(|backend| backend.id).filter(is_limited).collect();
             if service.list.as_ref().is_some_and(|list| list.len() == length)
+                && service.limited == limited
                 && service.listed_for == service.counts
             {
                 continue;
@@ -126,15 +222,27 @@ impl PickLists {
             let of_service =
                 usize::from(key.port) + usize::from(phalanx_flow::key::octets(key.address).0[15]);
             let first = of_service + first_backend(rank, owners.len().max(1), usable.len());
-            let list = next_picks(&usable, |id| service.counts.get(id).copied().unwrap_or(0), first, length);
+            let limit =
+                |id: &BackendId| is_limited(id).then(|| service.credits.get(id).copied().unwrap_or_default());
+            let list =
+                next_picks(&usable, |id| service.counts.get(id).copied().unwrap_or(0), limit, first, length);
             context.forwarder.set_picks(index, &list);
             service.list = Some(list);
+            service.limited = limited;
             service.listed_for.clone_from(&service.counts);
         }
     }
 }
 
 impl Control {
+    /// Sets the usable backends that have failed their latest check. Least connections gives them no more than their share.
+    pub fn set_failing(&mut self, failing: HashSet<(ServiceKey, BackendId)>) {
+        if self.scans.load.picks.failing != failing {
+            self.scans.load.picks.failing = failing;
+            self.scans.load.hurry();
+        }
+    }
+
     /// Establishes the half-open records that this member shares with a lost holder. That holder may have seen
     /// the handshake complete, and the client may now be silent for longer than a half-open record lasts.
     pub(super) fn establish_carried_records(

@@ -216,6 +216,17 @@ async fn service_that_joins_a_check_does_not_wait_for_its_interval() {
 }
 
 #[tokio::test]
+async fn request_starts_one_check_in_an_interval() {
+    let mut running = Running::with_interval(mock(Vip::Accepts), HealthKind::Tcp, Duration::from_secs(600));
+    running.change().await;
+    for _ in 0..3 {
+        running.subscribers.request_check();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert_eq!(*lock(&running.network.connections), 2);
+    }
+}
+
+#[tokio::test]
 async fn results_that_differ_from_the_state_are_repeated_at_the_retry_interval() {
     let interval = Duration::from_secs(600);
     for (retry_interval, checks) in [(Duration::from_millis(100), 3), (interval, 1)] {

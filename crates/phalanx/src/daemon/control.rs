@@ -295,6 +295,7 @@ impl ControlDriver {
             self.state.inputs.health.advance();
         }
         self.backends.handle_timeout(now);
+        self.core.set_failing(self.backends.failing(&self.state.effective().services));
         self.query_peers(now);
         self.update_reachability(now);
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);
@@ -378,6 +379,9 @@ impl ControlDriver {
                 ControlEvent::Preallocated => self.membership.command(Command::Preallocated),
                 ControlEvent::ReadyFor(view) | ControlEvent::StuckFor(view, _) => {
                     self.membership.command(Command::Done(view))
+                }
+                ControlEvent::HandshakesStalled(service, backend) => {
+                    self.backends.check_now(service, backend)
                 }
                 ControlEvent::ReadyToLeave => self.membership.command(Command::Leave),
                 _ => {}

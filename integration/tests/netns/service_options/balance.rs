@@ -26,6 +26,11 @@ mod affinity_timeout {
     test_variants!(clients_keep_their_backend);
 }
 
+mod dead_backend {
+    use super::dead_backend_costs_about_its_share;
+    test_variants!(dead_backend_costs_about_its_share: raw_sockets(Rawsock, false, Files), xdp(Xdp, true, Applied));
+}
+
 fn counts(backends: &[u8]) -> [usize; 4] {
     [0, 1, 2, 3].map(|backend| backends.iter().filter(|reached| **reached == backend).count())
 }
@@ -83,6 +88,36 @@ fn load_is_even_and_survives_a_crash(variant: Variant) {
 
     kill_third_member(&mut site);
     assert_eq!(answers(&pool), before.into_iter().map(Some).collect::<Vec<_>>());
+}
+
+fn dead_backend_costs_about_its_share(variant: Variant) {
+    let mut site = Site::builder(3).backends(4).forwarder(variant.forwarder).ipv6(variant.ipv6).build();
+    (0..3).for_each(|backend| site.serve(backend, PORT));
+    // With this profile, members rarely suspect each other on a busy machine, which would leave the choice to the hash.
+    site.file.profile = "wan";
+    site.start("");
+    let clients = site.add_clients(15, 10);
+    variant.deploy(&site, &site.service_on(0..3, "pool", PORT, LEAST));
+    until_picking(&site);
+    let mut pool = site.connect_from(&clients, PORT);
+    variant.deploy(&site, &site.service_on(0..4, "pool", PORT, LEAST));
+    until_picking(&site);
+    let mut arrive = |count: usize| -> Vec<Option<u8>> {
+        let connect = |client: &std::net::IpAddr| {
+            std::thread::sleep(SILENCE / 10);
+            let stream = site.try_connect_from(*client, PORT, SILENCE * 10).ok()?;
+            let backend = backends_of(std::slice::from_ref(&stream))[0];
+            pool.push(stream);
+            Some(backend)
+        };
+        clients[..count].iter().map(connect).collect()
+    };
+    // Nothing listens on the fourth backend. Without a limit, it would get all of these.
+    let refused = arrive(60).iter().filter(|backend| backend.is_none()).count();
+    assert!((5..=27).contains(&refused), "{refused} of 60 are refused");
+    site.serve(3, PORT);
+    let refilled = arrive(60).iter().filter(|backend| **backend == Some(3)).count();
+    assert!(refilled >= 30, "the backend gets {refilled} of 60 once it works");
 }
 
 fn clients_keep_their_backend(variant: Variant) {

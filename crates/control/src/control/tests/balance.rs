@@ -137,6 +137,58 @@ fn connections_of_a_recovered_backend_count_once_their_clients_send_through_any_
     }
 }
 
+/// Clients connect every 40 ms, and the fourth backend refuses them unless `is_alive`. Returns how many it has got.
+fn arrive(cluster: &mut Cluster, flows: std::ops::Range<u16>, is_alive: bool) -> usize {
+    let mut count = 0;
+    for n in flows {
+        assert!(cluster.send(1, n, "S"));
+        let is_fourth = cluster.recorded(n)[0] == Some(server(4));
+        count += usize::from(is_fourth);
+        assert!(is_fourth && !is_alive || cluster.send(1, n, "A"));
+        cluster.step(Duration::from_millis(1));
+        cluster.step(Duration::from_millis(39));
+    }
+    count
+}
+
+/// Returns a cluster in which three backends have 60 connections each, and the fourth has none.
+fn with_empty_backend() -> Cluster {
+    let mut cluster = Cluster::of_three(&[least(4)]);
+    cluster.use_only(&[1, 2, 3], &[]);
+    arrive(&mut cluster, 0..180, true);
+    cluster.use_only(&[1, 2, 3, 4], &[]);
+    cluster
+}
+
+#[test]
+fn backend_that_refuses_gets_its_share_and_is_refilled_once_it_works() {
+    assert_eq!(arrive(&mut with_empty_backend(), 200..240, true), 40, "negative control");
+    let mut cluster = with_empty_backend();
+    let refused = arrive(&mut cluster, 200..240, false);
+    assert!((6..=14).contains(&refused), "{refused}");
+    let is_reported = |(_, event): &(u32, Event)| matches!(event, Event::HandshakesStalled(_, backend) if *backend == server(4));
+    assert_eq!(cluster.emitted.iter().filter(|event| is_reported(event)).count(), 3, "each member checks it");
+
+    // If these refusals counted as load, the backend would end with a hundred connections too few.
+    let refused = arrive(&mut cluster, 240..640, false);
+    assert!((90..=105).contains(&refused), "{refused}");
+    arrive(&mut cluster, 640..900, true);
+    let counts = [1, 2, 3, 4].map(|number| cluster.movable(number) as usize);
+    assert!(gap(&counts) <= 6, "{counts:?}");
+}
+
+#[test]
+fn backend_whose_latest_check_has_failed_gets_only_its_share() {
+    let mut cluster = with_empty_backend();
+    (1..=3).for_each(|id| cluster.control(id).set_failing([(service().key(), server(4))].into()));
+    cluster.step(TURN);
+    let share = arrive(&mut cluster, 200..240, true);
+    assert!((7..=13).contains(&share), "{share}");
+    (1..=3).for_each(|id| cluster.control(id).set_failing([].into()));
+    cluster.step(TURN);
+    assert_eq!(arrive(&mut cluster, 240..260, true), 20);
+}
+
 #[test]
 fn new_plan_discards_the_picks() {
     let mut cluster = Cluster::of_three(&[least(3)]);

@@ -1,6 +1,6 @@
 //! Runs the health checks, and puts each selection of backends in force.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -103,6 +103,24 @@ impl Backends {
     /// The latest result of this member's own check of a backend.
     pub(super) fn own_result(&self, service: ServiceKey, backend: BackendId) -> Option<BackendCheck> {
         self.checks.own_result(service, backend)
+    }
+
+    /// See [`HealthDriver::check_now`].
+    pub(super) fn check_now(&self, service: ServiceKey, backend: BackendId) {
+        self.checks.check_now(service, backend);
+    }
+
+    /// The healthy backends that have failed their latest check, in the services with least connections.
+    pub(super) fn failing(&self, services: &EffectiveServices) -> HashSet<(ServiceKey, BackendId)> {
+        let services = services.iter().filter(|service| service.balance == Balance::LeastConnections);
+        let backends = services.flat_map(|service| {
+            service.backends.iter().map(|backend| (service.key(), service.backend_id(backend)))
+        });
+        let is_failing = |&(service, backend): &(ServiceKey, BackendId)| {
+            self.health.get(service, backend) == Some(Health::Healthy)
+                && !self.checks.confirms(service, backend, Health::Healthy)
+        };
+        backends.filter(is_failing).collect()
     }
 
     /// Replaces the health of the servers that other members check. Returns true if the tables must be rebuilt now.

@@ -356,6 +356,7 @@ impl EventLog {
             ControlEvent::Slots(_)
             | ControlEvent::Preallocated
             | ControlEvent::ReadyToLeave
+            | ControlEvent::HandshakesStalled(..)
             | ControlEvent::Planned(0) => {}
             ControlEvent::Planned(records) => {
                 tracing::info!(records, "copying flow records to their new owners and backups");

@@ -1,6 +1,7 @@
 //! The hash slots that are pinned to a backend (`affinity_timeout`). docs/contributing/design/balance.md has the model.
 //!
 //! Each member has all pins. One whose backend has failed stays in the table without effect, and yields to any other.
+//! Members may disagree on that, so each keeps the pin that has lost a slot, and reviews the slot when a backend's health changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,10 +24,18 @@ pub struct Pin {
     pub until: Instant,
 }
 
+impl Pin {
+    fn precedes(&self, other: &Self) -> bool {
+        (self.since, self.backend) < (other.since, other.backend)
+    }
+}
+
 /// The pins of all services.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
     pins: BTreeMap<SlotSpace, BTreeMap<u16, Pin>>,
+    /// For some slots, another backend's pin that has lost to the present one.
+    rivals: BTreeMap<(SlotSpace, u16), Pin>,
     /// The pins that the peers have yet to receive.
     unsent: BTreeSet<(SlotSpace, u16)>,
     /// The services in which a slot has gained, lost or changed its backend.
@@ -63,7 +72,9 @@ impl Pins {
             }
             Some(pin) if is_pinnable(&pin.backend) => return,
             _ => {
-                pins.insert(slot, Pin { until, ..wanted });
+                if let Some(replaced) = pins.insert(slot, Pin { until, ..wanted }) {
+                    self.rivals.insert((space, slot), replaced);
+                }
                 self.changed.insert(space);
             }
         }
@@ -94,20 +105,53 @@ impl Pins {
                 // The member that created our pin may have failed before it reached that peer. If the peer's backend has
                 // failed only here, an answer would be answered in turn.
                 Some(ours) if rank(ours) < rank(&theirs) => {
-                    if ours.since < since {
+                    if ours.precedes(&theirs) {
                         self.unsent.insert((space, slot));
                     }
+                    self.rivals.insert((space, slot), theirs);
                 }
                 _ => {
-                    pins.insert(slot, theirs);
+                    // A pin that has lost to an earlier one on a usable backend is void on all members that agree.
+                    match pins.insert(slot, theirs) {
+                        Some(replaced) if replaced.precedes(&theirs) => {
+                            self.rivals.insert((space, slot), replaced)
+                        }
+                        _ => self.rivals.remove(&(space, slot)),
+                    };
                     self.changed.insert(space);
                 }
             }
         }
     }
 
+    /// Settles the slots that have a rival, after the backends' health has changed.
+    ///
+    /// The rival of a pin whose backend has failed takes its place: it is the pin of the members that noticed first. If an
+    /// earlier rival's backend has recovered, the peers are sent the present pin. Any that has never replaced the earlier
+    /// one answers with it.
+    pub(crate) fn review(&mut self, is_pinnable: impl Fn(&ServiceKey, &BackendId) -> bool) {
+        self.rivals.retain(|&(space, slot), rival| {
+            let Some(pin) = self.pins.get_mut(&space).and_then(|pins| pins.get_mut(&slot)) else {
+                return false;
+            };
+            if !is_pinnable(&space.0, &rival.backend) {
+                return true;
+            }
+            if !is_pinnable(&space.0, &pin.backend) {
+                std::mem::swap(pin, rival);
+                self.changed.insert(space);
+                self.unsent.insert((space, slot));
+            } else if rival.precedes(pin) {
+                self.unsent.insert((space, slot));
+                return false;
+            }
+            true
+        });
+    }
+
     /// Removes the expired pins, and shortens those that outlast their service's `timeout`.
     pub(crate) fn expire(&mut self, now: Instant, timeout: impl Fn(&SlotSpace) -> Option<Duration>) {
+        self.rivals.retain(|_, rival| now < rival.until);
         self.pins.retain(|space, pins| {
             let count = pins.len();
             let latest = timeout(space).map(|timeout| now + timeout + slack(timeout));

@@ -99,6 +99,7 @@ impl Scan for LoadScan {
         if !context.planner.needs_load_scan() {
             self.pinned.expire_if_due(context.now, context.planner);
         }
+        self.pinned.review(context.planner);
         self.pinned.share(context.now, context.settings.local, context.view, context.replicator);
         context.actions.push(Action::ApplyPins);
         if context.planner.end_lent_picks(context.now) {

@@ -33,6 +33,8 @@ pub(super) struct PinnedSlots {
     counts: Arc<PinCounts>,
     /// The services, their backends or the members have changed since the planner last got the pins.
     pub(super) are_outdated: bool,
+    /// The same since the pins were last reviewed.
+    needs_review: bool,
 }
 
 impl Control {
@@ -105,6 +107,13 @@ impl PinnedSlots {
         self.pins.handle_list(now, list, is_pinnable);
     }
 
+    /// Settles the slots on which members may disagree, if the backends have changed.
+    pub(super) fn review(&mut self, planner: &Planner) {
+        if std::mem::take(&mut self.needs_review) || self.are_outdated {
+            self.pins.review(|service, backend| planner.is_pinnable(service, backend));
+        }
+    }
+
     /// Only a complete scan shows that no flow renews a pin.
     pub(super) fn expire_if_due(&mut self, now: Instant, planner: &Planner) {
         if self.expiry.is_due(now, EXPIRE_EVERY) {
@@ -135,6 +144,7 @@ impl PinnedSlots {
 
     /// Returns whether a slot table must be rebuilt.
     pub(super) fn pass_to(&mut self, planner: &mut Planner) -> bool {
+        self.needs_review |= self.are_outdated;
         let Self { pins, are_outdated, counts, .. } = self;
         let changed = pins.poll_changed();
         let is_all = std::mem::take(are_outdated) && !(pins.is_empty() && counts.is_empty());

@@ -34,11 +34,16 @@ impl Cluster {
     }
 
     fn use_only(&mut self, numbers: &[u8], unhealthy: &[u8]) {
+        self.use_on(&[1, 2, 3], numbers, unhealthy);
+    }
+
+    /// Gives only these members the backends' new health.
+    fn use_on(&mut self, members: &[u32], numbers: &[u8], unhealthy: &[u8]) {
         let usable =
             [numbers.iter().map(|number| RankedBackend { id: server(*number), weight: 1 }).collect()];
         let unhealthy = unhealthy.iter().copied().map(server).collect();
         let failed = [FailedBackends { unhealthy, ..FailedBackends::default() }];
-        for (control, _) in self.members.values_mut() {
+        for (_, (control, _)) in self.members.iter_mut().filter(|(id, _)| members.contains(id)) {
             control.set_usable(self.now, &usable);
             control.set_failed(self.now, &failed);
         }
@@ -279,6 +284,36 @@ fn lone_syn_pins_nothing_and_a_failure_ends_a_pin() {
     cluster.use_only(&[1], &[]);
     cluster.pass(4 * TICK);
     assert_eq!(cluster.next_backends(), [2].into(), "the older connection does not take the client back");
+}
+
+#[test]
+fn members_that_agree_on_a_backends_health_agree_on_its_pins_within_a_second() {
+    // The client connects through member 2 while `first` find its backend unhealthy. Then `later` do so too.
+    for (first, later, expected) in
+        [(&[2][..], &[][..], 1), (&[2, 3], &[], 1), (&[2], &[1, 3], 2), (&[1, 2, 3], &[], 2)]
+    {
+        let mut cluster = Cluster::of_three(&[sticky(2)]);
+        cluster.use_only(&[1], &[]);
+        cluster.connect(0..1);
+        cluster.use_only(&[1, 2], &[]);
+        cluster.use_on(first, &[2], &[1]);
+        // No other member has a record that would make it pin the slot.
+        let n = (1..FLOWS).find(|n| cluster.holders(*n) == [2, 3]).expect("a flow of member 2");
+        assert!(cluster.send(2, n, "S") && cluster.send(2, n, "A"));
+        cluster.pass(2 * TICK);
+        let pinned = |cluster: &Cluster, id| cluster.members[&id].0.pin_of(&key(0)).map(|pin| pin.backend);
+        for id in 1..=3 {
+            assert_eq!(
+                pinned(&cluster, id),
+                Some(server(if first.contains(&id) { 2 } else { 1 })),
+                "{first:?}"
+            );
+        }
+        cluster.use_on(later, &[2], &[1]);
+        cluster.use_only(&[1, 2], &[]);
+        (0..7).for_each(|_| cluster.step(Duration::from_millis(100)));
+        assert_eq!(cluster.next_backends(), [expected].into(), "{first:?} {later:?}");
+    }
 }
 
 #[test]

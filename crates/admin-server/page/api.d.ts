@@ -1085,6 +1085,8 @@ export interface RebalanceOrder {
   dry_run: boolean;
   /** Stop the rebalance that is under way. */
   stop: boolean;
+  /** With `affinity_timeout`: forget the clients' backends, and end no connection. Since version 0.6. */
+  release_pins?: boolean;
   /** The operator's name, for the event. */
   author: string;
 }

@@ -31,16 +31,26 @@ pub struct Rebalance {
     /// Stop the rebalance that is under way.
     #[arg(long, conflicts_with_all = ["dry_run", "rate"])]
     stop: bool,
+    /// With `affinity_timeout`: forget the clients' backends, so that their next connections follow the hash. No connection is ended.
+    #[arg(long, conflicts_with_all = ["stop", "rate"])]
+    release_pins: bool,
     #[command(flatten)]
     daemon: Daemon,
 }
 
 pub(crate) async fn rebalance(args: Rebalance) -> anyhow::Result<ExitCode> {
-    let Rebalance { service, rate, dry_run, stop, daemon } = args;
+    let Rebalance { service, rate, dry_run, stop, release_pins, daemon } = args;
     let client = daemon.connection.for_action()?;
-    let order = RebalanceOrder { service, rate: Some(rate), dry_run, stop, author: author() };
+    let order = RebalanceOrder {
+        service,
+        rate: Some(rate),
+        dry_run,
+        stop,
+        release_pins: release_pins.then_some(true),
+        author: author(),
+    };
     let begun = send(&client, &order).await?;
-    if !daemon.json && !stop {
+    if !daemon.json && !stop && !release_pins {
         print(&table(&begun));
     }
     let status = print_result(&begun, daemon.json)?;

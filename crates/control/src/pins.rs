@@ -36,6 +36,8 @@ pub(crate) struct Pins {
     pins: BTreeMap<SlotSpace, BTreeMap<u16, Pin>>,
     /// For some slots, another backend's pin that has lost to the present one.
     rivals: BTreeMap<(SlotSpace, u16), Pin>,
+    /// The timestamp at which each service's pins were last released. Earlier flows and pins no longer count.
+    released: BTreeMap<SlotSpace, u64>,
     /// The pins that the peers have yet to receive.
     unsent: BTreeSet<(SlotSpace, u16)>,
     /// The services in which a slot has gained, lost or changed its backend.
@@ -94,8 +96,9 @@ impl Pins {
         let (address, port, method, family) = backend;
         let backend = BackendId { address, port, method, family };
         let rank = |pin: &Pin| (!is_pinnable(&service, &pin.backend), pin.since, pin.backend);
+        let released_at = self.released_at(&space);
         let pins = self.pins.entry(space).or_default();
-        for (slot, since, left_ms) in slots {
+        for (slot, since, left_ms) in slots.into_iter().filter(|(_, since, _)| *since >= released_at) {
             let theirs = Pin { backend, since, until: now + Duration::from_millis(left_ms.into()) };
             match pins.get_mut(&slot) {
                 Some(ours) if ours.backend == backend => {
@@ -147,6 +150,21 @@ impl Pins {
             }
             true
         });
+    }
+
+    /// The timestamp of the service's last [release](Self::release), or 0.
+    pub(crate) fn released_at(&self, space: &SlotSpace) -> u64 {
+        self.released.get(space).copied().unwrap_or(0)
+    }
+
+    /// Removes the service's pins from before `timestamp`.
+    pub(crate) fn release(&mut self, space: SlotSpace, timestamp: u64) {
+        self.released.insert(space, timestamp.max(self.released_at(&space)));
+        self.rivals.retain(|(of, _), _| *of != space);
+        if let Some(pins) = self.pins.get_mut(&space) {
+            pins.retain(|_, pin| pin.since >= timestamp);
+            self.changed.insert(space);
+        }
     }
 
     /// Removes the expired pins, and shortens those that outlast their service's `timeout`.

@@ -15,7 +15,7 @@ use phalanx_replication::codec::PinList;
 use super::Control;
 use super::interval_timer::Interval;
 use crate::pins::{Pin, Pins, slack};
-use crate::planner::Planner;
+use crate::planner::{Planner, Service};
 
 /// Pins expire in batches, because that may take a new forwarding plan.
 const EXPIRE_EVERY: Duration = Duration::from_secs(2);
@@ -50,6 +50,18 @@ impl Control {
         pins.get(&self.planner.slot(key))
             .copied()
             .filter(|pin| self.planner.is_pinnable(&service.key(), &pin.backend))
+    }
+
+    /// Releases the pins that a service had before `timestamp`, and those of the services that share its clients. Flows
+    /// that began earlier continue, but pin nothing. All members must get the same timestamp.
+    pub fn release_pins(&mut self, now: Instant, service: &ServiceKey, timestamp: u64) {
+        let Some((_, prefix)) = self.planner.find(service).and_then(Service::slot_space) else { return };
+        self.forwarder.follow_timestamp(timestamp);
+        let group = self.planner.pinning_services().get(&(service.address, prefix)).into_iter().flatten();
+        for service in group.filter_map(|index| self.planner.service(*index)) {
+            self.scans.load.pinned.pins.release((service.key(), prefix), timestamp);
+        }
+        self.apply_pins(now);
     }
 
     /// Installs the slot tables that the pins have changed.
@@ -92,6 +104,7 @@ impl PinnedSlots {
                 if let Some(backend) = backend.filter(is_pinnable)
                     && let Some(timeout) = service.affinity_timeout
                     && let Some(left) = timeout.checked_sub(idle)
+                    && record.created_at >= self.pins.released_at(&(key, prefix))
                 {
                     let wanted = Pin { backend, since, until: now + left };
                     self.pins.handle_flow(((key, prefix), slot), wanted, slack(timeout), is_pinnable);

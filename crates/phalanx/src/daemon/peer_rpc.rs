@@ -109,6 +109,8 @@ requests! {
     Evict(super::status::EvictionOrder) -> bool;
     /// Like [`Connections`], with the addresses and ports that backends see with source NAT. Since version 0.5.
     SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<(Vec<Option<SocketAddr>>, phalanx_status::Share)>;
+    /// Has the receiver release the pins that this service had before this timestamp. Since version 0.6.
+    ReleasePins(ServiceKey, u64) -> bool;
 }
 
 /// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.

@@ -162,6 +162,29 @@ fn clients_keep_their_backend(variant: Variant) {
     assert_eq!(counts(&backends_of(&site.connect_from(early, PORT)))[0], 0);
 }
 
+#[test]
+fn released_clients_reach_new_backends_and_keep_their_connections() {
+    let site = PLAIN.site(2, 2, &[PORT]);
+    let clients = site.add_clients(4, 10);
+    PLAIN.deploy(&site, &site.service_on(0..1, "web", PORT, STICKY));
+    let open = site.connect_from(&clients, PORT);
+    backends_of(&open);
+    until("both members have the pins", || {
+        site.ids().all(|member| site.backend_status(member, 0, 0)["pinned_clients"].as_u64() >= Some(38))
+    });
+    PLAIN.deploy(&site, &site.service_on(0..2, "web", PORT, STICKY));
+    let on_second = || counts(&backends_of(&site.connect_from(&clients, PORT)))[1];
+    assert!(site.run_ok(2, &["rebalance", "web", "--release-pins", "--dry-run"]).contains("would release"));
+    assert!(on_second() <= 2, "negative control");
+
+    site.run_clean(2, &["rebalance", "web", "--release-pins"]);
+    // A scan would have pinned the connected clients again by now.
+    std::thread::sleep(3 * SILENCE);
+    assert!(site.ids().all(|member| site.backend_status(member, 0, 0)["pinned_clients"] == 0));
+    assert!((6..=34).contains(&on_second()));
+    assert_eq!(counts(&backends_of(&open))[0], open.len());
+}
+
 /// The daemons are paused during the burst, so no scan can miscount it and no suspicion can empty the lists of picks.
 #[test]
 fn burst_is_even_within_one_connection_per_member() {

@@ -317,6 +317,26 @@ fn members_that_agree_on_a_backends_health_agree_on_its_pins_within_a_second() {
 }
 
 #[test]
+fn released_client_follows_the_hash_although_it_is_still_connected() {
+    let mut cluster = Cluster::of_three(&[sticky(2)]);
+    cluster.use_only(&[1], &[]);
+    cluster.connect(0..1);
+    cluster.use_only(&[2], &[]);
+    assert_eq!(cluster.next_backends(), [1].into(), "negative control");
+    let timestamp = cluster.forwarder(1).timestamp();
+    for id in 1..=3 {
+        let now = cluster.now;
+        cluster.control(id).release_pins(now, &service().key(), timestamp);
+        // The other members renew the pin meanwhile.
+        cluster.pass(Duration::from_secs(5));
+    }
+    assert_eq!(cluster.next_backends(), [2].into());
+    assert_eq!(cluster.connect(1..2), [0, 1, 0, 0]);
+    cluster.use_only(&[1], &[]);
+    assert_eq!(cluster.next_backends(), [2].into(), "the new connection pins the client again");
+}
+
+#[test]
 fn connection_pins_its_client_in_the_other_services_of_the_vip() {
     let data = |backends| {
         let control: Service = sticky(backends);

@@ -6,6 +6,7 @@ use phalanx_admin::{BackendShare, Done, Rebalance, RebalanceOrder, Refusal, roug
 use phalanx_config::{OwnerSite, Protocol, ServiceSpec, counted};
 use phalanx_control::rebalance::{Plan, Victims};
 use phalanx_flow::MemberId;
+use phalanx_status::named;
 
 /// Returns the service that `order` names, and the flows that are worth evicting in it.
 pub(crate) fn target<'a>(
@@ -19,14 +20,12 @@ pub(crate) fn target<'a>(
             format!("the rate must be from 1 to {}", RebalanceOrder::MAX_RATE),
         ));
     }
-    let Some(service) = services.iter().find(|service| service.name == order.service) else {
-        return Err(Refusal::Unknown("service", "no such service; `phalanx services` lists them".to_owned()));
-    };
+    let service = find(order, services)?;
     let why = if service.is_stateless {
         "it is stateless, so every datagram goes to its hashed backend already"
     } else if service.affinity_timeout.is_some() {
         "its clients would return to their backends, because of affinity_timeout; to move a backend's clients, drain it with \
-         --deadline"
+         --deadline, or use --release-pins for all clients"
     } else if service.protocol == Protocol::Udp || service.affinity.is_some() {
         return Ok((service, Victims::Misplaced));
     } else if service.previous.is_some() {
@@ -37,6 +36,48 @@ pub(crate) fn target<'a>(
         return Ok((service, Victims::Surplus));
     };
     Err(Refusal::Conflict(format!("service {} cannot be rebalanced: {why}", service.name)))
+}
+
+/// Returns the service whose pins `order` releases. `has_old_member` is true if a member could not do that.
+pub(crate) fn pinning_target<'a>(
+    order: &RebalanceOrder,
+    services: &'a [ServiceSpec],
+    has_old_member: bool,
+) -> Result<&'a ServiceSpec, Refusal> {
+    let service = find(order, services)?;
+    if order.stop {
+        Err(Refusal::Invalid(
+            "stop",
+            "a release of pins takes effect at once, and cannot be stopped".to_owned(),
+        ))
+    } else if service.affinity_timeout.is_none() {
+        Err(Refusal::Conflict(format!("service {} has no affinity_timeout, and so no pins", service.name)))
+    } else if has_old_member {
+        Err(Refusal::Conflict("a release of pins needs version 0.6 on all members: upgrade first".to_owned()))
+    } else {
+        Ok(service)
+    }
+}
+
+fn find<'a>(order: &RebalanceOrder, services: &'a [ServiceSpec]) -> Result<&'a ServiceSpec, Refusal> {
+    let service = services.iter().find(|service| service.name == order.service);
+    service.ok_or_else(|| {
+        Refusal::Unknown("service", "no such service; `phalanx services` lists them".to_owned())
+    })
+}
+
+/// Describes the release of a service's pins, of which it had `count`. The `missing` members have not confirmed it.
+pub(crate) fn describe_release(order: &RebalanceOrder, count: u64, missing: &[u32]) -> Done {
+    let verb = if order.dry_run { "would release" } else { "released" };
+    let clients = counted(count as usize, "client", "clients");
+    let warning = |id: &u32| {
+        format!("member {} did not reply, and may keep its pins; run the command again", named(MemberId(*id)))
+    };
+    Done {
+        done: format!("{verb} the pins of {clients} of service {}; open connections continue", order.service),
+        warnings: missing.iter().map(warning).collect(),
+        ..Done::default()
+    }
 }
 
 /// Returns the time that the evictions take.
@@ -93,6 +134,22 @@ pub(crate) fn describe(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pins_are_released_only_where_all_members_have_and_can_release_them() {
+        for (timeout, has_old_member, stop, is_accepted) in [
+            (Some(9), false, false, true),
+            (None, false, false, false),
+            (Some(9), true, false, false),
+            (Some(9), false, true, false),
+        ] {
+            let mut services = phalanx_testkit::config::small("").services;
+            services[0].affinity_timeout = timeout.map(Duration::from_secs);
+            let order =
+                RebalanceOrder { service: services[0].name.clone(), stop, ..RebalanceOrder::default() };
+            assert_eq!(pinning_target(&order, &services, has_old_member).is_ok(), is_accepted);
+        }
+    }
 
     #[test]
     fn victims_depend_on_where_the_clients_go_next() {

@@ -92,21 +92,26 @@ impl Rebalancer {
                 plan.quotas.into_iter().map(|quotas| if order.stop { Quotas::new() } else { quotas });
             let parts = quotas.map(|quotas| EvictionOrder { service, victims, quotas, length });
             absent.extend(self.send_evictions(members.into_iter().zip(parts)).await);
-            tracing::info!(
-                service = order.service,
-                author = order.author,
-                detail = done.done,
-                "rebalance requested"
-            );
-            let text = format!("{} (`phalanx rebalance` by {})", done.done, order.author);
-            self.member.shared.problems.history().add(
-                EventKind::Backend,
-                ChangeLevel::Info,
-                Subject::service(&order.service),
-                &text,
-            );
+            self.record(&order, &done);
         }
         Ok(Done { warnings: absent, ..done })
+    }
+
+    /// Logs a request that has changed something, and adds it to the events.
+    pub(in crate::daemon) fn record(&self, order: &RebalanceOrder, done: &Done) {
+        tracing::info!(
+            service = order.service,
+            author = order.author,
+            detail = done.done,
+            "rebalance requested"
+        );
+        let text = format!("{} (`phalanx rebalance` by {})", done.done, order.author);
+        self.member.shared.problems.history().add(
+            EventKind::Backend,
+            ChangeLevel::Info,
+            Subject::service(&order.service),
+            &text,
+        );
     }
 
     /// Gives each member its part, and returns a sentence for each that has not confirmed it.

@@ -7,6 +7,7 @@ use phalanx_admin::{Action, BackendKey, Done, LeaveOrder, RebalanceOrder, Refusa
 use phalanx_control::overrides::{OverrideRequest, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
+use phalanx_membership::Release;
 
 use crate::daemon::control::ControlDriver;
 use crate::daemon::control::inboxes::Finished;
@@ -85,6 +86,9 @@ impl ControlDriver {
                 prepared => prepared,
             },
             Action::Forget(order) => return self.forget_everywhere(MemberId(order.member), reply),
+            Action::Rebalance(order) if order.release_pins == Some(true) => {
+                return self.release_pins(order, reply);
+            }
             Action::Rebalance(order) => return self.rebalance(order, reply),
             Action::Undrain(order) => actions.prepare_undrain(&order),
             Action::Weight(order) => actions.prepare_weight(&order),
@@ -135,6 +139,31 @@ impl ControlDriver {
         let target = RebalanceTarget { service: service.key(), protocol: service.protocol, victims, weights };
         let result = Arc::clone(&self.queries.rebalancer).rebalance(order, target);
         tokio::spawn(async move { drop(reply.send(result.await)) });
+    }
+
+    fn release_pins(&mut self, order: RebalanceOrder, reply: Reply) {
+        let view = Arc::clone(self.core.view());
+        let has_old_member = view.members.iter().any(|member| member.predates(Release::V0_6));
+        let service =
+            match rebalance::pinning_target(&order, &self.state.effective().services, has_old_member) {
+                Ok(service) => service.key(),
+                Err(refusal) => return drop(reply.send(Err(refusal))),
+            };
+        let count =
+            self.core.pin_counts().iter().filter(|((of, _), _)| *of == service).map(|(_, count)| count).sum();
+        let done = rebalance::describe_release(&order, count, &[]);
+        if order.dry_run {
+            return drop(reply.send(Ok(done)));
+        }
+        let timestamp = self.forwarder.timestamp();
+        self.core.release_pins(Instant::now(), &service, timestamp);
+        self.queries.rebalancer.record(&order, &done);
+        let local = self.state.file().member.id;
+        let peers = self.links.peers().clone();
+        tokio::spawn(async move {
+            let (_, missing) = peers.ask_view(&view, local, peer_rpc::ReleasePins(service, timestamp)).await;
+            let _ = reply.send(Ok(rebalance::describe_release(&order, count, &missing)));
+        });
     }
 
     fn actions(&self) -> Actions<'_> {

@@ -106,6 +106,10 @@ impl ControlDriver {
                 self.queries.rebalancer.answer_count_flows(request.0, reply)
             }
             Incoming::Evict(request, reply) => self.queries.rebalancer.answer_evict(request.0, reply),
+            Incoming::ReleasePins(request, reply) => {
+                self.core.release_pins(now, &request.0, request.1);
+                reply.send(&true);
+            }
             Incoming::Problems(_, reply) => self.queries.problems.answer(reply),
             Incoming::Events(request, reply) => self.queries.incidents.answer_events(request.0.0, reply),
             Incoming::Failover(request, reply) => {

@@ -52,6 +52,7 @@ pub struct NextHopDriver {
     wanted: Arc<Mutex<Destinations>>,
     resolved: Arc<Mutex<Destinations>>,
     published: Arc<Mutex<Published>>,
+    lost_members: Arc<Mutex<Vec<IpAddr>>>,
     stop: Arc<AtomicBool>,
     routers: Routers,
     waker: Waker,
@@ -92,6 +93,7 @@ impl NextHopDriver {
         let wanted = Arc::<Mutex<Destinations>>::default();
         let resolved = Arc::<Mutex<Destinations>>::default();
         let published = Arc::<Mutex<Published>>::default();
+        let lost_members = Arc::<Mutex<Vec<IpAddr>>>::default();
         let stop = Arc::<AtomicBool>::default();
         let monitor = Monitor::open().context("cannot subscribe to route and neighbour events")?;
         let waker = monitor.waker();
@@ -117,15 +119,22 @@ impl NextHopDriver {
             wanted: Arc::clone(&wanted),
             resolved: Arc::clone(&resolved),
             published: Arc::clone(&published),
+            lost_members: Arc::clone(&lost_members),
             stop: Arc::clone(&stop),
         };
         let thread = std::thread::Builder::new().name("next-hops".to_owned()).spawn(move || task.run())?;
-        Ok(Self { wanted, resolved, published, stop, routers, waker, thread: Some(thread) })
+        Ok(Self { wanted, resolved, published, lost_members, stop, routers, waker, thread: Some(thread) })
     }
 
     /// Replaces the set of destinations to resolve.
     pub fn set_destinations(&self, destinations: Destinations) {
         *lock(&self.wanted) = destinations;
+        self.waker.wake();
+    }
+
+    /// Replaces the addresses of the failed members. Their silence is no further problem, also if they are backends.
+    pub fn set_lost_members(&self, addresses: Vec<IpAddr>) {
+        *lock(&self.lost_members) = addresses;
         self.waker.wake();
     }
 
@@ -188,6 +197,7 @@ struct Task {
     wanted: Arc<Mutex<Destinations>>,
     resolved: Arc<Mutex<Destinations>>,
     published: Arc<Mutex<Published>>,
+    lost_members: Arc<Mutex<Vec<IpAddr>>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -199,6 +209,7 @@ impl Task {
         let (mut earliest, mut latest) = (Instant::now(), Instant::now() + REFRESH);
         let mut tick = Instant::now() + TICK;
         let mut learned = 0;
+        let mut lost_members = Vec::new();
         while !self.stop.load(Ordering::Relaxed) {
             let until = if is_stale { earliest } else { latest.min(tick) };
             let changes = self.wait(until.saturating_duration_since(Instant::now()));
@@ -209,6 +220,9 @@ impl Task {
             is_new |= self.local_backend.take_change();
             is_new |= self.resolver.set_routers(self.routers.get());
             learned = paths;
+            let lost_now = lock(&self.lost_members).clone();
+            is_new |= lost_now != lost_members;
+            lost_members = lost_now;
             if changes.overrun {
                 self.resolver.reread_neighbours();
             }
@@ -242,7 +256,7 @@ impl Task {
                 // No packet may reach this host's server before it takes the path through the firewall.
                 let mut conditions = self.local_backend.update(&*self.forwarder, &destinations, &hops.local);
                 self.forwarder.set_next_hops(hops.next_hops);
-                let unexplained = self.unexplained(&hops.unreachable);
+                let unexplained = self.unexplained(&hops.unreachable, &lost_members);
                 conditions.extend(obstacle::conditions(&unexplained, hops.reachable));
                 conditions.extend(nat_host_check::conditions(&hops.nat_interfaces, &self.interfaces));
                 self.reporter.report(now, conditions);
@@ -255,14 +269,19 @@ impl Task {
         }
     }
 
-    /// Leaves out the silent hosts that fail their health checks, so that a dead host is one problem.
-    fn unexplained(&self, unreachable: &BTreeSet<Unreachable>) -> BTreeSet<Unreachable> {
+    /// Leaves out the silent hosts that fail their health checks or are lost members, so that a dead host is one problem.
+    fn unexplained(
+        &self,
+        unreachable: &BTreeSet<Unreachable>,
+        lost_members: &[IpAddr],
+    ) -> BTreeSet<Unreachable> {
         let subjects = self.problems.subjects(Code::BackendUnhealthy);
         let unhealthy =
             subjects.iter().filter_map(|subject| subject.backend.as_ref()?.parse::<BackendKey>().ok());
-        let unhealthy: BTreeSet<IpAddr> = unhealthy.map(|backend| backend.address).collect();
+        let dead: BTreeSet<IpAddr> =
+            unhealthy.map(|backend| backend.address).chain(lost_members.iter().copied()).collect();
         let is_dead =
-            |one: &Unreachable| matches!(one.why, Obstacle::NoReply(_)) && unhealthy.contains(&one.address);
+            |one: &Unreachable| matches!(one.why, Obstacle::NoReply(_)) && dead.contains(&one.address);
         unreachable.iter().filter(|one| !is_dead(one)).cloned().collect()
     }
 

@@ -273,7 +273,7 @@ impl ControlDriver {
                     self.core.handle_isolation(Instant::now());
                 }
                 self.log.handle_member_event(event, self.core.view());
-                self.state.inputs.lost = self.log.lost_addresses();
+                self.read_lost_members();
             }
         }
         None
@@ -354,8 +354,16 @@ impl ControlDriver {
 
     fn handle_forgotten(&mut self, id: MemberId) {
         self.servers.forget(id);
-        self.state.inputs.lost = self.log.lost_addresses();
+        self.read_lost_members();
         self.state.inputs.ticks.advance();
+    }
+
+    fn read_lost_members(&mut self) {
+        let lost = self.log.lost_addresses();
+        if lost != self.state.inputs.lost {
+            self.next_hops.set_lost_members(lost.clone());
+            self.state.inputs.lost = lost;
+        }
     }
 
     // Outputs.

@@ -42,6 +42,9 @@ fn dead_machine(forwarder: ForwarderKind, lines: &str) {
     assert!(outage < Duration::from_secs(1), "{outage:?}");
     assert_unbroken(&survivors);
     until("the failure is one problem", || pair.problems(2) == ["member_down"]);
+    // The kernel gives up on the machine's address meanwhile.
+    std::thread::sleep(Duration::from_secs(15));
+    until("it stays one problem", || pair.problems(2) == ["member_down"]);
 }
 
 #[test]

@@ -8,7 +8,6 @@ use phalanx_flow::Method;
 
 use crate::Observations;
 use crate::cluster::Cluster;
-use crate::node_health::Failing;
 use crate::objects::{Endpoint, EndpointSlice, EndpointState, Family, Key, Node, NodeState};
 
 /// A node, with all that is known of its fitness.
@@ -18,6 +17,8 @@ pub(crate) struct Target<'a> {
     node: &'a Node,
     state: NodeState,
     is_excluded: bool,
+    /// The Service's health port has no result yet, so kube-proxy may not know the node's first pod.
+    is_unchecked: bool,
 }
 
 impl<'a> Target<'a> {
@@ -38,17 +39,25 @@ impl<'a> Target<'a> {
                 (lacks_tunnel_end || is_among(&observed.stale_members)).then_some(NodeState::Impaired);
             let state = checked.into_iter().chain(impaired).fold(node.state, NodeState::max);
             let (name, is_excluded) = (key.name.as_str(), config.excludes(&node.labels));
-            (name, Self { name, node, state, is_excluded })
+            (name, Self { name, node, state, is_excluded, is_unchecked: false })
         };
         cluster.nodes.objects.iter().map(target).collect()
     }
 
     /// Returns the node as one Service sees it, whose health port may say that the node cannot deliver to its pods. That only
-    /// drains the node, because its open connections and flows may well work.
-    pub(crate) fn for_service(self, health_port: Option<u16>, failing: &Failing) -> Self {
+    /// drains the node, because its open connections and flows may well work. `best` is the best state of its endpoints.
+    pub(crate) fn for_service(
+        self,
+        health_port: Option<u16>,
+        best: EndpointState,
+        cluster: &Cluster,
+    ) -> Self {
         let target = self.node.addresses.first().copied().zip(health_port);
-        let is_failing = target.is_some_and(|target| failing.contains_key(&target.into()));
+        let is_failing =
+            target.is_some_and(|target| cluster.failing_for_service.contains_key(&target.into()));
         Self {
+            is_unchecked: best == EndpointState::Ready
+                && target.is_some_and(|target| !cluster.checked_for_service.contains(&target.into())),
             state: self.state.max(if is_failing { NodeState::Impaired } else { NodeState::Ready }),
             ..self
         }
@@ -84,9 +93,9 @@ impl<'a> Candidate<'a> {
 
     /// Only the candidates of the lowest rank take new connections, and one without a rank never does. Nodes that are
     /// not ready come last instead of never, because a fault of the control plane can mark all nodes so.
-    fn rank(&self) -> Option<(NodeState, EndpointState)> {
+    fn rank(&self) -> Option<(NodeState, bool, EndpointState)> {
         let is_usable = !self.target.is_excluded && self.state != EndpointState::NotServing;
-        is_usable.then_some((self.target.state, self.state))
+        is_usable.then_some((self.target.state, self.target.is_unchecked, self.state))
     }
 
     /// Returns true if the node can still deliver the datagrams of existing flows. kube-proxy forgets the UDP flows of

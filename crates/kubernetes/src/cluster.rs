@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use crate::node_health::Failing;
+use crate::node_health::{Checked, Failing};
 use crate::objects::{EndpointSlice, EndpointState, Key, Node, Service};
 
 /// A change of the objects of one kind.
@@ -30,6 +30,8 @@ pub(crate) struct Cluster {
     pub(crate) failing: Failing,
     /// The same for the Services' own health ports.
     pub(crate) failing_for_service: Failing,
+    /// Those of the Services' health ports that have a result.
+    pub(crate) checked_for_service: Checked,
     /// This member's term as the allocator when the last list of Services was requested.
     pub(crate) listed_in_term: u64,
 }

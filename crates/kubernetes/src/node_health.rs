@@ -9,12 +9,16 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::watch::Receiver;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use crate::cluster::Cluster;
 use crate::objects::NodeState;
 
 /// The time between two checks of a node, and the time limit of one.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two searches for new targets, each of which visits all endpoints.
+const NEW_TARGETS_EVERY: Duration = Duration::from_millis(100);
 /// The most checks in one [`INTERVAL`]. Every member checks every node, so a larger cluster is checked less often.
 const CHECKS_PER_INTERVAL: usize = 50;
 /// A node is unusable after this many failed checks in a row.
@@ -26,6 +30,9 @@ pub(crate) const KUBELET_PORT: u16 = 10_250;
 
 /// The ports that fail their checks, each with its node's first address.
 pub(crate) type Failing = BTreeMap<SocketAddr, NodeState>;
+
+/// The ports that have a result of any kind.
+pub(crate) type Checked = BTreeSet<SocketAddr>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
@@ -51,25 +58,31 @@ struct Record {
 }
 
 /// Checks the `targets` for ever, and passes each result to `update`. If kube-proxy has never answered on a node, an answer on
-/// `fallback_port` counts as a refusal.
+/// `fallback_port` counts as a refusal. A new target is checked as soon as `changes` announces it.
 pub(crate) async fn watch(
     targets: impl Fn() -> BTreeSet<SocketAddr>,
+    mut changes: Receiver<Cluster>,
     fallback_port: Option<u16>,
-    update: impl Fn(Failing),
+    update: impl Fn(Failing, Checked),
 ) {
     let mut history = History::default();
+    let mut checked = Checked::new();
     let mut turn = 0;
+    let mut next = Instant::now();
     loop {
-        let next = Instant::now() + INTERVAL;
         let targets = targets();
         history.0.retain(|target, _| targets.contains(target));
-        // A port that has begun to fail does not wait for its turn.
+        checked.retain(|target| targets.contains(target));
         let batches = targets.len().div_ceil(CHECKS_PER_INTERVAL).max(1);
-        turn = (turn + 1) % batches;
-        let due = targets
-            .iter()
-            .enumerate()
-            .filter(|(index, target)| index % batches == turn || history.is_doubtful(target));
+        let is_round = next <= Instant::now();
+        if is_round {
+            next = Instant::now() + INTERVAL;
+            turn = (turn + 1) % batches;
+        }
+        // A port that is new, or has begun to fail, does not wait for its turn.
+        let due = targets.iter().enumerate().filter(|(index, target)| {
+            !checked.contains(*target) || is_round && (index % batches == turn || history.is_doubtful(target))
+        });
         let checks = due.map(|(_, &target)| {
             let fallback_port =
                 fallback_port.filter(|_| history.0.get(&target).is_none_or(|record| !record.has_proxy));
@@ -78,9 +91,11 @@ pub(crate) async fn watch(
         let outcomes: Vec<_> = stream::iter(checks).buffer_unordered(2 * CHECKS_PER_INTERVAL).collect().await;
         for (target, outcome) in outcomes {
             history.record(target, outcome);
+            checked.insert(target);
         }
-        update(history.failing());
-        sleep_until(next).await;
+        update(history.failing(), checked.clone());
+        sleep_until(next.min(Instant::now() + NEW_TARGETS_EVERY)).await;
+        let _ = timeout_at(next, changes.changed()).await;
     }
 }
 
@@ -180,6 +195,31 @@ mod tests {
                 history.record((ip("10.0.0.1"), 10_256).into(), *outcome);
             }
             assert_eq!(history.failing().into_values().next(), expected, "{outcomes:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn new_target_does_not_wait_for_the_next_round() {
+        let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let targets = std::cell::RefCell::new(BTreeSet::new());
+        let cluster = tokio::sync::watch::Sender::new(Cluster::default());
+        let results = tokio::sync::watch::Sender::new(Checked::new());
+        let mut checked = results.subscribe();
+        let watching = watch(
+            || targets.borrow().clone(),
+            cluster.subscribe(),
+            None,
+            |_, all| drop(results.send_replace(all)),
+        );
+        let test = async {
+            checked.changed().await.unwrap();
+            targets.borrow_mut().insert(closed);
+            cluster.send_modify(|_| {});
+            timeout(INTERVAL * 9 / 10, checked.wait_for(|all| all.contains(&closed))).await.is_ok()
+        };
+        tokio::select! {
+            () = watching => {}
+            is_prompt = test => assert!(is_prompt),
         }
     }
 

@@ -11,7 +11,6 @@ use siphasher::sip::SipHasher24;
 use crate::Observations;
 use crate::backends::{self, Candidate, Target};
 use crate::cluster::Cluster;
-use crate::node_health::Failing;
 use crate::objects::{EndpointSlice, EndpointState, Family, Key, NamedPort, PortErrors, Service};
 use crate::report::{Reason, Report};
 
@@ -44,7 +43,7 @@ pub(crate) fn translate<'a>(
     let mut translator = Translator {
         config,
         observed,
-        failing: &cluster.failing_for_service,
+        cluster,
         nodes,
         slices: HashMap::new(),
         with_endpoints: BTreeSet::new(),
@@ -85,7 +84,7 @@ type Endpoints<'a> = HashMap<&'a str, (EndpointState, u32)>;
 struct Translator<'a, 'b> {
     config: &'b KubernetesConfig,
     observed: &'b Observations,
-    failing: &'a Failing,
+    cluster: &'a Cluster,
     nodes: HashMap<&'a str, Target<'a>>,
     with_endpoints: BTreeSet<IpAddr>,
     /// The slices of each Service.
@@ -188,10 +187,12 @@ impl<'a> Translator<'a, '_> {
         family: Family,
         endpoints: &Endpoints<'_>,
     ) -> Vec<Candidate<'a>> {
+        // Without a port for the nodes, no port is checked.
+        let health_port = service.health_port.filter(|_| self.config.node_health_port != 0);
         let mut candidates: Vec<Candidate<'a>> = if service.is_local {
             let local = |(node, &(state, weight))| {
                 Some(Candidate {
-                    target: self.nodes.get(node)?.for_service(service.health_port, self.failing),
+                    target: self.nodes.get(node)?.for_service(health_port, state, self.cluster),
                     state,
                     weight,
                 })

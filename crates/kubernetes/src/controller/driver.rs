@@ -187,7 +187,7 @@ impl Driver {
                 .filter_map(|node| Some((*node.addresses.first()?, self.config.node_health_port).into()))
                 .collect()
         };
-        let update = |failing| {
+        let update = |failing, _| {
             self.cluster.send_if_modified(|cluster| {
                 let is_changed = replace_if_changed(&mut cluster.failing, failing);
                 if is_changed {
@@ -199,14 +199,16 @@ impl Driver {
             });
         };
         let service_ports = || self.cluster.borrow().service_health_ports();
-        let update_services = |failing| {
-            self.cluster
-                .send_if_modified(|cluster| replace_if_changed(&mut cluster.failing_for_service, failing));
+        let update_services = |failing, checked| {
+            self.cluster.send_if_modified(|cluster| {
+                let has_other_failures = replace_if_changed(&mut cluster.failing_for_service, failing);
+                replace_if_changed(&mut cluster.checked_for_service, checked) || has_other_failures
+            });
         };
         if self.config.node_health_port != 0 {
             tokio::join!(
-                node_health::watch(nodes, Some(node_health::KUBELET_PORT), update),
-                node_health::watch(service_ports, None, update_services),
+                node_health::watch(nodes, self.cluster.subscribe(), Some(node_health::KUBELET_PORT), update),
+                node_health::watch(service_ports, self.cluster.subscribe(), None, update_services),
             );
         }
     }

@@ -304,8 +304,27 @@ fn services_health_port_drains_a_node_for_that_service_only() {
         site_with([checked, slice("web", "a", &pods[..]), local("api"), slice("api", "a", &pods[..2])]);
     let ports = Vec::from_iter(site.cluster.service_health_ports());
     assert_eq!(ports, ["10.0.0.1:30000", "10.0.0.2:30000"].map(|port| port.parse().unwrap()));
+    site.cluster.checked_for_service.extend(&ports);
     site.cluster.failing_for_service.insert(ports[0], NodeState::NotReady);
     assert_eq!(backends(&mut site), ["10.0.0.1=1 10.0.0.2=1", "10.0.0.1=drain 10.0.0.2=1 10.0.0.3=drain"]);
+}
+
+#[test]
+fn node_with_a_first_pod_waits_for_its_health_port_while_another_node_serves() {
+    for (other, checked, expected) in [
+        ("ready", &[1][..], "10.0.0.1=1 10.0.0.2=drain"),
+        ("ready", &[1, 2], "10.0.0.1=1 10.0.0.2=1"),
+        ("ready", &[], "10.0.0.1=1 10.0.0.2=1"),
+        ("terminating", &[], "10.0.0.1=1 10.0.0.2=drain"),
+        ("terminating", &[2], "10.0.0.1=drain 10.0.0.2=1"),
+        ("unready", &[], "10.0.0.1=drain 10.0.0.2=1"),
+    ] {
+        let service = with(local("web"), json!({"spec": {"healthCheckNodePort": 30_000}}));
+        let mut site = site_with([service, slice("web", "a", &[(1, 1, other), (2, 2, "ready")])]);
+        let ports = checked.iter().map(|node| std::net::SocketAddr::from(([10, 0, 0, *node], 30_000)));
+        site.cluster.checked_for_service.extend(ports);
+        assert_eq!(backends(&mut site), [expected], "{other} {checked:?}");
+    }
 }
 
 #[test]

@@ -90,17 +90,20 @@ impl Forwarder for XdpForwarder {
         if self.refresh_egresses() && installed {
             self.rewrite_plan();
         }
-        if let Some(routes) = &self.client_routes
-            && let Err(error) = lock(routes).update(&self.engine.plan().plan, &self.interfaces)
-        {
-            tracing::debug!(%error, "cannot copy the host's routes; the previous ones stay in force");
-        }
         for overflowing in lock(&self.links).overflowing() {
             if faults.iter().all(|known| known.interface != overflowing.interface) {
                 faults.push(overflowing);
             }
         }
         faults
+    }
+
+    fn follow_routes(&self) {
+        if let Some(routes) = &self.client_routes
+            && let Err(error) = lock(routes).update(&self.engine.plan().plan, &self.interfaces)
+        {
+            tracing::debug!(%error, "cannot copy the host's routes; the previous ones stay in force");
+        }
     }
 
     fn hooks(&self) -> Vec<(String, ForwarderKind)> {

@@ -102,7 +102,7 @@ pub enum SendError {
 ///
 /// - Commands: [`install`](Self::install), [`set_next_hops`](Self::set_next_hops), [`follow_interfaces`](Self::follow_interfaces),
 ///   [`renew_lease`](Self::renew_lease), [`set_lease_grace`](Self::set_lease_grace), [`save_checkpoint`](Self::save_checkpoint),
-///   [`set_syn_flood_rate`](Self::set_syn_flood_rate), [`set_picks`](Self::set_picks).
+///   [`follow_routes`](Self::follow_routes), [`set_syn_flood_rate`](Self::set_syn_flood_rate), [`set_picks`](Self::set_picks).
 /// - Queries: [`read`](Self::read), [`counters`](Self::counters), [`traffic`](Self::traffic).
 /// - Outputs: [`poll_events`](Self::poll_events), [`poll_echoes`](Self::poll_echoes).
 ///
@@ -128,6 +128,11 @@ pub trait Forwarder: FlowTable {
     fn follow_interfaces(&self) -> Vec<InterfaceFault> {
         Vec::new()
     }
+
+    /// Rereads the host's routes, if the forwarder keeps a copy of them.
+    ///
+    /// The daemon calls this after every change of routes or backends, and periodically, in the same network namespace.
+    fn follow_routes(&self) {}
 
     /// The receiving interfaces, each with the hook at which its BPF program runs. Empty for a forwarder in user space.
     fn hooks(&self) -> Vec<(String, ForwarderKind)> {

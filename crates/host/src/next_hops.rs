@@ -286,6 +286,7 @@ impl Task {
     }
 
     fn update_nat(&mut self, destinations: &Destinations) {
+        self.forwarder.follow_routes();
         self.client_subnets.update(destinations);
         self.shared_vips.update(&destinations.nat_vips);
     }

@@ -7,6 +7,7 @@ use phalanx_testkit::conformance::{self, Emitted, Harness, fixtures};
 use phalanx_testkit::in_memory::{MemoryForwarder, Output};
 
 mod nat;
+mod partial_checksums;
 
 const INTERFACE: u32 = 7;
 

@@ -321,7 +321,7 @@ fn node_with_a_first_pod_waits_for_its_health_port_while_another_node_serves() {
     ] {
         let service = with(local("web"), json!({"spec": {"healthCheckNodePort": 30_000}}));
         let mut site = site_with([service, slice("web", "a", &[(1, 1, other), (2, 2, "ready")])]);
-        let ports = checked.iter().map(|node| std::net::SocketAddr::from(([10, 0, 0, *node], 30_000)));
+        let ports = checked.iter().map(|node| SocketAddr::from(([10, 0, 0, *node], 30_000)));
         site.cluster.checked_for_service.extend(ports);
         assert_eq!(backends(&mut site), [expected], "{other} {checked:?}");
     }

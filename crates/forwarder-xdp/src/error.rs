@@ -108,7 +108,7 @@ pub enum StartError {
     PinsInUse(PathBuf),
     /// Pinning failed, usually because the directory is not on a BPF file system.
     #[error(
-        "pin_dir: cannot pin BPF objects in {path}: {source}; to mount a BPF file system, run: mount -t bpf bpf /sys/fs/bpf"
+        "pin_dir: cannot pin BPF objects in {path}: {source}; choose a directory below /sys/fs/bpf, and mount that if necessary: mount -t bpf bpf /sys/fs/bpf"
     )]
     Pin {
         /// The directory.

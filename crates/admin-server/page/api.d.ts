@@ -548,8 +548,12 @@ export interface Overview {
   local: number;
   /** The responding member's Phalanx version. */
   version: string;
-  /** The responding member's forwarder: `rawsock` or `xdp`. */
+  /** The responding member's forwarder: `rawsock`, `tc` or `xdp`. */
   forwarder: string;
+  /** Why `kind = "auto"` has chosen that forwarder. Absent with any other kind. */
+  forwarder_reason?: string;
+  /** Where the responding member's BPF program runs on each interface. Absent with raw sockets, and before version 0.6. */
+  hooks?: InterfaceHook[];
   /** The time since the responding member's daemon started. */
   uptime_ms: number;
   /** Whether the responding member is ready and safe to lose, as in `/healthz`. */
@@ -596,6 +600,14 @@ export interface Overview {
   coverage: Coverage | null;
   /** The whole cluster's rates in intervals of 5 s, over the last five minutes at most, oldest first. */
   history: Rates[];
+}
+
+/** The place in the kernel where the forwarder gets an interface's packets. */
+export interface InterfaceHook {
+  /** The interface's name. */
+  interface: string;
+  /** `xdp` for the NIC's driver, or `tc`. */
+  hook: string;
 }
 
 /** The packets that were dropped for one reason. */

@@ -114,8 +114,9 @@ fn unknown_field_gets_a_suggestion() {
     assert_error(
         &single_error("port = 80", "port = 80\nzzz = 1"),
         14,
-        &["service.zzz", "unknown field", "idle_timeout"],
+        &["service.zzz", "unknown field", "the fields of [[service]] in the configuration reference"],
     );
+    assert_error(&single_error("id = 1", "id = 1\nzzz = 1"), 3, &["member.zzz", "use one of", "weight"]);
     assert_error(
         &single_error("[member]", "[membre]\nx = 1\n[member]"),
         1,

@@ -301,7 +301,7 @@ pub struct ForwarderConfig {
     ///
     /// Default: `"rawsock"`.
     pub kind: ForwarderKind,
-    /// True for `kind = "auto"`. `kind` is then raw sockets, until the daemon has started tc.
+    /// Not a setting: true for `kind = "auto"`. `kind` is then raw sockets, until the daemon has started tc.
     pub is_auto: bool,
     /// The interfaces on which packets arrive. They must exist at start. If one is removed later, `/healthz` returns
     /// 503 until it is recreated under the same name.

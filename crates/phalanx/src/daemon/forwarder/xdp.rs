@@ -85,7 +85,7 @@ pub(super) fn start(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow:
     // A killed member with raw sockets leaves this, and it would drop packets that the program passes to the host.
     let hand_offs = (config.member.address, config.cluster.handoff_port);
     if let Err(error) = phalanx_forwarder_rawsock::remove_drop_filter(hand_offs) {
-        tracing::warn!(%error, "cannot remove the tc ingress drop filter");
+        tracing::warn!(%error, "cannot remove the previous forwarder's drop filter");
     }
     let forwarder = Arc::new(started);
     let adopted = forwarder.adopted().map(|adopted| Adopted {

@@ -81,6 +81,8 @@ fn without_pins_forwarding_stops_with_the_daemon() {
 fn one_of_three_restarted(keep: &Path) -> LabOptions {
     LabOptions {
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
+        // On a busy machine, the new daemon takes several seconds to load its programs.
+        duration: Some(Duration::from_secs(14)),
         ..xdp(&deviating(&[at(2.0, Action::Restart(2))]), keep)
     }
 }

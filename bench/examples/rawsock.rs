@@ -325,6 +325,8 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             accepts_offloads: true,
         }],
         has_new_suspect: false,
+        is_settled: false,
+        follows_servers: true,
         rows: vec![Row { ranks, flags: 0 }; row_function.row_count() as usize].into(),
         previous: None,
         handoff: Handoff {

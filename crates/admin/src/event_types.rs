@@ -102,7 +102,8 @@ pub struct EventSummary {
     /// packet within 5 s are included.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hashed: Option<u64>,
-    /// Inferred: those of the hashed connections whose client then fell silent, as it does after a backend's RST.
+    /// Inferred: those of the hashed connections whose client then fell silent, as it does after a backend's RST. It also
+    /// counts the connections with source NAT that were reset for lack of a record, and those of the member's own server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub may_have_broken: Option<u64>,
     /// Counted: the connections that a backend had when it was found unhealthy.

@@ -111,7 +111,7 @@ codes! {
     /// See [source NAT](../set-up/source-nat.md#capacity).
     SourcesRunLow = "sources_run_low" Warning clear_after 30
         "A backend with source NAT has over half of the connections that its source prefix allows"
-        "Add backends, shorten the service's `linger`, or use a prefix of 16 addresses";
+        "Add backends, or use a prefix of 16 addresses";
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";

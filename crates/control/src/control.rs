@@ -43,10 +43,13 @@ mod reset_probes;
 mod row_summary;
 mod row_table_switch;
 mod scans;
+mod server_probes;
+mod settled_handover;
 mod slot_tables;
 mod source_usage;
 mod stale_records;
 mod stalled_handshakes;
+mod syn_retries;
 mod terminated_backends;
 mod timers;
 mod young_flows;
@@ -69,8 +72,12 @@ pub use reset_probes::ProbeCounters;
 use row_summary::version_of;
 pub use scans::SCAN_SLICE;
 use scans::Scans;
+pub use server_probes::ServerProbeCounters;
+use server_probes::ServerProbes;
 pub use source_usage::SourceUsage;
 pub use stale_records::mark_all_stale;
+pub use syn_retries::RetryCounters;
+use syn_retries::SynRetries;
 pub use young_flows::HALF_OPEN_PER_YOUNG_FLOW;
 use young_flows::YoungFlows;
 
@@ -141,7 +148,8 @@ pub enum Event {
     /// The handover has ended, and this many records were dropped because their rows now belong to other
     /// members.
     HandoverEnded(usize),
-    /// A handshake with this backend is overdue, and no later one has completed. The caller should check the backend.
+    /// This backend has refused a SYN, or a handshake with it is overdue and no later one has completed. The caller should
+    /// check the backend.
     HandshakesStalled(ServiceKey, BackendId),
     /// This member's records are handed over, so the membership layer may announce its departure.
     ReadyToLeave,
@@ -167,7 +175,11 @@ pub struct Control {
     /// The gossiped digest of our backend lists, and when it last changed.
     backends: (Digest, Option<Instant>),
     linger: Duration,
+    /// Some service has source NAT.
+    has_sources: bool,
     handover: HandoverTimers,
+    /// Since when the handover has had nothing to wait for but the linger time.
+    calm_since: Option<Instant>,
     /// Our last seen generation. It increases when the other members have declared us down, or we them.
     generation: u32,
     transferring: bool,
@@ -195,6 +207,8 @@ pub struct Control {
     young: YoungFlows,
     guesses: LastingGuesses,
     completed: CompletedHandshakes,
+    retries: SynRetries,
+    server_probes: ServerProbes,
     /// Flows that their backups have acknowledged. They are marked in the flow table in one batch.
     acknowledged: Vec<FlowVersion>,
     retransmit_timer: Interval,
@@ -218,6 +232,7 @@ impl Control {
         forwarder: Arc<dyn Forwarder>,
     ) -> Self {
         let linger = longest_linger(&planner);
+        let has_sources = planner.has_sources();
         Self {
             settings,
             planner,
@@ -226,7 +241,9 @@ impl Control {
             view: Arc::default(),
             backends: (Digest::default(), None),
             linger,
+            has_sources,
             handover: HandoverTimers::default(),
+            calm_since: None,
             generation: 0,
             transferring: false,
             change: Phase::Idle,
@@ -247,6 +264,8 @@ impl Control {
             young: YoungFlows::default(),
             guesses: LastingGuesses::default(),
             completed: CompletedHandshakes::default(),
+            retries: SynRetries::default(),
+            server_probes: ServerProbes::default(),
             acknowledged: Vec::new(),
             retransmit_timer: Interval::default(),
             refused_at_retransmission: None,
@@ -319,6 +338,16 @@ impl Control {
         self.scans.probes.counters
     }
 
+    /// The counters of the SYNs that were tried again.
+    pub const fn retry_counters(&self) -> RetryCounters {
+        self.retries.counters
+    }
+
+    /// The counters of the probes to servers.
+    pub const fn server_probe_counters(&self) -> ServerProbeCounters {
+        self.server_probes.counters
+    }
+
     /// When each backend last recovered from a failed check.
     pub fn recoveries(&self) -> &Arc<Recoveries> {
         &self.scans.doubtful.recoveries
@@ -359,6 +388,7 @@ impl Control {
         let has_older_member = view.members.iter().any(|member| member.predates(Release::V0_5));
         self.scans.load.pinned.are_outdated |= self.planner.set_has_older_member(has_older_member);
         self.scans.load.pinned.share(now, self.settings.local, &view, &mut self.replicator);
+        self.planner.follows_servers = !view.members.iter().any(|member| member.predates(Release::V0_6));
         let suspected = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
@@ -413,7 +443,12 @@ impl Control {
             self.view_changes += 1;
             self.events.push_back(Event::ViewChanged);
         }
+        if change.is_some() {
+            self.calm_since = None;
+        }
+        let is_settled_changed = self.update_settled(now);
         if change.is_some()
+            || is_settled_changed
             || !still.is_empty()
             || resumed.is_some()
             || !view.differs_only_in_reports(&before)
@@ -527,6 +562,7 @@ impl Control {
         self.forwarder.touch(&flows);
         self.handover.skip(by);
         self.traffic.begin();
+        self.calm_since = None;
     }
 
     // Commands.
@@ -562,6 +598,7 @@ impl Control {
     fn note_new_services(&mut self) {
         self.scans.terminated.forget_returned(&self.planner);
         self.linger = longest_linger(&self.planner);
+        self.has_sources = self.planner.has_sources();
         self.scans.removed.scan_at(self.last_run);
         self.scans.load.hurry();
     }

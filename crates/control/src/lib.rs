@@ -40,8 +40,8 @@ pub mod slow_start;
 
 pub use control::{
     CompletedHandshakes, Control, DORMANT_FOR, Event, HALF_OPEN_PER_YOUNG_FLOW, PinCounts, ProbeCounters,
-    REPAIR_EVERY, Recoveries, RepairCounters, SCAN_SLICE, Settings, SourceUsage, forget_flows,
-    mark_all_stale,
+    REPAIR_EVERY, Recoveries, RepairCounters, RetryCounters, SCAN_SLICE, ServerProbeCounters, Settings,
+    SourceUsage, forget_flows, mark_all_stale,
 };
 pub use planner::{
     Destination, Destinations, FailedBackends, Planner, PlannerSettings, Service, Snapshot, TableRanking,

@@ -127,6 +127,10 @@ pub struct Planner {
     fragments: bool,
     /// The latest suspicion counts as new until this time.
     new_suspect: Option<Instant>,
+    /// See [`Self::set_settled`].
+    is_settled: bool,
+    /// See [`Plan::follows_servers`].
+    pub(crate) follows_servers: bool,
     blocks: Arc<[Block]>,
 }
 
@@ -143,6 +147,8 @@ impl Planner {
             fixed,
             fragments: false,
             new_suspect: None,
+            is_settled: false,
+            follows_servers: false,
         })
     }
 
@@ -280,6 +286,17 @@ impl Planner {
     /// Sets whether some member is too old for dormant records, picks and pins. Returns whether that has changed.
     pub(crate) const fn set_has_older_member(&mut self, has_older_member: bool) -> bool {
         std::mem::replace(&mut self.services.has_older_member, has_older_member) != has_older_member
+    }
+
+    /// Sets whether the handover has no records left to deliver. Returns whether that has changed.
+    pub(crate) const fn set_settled(&mut self, is_settled: bool) -> bool {
+        std::mem::replace(&mut self.is_settled, is_settled) != is_settled
+    }
+
+    /// A hash of a connection that depends on the cluster key, so that outsiders cannot predict it.
+    pub(crate) fn secret_hash(&self, record: &Record) -> u64 {
+        let [first, second] = self.fixed.seed.0;
+        flow_hash(FlowSeed([first ^ self.fixed.handoff.cookie, second ^ record.created_at]), &record.key)
     }
 
     /// Sets whether a service refuses new flows while it has no backend. Returns whether the forwarding plan changed.
@@ -430,6 +447,11 @@ impl Planner {
         self.services.of(key).map(|(_, plan)| &plan.config)
     }
 
+    /// The service of a flow, and its backends for new flows.
+    pub(crate) fn service_with_usable(&self, key: &FlowKey) -> Option<(&Service, &[RankedBackend])> {
+        self.services.of(key).map(|(_, plan)| (&plan.config, &plan.usable[..]))
+    }
+
     /// The index of a flow's service in the forwarding plan.
     pub fn service_index(&self, key: &FlowKey) -> Option<usize> {
         self.services.of(key).map(|(index, _)| index)
@@ -471,6 +493,8 @@ impl Planner {
             row_function: self.rows.current().table.row_function(),
             members,
             has_new_suspect: self.new_suspect.is_some(),
+            is_settled: self.is_settled && self.follows_servers && !self.rows.may_be_partitioned(),
+            follows_servers: self.follows_servers,
             rows: Arc::clone(self.rows.current_rows()),
             previous,
             handoff: Handoff {

@@ -25,7 +25,7 @@ pub enum FlowState {
     Established = 1,
     /// The client sent a FIN.
     Closing = 2,
-    /// The client sent a RST.
+    /// The client sent a RST. With source NAT also: both ends have closed, or the server has no socket.
     Reset = 3,
 }
 
@@ -151,8 +151,8 @@ pub struct FlowEntry {
     /// In the flow cache: the token of the last cache fill request ([`Requester::token`](crate::Requester::token)). In
     /// the flow table: the time when another member began to hand the flow off, or last received a cache fill.
     pub token: u16,
-    /// In the flow table: the member that hands the flow off. While the entry [awaits an answer](Self::awaits_answer):
-    /// the sequence number of its SYN.
+    /// In the flow table: the member that hands the flow off. With source NAT it may instead hold the
+    /// [SYN's sequence number](Self::has_syn_sequence), or the [server's FIN](Self::has_server_fin).
     pub requester: MemberId,
 }
 
@@ -238,12 +238,12 @@ pub(crate) const fn picked(backend: BackendIndex, now_ms: u64) -> FlowEntry {
 }
 
 /// Applies `packet` to the entry's [`FlowState`], and returns the entry and whether the state changed or the flow was
-/// dormant. `failed` resets the flow because its backend has failed.
+/// dormant. `is_over` resets the flow whatever the packet is.
 #[inline(always)]
-pub(crate) fn advance(mut entry: FlowEntry, packet: &Packet, failed: bool) -> (FlowEntry, bool) {
+pub(crate) fn advance(mut entry: FlowEntry, packet: &Packet, is_over: bool) -> (FlowEntry, bool) {
     let before = entry.flow_state();
     let after = match packet.kind {
-        _ if failed => FlowState::Reset,
+        _ if is_over => FlowState::Reset,
         PacketKind::Tcp { flags } if flags & tcp_flags::RST != 0 => FlowState::Reset,
         PacketKind::Tcp { flags } if flags & tcp_flags::FIN != 0 => FlowState::Closing,
         // A half-closed download continues with bare ACKs. Only data shows that the client has not finished.

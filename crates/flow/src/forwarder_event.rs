@@ -16,12 +16,14 @@ pub struct FlowEvent {
     pub record: Record,
     /// For [`FlowEventKind::CacheFill`]: the member that requested the record.
     pub requester: Requester,
+    /// For an event [about a reply](FlowEventKind::is_about_reply): the TCP sequence number that its kind names.
+    pub sequence: u32,
 }
 
 impl FlowEvent {
     /// An event without `urgent` and without a cache fill request.
     pub const fn new(kind: FlowEventKind, record: Record) -> Self {
-        Self { kind, urgent: false, record, requester: Requester::NONE }
+        Self { kind, urgent: false, record, requester: Requester::NONE, sequence: 0 }
     }
 }
 
@@ -48,9 +50,21 @@ pub enum FlowEventKind {
     Moved = 7,
     /// A [young](crate::FlowFlags::YOUNG) flow has moved to the main flow table, and must be replicated.
     Released = 8,
+    /// With source NAT, the backend has refused the SYN with this sequence number. The client has not been notified.
+    Refused = 9,
+    /// With source NAT, the SYN with this sequence number has met another connection's socket.
+    Occupied = 10,
+    /// With source NAT, a RST with this sequence number has passed to the client. It may have been forged.
+    ServerReset = 11,
 }
 
 impl FlowEventKind {
+    /// Whether the event reports a server's reply, and no change of the record. Only the acting owner raises these.
+    #[inline(always)]
+    pub const fn is_about_reply(self) -> bool {
+        matches!(self, Self::Refused | Self::Occupied | Self::ServerReset)
+    }
+
     /// Whether the forwarder queues the event for the daemon. A new flow that need not be replicated yet requires no
     /// action, so it takes no queue space from other events. Nor does the end of a young flow. `entry` is the flow's
     /// entry after the event.

@@ -3,9 +3,10 @@
 //! A flow's source port is the number of its row, so any member finds the holders of a reply's record. The flows of one
 //! row and backend differ by their *source number*, which selects an address of the service's [`SourcePool`].
 
-use crate::entry::{FlowEntry, FlowState, NO_ENTRY, site_of};
+use crate::entry::{FlowEntry, FlowState, NO_ENTRY, SITES, site_of};
 use crate::nat::{Endpoint, Side};
-use crate::{FlowKey, Record};
+use crate::packet::{Packet, tcp_flags};
+use crate::{FlowKey, MemberId, Record};
 
 /// The ports below this one are privileged, and some servers trust them.
 const FIRST_PORT: u16 = 1 << 10;
@@ -15,6 +16,16 @@ pub const MAX_POOL_SIZE: u8 = 16;
 
 /// The [`FlowEntry::token`] of an unanswered record whose backend has another connection's socket at that source.
 pub(crate) const OCCUPIED: u16 = 1;
+
+/// The [`FlowEntry::token`] of an entry that [has the server's FIN](FlowEntry::has_server_fin). The tokens of cache fills
+/// are odd.
+const SERVER_FIN: u16 = 2;
+
+/// The room for a copy of a SYN without data: IP and TCP headers of 60 bytes each, rounded up.
+pub const SYN_COPY_BYTES: usize = 128;
+
+/// The number of SYNs of which a forwarder keeps a copy. That covers 50 ms of 300,000 connections per second.
+pub const SYN_COPIES: u32 = 1 << 14;
 
 /// A service's source addresses: an aligned block of 8 or 16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,6 +114,64 @@ pub const fn number_of(created_at: u64) -> u8 {
 #[inline(always)]
 pub const fn is_answered(state: FlowState, update: u32) -> bool {
     !matches!(state, FlowState::HalfOpen) || update != 0
+}
+
+/// The sequence numbers that a member notes in its own entry of a flow. They are not replicated.
+impl FlowEntry {
+    /// Whether the entry has the sequence number of a SYN that the backend has not answered.
+    #[inline(always)]
+    pub const fn has_syn_sequence(&self) -> bool {
+        self.state == FlowState::HalfOpen as u8 && self.requester.0 != 0 && !self.has_server_fin()
+    }
+
+    /// Whether the entry has the number that acknowledges the server's FIN. The FIN may have been forged.
+    #[inline(always)]
+    pub const fn has_server_fin(&self) -> bool {
+        self.token == SERVER_FIN
+    }
+
+    /// The noted number. In the entry of an event [about a reply](crate::FlowEventKind::is_about_reply), the event's.
+    #[inline(always)]
+    pub const fn sequence(&self) -> u32 {
+        self.requester.0
+    }
+
+    #[inline(always)]
+    pub(crate) const fn set_sequence(&mut self, sequence: u32) {
+        self.requester = MemberId(sequence);
+    }
+
+    /// Notes the server's FIN, which is in `packet`.
+    #[inline(always)]
+    pub(crate) const fn note_server_fin(&mut self, packet: &Packet) {
+        self.token = SERVER_FIN;
+        self.set_sequence(packet.tcp_sequence.wrapping_add(packet.payload_length as u32).wrapping_add(1));
+    }
+
+    /// Copies the server's FIN from another version of the same connection's entry, if that has one.
+    #[inline(always)]
+    pub const fn keep_server_fin(&mut self, other: &Self) {
+        if other.has_server_fin() && other.created_at == self.created_at {
+            self.token = SERVER_FIN;
+            self.requester = other.requester;
+        }
+    }
+
+    /// Whether, with the client's segment `packet`, the client has sent a FIN and has acknowledged the server's.
+    #[inline(always)]
+    pub(crate) const fn is_closed_by(&self, packet: &Packet) -> bool {
+        let flags = packet.tcp_flags();
+        self.has_server_fin()
+            && flags & tcp_flags::ACK != 0
+            && packet.tcp_acknowledgment == self.sequence()
+            && (flags & tcp_flags::FIN != 0 || !self.flow_state().is_live() && packet.payload_length == 0)
+    }
+}
+
+/// A creation time without a source number that is later than `created_at`. It is no later than the clock's `timestamp`
+/// needs, because members advance their clocks to every record.
+pub fn next_without_source(created_at: u64, timestamp: u64) -> u64 {
+    (created_at | u64::from(SITES)).wrapping_add(1).max(timestamp)
 }
 
 /// Orders the flows that claim one source. The greater one has it: an answered flow, and of two such the later.

@@ -24,7 +24,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use phalanx_flow::{BackendId, MemberSlot};
+use phalanx_flow::encap::BareSegment;
+use phalanx_flow::{BackendId, FlowKey, MemberSlot, Record};
 use phalanx_forwarder::engine::{Engine, TableLimits};
 use phalanx_forwarder::{
     Counters, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops, Plan, SendError,
@@ -323,8 +324,18 @@ impl Forwarder for RawsockForwarder {
         Ok(self.frames.send(frame.interface, &frame.bytes)?)
     }
 
-    fn probe_client(&self, flow: &phalanx_flow::FlowKey) -> io::Result<()> {
-        self.to_clients.lock().unwrap_or_else(PoisonError::into_inner).send(&rewrite::reset_probe(flow))
+    fn send_to_client(&self, segment: &BareSegment) -> io::Result<()> {
+        self.to_clients.lock().unwrap_or_else(PoisonError::into_inner).send(&rewrite::bare_packet(segment))
+    }
+
+    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError> {
+        let frame = rewrite::server_probe_frame(&self.engine.batch(), flow, acknowledgment)?;
+        Ok(self.frames.send(frame.interface, &frame.bytes)?)
+    }
+
+    fn repeat_syn(&self, key: &FlowKey, sequence: u32) -> bool {
+        rewrite::repeat_syn(&self.engine.batch(), key, sequence)
+            .is_some_and(|frame| self.frames.send(frame.interface, &frame.bytes).is_ok())
     }
 
     fn discard_backlog(&self) {

@@ -69,6 +69,12 @@ pub const HAS_NAT_REPLIES: u8 = 8;
 pub const HAS_BLOCKS: u8 = 16;
 /// A bit of [`Header::flags`]: the forwarding plan has source addresses, whose packets may be replies.
 pub const HAS_SOURCE_POOLS: u8 = 32;
+/// A bit of [`Header::flags`]: the acting owner acts on the servers' refusals, FINs and RSTs.
+pub const FOLLOWS_SERVERS: u8 = 64;
+/// A bit of [`Header::flags`]: the handover has no records left to deliver.
+pub const SETTLED: u8 = 128;
+/// A value of `SYNS`: an IP packet, followed by arbitrary bytes.
+pub type SynCopy = [u64; phalanx_flow::source_nat::SYN_COPY_BYTES / 8];
 /// The most MAC addresses in `PEER_MACS`.
 pub const MAX_PEER_MACS: u32 = 4 * MAX_MEMBERS;
 /// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other

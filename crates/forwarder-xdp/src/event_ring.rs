@@ -74,6 +74,9 @@ pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
         FlowEventKind::CacheFill,
         FlowEventKind::Moved,
         FlowEventKind::Released,
+        FlowEventKind::Refused,
+        FlowEventKind::Occupied,
+        FlowEventKind::ServerReset,
     ]
     .into_iter()
     .find(|kind| *kind as u8 == number)

@@ -50,6 +50,7 @@ impl XdpForwarder {
             if entry.created_at == current.created_at {
                 entry.last_passed_ms = current.last_passed_ms;
             }
+            entry.keep_server_fin(current);
         }
         let is_outdated = known.as_ref().is_some_and(|(current, _)| invalidates_microflow(current, &entry));
         let was_cached = self.maps.delete(Kind::Cached, &record.key);

@@ -3,8 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use phalanx_flow::encap::BareSegment;
 use phalanx_flow::syn_flood::SynMeter;
-use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberId, MemberSlot, Requester};
+use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberId, MemberSlot, Record, Requester};
 use phalanx_forwarder::engine::FlowSnapshot;
 use phalanx_forwarder::{
     Counters, Draft, Drop as Reason, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops, Plan,
@@ -197,7 +198,8 @@ impl Forwarder for XdpForwarder {
                 (kind_of(event.kind), self.record(&names, &event.key, &event.entry, now_ms))
             {
                 let requester = Requester { member: MemberId(event.requester), token: event.token };
-                events.push(FlowEvent { kind, urgent: event.urgent != 0, record, requester });
+                let sequence = event.entry.sequence();
+                events.push(FlowEvent { kind, urgent: event.urgent != 0, record, requester, sequence });
             }
         }
         true
@@ -220,8 +222,24 @@ impl Forwarder for XdpForwarder {
         Ok(self.frames.send(frame.interface, &frame.bytes)?)
     }
 
-    fn probe_client(&self, flow: &FlowKey) -> std::io::Result<()> {
-        lock(&self.to_clients).send(&rewrite::reset_probe(flow))
+    fn send_to_client(&self, segment: &BareSegment) -> std::io::Result<()> {
+        lock(&self.to_clients).send(&rewrite::bare_packet(segment))
+    }
+
+    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError> {
+        let frame = rewrite::server_probe_frame(&self.engine.batch(), flow, acknowledgment)?;
+        Ok(self.frames.send(frame.interface, &frame.bytes)?)
+    }
+
+    fn repeat_syn(&self, key: &FlowKey, sequence: u32) -> bool {
+        let Some(Ok(Some(words))) = self.maps.syns.as_ref().map(|syns| syns.get(key)) else { return false };
+        rewrite::syn_in_copy(words.map(u64::to_ne_bytes).as_flattened(), sequence)
+            .is_some_and(|syn| self.reinjector.as_from_client(&syn, key.family).is_ok())
+    }
+
+    /// The daemon builds all RSTs.
+    fn lost_flows(&self, within: Duration) -> Vec<FlowKey> {
+        self.engine.lost_flows(within)
     }
 
     /// There is no backlog, because the kernel processes each packet on arrival.

@@ -156,6 +156,7 @@ pub struct XdpForwarder {
     interfaces: Vec<String>,
     frames: Arc<FrameSender>,
     to_clients: Mutex<RoutedSender>,
+    reinjector: Reinjector,
     /// True once this or an earlier process has put anything into the flow cache. Until then the program skips the
     /// lookup.
     caching: AtomicBool,
@@ -334,12 +335,15 @@ impl XdpForwarder {
         let frames = Arc::new(frames);
         let to_clients =
             RoutedSender::open().map_err(|error| StartError::system("open raw sockets", error))?.into();
-        let entry =
-            attached.entry.try_clone().map_err(|error| StartError::system("open the BPF program", error))?;
+        let new_reinjector = || match attached.entry.try_clone() {
+            Ok(entry) => Ok(Reinjector::new(entry, Arc::clone(&engine), Arc::clone(&links))),
+            Err(error) => Err(StartError::system("open the BPF program", error)),
+        };
+        let reinjector = new_reinjector()?;
         let worker = punted_packets::Worker {
             rings,
             hand_offs,
-            reinjector: Reinjector::new(entry, Arc::clone(&engine), Arc::clone(&links)),
+            reinjector: new_reinjector()?,
             maps: Arc::clone(&maps),
             engine: Arc::clone(&engine),
             names: Arc::clone(&names),
@@ -367,6 +371,7 @@ impl XdpForwarder {
             interfaces: config.interfaces.clone(),
             frames,
             to_clients,
+            reinjector,
             caching: AtomicBool::new(caching),
             installed: AtomicBool::new(adopted.is_none()),
             events: Mutex::new(Events::new(events)),

@@ -13,7 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::abi::{
     Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
     HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey,
-    ServiceValue, change, written,
+    ServiceValue, SynCopy, change, written,
 };
 use crate::apply::Apply;
 use crate::flow_tables::{AnyFlows, Flows, Writes};
@@ -64,7 +64,7 @@ pub(crate) const ADDED_MAPS: [&str; 9] = [
     "PEER_MACS",
 ];
 
-/// Opens a map that only the tc programs read. The object of an earlier release lacks it.
+/// Opens a map that the object of an earlier release lacks.
 pub(crate) fn optional<K: Plain, V: Plain>(ebpf: &Ebpf, name: &str) -> io::Result<Option<Map<K, V>>> {
     ebpf.map(name).map(|map| Map::new(data(map)?)).transpose()
 }
@@ -106,6 +106,8 @@ pub(crate) struct Maps {
     pub(crate) picks: Map<u32, Picks>,
     pub(crate) source_pools: Map<u32, SourcePool>,
     pub(crate) source_index: Map<SourceKey, FlowKey>,
+    /// `None` if the object is that of an earlier release.
+    pub(crate) syns: Option<Map<FlowKey, SynCopy>>,
     pub(crate) rows: Map<u32, Row>,
     flows4: Flows<Map<Key4, FlowEntry>>,
     flows6: Flows<Map<FlowKey, FlowEntry>>,
@@ -167,6 +169,7 @@ impl Maps {
             picks: Map::new(map("PICKS")?)?,
             source_pools: Map::new(map("SOURCE_POOLS")?)?,
             source_index: Map::new(map("SOURCE_INDEX")?)?,
+            syns: optional(ebpf, "SYNS")?,
             rows: Map::new(map("ROW_TABLE")?)?,
             flows4: Flows::new(Map::new(map("FLOWS4")?)?, &writes, written::FLOWS4),
             flows6: Flows::new(Map::new(map("FLOWS6")?)?, &writes, written::FLOWS6),

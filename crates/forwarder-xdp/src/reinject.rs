@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!  hand-offs that the kernel reassembled ──┬─► BPF program ─► punt ring, with the decision ─► packet socket
+//!  copies of SYNs that are tried again ────┤
 //!  fragments whose first one has arrived ──┘   (it never transmits a frame from the loopback interface)
 //! ```
 //! A test run is limited to one page. The program gets only the prefix of a larger packet, which contains all that the
@@ -37,6 +38,9 @@ const PREFIX_BYTES: usize = 1_024;
 /// The maximum number of truncated packets that wait for their decision. Each decision is in the ring buffer when the
 /// program returns.
 const MAX_WAITING: usize = 64;
+
+/// A locally administered address.
+const ANY_SOURCE_MAC: [u8; 6] = [2; 6];
 
 /// The verdicts of a program that has turned the frame into a reply. Neither is a verdict of the other hook's program.
 const XDP_TX: u32 = 3;
@@ -107,6 +111,13 @@ impl Reinjector {
         true
     }
 
+    /// Reinjects a small IP packet as if it had come from a router.
+    pub(crate) fn as_from_client(&self, packet: &[u8], family: u8) -> io::Result<()> {
+        let ethertype: [u8; 2] = if family == 4 { [0x08, 0x00] } else { [0x86, 0xdd] };
+        let frame = [&lock(&self.links).any_mac()[..], &ANY_SOURCE_MAC, &ethertype, packet].concat();
+        run(self.program.as_fd(), &frame, None).map(drop)
+    }
+
     /// Returns the original packet, if `seen` is a truncated copy that was given to the program.
     pub(crate) fn whole(&mut self, seen: &[u8]) -> Option<Vec<u8>> {
         let index = self.waiting.iter().position(|(prefix, _)| prefix == seen)?;
@@ -148,7 +159,7 @@ impl Reinjector {
         let plan = self.engine.plan();
         let (address, family) = plan.local_address();
         let outer = Outer::new(Method::Gue, family, address, address, plan.plan.handoff.port, 0);
-        let link = LinkHeader { source: [2; 6], destination: lock(&self.links).any_mac() };
+        let link = LinkHeader { source: ANY_SOURCE_MAC, destination: lock(&self.links).any_mac() };
         encap::hand_off(&mut frame, &parsed, header, &outer, u16::MAX, &link)
             .map_err(|error| io::Error::other(format!("{error:?}")))?;
         Ok(frame.bytes().to_vec())

@@ -108,6 +108,7 @@ fn object_has_all_programs_and_maps() {
         "OWN_ADDRESSES",
         "SOURCE_POOLS",
         "SOURCE_INDEX",
+        "SYNS",
         "NEXT_HOPS",
         "ROW_TABLE",
         "SLOT_BLOCKS",

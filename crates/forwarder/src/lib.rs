@@ -34,7 +34,8 @@ mod conformance {
 
 use std::time::Duration;
 
-use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot};
+use phalanx_flow::encap::BareSegment;
+use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot, Record};
 
 pub use backend_key::BackendKey;
 pub use counters::{Counters, Drop};
@@ -188,8 +189,20 @@ pub trait Forwarder: FlowTable {
     /// Sends one of the daemon's IP packets to a backend, over the same path as client traffic.
     fn send_probe(&self, backend: &BackendId, ip_packet: &[u8]) -> Result<(), SendError>;
 
-    /// Sends a flow's client the [probe](rewrite::reset_probe) that precedes a reset, by the host's routes.
-    fn probe_client(&self, flow: &FlowKey) -> std::io::Result<()>;
+    /// Sends a segment from a VIP to a client, by the host's routes.
+    fn send_to_client(&self, segment: &BareSegment) -> std::io::Result<()>;
+
+    /// Sends the server of a flow with source NAT a [probe](rewrite::server_probe_frame) from the flow's source.
+    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError>;
+
+    /// Decides on the flow's SYN again, as if the client had retransmitted it. Returns false if the forwarder has no
+    /// [copy](phalanx_flow::Decision::needs_syn_copy) of a SYN with this sequence number.
+    fn repeat_syn(&self, key: &FlowKey, sequence: u32) -> bool;
+
+    /// The flows whose clients were reset `within` this time, because no member had their record.
+    fn lost_flows(&self, _within: Duration) -> Vec<FlowKey> {
+        Vec::new()
+    }
 
     /// Sets the MAC addresses of the members that use this host as a layer 2 backend. Their frames are already
     /// balanced, so the forwarder leaves them to the kernel.

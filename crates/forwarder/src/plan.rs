@@ -41,6 +41,10 @@ pub struct Plan {
     /// Whether a member has been suspected for so short a time that the suspicion may well be false. See
     /// [`Tables::has_new_suspect`](phalanx_flow::decide::Tables::has_new_suspect).
     pub has_new_suspect: bool,
+    /// See [`Tables::is_settled`](phalanx_flow::decide::Tables::is_settled).
+    pub is_settled: bool,
+    /// See [`SourceTables::follows_servers`](phalanx_flow::decide::SourceTables::follows_servers).
+    pub follows_servers: bool,
     /// The current row table.
     pub rows: Arc<[Row]>,
     /// The previous row table, during a handover. It has the same length as `rows`.

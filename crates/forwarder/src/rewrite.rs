@@ -20,6 +20,7 @@ mod oversize_frames;
 mod partial_checksum;
 mod probes;
 mod resets;
+mod source_nat;
 
 use std::io;
 use std::net::IpAddr;
@@ -45,6 +46,7 @@ pub use offload::{Merged, Offload};
 pub use partial_checksum::finish_partial_checksum;
 pub use probes::{LocalFrame, echo_frame, probe_frame};
 pub use resets::{bare_packet, reset_probe};
+pub use source_nat::{repeat_syn, server_probe_frame, syn_in_copy};
 
 /// The length of the Ethernet header of every outgoing frame.
 const ETHERNET: usize = 14;
@@ -305,6 +307,9 @@ impl<S: Sink> Processor<'_, '_, S> {
         }
         let mut decision = Decision::PASS;
         self.batch.decide_into(&mut decision, packet, arrival);
+        if decision.needs_syn_copy(packet) {
+            self.batch.engine().keep_syn(decision.key, ip_packet(frame, packet));
+        }
         self.execute(frame, packet, link, arrival, &decision, offload);
         if decision.store_fragment_ports {
             self.release(packet);

@@ -317,6 +317,8 @@ impl Replicator {
                 self.ensure_timestamp(flows, &mut record);
                 self.expire(flows, record, event.urgent);
             }
+            // These change no record.
+            FlowEventKind::Refused | FlowEventKind::Occupied | FlowEventKind::ServerReset => {}
         }
     }
 

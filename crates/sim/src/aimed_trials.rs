@@ -12,8 +12,8 @@ use phalanx_forwarder::engine::TableLimits;
 use rand::RngExt as _;
 
 use crate::schedule::Change::{
-    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, Crash, CrashDaemon, Flood, Heal, Leave, Rehash,
-    StraySyns,
+    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, Crash, CrashDaemon, Flood,
+    ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, Stall, StraySyns,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -91,10 +91,44 @@ pub const TRIALS: [Trial; 15] = [
     },
 ];
 
+/// A change that does nothing, this many milliseconds into the incident. A run can end there.
+const CHECKPOINT: (u64, Change) = (15_000, Heal);
+const RESTART: Duration = Duration::from_millis(500);
+const FORGED: &str = "forged";
+
+/// The trials of the rules by which source NAT follows its servers.
+pub const SOURCE_NAT_TRIALS: [Trial; 7] = [
+    Trial {
+        name: "backends-refuse",
+        changes: |_| vec![(0, BackendRefuses(1, RESTART)), (250, BackendRefuses(3, RESTART))],
+    },
+    Trial {
+        name: "backend-refuses+crash",
+        changes: |draw| vec![(0, BackendRefuses(1, 5 * RESTART)), (draw.soon, Crash(draw.first))],
+    },
+    Trial { name: "servers-reset", changes: |_| vec![(0, ServersReset), CHECKPOINT] },
+    Trial { name: "forged-replies", changes: |_| (0..3).map(|n| (1_000 * n, ForgedReplies)).collect() },
+    Trial {
+        name: "forged-both-ways",
+        changes: |_| vec![(0, ForgedReplies), (3_000, ForgedRequests), (3_000, ForgedReplies)],
+    },
+    Trial {
+        name: "crash+crash",
+        changes: |draw| vec![(0, Crash(draw.first)), (0, Crash(draw.second)), CHECKPOINT],
+    },
+    Trial {
+        name: "crash,stall+stall",
+        changes: |draw| {
+            let stall = |node: usize| (8_000, Stall(node % MEMBERS, 3 * RESTART));
+            vec![(0, Crash(draw.first)), stall(draw.first + 1), stall(draw.first + 2)]
+        },
+    },
+];
+
 impl Trial {
     /// Looks up a trial by name.
     pub fn named(name: &str) -> Option<Self> {
-        TRIALS.into_iter().find(|trial| trial.name == name)
+        TRIALS.into_iter().chain(SOURCE_NAT_TRIALS).find(|trial| trial.name == name)
     }
 
     /// Removes the random settings that would be a second fault, and applies the daemon's timeouts.
@@ -111,7 +145,9 @@ impl Trial {
             linger: Duration::from_secs(60),
             reset_linger: Duration::from_secs(10),
             half_open: Duration::from_secs(10),
-            latency: [Duration::from_micros(100), Duration::from_micros(400)],
+            // Forged replies must be able to race the daemon's reaction.
+            latency: [100, if self.name.starts_with(FORGED) { 4_000 } else { 400 }]
+                .map(Duration::from_micros),
             loss: [0.0; 2],
             duplicates: 0.0,
             caches: 0.0,

@@ -102,6 +102,16 @@ pub enum Fault {
     SynSkipsBackup,
     /// With source NAT, a replicated record does not claim its source.
     SourceNotClaimed,
+    /// With source NAT, a server's RST resets the record without a probe.
+    ResetBelieved,
+    /// With source NAT, any segment of the client acknowledges the server's FIN.
+    FinNotCompared,
+    /// With source NAT, members have no copy of a SYN. That must only cost time.
+    SynCopyLost,
+    /// With source NAT, members reset unknown connections during a handover without asking suspected members.
+    SettledAtOnce,
+    /// Members claim version 0.5, so that none follows the servers. It is the negative control of those rules.
+    OlderMember,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
     AffinityIgnored,
     /// Members ignore their pins when the backends change. Only the aimed trials notice.
@@ -226,6 +236,11 @@ impl Fault {
             Self::AnswerNotAwaited => "answer-not-awaited",
             Self::SynSkipsBackup => "syn-skips-backup",
             Self::SourceNotClaimed => "source-not-claimed",
+            Self::ResetBelieved => "reset-believed",
+            Self::FinNotCompared => "fin-not-compared",
+            Self::SynCopyLost => "syn-copy-lost",
+            Self::SettledAtOnce => "settled-at-once",
+            Self::OlderMember => "older-member",
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
             Self::EarlierSlotsIgnored => "earlier-slots-ignored",
@@ -251,6 +266,11 @@ impl Fault {
                 Self::AffinityIgnored,
                 Self::PinsIgnored,
                 Self::EarlierSlotsIgnored,
+                Self::ResetBelieved,
+                Self::FinNotCompared,
+                Self::SynCopyLost,
+                Self::SettledAtOnce,
+                Self::OlderMember,
             ])
             .find(|fault| fault.name() == name)
     }

@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use phalanx_flow::decide::Decision;
+use phalanx_flow::encap::BareSegment;
+use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::Packet;
 use phalanx_flow::{
-    Arrival, BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowKey, MemberId, MemberSlot, Record,
+    Arrival, BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowKey, FlowState, MemberId, MemberSlot, Record,
 };
 use phalanx_forwarder::engine::entry::invalidates_microflow;
 use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, FlowSnapshot, SourceIndex as _, TableLimits};
@@ -32,8 +34,18 @@ pub struct SimForwarder {
     installs: AtomicU64,
     /// A copy of the flow cache, for [`Fault::CacheUsedForSyn`].
     cached: Mutex<std::collections::BTreeMap<FlowKey, BackendId>>,
-    /// The flows whose clients the daemon has probed.
-    probes: Mutex<Vec<FlowKey>>,
+    sent: Mutex<Vec<Sent>>,
+}
+
+/// A packet that the daemon has sent through its forwarder.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sent {
+    /// A segment from a VIP.
+    ToClient(BareSegment),
+    /// A probe with this acknowledgment number.
+    ToServer(Record, u32),
+    /// The flow's SYN with this sequence number, again.
+    Syn(FlowKey, u32),
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -62,7 +74,7 @@ impl SimForwarder {
             microflow_cache: MicroflowCache::new(fault == Some(Fault::IndexNeverEnds)),
             installs: AtomicU64::new(0),
             cached: Mutex::default(),
-            probes: Mutex::default(),
+            sent: Mutex::default(),
         })
     }
 
@@ -75,6 +87,7 @@ impl SimForwarder {
     pub(crate) fn decide(&self, packet: &Packet, arrival: &Arrival) -> Decision {
         let mut arrival = *arrival;
         decision::corrupt_arrival(self.fault, &mut arrival);
+        let packet = &decision::corrupt_packet(self.fault, &self.engine, packet);
         decision::decide_with_fault(self.fault, &self.engine, packet, &arrival, |arrival| {
             self.microflow_cache.decide(&self.engine, packet, arrival)
         })
@@ -82,7 +95,7 @@ impl SimForwarder {
 
     /// Evicts the flow's record if it is half-open, as a SYN flood would.
     pub(crate) fn evict_half_open(&self, key: &FlowKey) {
-        if self.engine.get(key).is_some_and(|record| record.state == phalanx_flow::FlowState::HalfOpen) {
+        if self.engine.get(key).is_some_and(|record| record.state == FlowState::HalfOpen) {
             self.engine.remove(key, 0, Duration::ZERO);
             self.engine.counters.half_open_evicted.fetch_add(1, Ordering::Relaxed);
         }
@@ -103,9 +116,9 @@ impl SimForwarder {
         (self.fault == Some(Fault::CacheUsedForSyn)).then(|| lock(&self.cached).get(key).copied()).flatten()
     }
 
-    /// Takes the flows whose clients the daemon has probed since the last call.
-    pub(crate) fn take_probes(&self) -> Vec<FlowKey> {
-        std::mem::take(&mut lock(&self.probes))
+    /// Takes the packets that the daemon has sent since the last call.
+    pub(crate) fn take_sent(&self) -> Vec<Sent> {
+        std::mem::take(&mut lock(&self.sent))
     }
 
     /// Returns the installed forwarding plan.
@@ -324,6 +337,12 @@ impl Forwarder for SimForwarder {
                 plan.services.iter_mut().for_each(|service| service.dormant = Duration::ZERO)
             }
             Some(Fault::NoWindow) => plan.previous = None,
+            Some(Fault::SettledAtOnce) => {
+                plan.is_settled = true;
+                for member in plan.members.iter_mut().filter(|member| member.liveness == Liveness::Suspect) {
+                    member.liveness = Liveness::Down;
+                }
+            }
             Some(Fault::NatReplyDropped) => Self::drop_removed_nat_replies(&mut plan),
             Some(Fault::AffinityIgnored) => {
                 plan.services.iter_mut().for_each(|service| service.affinity = None)
@@ -386,6 +405,14 @@ impl Forwarder for SimForwarder {
                 event.kind = FlowEventKind::New;
             }
         }
+        if self.fault == Some(Fault::ResetBelieved) {
+            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::ServerReset) {
+                let reset =
+                    Record { state: FlowState::Reset, update: event.record.update + 1, ..event.record };
+                self.engine.upsert(&[reset]);
+                *event = FlowEvent::new(FlowEventKind::Changed, reset);
+            }
+        }
         if self.fault == Some(Fault::SpreadFlowCached) {
             for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::CacheFill) {
                 event.urgent = false;
@@ -406,11 +433,24 @@ impl Forwarder for SimForwarder {
         Ok(())
     }
 
-    fn probe_client(&self, flow: &FlowKey) -> std::io::Result<()> {
+    fn send_to_client(&self, segment: &BareSegment) -> std::io::Result<()> {
         if self.fault != Some(Fault::ProbesLost) {
-            lock(&self.probes).push(*flow);
+            lock(&self.sent).push(Sent::ToClient(*segment));
         }
         Ok(())
+    }
+
+    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError> {
+        lock(&self.sent).push(Sent::ToServer(*flow, acknowledgment));
+        Ok(())
+    }
+
+    fn repeat_syn(&self, key: &FlowKey, sequence: u32) -> bool {
+        let has_copy = self.fault != Some(Fault::SynCopyLost);
+        if has_copy {
+            lock(&self.sent).push(Sent::Syn(*key, sequence));
+        }
+        has_copy
     }
 
     fn discard_backlog(&self) {}

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use phalanx_sim::aimed_trials::{TRIALS, Trial};
+use phalanx_sim::aimed_trials::{SOURCE_NAT_TRIALS, TRIALS, Trial};
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::ROUND;
@@ -458,7 +458,8 @@ fn print_losses(cli: &Cli) {
 
 fn print_trials(cli: &Cli, options: Options) {
     println!("| trial | broken | longest stall | hand-offs per packet | seeds |\n|---|---|---|---|---|");
-    for trial in cli.trial.map_or_else(|| TRIALS.to_vec(), |trial| vec![trial]) {
+    let all = TRIALS.into_iter().chain(SOURCE_NAT_TRIALS.into_iter().filter(|_| options.snat));
+    for trial in cli.trial.map_or_else(|| all.collect(), |trial| vec![trial]) {
         let mut reports = Vec::new();
         let options = Options { trial: Some(trial), ..options };
         runner::run_many(cli.from, cli.seeds, cli.threads, options, |report| reports.push(report));
@@ -473,6 +474,16 @@ fn print_trials(cli: &Cli, options: Options) {
         let seeds: Vec<u64> =
             reports.iter().filter(|report| !report.broken_at.is_empty()).map(|report| report.seed).collect();
         println!("| {} | {broken} of {opened} | {stall:.1?} | {hand_offs:.2} | {seeds:?} |", trial.name);
+        if options.snat {
+            println!(
+                "| | {} refused, {} late, {} hanging; {} of {} closed ones linger | | | |",
+                sum(|report| report.sources.refused),
+                sum(|report| report.sources.late),
+                sum(|report| report.sources.hanging),
+                sum(|report| report.sources.lingering),
+                sum(|report| report.sources.closed)
+            );
+        }
     }
 }
 

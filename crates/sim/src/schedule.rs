@@ -67,6 +67,14 @@ pub enum Change {
     StraySyns,
     /// For this long, a SYN flood evicts each half-open record, on every member, before the next packet finds it.
     Flood(Duration),
+    /// With source NAT, a backend refuses all SYNs for this long, which its health checks miss.
+    BackendRefuses(usize, Duration),
+    /// With source NAT, the servers end every other open connection with a RST.
+    ServersReset,
+    /// With source NAT, every socket's source gets a forged RST, FIN and ACK. For a second, so does that of each new SYN.
+    ForgedReplies,
+    /// Every open connection gets a forged RST and ACK in its client's name.
+    ForgedRequests,
     /// The service catalog, a disk or a wall clock changes.
     Catalog(CatalogChange),
     /// An operator sets an override, or a member's path to the backends changes.
@@ -111,6 +119,9 @@ impl Change {
             Self::Burst(_) | Self::Arrivals(..) => "burst",
             Self::StraySyns => "stray SYNs",
             Self::Flood(_) => "SYN flood",
+            Self::BackendRefuses(..) => "backend refuses",
+            Self::ServersReset => "servers reset",
+            Self::ForgedReplies | Self::ForgedRequests => "forged segments",
             Self::Catalog(_) => "catalog",
             Self::Coordination(_) => "override or broken path",
         }
@@ -154,6 +165,10 @@ impl fmt::Display for Change {
             Self::Arrivals(flows, time) => write!(f, "{flows} connections are opened within {time:?}"),
             Self::StraySyns => write!(f, "every connection gets another SYN"),
             Self::Flood(time) => write!(f, "a SYN flood evicts half-open records for {time:?}"),
+            Self::BackendRefuses(backend, time) => write!(f, "b{backend} refuses SYNs for {time:?}"),
+            Self::ServersReset => write!(f, "the servers reset every other connection"),
+            Self::ForgedReplies => write!(f, "every source gets forged segments"),
+            Self::ForgedRequests => write!(f, "every connection gets forged segments from its client"),
             Self::Catalog(change) => change.fmt(f),
             Self::Coordination(change) => change.fmt(f),
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{ChangeLevel, Event, EventKind, EventSummary, Subject, rough_duration};
 use phalanx_flow::entry::TIMESTAMP_MS_BITS;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{FlowFlags, FlowSeed, MemberId, Record, flow_hash};
+use phalanx_flow::{FlowFlags, FlowSeed, FlowState, MemberId, Record, flow_hash};
 use phalanx_forwarder::Counted;
 use phalanx_membership::{MemberState, View};
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,10 @@ mod tests;
 
 /// The time in which stalled clients have retransmitted. The record of an unconfirmed guess lasts longer, by default.
 pub const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+/// The time in which the clients of lost records with source NAT have been reset. Members first confirm the loss, and
+/// Linux then retransmits 12.6 s after its first attempt.
+pub const RESETS_WITHIN: Duration = Duration::from_secs(15);
 
 /// A client that still sends this long after a guess has not received a RST from a nearby backend. It is below the 0.1 s
 /// after which the member where packets enter caches the flow, and the holder sees no more of them.
@@ -70,7 +74,7 @@ pub struct FailoverShare {
     /// The hash of each guessed flow, and whether its client fell silent. Any member on a packet's route may guess, and
     /// only the one that forwards the flow sees its later packets, so the members' lists overlap and may differ.
     guesses: Vec<(u64, bool)>,
-    /// The guesses that were not listed, and the silent ones among them.
+    /// The guesses that were not listed, and the connections that may have broken and are not listed.
     unlisted: (u64, u64),
 }
 
@@ -143,6 +147,21 @@ impl FailoverShare {
             self.continued += u64::from(Counted::Established.includes(record, None) || has_ended_since);
         }
     }
+
+    /// Counts a record whose server was on the failed member, if the connection was open then.
+    pub fn add_of_lost_server(&mut self, record: &Record, resumed: u64, now: u64) {
+        let last_packet_ms = (now >> TIMESTAMP_MS_BITS).saturating_sub(record.idle_ms.into());
+        let was_reset_since =
+            record.state == FlowState::Reset && last_packet_ms >= resumed >> TIMESTAMP_MS_BITS;
+        if record.created_at < resumed && (record.state == FlowState::Established || was_reset_since) {
+            self.add_broken(1);
+        }
+    }
+
+    /// Counts connections that have broken, and that no other member counts.
+    pub const fn add_broken(&mut self, count: usize) {
+        self.unlisted.1 += count as u64;
+    }
 }
 
 impl Departure {
@@ -176,7 +195,7 @@ impl Departure {
         let _ = write!(
             text,
             "; counted: {continued} of its connections continued from their backup, and {hashed} depended on the hash; \
-             inferred: {broken} of those may have broken"
+             inferred: {broken} may have broken"
         );
         for id in &missing {
             let _ = write!(text, "; the counts of member {id} are missing", id = named(id));

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use phalanx_flow::encap::BareSegment;
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
-use phalanx_flow::{BackendId, MemberSlot};
+use phalanx_flow::{BackendId, FlowKey, MemberSlot, Record};
 use phalanx_forwarder::engine::{Clock, Engine, TableLimits};
 use phalanx_forwarder::plan::{NextHops, Plan};
 use phalanx_forwarder::rewrite::{self, LocalFrame, Offload, Scratch, Sink};
@@ -89,7 +90,7 @@ impl MemoryForwarder {
         outputs.0
     }
 
-    /// Takes the frames that [`Forwarder::send_echo`] and [`Forwarder::send_probe`] have sent since the last call.
+    /// Takes the packets that the daemon has sent through the forwarder since the last call.
     pub fn take_sent(&self) -> Vec<Output> {
         std::mem::take(&mut *self.sent.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -157,10 +158,21 @@ impl Forwarder for MemoryForwarder {
         Ok(())
     }
 
-    fn probe_client(&self, flow: &phalanx_flow::FlowKey) -> io::Result<()> {
-        let probe = Output::ToClient(rewrite::reset_probe(flow));
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push(probe);
+    fn send_to_client(&self, segment: &BareSegment) -> io::Result<()> {
+        let output = Output::ToClient(rewrite::bare_packet(segment));
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push(output);
         Ok(())
+    }
+
+    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError> {
+        self.send(rewrite::server_probe_frame(&self.engine.batch(), flow, acknowledgment)?);
+        Ok(())
+    }
+
+    fn repeat_syn(&self, key: &FlowKey, sequence: u32) -> bool {
+        let Some(frame) = rewrite::repeat_syn(&self.engine.batch(), key, sequence) else { return false };
+        self.send(frame);
+        true
     }
 
     fn discard_backlog(&self) {}

@@ -247,6 +247,12 @@ pub struct ServiceDefinition {
     /// Default: `"all"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spares: Option<crate::Spares>,
+    /// With method `snat`: the number of further backends that get a SYN which a backend has refused. The client is
+    /// refused only after those.
+    ///
+    /// Value: 0 to 10. Default: `2`, and `0` with `affinity`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retries: Option<u32>,
     /// TCP only: a backend whose handshakes fail while those of other backends complete is drained for this time, and
     /// is then tried again. The last usable backend is never ejected.
     ///

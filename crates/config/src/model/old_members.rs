@@ -45,6 +45,7 @@ impl ServiceSpec {
             local_percent: _,
             all_down: _,
             spares: _,
+            retries: _,
             eject_for: _,
             bgp: _,
             health: _,
@@ -98,6 +99,7 @@ impl ServiceSpec {
             (Release::V0_6, self.is_primary_only() && self.on_members.is_none(), "primary_only"),
             (Release::V0_6, self.role == Some(DatabaseRole::Replica), "replicas_only"),
             (Release::V0_6, self.spares == Spares::First, "spares = \"first\""),
+            (Release::V0_6, self.retries.is_some(), "retries"),
             (Release::V0_6, has_check(|kind| matches!(kind, HealthKind::Mysql { .. })), "kind = \"mysql\""),
             (
                 Release::V0_6,
@@ -165,6 +167,7 @@ mod tests {
             (ServiceSpec { on_members: Some(crate::OnMembers::default()), ..primary.clone() }, false),
             (primary, true),
             (ServiceSpec { role: Some(DatabaseRole::Replica), ..plain.clone() }, true),
+            (ServiceSpec { retries: Some(0), ..plain.clone() }, true),
             (ServiceSpec { spares: Spares::First, ..plain }, true),
         ] {
             let with =

@@ -22,6 +22,7 @@ pub(crate) mod defaults {
     pub(crate) const RESET_LINGER: Duration = Duration::from_secs(5);
     pub(crate) const HALF_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
     pub(crate) const LOCAL_PERCENT: u32 = 50;
+    pub(crate) const RETRIES: u32 = 2;
     pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
     pub(crate) const CHECK_PATH: &str = "/";
     pub(crate) const QUERY_NAME: &str = ".";
@@ -120,6 +121,9 @@ pub struct ServiceSpec {
     pub all_down: AllDown,
     /// Which spare backends stand in for the regular ones, default all.
     pub spares: Spares,
+    /// With source NAT, the number of further backends that a refused SYN may try: 0 to 10. `None` stands for the
+    /// [default](Self::default_retries).
+    pub retries: Option<u32>,
     /// The time for which a backend whose handshakes fail is ejected: 5 s to 1 h. By default none is.
     pub eject_for: Option<Duration>,
     /// The attributes of the BGP route to the VIP, default none.
@@ -434,16 +438,26 @@ impl ServiceSpec {
         phalanx_forwarder::source_addresses(self.source)
     }
 
+    /// The default of [`Self::retries`]. With affinity, another backend lacks the client's state.
+    pub const fn default_retries(&self) -> u32 {
+        if self.affinity.is_some() { 0 } else { defaults::RETRIES }
+    }
+
+    /// The number of further backends that a refused SYN may try.
+    pub fn retries_in_force(&self) -> u32 {
+        self.retries.unwrap_or_else(|| self.default_retries())
+    }
+
     /// Says how many connections source NAT allows, in one sentence without a full stop.
     pub fn describe_source_capacity(&self) -> Option<String> {
         let prefix = self.source.filter(|_| self.method == Method::Snat)?;
         let records = phalanx_forwarder::source_capacity(prefix);
-        let per_second =
-            records / phalanx_forwarder::engine::entry::with_report_delay(self.linger).as_secs().max(1);
+        // A record outlasts its linger time by up to a second.
+        let per_second = records / (self.reset_linger.as_secs() + 1);
         Some(format!(
             "service {}: source {prefix} allows each backend about {records} open connections, or {} new ones per second",
             self.name,
-            per_second / 10 * 10
+            per_second / 100 * 100
         ))
     }
 
@@ -475,6 +489,7 @@ impl ServiceSpec {
             local_percent: defaults::LOCAL_PERCENT,
             all_down: AllDown::Use,
             spares: Spares::All,
+            retries: None,
             eject_for: None,
             affinity_timeout: None,
             balance: Balance::Hash,

@@ -150,6 +150,7 @@ fn service(service: &ServiceSpec) -> String {
         local_percent: _,
         all_down: _,
         spares: _,
+        retries: _,
         eject_for: _,
         bgp: _,
         health: _,

@@ -118,6 +118,7 @@ impl Defaults {
             local_percent: self.field(service.local_percent, defaults::LOCAL_PERCENT),
             all_down: self.field(service.all_down, AllDown::default()),
             spares: self.field(service.spares, crate::Spares::All),
+            retries: service.source.and(self.field(service.retries_in_force(), service.default_retries())),
             eject_for: service.eject_for.map(duration_text),
             bgp: (!service.bgp.is_empty()).then(|| service.bgp.clone()),
             health: service.health.as_ref().map(|health| self.health(health, service)),

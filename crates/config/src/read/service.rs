@@ -138,6 +138,7 @@ pub(crate) fn service(
         local_percent,
         all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
         spares: section.choice("spares", &[("all", Spares::All), ("first", Spares::First)]),
+        retries: None,
         eject_for: eject_for.map(|at| at.value),
         bgp: super::bgp::subsection(section),
         health,
@@ -148,6 +149,7 @@ pub(crate) fn service(
     service.role = database_check::role(section, &service);
     super::balance::read(section, &mut service);
     service.source = super::source_prefix::read(section, &service, host);
+    service.retries = super::source_prefix::retries(section, &service);
     if service.on_members.is_some() && method.is_some() {
         on_members::check(section, &service);
     }

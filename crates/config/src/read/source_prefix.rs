@@ -1,4 +1,4 @@
-//! Reads `service.source`: the addresses from which backends are reached with source NAT.
+//! Reads the settings of source NAT: `service.source`, the addresses from which backends are reached, and `retries`.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -51,6 +51,16 @@ pub(crate) fn read(
     };
     section.fail(line, FIELD, Kind::Conflict, message);
     None
+}
+
+/// Reads `retries`, which only source NAT has. Returns `None` for the default. `source` has been read.
+pub(crate) fn retries(section: &mut Section<'_, '_>, service: &ServiceSpec) -> Option<u32> {
+    let At { value, line } = section.take("retries", |value| values::integer(value, 0..=10))?;
+    if service.method != Method::Snat && service.source.is_none() {
+        let message = "needs method \"snat\", because members see a backend's refusal only there: remove it";
+        section.fail(line, "retries", Kind::Conflict, message);
+    }
+    (value != service.default_retries()).then_some(value)
 }
 
 fn prefix(value: &DeValue<'_>) -> Read<IpNet> {

@@ -377,6 +377,19 @@ fn settings_that_spread_load_are_refused_where_they_cannot_work() {
 const SNAT: &str = "method = \"snat\"\nsource = \"10.0.2.224/28\"\nbackend = [{ address = \"10.0.2.21\" }]";
 
 #[test]
+fn retries_need_source_nat_and_are_off_with_affinity() {
+    for (lines, retries) in [
+        ("", 2),
+        ("retries = 0\n", 0),
+        ("affinity = \"client\"\n", 0),
+        ("affinity = \"client\"\nretries = 1\n", 1),
+    ] {
+        assert_eq!(service(&format!("{lines}{SNAT}")).retries_in_force(), retries, "{lines}");
+    }
+    assert_eq!(service(&format!("retries = 2\n{SNAT}")), service(SNAT), "older members support the default");
+}
+
+#[test]
 fn source_nat_services_may_share_their_prefix_and_their_backends() {
     let services = good(&file(&[SNAT, &format!("address = \"192.0.2.2\"\n{SNAT}")])).services;
     assert_eq!(
@@ -385,7 +398,7 @@ fn source_nat_services_may_share_their_prefix_and_their_backends() {
     );
     assert_eq!(services[0].source_addresses().count(), 16);
     let capacity = services[0].describe_source_capacity().unwrap();
-    assert!(capacity.ends_with("about 310000 open connections, or 4070 new ones per second"), "{capacity}");
+    assert!(capacity.ends_with("about 310000 open connections, or 51600 new ones per second"), "{capacity}");
     // The prefix keeps the open connections after a change of method.
     assert_eq!(service(&SNAT.replace("snat", "l2")).describe_source_capacity(), None);
 }

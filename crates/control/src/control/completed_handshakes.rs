@@ -1,5 +1,5 @@
-//! Counts the TCP handshakes that complete at this member. The forwarder reports each one for replication anyway, so
-//! the packet path needs no counter.
+//! Counts the TCP handshakes that complete at this member, and those that a backend with source NAT refuses. The forwarder
+//! reports each one anyway, so the packet path needs no counter.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,26 +14,38 @@ type Counts = HashMap<(ServiceKey, BackendId), u64>;
 
 /// The completed handshakes by service and backend. Clones share the counts.
 #[derive(Clone, Debug, Default)]
-pub struct CompletedHandshakes(Arc<Mutex<Counts>>);
+pub struct CompletedHandshakes {
+    completed: Arc<Mutex<Counts>>,
+    refused: Arc<Mutex<Counts>>,
+}
 
 impl CompletedHandshakes {
     /// Returns the counts since the previous call.
     pub fn take(&self) -> Counts {
-        std::mem::take(&mut self.lock())
+        std::mem::take(&mut lock(&self.completed))
+    }
+
+    /// Returns the numbers of refused SYNs since the previous call.
+    pub fn take_refused(&self) -> Counts {
+        std::mem::take(&mut lock(&self.refused))
+    }
+
+    pub(super) fn count_refusal(&self, service: ServiceKey, backend: BackendId) {
+        *lock(&self.refused).entry((service, backend)).or_default() += 1;
     }
 
     pub(super) fn count(&self, planner: &Planner, events: &[FlowEvent]) {
-        let mut counts = self.lock();
+        let mut counts = lock(&self.completed);
         for FlowEvent { record, .. } in events.iter().filter(|event| completes_handshake(event)) {
             if let Some(service) = planner.service_of(&record.key) {
                 *counts.entry((service.key(), record.backend)).or_default() += 1;
             }
         }
     }
+}
 
-    fn lock(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock(counts: &Mutex<Counts>) -> MutexGuard<'_, Counts> {
+    counts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether the event reports the first segment after a SYN, other than a RST. An urgent change only stores another

@@ -28,6 +28,7 @@ impl Control {
             return;
         }
         self.last_activity = Some(now);
+        let replies: Vec<FlowEvent> = events.extract_if(.., |event| event.kind.is_about_reply()).collect();
         self.completed.count(&self.planner, &events);
         self.scans.load.picks.handle_events(&self.planner, &*self.forwarder, &events);
         let records = events.iter().map(|event| &event.record);
@@ -56,6 +57,13 @@ impl Control {
                 self.ended.schedule(now, &self.planner, &event.record, is_replicated);
             }
             self.handle_flow_event(now, event);
+        }
+        for event in &replies {
+            match event.kind {
+                FlowEventKind::Refused => self.handle_refusal(now, event),
+                FlowEventKind::Occupied => self.handle_occupied_source(event),
+                _ => self.handle_server_reset(now, event),
+            }
         }
         self.make_room(now);
     }

@@ -20,6 +20,9 @@ pub(super) const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_FOR: Duration = Duration::from_millis(200);
 
+/// The longest poll interval with source NAT, where a refused SYN waits for the daemon.
+pub(super) const RETRY_WITHIN: Duration = Duration::from_millis(20);
+
 /// The longest that a distant site extends the flush interval to, which is the default interval within one site.
 const MAX_SITE_DELAY: Duration = Duration::from_millis(50);
 
@@ -104,7 +107,8 @@ impl Control {
             .map(|(last_run, last_activity)| last_run.saturating_duration_since(last_activity));
         let is_busy = self.transferring || since.is_some_and(|since| since < BUSY_FOR);
         let otherwise = || if is_busy { self.busy_poll_interval() } else { IDLE_POLL_INTERVAL };
-        self.work_interval().unwrap_or_else(otherwise)
+        let interval = self.work_interval().unwrap_or_else(otherwise);
+        if self.has_sources { interval.min(RETRY_WITHIN) } else { interval }
     }
 
     /// The [`Self::poll_interval`] if there is unfinished work: waiting events, a scan, or frames or young flows that are
@@ -112,7 +116,9 @@ impl Control {
     pub fn work_interval(&self) -> Option<Duration> {
         if self.has_waiting_events {
             Some(Duration::ZERO)
-        } else if self.last_run.is_some_and(|now| self.scans.is_urgent(now)) || self.ended.is_late {
+        } else if self.last_run.is_some_and(|now| self.scans.is_urgent(now) || self.server_probes.is_due(now))
+            || self.ended.is_late
+        {
             Some(URGENT_POLL_INTERVAL)
         } else {
             (self.pacer.closed_until.is_some() || self.young.is_waiting()).then(|| self.busy_poll_interval())

@@ -73,7 +73,7 @@ impl Scan for LoadScan {
         }
         self.is_scanning = true;
         self.picks.begin_scan();
-        self.sources.begin_scan();
+        self.sources.begin_scan(now);
         Step::Begin
     }
 

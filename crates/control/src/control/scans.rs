@@ -106,6 +106,8 @@ pub(super) enum Action {
     MakeDormant(Record),
     /// Remove this dormant flow from all its holders.
     EvictDormant(Record),
+    /// Ask the server of this flow with source NAT whether it still has the connection.
+    AskServer(Record),
     /// Send these records to other members.
     Transfer(TransferPlan),
     /// Bring the next comparison of digests forward.
@@ -196,6 +198,16 @@ impl Control {
         has_read
     }
 
+    /// Stores new versions of records, and replicates those that are still the newest.
+    pub(super) fn update_records(&mut self, now: Instant, records: Vec<Record>) {
+        let results = self.with_flows(now).1.upsert(&records);
+        for (record, result) in records.into_iter().zip(results) {
+            if result == Upserted::Applied {
+                self.replay(now, record);
+            }
+        }
+    }
+
     fn carry_out(&mut self, now: Instant, action: Action) {
         match action {
             Action::Install => self.install(),
@@ -209,20 +221,14 @@ impl Control {
                     self.replay(now, record);
                 }
             }
-            Action::Update(records) => {
-                let results = self.with_flows(now).1.upsert(&records);
-                for (record, result) in records.into_iter().zip(results) {
-                    if result == Upserted::Applied {
-                        self.replay(now, record);
-                    }
-                }
-            }
+            Action::Update(records) => self.update_records(now, records),
             Action::MakeDormant(record) => {
                 if let Some(dormant) = self.with_flows(now).1.set_dormant(&record) {
                     self.replay(now, dormant);
                 }
             }
             Action::EvictDormant(record) => _ = self.evict_dormant(now, &record),
+            Action::AskServer(record) => self.server_probes.ask_once(now, &record),
             Action::Transfer(transfer) => self.send(now, transfer),
             Action::CompareSoon => self.scans.repair.compare_soon(now),
             Action::Report(event) => self.events.push_back(event),

@@ -1,12 +1,18 @@
-//! Estimates how many sources each backend with source NAT has in use, and frees those of dormant flows when they run low.
+//! Estimates how many sources each backend with source NAT has in use, and has the servers of dormant flows asked
+//! when they run low.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use phalanx_flow::{BackendId, Method, Record};
 use phalanx_replication::Ranking as _;
 
+use super::interval_timer::Interval;
 use super::pick_lists::owner;
 use super::scans::{Action, Context};
+
+/// The least time between two probes of a dormant flow. Most such connections are alive, and stay so.
+const ASK_EVERY: Duration = Duration::from_secs(60);
 
 /// A backend's records in the whole cluster, estimated from the rows that this member owns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,14 +35,19 @@ impl SourceUsage {
 pub(super) struct Sources {
     pub(super) usage: BTreeMap<BackendId, SourceUsage>,
     counted: BTreeMap<BackendId, SourceUsage>,
+    rounds: Interval,
+    /// The scan in progress asks about dormant flows.
+    is_asking: bool,
 }
 
 impl Sources {
-    pub(super) fn begin_scan(&mut self) {
+    pub(super) fn begin_scan(&mut self, now: Instant) {
         self.counted.clear();
+        self.is_asking =
+            self.usage.values().any(|usage| usage.is_high()) && self.rounds.is_due(now, ASK_EVERY);
     }
 
-    /// Counts the scanned records that have a source, and removes the dormant ones of a backend that runs low.
+    /// Counts the scanned records that have a source, and asks about the dormant ones of a backend that runs low.
     pub(super) fn count(&mut self, context: &mut Context<'_>, records: &[Record]) {
         let table = context.planner.rows.current();
         for record in records.iter().filter(|record| record.backend.uses(Method::Snat)) {
@@ -46,8 +57,14 @@ impl Sources {
                 continue;
             };
             if record.is_dormant() && self.usage.get(&record.backend).is_some_and(|usage| usage.is_high()) {
-                context.actions.push(Action::EvictDormant(*record));
-                continue;
+                // The answer would not reach this member's daemon.
+                if !context.planner.follows_servers {
+                    context.actions.push(Action::EvictDormant(*record));
+                    continue;
+                }
+                if self.is_asking {
+                    context.actions.push(Action::AskServer(*record));
+                }
             }
             let capacity = phalanx_forwarder::source_capacity(prefix);
             let usage = self.counted.entry(record.backend).or_insert(SourceUsage { records: 0, capacity });

@@ -40,6 +40,7 @@ mod record_aging;
 mod removed_backends;
 mod service_changes;
 mod short_connections;
+mod source_nat;
 mod source_usage;
 mod stale_records;
 mod takeover;
@@ -84,6 +85,7 @@ fn service() -> Service {
         gateway: None,
         interface: None,
         has_one_active: false,
+        retries: 2,
         affinity_timeout: None,
         backends: vec![backend()],
     }

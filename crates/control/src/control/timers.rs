@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::Control;
 
-const TASKS: [fn(&mut Control, Instant); 13] = [
+const TASKS: [fn(&mut Control, Instant); 16] = [
     Control::report_if_due,
     |control, _| control.report_if_preallocated(),
     Control::read_counters_if_due,
@@ -18,6 +18,9 @@ const TASKS: [fn(&mut Control, Instant); 13] = [
     Control::forget_backends_if_due,
     Control::leave_if_due,
     Control::evict_flows_if_due,
+    Control::settle_if_due,
+    Control::probe_servers_if_due,
+    |control, now| control.retries.forget_if_due(now),
 ];
 
 impl Control {

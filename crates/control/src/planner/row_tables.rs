@@ -137,6 +137,11 @@ impl Rows {
         (members, previous.map(Arc::clone))
     }
 
+    /// Whether the other side of a partition may have records.
+    pub(super) fn may_be_partitioned(&self) -> bool {
+        self.lost.suspected(self.boots.len()).is_some() || self.other_side.is_some() || self.is_cut_off
+    }
+
     /// The destinations of hand-offs, by member slot.
     pub(super) fn destinations(&self) -> Vec<Destination> {
         let destination = |member: &PlanMember| Destination {

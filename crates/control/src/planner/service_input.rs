@@ -26,6 +26,8 @@ pub struct Service {
     pub has_one_active: bool,
     /// The time for which a client's hash slot stays pinned after its last flow.
     pub affinity_timeout: Option<Duration>,
+    /// With source NAT, the number of further backends that a refused SYN may try.
+    pub retries: u32,
 }
 
 impl Deref for Service {

@@ -378,6 +378,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
         gateway: None,
         interface: None,
         has_one_active: false,
+        retries: 2,
         affinity_timeout: None,
         backends: backends
             .iter()

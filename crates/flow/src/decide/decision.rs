@@ -3,7 +3,7 @@
 use super::Arrival;
 use crate::entry::NO_ENTRY;
 use crate::packet::{Packet, PacketKind};
-use crate::source_nat::number_of;
+use crate::source_nat::{SYN_COPY_BYTES, number_of};
 use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, MemberId, MemberSlot, Requester, WireVersion};
 
 /// The action that the forwarder takes on a packet.
@@ -22,6 +22,8 @@ pub enum Verdict {
     Forward(BackendIndex),
     /// Translate a reply to a source address, and send it to the client of [`Decision::key`].
     ToClient,
+    /// Discard a backend's refusal. The daemon tries another backend, or notifies the client.
+    Withhold,
     /// Hand the packet off to another member.
     HandOff(HandOff),
     /// The packet is a fragment that arrived before the first one. Queue it briefly, or drop it.
@@ -101,6 +103,9 @@ pub enum Action {
     UpdateCache,
     /// Insert the entry into the flow cache, replacing any existing one. It holds the token of a pending cache fill.
     Await,
+    /// Copy only the [server's FIN](FlowEntry::keep_server_fin) to the flow table's entry, which the client's packets
+    /// may be changing at the same time.
+    NoteServerFin,
 }
 
 /// The way a packet was decided, for the counters.
@@ -216,6 +221,17 @@ impl Decision {
         matches!(self.outcome, Outcome::New)
             || matches!(self.outcome, Outcome::Recovered) && matches!(packet.kind, PacketKind::Datagram)
             || matches!(self.action, Action::Insert) && matches!(packet.kind, PacketKind::TcpSyn)
+    }
+
+    /// Whether the forwarder keeps a copy of `packet`, for which this decision was made, so that the daemon can send it
+    /// again. That applies to a SYN without data, at the member that has given it a source.
+    #[inline(always)]
+    pub const fn needs_syn_copy(&self, packet: &Packet) -> bool {
+        self.has_source
+            && matches!(self.outcome, Outcome::New)
+            && matches!(packet.kind, PacketKind::TcpSyn)
+            && packet.payload_length == 0
+            && packet.l3_length as usize <= SYN_COPY_BYTES
     }
 
     #[inline(always)]

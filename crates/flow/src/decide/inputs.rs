@@ -151,6 +151,11 @@ pub trait Tables {
     fn has_new_suspect(&self) -> bool {
         false
     }
+    /// Whether the handover in progress has nothing left to deliver: all members have switched tables and have sent their
+    /// records, and nothing suggests a partition.
+    fn is_settled(&self) -> bool {
+        false
+    }
     /// Looks up the key's destination address, port and protocol among the services, and checks its source.
     fn service(&self, key: &FlowKey) -> ServiceMatch;
     /// The number of the row of a flow that entered at `site`.
@@ -204,6 +209,8 @@ pub trait Tables {
 
 /// The further tables that source NAT reads.
 pub trait SourceTables: Tables {
+    /// Whether the acting owner acts on the servers' refusals, FINs and RSTs. Members before 0.6 do not.
+    fn follows_servers(&self) -> bool;
     /// The source addresses of a service, or [`SourcePool::NONE`].
     fn source_pool(&self, service: u32) -> SourcePool;
     /// The size of the pool that has this address, or 0 if none has it.

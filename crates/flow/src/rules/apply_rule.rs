@@ -75,10 +75,12 @@ impl<'a, T: Tables> Resolution<'a, T> {
     #[inline(always)]
     fn forward(&self, decision: &mut Decision) {
         let Facts { env, records, holders } = &self.facts;
-        let Candidate { entry, source, .. } = records.newest;
+        let Candidate { mut entry, source, .. } = records.newest;
         let now_ms = env.input.local.now_ms;
+        // A hand-off's record may be newer than the entry in which this member has noted the FIN.
+        entry.keep_server_fin(&records.own.entry);
         let is_reset = records.backend_evicted && can_be_reset(env.packet);
-        let (mut entry, changed) = advance(entry, env.packet, is_reset);
+        let (mut entry, changed) = advance(entry, env.packet, is_reset || entry.is_closed_by(env.packet));
         if is_reset {
             decision.end(Verdict::Reset(entry.backend), Outcome::Reset);
         } else {
@@ -127,6 +129,10 @@ impl<'a, T: Tables> Resolution<'a, T> {
     fn offer_cache_fill(&self, decision: &mut Decision, entry: &mut FlowEntry, was_fresh: bool) {
         let env = &self.facts.env;
         let requester = env.arrival.requester;
+        // The FIN occupies the fields that would track the requester.
+        if entry.has_server_fin() {
+            return;
+        }
         if env.arrival.hops == 0 && entry.has_requester() {
             entry.requester = Requester::SEVERAL;
         } else if requester.is_some() && entry.state == FlowState::Established as u8 {
@@ -222,10 +228,15 @@ impl<'a, T: Tables> Resolution<'a, T> {
     pub(super) fn end_unknown(&self, decision: &mut Decision, otherwise: DropReason) {
         let Facts { env, holders, .. } = &self.facts;
         let has_answered = |slot: MemberSlot| !slot.is_some() || holders.has_answered(env, slot);
+        let has_nothing =
+            |slot: MemberSlot| has_answered(slot) || env.tables.liveness(slot) == Liveness::Down;
         let is_certain = holders.is_holder
-            && !holders.in_handover
             && has_answered(holders.row.owner())
-            && has_answered(holders.row.backup());
+            && has_answered(holders.row.backup())
+            && (!holders.in_handover
+                || env.tables.is_settled()
+                    && has_nothing(holders.previous.owner())
+                    && has_nothing(holders.previous.backup()));
         if is_certain && can_be_reset(env.packet) {
             decision.end(Verdict::Reset(BackendIndex::NONE), Outcome::Reset);
         } else {

@@ -4,10 +4,10 @@ use super::apply_rule::Resolution;
 use super::packet_context::PacketContext;
 use super::record_lookup::Source;
 use super::select_rule::Step;
+use crate::FlowState;
 use crate::decide::{Action, Arrival, Decision, DropReason, SourceTables, Verdict};
 use crate::packet::{Packet, PacketKind};
 use crate::source_nat::{Claim, MAX_POOL_SIZE, OCCUPIED, Precedence, SourceKey, number_of};
-use crate::{FlowState, MemberId};
 
 /// Whether [`claim_source`] must complete this decision before it is recorded.
 #[inline(always)]
@@ -53,8 +53,10 @@ pub fn claim_source<T: SourceTables>(
             return env.is_syn() && withdraw(decision, DropReason::NotJoined);
         }
     }
-    if env.is_syn() && decision.entry.awaits_answer() {
-        decision.entry.requester = MemberId(packet.tcp_sequence);
+    // A reused tuple counts as answered, but its backend may still refuse the SYN.
+    let begins_handshake = context.step == Step::Begin && decision.entry.flow_state() == FlowState::HalfOpen;
+    if env.is_syn() && (decision.entry.awaits_answer() || begins_handshake) {
+        decision.entry.set_sequence(packet.tcp_sequence);
     }
     true
 }
@@ -85,7 +87,7 @@ fn allocate<T: SourceTables>(
     claim.source.number = held;
     let holds = newest.is_some()
         && newest.entry.backend == decision.entry.backend
-        && held < size
+        && (1..size).contains(&held)
         && claim.look_up(tables)
         && claim.key == decision.key;
     if holds && !newest.awaits_answer() {

@@ -1,19 +1,21 @@
 //! Rule 15: decides on a backend's reply to a source address.
 //!
 //! The reply takes the route of rule 2 to a member whose record is current. It never changes an answered record, because
-//! its tuple is easy to guess.
+//! its tuple is easy to guess. The acting owner sees each FIN and RST, and notes or reports it.
+
+use core::hint::black_box;
 
 use super::apply_rule::Resolution;
 use super::classify_packet::Env;
 use super::packet_context::PacketContext;
 use super::record_lookup::{Candidate, Source};
 use super::select_rule::Step;
-use crate::decide::{Arrival, Decision, DropReason, Outcome, ServiceMatch, SourceTables, Verdict};
+use crate::decide::{Action, Arrival, Decision, DropReason, Outcome, ServiceMatch, SourceTables, Verdict};
 use crate::key::TCP;
 use crate::nat::Side;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use crate::source_nat::{Claim, OCCUPIED, SourceKey};
-use crate::{FlowEntry, FlowState, MemberId, MemberSlot, flow_hash};
+use crate::{FlowEntry, FlowEventKind, FlowState, MemberId, MemberSlot, flow_hash};
 
 /// The most data in a SYN that its answer may acknowledge (TCP Fast Open, RFC 7413).
 const MAX_SYN_DATA: u32 = 1 << 14;
@@ -84,10 +86,19 @@ const fn admits(entry: &FlowEntry, packet: &Packet) -> bool {
     if !entry.awaits_answer() || matches!(packet.kind, PacketKind::IcmpError) {
         return entry.flow_state().is_live() || flags & tcp_flags::SYN == 0;
     }
-    let acknowledged = packet.tcp_acknowledgment.wrapping_sub(entry.requester.0).wrapping_sub(1);
+    let acknowledged = packet.tcp_acknowledgment.wrapping_sub(entry.sequence()).wrapping_sub(1);
     flags & tcp_flags::ACK != 0
         && flags & (tcp_flags::SYN | tcp_flags::RST) != 0
         && acknowledged <= MAX_SYN_DATA
+}
+
+/// Whether the reply refuses the entry's SYN. The refusal of a SYN with data acknowledges the data too
+/// (RFC 9293 §3.10.7.1), so it does not count, and passes to the client.
+#[inline(always)]
+const fn is_refusal(entry: &FlowEntry, packet: &Packet) -> bool {
+    packet.tcp_flags() & (SYN_ACK | tcp_flags::RST) == tcp_flags::ACK | tcp_flags::RST
+        && entry.has_syn_sequence()
+        && packet.tcp_acknowledgment == entry.sequence().wrapping_add(1)
 }
 
 /// Completes the decision on a reply. Takes the arguments that [`gather_reply`] was called with.
@@ -101,11 +112,46 @@ pub fn resolve_reply<T: SourceTables>(
 ) {
     context.step = Step::None;
     context.route = Resolution::new(context, packet, arrival, tables).facts.route();
-    // The barrier lets the verifier merge the paths through the route.
-    Resolution::new(core::hint::black_box(context), packet, arrival, tables).apply_to_reply(decision);
+    // The barriers let the verifier merge the paths through each step.
+    Resolution::new(black_box(&*context), packet, arrival, tables).observe_reply(decision);
+    if black_box(&*decision).verdict != Verdict::Withhold {
+        Resolution::new(black_box(&*context), packet, arrival, tables).apply_to_reply(decision);
+    }
 }
 
 impl<T: SourceTables> Resolution<'_, T> {
+    /// At the acting owner, notes or reports what the reply says about the server's socket.
+    #[inline(always)]
+    fn observe_reply(&self, decision: &mut Decision) {
+        let (env, newest) = (&self.facts.env, &self.facts.records.newest);
+        if !env.tables.follows_servers() || !self.facts.is_acting_owner() {
+            return;
+        }
+        if !newest.is_some() {
+            // `gather_reply` has marked the source as occupied.
+            if matches!(decision.action, Action::Insert) && decision.entry.has_syn_sequence() {
+                decision.event = Some(FlowEventKind::Occupied);
+            }
+            return;
+        }
+        if !env.is_fin_or_rst() {
+            return;
+        }
+        decision.entry = newest.entry;
+        if is_refusal(&newest.entry, env.packet) {
+            decision.event = Some(FlowEventKind::Refused);
+            decision.end(Verdict::Withhold, Outcome::NatReply);
+        } else if newest.awaits_answer() || newest.entry.flow_state() == FlowState::Reset {
+            // There is no connection to end.
+        } else if env.packet.tcp_flags() & tcp_flags::RST != 0 {
+            decision.entry.set_sequence(env.packet.tcp_sequence);
+            decision.event = Some(FlowEventKind::ServerReset);
+        } else {
+            decision.entry.note_server_fin(env.packet);
+            decision.action = Action::NoteServerFin;
+        }
+    }
+
     #[inline(always)]
     fn apply_to_reply(&self, decision: &mut Decision) {
         let (env, holders, newest) = (&self.facts.env, self.facts.holders, &self.facts.records.newest);
@@ -113,7 +159,7 @@ impl<T: SourceTables> Resolution<'_, T> {
         let is_answer = newest.is_some()
             && env.packet.tcp_flags() & (SYN_ACK | tcp_flags::RST) == SYN_ACK
             && newest.entry.flow_state() == FlowState::HalfOpen;
-        if is_answer && newest.awaits_answer() {
+        if is_answer && (newest.awaits_answer() || newest.entry.has_syn_sequence()) {
             decision.insert(FlowEntry { update: 1, token: 0, requester: MemberId(0), ..newest.entry });
         }
         // The hand-off does not carry the client's tuple, so it names the last member that could translate the reply.
@@ -121,7 +167,19 @@ impl<T: SourceTables> Resolution<'_, T> {
             Some(id) if env.arrival.known => env.tables.slot_of(id),
             _ => MemberSlot::NONE,
         };
-        let is_current = holders.is_holder && self.route.has_authority && !newest.is_stale() && !is_answer;
+        let is_for_owner = env.tables.follows_servers() && !self.facts.is_acting_owner();
+        // An acting owner that did not know the answer may have sent the SYN again from another source.
+        let is_outdated = is_answer
+            && is_for_owner
+            && !holders.in_handover
+            && holders.acting != fallback
+            && holders.acting.is_some()
+            && holders.has_answered(env, holders.acting);
+        if is_outdated {
+            return decision.refuse(DropReason::NoService);
+        }
+        let goes_on = is_answer || is_for_owner && env.is_fin_or_rst();
+        let is_current = holders.is_holder && self.route.has_authority && !newest.is_stale() && !goes_on;
         let is_last = !self.route.next.is_some() || env.is_local(fallback);
         if newest.is_some() && (is_current || is_last) {
             return decision.end(Verdict::ToClient, Outcome::NatReply);

@@ -17,7 +17,8 @@ use phalanx_flow::{
 use crate::abi::{
     BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS, HAS_SOURCE, Header,
     MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, PICKS_PER_LIST,
-    REPLICATES_SYN, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue, backend_key, picks_key,
+    REPLICATES_SYN, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue, backend_key,
+    picks_key,
 };
 use crate::flow_keys::{Aligned, in_map, of_words, opaque};
 use crate::flow_tables;
@@ -184,6 +185,11 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     #[inline(always)]
     fn has_new_suspect(&self) -> bool {
         self.header.flags & NEW_SUSPECT != 0
+    }
+
+    #[inline(always)]
+    fn is_settled(&self) -> bool {
+        self.header.flags & SETTLED != 0
     }
 
     #[inline(always)]

@@ -144,7 +144,10 @@ fn merge(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
             return false;
         }
         (entry.update, entry.state, entry.flags) = (change.update, change.state as u8, flags);
-        (entry.last_reported_ms, entry.token, entry.requester) = (change.reported_ms, 0, MemberId(0));
+        entry.last_reported_ms = change.reported_ms;
+        if !entry.has_server_fin() {
+            (entry.token, entry.requester) = (0, MemberId(0));
+        }
         entry.last_seen_ms = entry.last_seen_ms.max(change.seen_ms);
         has_ended = change.state != FlowState::Established as u16;
     } else if !flow_tables::insert_new(&change.key, &entry_of(change)) {

@@ -6,7 +6,7 @@ use phalanx_flow::decide::Decision;
 use phalanx_flow::microflow_cache::Line;
 use phalanx_flow::packet::Packet;
 use phalanx_flow::rules::PacketContext;
-use phalanx_flow::source_nat::{Claim, SourceKey, SourcePool};
+use phalanx_flow::source_nat::{Claim, SYN_COPIES, SourceKey, SourcePool};
 use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
@@ -14,7 +14,7 @@ use crate::abi::{
     BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
     FRONT_REPLY_ENTRIES, FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4,
     MAX_CLIENT_ROUTES, MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, Member, MemberKey, NamedKey, PLANS, Picks,
-    Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, Written, stage,
+    Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, SynCopy, Written, stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::half_open_set::HalfOpenSet;
@@ -104,6 +104,9 @@ pub(crate) static SOURCE_POOLS: HashMap<u32, SourcePool> =
 /// The flow that has each source.
 #[map]
 pub(crate) static SOURCE_INDEX: HashMap<SourceKey, FlowKey> = HashMap::with_max_entries(1024, NO_PREALLOC);
+/// The latest SYN of each recent flow with source NAT. Not pinned.
+#[map]
+pub(crate) static SYNS: LruHashMap<FlowKey, SynCopy> = LruHashMap::with_max_entries(SYN_COPIES, 0);
 /// The row tables, by block and row.
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
@@ -210,6 +213,8 @@ pub(crate) struct Work {
     pub(crate) decision: Decision,
     pub(crate) lookups: Lookups,
     pub(crate) claim: Claim,
+    /// The buffer in which a value of `SYNS` is built.
+    pub(crate) syn: SynCopy,
     /// The clock reading that the whole decision uses.
     pub(crate) now_ms: u64,
     /// The forwarding plan that all stages use for this packet: 0 or 1.

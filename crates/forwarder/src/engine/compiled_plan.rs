@@ -160,9 +160,10 @@ impl CompiledPlan {
         self.source_pool(decision.service).source(row as u16, decision.source)
     }
 
-    /// The source that a record claims, if its backend has source NAT.
+    /// The source that a record claims, if its backend has source NAT. A record that has just moved to another backend has
+    /// none until its SYN is sent again.
     pub fn source_key(&self, record: &Record) -> Option<SourceKey> {
-        let backend = record.backend.snat_endpoint()?;
+        let backend = record.backend.snat_endpoint().filter(|_| number_of(record.created_at) != 0)?;
         let row = self.row_of(&record.key, flow_hash(self.plan.seed, &record.key), 0);
         Some(SourceKey::new(backend, row as u16, number_of(record.created_at)))
     }

@@ -46,6 +46,10 @@ impl Tables for FlowSnapshot {
         self.plan.plan.has_new_suspect
     }
 
+    fn is_settled(&self) -> bool {
+        self.plan.plan.is_settled
+    }
+
     fn in_lease_grace(&self) -> bool {
         self.in_lease_grace
     }

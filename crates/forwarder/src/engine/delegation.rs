@@ -40,6 +40,10 @@ macro_rules! delegate_forwarder {
             self.$engine.poll_echoes(tokens);
         }
 
+        fn lost_flows(&self, within: std::time::Duration) -> Vec<phalanx_flow::FlowKey> {
+            self.$engine.lost_flows(within)
+        }
+
         fn traffic(&self) -> $crate::Totals {
             self.$engine.traffic()
         }

@@ -65,6 +65,7 @@ impl Engine {
             if entry.created_at == current.created_at {
                 entry.last_passed_ms = current.last_passed_ms;
             }
+            entry.keep_server_fin(current);
             is_new = false;
         }
         // The flow cache is usually empty, and a lookup would cost another hash.

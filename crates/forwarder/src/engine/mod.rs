@@ -21,6 +21,7 @@ mod pick_lists;
 mod prefetch;
 mod prefix_set;
 mod rate_limiter;
+mod recent_flows;
 mod reply_table;
 mod source_filter;
 mod source_index;
@@ -43,8 +44,10 @@ use hashbrown::HashSet;
 use miss_rate_limit::MISSES_PER_SECOND;
 use packet_batch::Fragments;
 use phalanx_flow::key::octets;
+use phalanx_flow::source_nat::SYN_COPY_BYTES;
 use phalanx_flow::{FlowEntry, FlowEvent, FlowKey, Record, TIMESTAMP_MS_BITS};
 use rate_limiter::RateLimiter;
+use recent_flows::Recent;
 
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
@@ -76,6 +79,9 @@ pub struct Engine {
     installing: Mutex<()>,
     table: FlowTable,
     sources: source_index::SourceShards,
+    syns: Mutex<Recent<[u8; SYN_COPY_BYTES]>>,
+    /// When each lost flow was last reset.
+    lost: Mutex<Recent<u64>>,
     fragments: Mutex<Fragments>,
     pub(crate) held: Mutex<WaitingFrames>,
     events: Mutex<VecDeque<FlowEvent>>,
@@ -134,6 +140,8 @@ impl Engine {
             installing: Mutex::default(),
             table: FlowTable::new(limits),
             sources: source_index::SourceShards::new(),
+            syns: Mutex::default(),
+            lost: Mutex::default(),
             fragments: Mutex::default(),
             held: Mutex::default(),
             events: Mutex::default(),

@@ -162,6 +162,10 @@ impl Tables for View<'_, '_> {
         self.plan().plan.has_new_suspect
     }
 
+    fn is_settled(&self) -> bool {
+        self.plan().plan.is_settled
+    }
+
     fn replicate_after_ms(&self) -> u32 {
         self.batch.engine.replicate_after_ms.load(Ordering::Relaxed)
     }
@@ -267,6 +271,10 @@ impl Tables for View<'_, '_> {
 }
 
 impl SourceTables for View<'_, '_> {
+    fn follows_servers(&self) -> bool {
+        self.plan().plan.follows_servers
+    }
+
     fn source_pool(&self, service: u32) -> SourcePool {
         self.plan().source_pool(service)
     }
@@ -411,7 +419,7 @@ impl Batch<'_> {
             {
                 return Target::Refuse;
             }
-            Verdict::Drop(_) => return Target::Drop,
+            Verdict::Drop(_) | Verdict::Withhold => return Target::Drop,
             Verdict::EchoReply => return Target::EchoReply,
             Verdict::Reset(_) => return Target::Reset,
             Verdict::ToClient => return Target::Client,
@@ -516,6 +524,12 @@ impl Engine {
                     shard.cache.put(decision.key, decision.entry);
                     Put::Done
                 }
+                Action::NoteServerFin => {
+                    if let Some(entry) = shard.get_mut(decision.hash, &decision.key) {
+                        entry.keep_server_fin(&decision.entry);
+                    }
+                    Put::Done
+                }
             };
             match put {
                 Put::Done => {}
@@ -532,7 +546,8 @@ impl Engine {
             && !lost
             && let Some(record) = record(plan, &decision.key, &decision.entry, now_ms)
         {
-            self.push_event(FlowEvent { kind, urgent: decision.urgent, record, requester });
+            let sequence = decision.entry.sequence();
+            self.push_event(FlowEvent { kind, urgent: decision.urgent, record, requester, sequence });
         }
     }
 

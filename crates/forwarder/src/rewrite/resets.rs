@@ -4,17 +4,17 @@
 
 use phalanx_flow::encap::{BareSegment, bare_segment_length, write_bare_segment};
 use phalanx_flow::packet::{HEADROOM, Link, Packet, parse, tcp_flags};
-use phalanx_flow::{Arrival, Decision, FlowKey, Verdict};
+use phalanx_flow::{Arrival, BackendIndex, Decision, FlowKey, Verdict};
 
 use super::{CopySink, Offload, Processor, Sink, with_headroom};
 
-/// Builds the IP packet that draws an ACK from the client of an open connection (RFC 5961 §4.2).
+/// The segment that draws an ACK from the client of an open connection (RFC 5961 §4.2).
 ///
 /// It is a SYN-ACK, because Linux's connection tracking passes one whatever its sequence numbers are. It takes a bare ACK
 /// outside the window for invalid, and a SYN for a new connection, which a NAT router or a firewall then drops.
-pub fn reset_probe(flow: &FlowKey) -> Vec<u8> {
+pub fn reset_probe(flow: &FlowKey) -> BareSegment {
     let flags = tcp_flags::SYN | tcp_flags::ACK;
-    bare_packet(&BareSegment { key: flow.reversed(), sequence: 0, acknowledgment: 0, flags })
+    BareSegment { key: flow.reversed(), sequence: 0, acknowledgment: 0, flags }
 }
 
 /// Builds the IP packet of a segment.
@@ -22,7 +22,7 @@ pub fn bare_packet(segment: &BareSegment) -> Vec<u8> {
     packet_with_headroom(segment).split_off(HEADROOM)
 }
 
-fn packet_with_headroom(segment: &BareSegment) -> Vec<u8> {
+pub(super) fn packet_with_headroom(segment: &BareSegment) -> Vec<u8> {
     let mut bytes = vec![0; HEADROOM + bare_segment_length(segment.key.family)];
     with_headroom(&mut bytes, |frame| {
         // The frame has exactly the room that the segment needs.
@@ -39,6 +39,10 @@ impl<S: Sink> Processor<'_, '_, S> {
     #[cold]
     pub(super) fn reset_server(&mut self, packet: &Packet, decision: &Decision) {
         let Verdict::Reset(backend) = decision.verdict else { return };
+        // A server's segment to an unused source is reset too, but names no flow.
+        if backend == BackendIndex::NONE && self.batch.plan().service_of(&packet.key).is_some() {
+            return self.batch.engine().note_lost_flow(packet.key, self.batch.now_ms());
+        }
         // A dead backend has no next hop, which is no fault of this packet.
         if !matches!(self.batch.next_hops().backends.get(backend.0 as usize), Some(Some(_))) {
             return;

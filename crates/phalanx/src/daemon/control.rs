@@ -401,6 +401,8 @@ impl ControlDriver {
         self.log.counters.evicted_flows = self.core.evicted_flows();
         self.log.counters.evicted_dormant_flows = self.core.evicted_dormant_flows();
         self.log.counters.probes = self.core.probe_counters();
+        self.log.counters.retries = self.core.retry_counters();
+        self.log.counters.server_probes = self.core.server_probe_counters();
         self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
         let status = Status {
             counters: self.log.counters.clone(),

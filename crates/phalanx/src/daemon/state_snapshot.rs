@@ -43,6 +43,10 @@ pub(crate) struct DriverCounters {
     pub evicted_dormant_flows: u64,
     /// The probes that precede a reset.
     pub probes: phalanx_control::ProbeCounters,
+    /// The SYNs that were tried again.
+    pub retries: phalanx_control::RetryCounters,
+    /// The probes to servers with source NAT.
+    pub server_probes: phalanx_control::ServerProbeCounters,
     /// The lengths of the control task's unbounded inboxes, by name.
     pub inboxes: Vec<(&'static str, usize)>,
     /// Replication lags behind the traffic.

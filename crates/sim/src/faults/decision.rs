@@ -3,7 +3,7 @@
 use phalanx_flow::decide::{Action, Began, Decision, Outcome, Tables as _};
 use phalanx_flow::packet::{Packet, PacketKind};
 use phalanx_flow::rules::{MAX_HAND_OFFS, PacketContext, decide_into};
-use phalanx_flow::{Arrival, Record, Verdict};
+use phalanx_flow::{Arrival, FlowEntry, Record, Verdict};
 use phalanx_forwarder::engine::Engine;
 
 use super::Fault;
@@ -24,6 +24,16 @@ pub(crate) fn corrupt_arrival(fault: Option<Fault>, arrival: &mut Arrival) {
         Some(Fault::SitesNotAsked) if arrival.meta & BACKEND == 0 => arrival.meta |= SITE_CURSOR | HAS_META,
         _ => {}
     }
+}
+
+/// Applies a fault to an incoming packet.
+pub(crate) fn corrupt_packet(fault: Option<Fault>, engine: &Engine, packet: &Packet) -> Packet {
+    if fault == Some(Fault::FinNotCompared)
+        && let Some(entry) = engine.snapshot(&packet.key).flow.filter(FlowEntry::has_server_fin)
+    {
+        return Packet { tcp_acknowledgment: entry.sequence(), ..*packet };
+    }
+    *packet
 }
 
 /// Decides on a packet with `rule`, and applies a fault to the result.

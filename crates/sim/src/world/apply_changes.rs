@@ -144,6 +144,12 @@ impl World {
             Change::Arrivals(count, length) => self.open(count, length),
             Change::StraySyns => self.send_stray_syns(),
             Change::Flood(length) => self.flood_until = self.now + length,
+            Change::BackendRefuses(backend, length) => {
+                self.backends[backend].refuses_until = self.now + length
+            }
+            Change::ServersReset => self.reset_at_servers(),
+            Change::ForgedReplies => self.forge_replies(),
+            Change::ForgedRequests => self.forge_requests(),
             Change::Catalog(ref change) => self.change_catalog(change),
             Change::Coordination(ref change) => self.change_coordination(change),
         }

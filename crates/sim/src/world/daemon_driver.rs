@@ -401,7 +401,7 @@ impl World {
         if process.slow_start.poll_timeout().is_some_and(|due| due <= clock) {
             self.select_backends(at, false);
         }
-        self.answer_probes(at);
+        self.deliver_sent(at);
         self.exchange_nat_replies(at);
         self.after_control(at);
         self.schedule_tick(at, self.settings.idle_tick);

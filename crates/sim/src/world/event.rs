@@ -52,6 +52,10 @@ pub(crate) enum Reply {
     SynAck,
     Ack,
     Reset,
+    /// With source NAT: the RST that refuses a SYN.
+    Refusal,
+    /// With source NAT: the server's FIN, which also acknowledges the client's.
+    Fin,
 }
 
 /// An event in virtual time.

@@ -16,6 +16,7 @@ pub mod node;
 mod peer_streams;
 mod router;
 mod run;
+mod server_behaviour;
 pub mod source_nat;
 pub mod traffic;
 
@@ -39,6 +40,7 @@ pub use crash_counts::Crashes;
 use event::{Event, Packet, Timed};
 use node::Node;
 pub use run::Report;
+pub use server_behaviour::SourceCounts;
 use traffic::{Backend, Flow, Phase};
 
 /// A member's decision on a packet, as passed to the checkers.
@@ -120,6 +122,9 @@ pub struct World {
     /// The number of ICMP errors that reached the right backend, and the wrong one.
     errors: [u64; 2],
     foreign_segments: u64,
+    /// Until this time, forged replies race each SYN's answer.
+    forged_until: Duration,
+    source_counts: SourceCounts,
 }
 
 impl World {
@@ -223,6 +228,8 @@ impl World {
             undecided_at: Vec::new(),
             errors: [0; 2],
             foreign_segments: 0,
+            forged_until: Duration::ZERO,
+            source_counts: SourceCounts::default(),
             settings,
         };
         if !world.settings.waits_for_cold_start() {
@@ -510,7 +517,12 @@ impl World {
                 flow.was_reset |= flow.life == packet.life;
             }
             // The simulator generates no pings or fragments.
-            Verdict::Pass | Verdict::Drop(_) | Verdict::EchoReply | Verdict::Hold | Verdict::ToClient => {}
+            Verdict::Pass
+            | Verdict::Drop(_)
+            | Verdict::EchoReply
+            | Verdict::Hold
+            | Verdict::ToClient
+            | Verdict::Withhold => {}
         }
     }
 

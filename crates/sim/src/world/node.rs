@@ -294,6 +294,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             gateway: None,
             interface: None,
             has_one_active: false,
+            retries: 2,
             affinity_timeout: settings
                 .balance
                 .affinity_timeout
@@ -436,7 +437,8 @@ pub(super) fn start(
         transfer_address: Some(SocketAddr::new(node.address.ip(), 7947)),
         fingerprint: [node.id.0 as u8; 32],
         cache: node.cache,
-        version: "sim".to_owned(),
+        version: if settings.fault == Some(crate::faults::Fault::OlderMember) { "0.5.0" } else { "sim" }
+            .to_owned(),
         backends: list_digest(settings, node),
         ..Metadata::default()
     };

@@ -73,6 +73,8 @@ pub struct Report {
     pub errors: [u64; 2],
     /// With source NAT, the number of segments that reached another client.
     pub foreign_segments: u64,
+    /// With source NAT, what became of refusals and of ended connections.
+    pub sources: super::SourceCounts,
     /// The writes to the service catalog.
     pub catalog_writes: WriteCounts,
     /// A hash of the whole run: the time of every event, and every byte sent between members.
@@ -125,6 +127,7 @@ impl World {
             self.round(&mut report);
         }
         report.virtual_time = self.now;
+        report.sources = self.count_sources();
         report.trace = self.trace.finish();
         report.violations = std::mem::take(&mut self.findings.violations);
         report.opened = self.opened;

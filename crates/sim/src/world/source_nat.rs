@@ -16,6 +16,8 @@ use super::World;
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::backend_id;
 use super::router::mix;
+use super::server_behaviour::SERVER_FIN;
+use super::traffic::Profile;
 
 /// The interval at which a server sends on an open connection without being asked.
 const PUSH_EVERY: Duration = Duration::from_secs(4);
@@ -26,10 +28,10 @@ pub type Source = ([u8; 16], [u8; 2]);
 /// A backend's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Socket {
-    flow: usize,
-    life: u32,
+    pub(super) flow: usize,
+    pub(super) life: u32,
     /// The end of SYN_RECV or TIME_WAIT, or `None` while the connection is open.
-    until: Option<Duration>,
+    pub(super) until: Option<Duration>,
 }
 
 /// A backend's segment to a source address.
@@ -46,6 +48,8 @@ pub struct Segment {
     pub(super) sequence: u32,
     /// `None` for data and challenge ACKs, which answer nothing.
     pub(super) reply: Option<Reply>,
+    /// The flags of a segment that has no client's bytes, and that clients ignore: a forgery, or the RST to a probe.
+    pub(super) stray: Option<u8>,
 }
 
 impl World {
@@ -60,6 +64,10 @@ impl World {
         let is_current = self.flows[flow].life == life;
         // Half of the RSTs have a wrong sequence number, which only the server notices.
         let is_forged = packet.kind == Kind::Rst && self.extras.random_bool(0.5);
+        if packet.kind == Kind::Syn && now < self.forged_until {
+            self.forge_replies_to(backend, source, flow);
+        }
+        let refuses = now < self.backends[backend].refuses_until;
         let sockets = &mut self.backends[backend].sockets;
         let socket =
             sockets.get(&source).copied().filter(|socket| socket.until.is_none_or(|until| now < until));
@@ -67,7 +75,20 @@ impl World {
         match (packet.kind, socket) {
             (_, Some(other)) if other.flow != flow => {
                 let Socket { flow, life, .. } = other;
-                self.send_segment(Segment { flow, life, backend, to: source, sequence: 0, reply: None });
+                self.send_segment(Segment {
+                    flow,
+                    life,
+                    backend,
+                    to: source,
+                    sequence: 0,
+                    reply: None,
+                    stray: None,
+                });
+                return false;
+            }
+            (Kind::Syn, _) if refuses && !is_own => {
+                let reply = Some(Reply::Refusal);
+                self.send_segment(Segment { flow, life, backend, to: source, sequence, reply, stray: None });
                 return false;
             }
             (Kind::Syn, _) if is_current && !is_own => {
@@ -84,6 +105,7 @@ impl World {
                     to: source,
                     sequence,
                     reply: Some(Reply::Reset),
+                    stray: None,
                 });
                 return false;
             }
@@ -103,8 +125,12 @@ impl World {
 
     /// Moves a closed connection's socket to TIME_WAIT, which outlasts its record.
     pub(super) fn close_socket(&mut self, flow: usize) {
-        let entry = &self.flows[flow];
+        let entry = &mut self.flows[flow];
         let Some((backend, source)) = entry.backend.zip(entry.source) else { return };
+        // A client that vanishes sends no FIN.
+        if !matches!(entry.profile, Profile::Vanishing(_)) {
+            entry.closed_at = Some(self.now);
+        }
         if let Some(socket) = self.backends[backend].sockets.get_mut(&source).filter(|one| one.flow == flow) {
             socket.until = Some(self.now + self.settings.linger * 2);
         }
@@ -115,7 +141,15 @@ impl World {
         if !self.ending
             && self.backends[backend].sockets.get(&source) == Some(&Socket { flow, life, until: None })
         {
-            self.send_segment(Segment { flow, life, backend, to: source, sequence: 0, reply: None });
+            self.send_segment(Segment {
+                flow,
+                life,
+                backend,
+                to: source,
+                sequence: 0,
+                reply: None,
+                stray: None,
+            });
             self.push_in(PUSH_EVERY, Event::ServerSends { backend, source, flow, life });
         }
     }
@@ -131,8 +165,11 @@ impl World {
 
     pub(super) fn segment_at_member(&mut self, node: usize, segment: Segment, arrival: &Arrival) {
         let Some(forwarder) = self.nodes[node].forwarder.clone() else { return };
-        let Segment { flow, life, backend, to, sequence, reply } = segment;
+        let Segment { flow, life, backend, to, sequence, reply, stray } = segment;
         let decision = forwarder.decide(&self.parsed_segment(&segment), arrival);
+        if decision.event.is_some() {
+            self.tick_soon(node);
+        }
         self.packets += 1;
         if self.watched == Some(flow) {
             self.log(|| {
@@ -140,6 +177,7 @@ impl World {
             });
         }
         match decision.verdict {
+            Verdict::ToClient | Verdict::Reset(_) if stray.is_some() => {}
             Verdict::ToClient => match self.by_key[&decision.key] {
                 client if client != flow => {
                     self.foreign_segments += 1;
@@ -199,10 +237,14 @@ impl World {
         let (flags, payload_length) = match segment.reply {
             Some(Reply::SynAck) => (tcp_flags::SYN | tcp_flags::ACK, 0),
             Some(Reply::Reset) => (tcp_flags::RST, 0),
-            Some(Reply::Ack) | None => (tcp_flags::ACK, 100),
+            Some(Reply::Refusal) => (tcp_flags::RST | tcp_flags::ACK, 0),
+            Some(Reply::Fin) => (tcp_flags::FIN | tcp_flags::ACK, 0),
+            Some(Reply::Ack) | None => segment.stray.map_or((tcp_flags::ACK, 100), |flags| (flags, 0)),
         };
+        let answered = self.initial_sequence(segment.flow, segment.life).wrapping_add(1);
         phalanx_flow::packet::Packet {
-            tcp_acknowledgment: self.initial_sequence(segment.flow, segment.life).wrapping_add(1),
+            tcp_sequence: if segment.reply == Some(Reply::Fin) { SERVER_FIN } else { segment.sequence },
+            tcp_acknowledgment: if segment.stray.is_some() { !answered } else { answered },
             payload_length,
             ..phalanx_flow::packet::Packet::bare(key, PacketKind::Tcp { flags })
         }

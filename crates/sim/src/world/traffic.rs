@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use phalanx_flow::cache_fill::FRESH_MS;
+use phalanx_flow::encap::BareSegment;
+use phalanx_flow::packet::{PacketKind, tcp_flags};
 use phalanx_flow::{Arrival, FlowKey};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -12,7 +14,9 @@ use rand::rngs::StdRng;
 use super::World;
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::{TCP_PORT, UDP_PORT, VIP_V4, VIP_V6};
+use super::server_behaviour::{FORGED, LAST_ACK, SERVER_FIN};
 use super::source_nat::{Segment, Socket, Source};
+use crate::forwarder::Sent;
 use crate::settings::pick;
 
 /// The initial and maximum retransmission timeout for data. As in Linux, it starts at 200 ms and doubles.
@@ -114,6 +118,8 @@ pub struct Flow {
     pub orphaned: bool,
     /// A member has reset the connection.
     pub was_reset: bool,
+    /// With source NAT, the time at which the server closed its socket.
+    pub(super) closed_at: Option<Duration>,
     /// The time at which a UDP flow's backend died, if no other backend has replied since.
     pub backend_dead_since: Option<Duration>,
     /// The time since which the client has been waiting for a reply.
@@ -165,6 +171,8 @@ pub struct Backend {
     pub usable: bool,
     /// The `life` of its open connection on each tuple.
     pub(super) connections: BTreeMap<FlowKey, u32>,
+    /// With source NAT, it refuses SYNs until this time.
+    pub(super) refuses_until: Duration,
     /// With source NAT, its sockets by their peer.
     pub(super) sockets: BTreeMap<Source, Socket>,
 }
@@ -219,6 +227,7 @@ impl World {
                 unreported: BTreeMap::new(),
                 orphaned: false,
                 was_reset: false,
+                closed_at: None,
                 backend_dead_since: None,
                 waiting_since: None,
                 asked: BTreeSet::new(),
@@ -359,6 +368,7 @@ impl World {
         entry.phase = Phase::Opening;
         (entry.backend, entry.source) = (None, None);
         entry.established = None;
+        entry.closed_at = None;
         entry.asked.clear();
         entry.unreported.clear();
         entry.heard = 0;
@@ -387,15 +397,47 @@ impl World {
         }
     }
 
-    /// Delivers the probes that a daemon has sent. The client of an open connection answers with an ACK.
-    pub(super) fn answer_probes(&mut self, node: usize) {
-        let probes = self.nodes[node].forwarder.as_ref().map(|forwarder| forwarder.take_probes());
-        for key in probes.into_iter().flatten() {
-            let Some(&flow) = self.by_key.get(&key) else { continue };
-            let entry = &self.flows[flow];
-            if matches!(entry.phase, Phase::Open | Phase::HalfClosed) && !entry.was_reset {
-                self.send(flow, Kind::Ack, entry.sequence);
+    /// Delivers the packets that a daemon has sent.
+    pub(super) fn deliver_sent(&mut self, node: usize) {
+        let sent = self.nodes[node].forwarder.as_ref().map(|forwarder| forwarder.take_sent());
+        for sent in sent.into_iter().flatten() {
+            match sent {
+                Sent::ToClient(segment) => self.receive_from_daemon(&segment),
+                Sent::ToServer(record, number) => self.answer_probe(node, &record, number),
+                Sent::Syn(key, sequence) => self.repeat_syn(node, &key, sequence),
             }
+        }
+    }
+
+    /// A RST refuses the client's SYN. The client of an open connection answers a probe with an ACK.
+    fn receive_from_daemon(&mut self, segment: &BareSegment) {
+        let Some(&flow) = self.by_key.get(&segment.key.reversed()) else { return };
+        let entry = &self.flows[flow];
+        if segment.flags & tcp_flags::RST != 0 {
+            if segment.acknowledgment == self.initial_sequence(flow, entry.life).wrapping_add(1) {
+                self.refuse_client(flow);
+            }
+        } else if matches!(entry.phase, Phase::Open | Phase::HalfClosed) && !entry.was_reset {
+            self.send(flow, Kind::Ack, entry.sequence);
+        }
+    }
+
+    fn refuse_client(&mut self, flow: usize) {
+        let entry = &mut self.flows[flow];
+        if entry.phase == Phase::Opening {
+            entry.phase = Phase::Over;
+            entry.stop_waiting();
+            self.source_counts.refused += 1;
+        }
+    }
+
+    /// Has a member decide on its copy of a SYN.
+    fn repeat_syn(&mut self, node: usize, key: &FlowKey, initial: u32) {
+        let flow = self.by_key[key];
+        let Flow { life, sequence, .. } = self.flows[flow];
+        if self.initial_sequence(flow, life) == initial {
+            let packet = Packet { flow, life, kind: Kind::Syn, sequence, path: Vec::new(), source: None };
+            self.push_in(Duration::ZERO, Event::AtMember { node, packet, arrival: Arrival::WIRE });
         }
     }
 
@@ -461,7 +503,7 @@ impl World {
         self.client_timer(flow, pause);
     }
 
-    fn send(&mut self, flow: usize, kind: Kind, sequence: u32) {
+    pub(super) fn send(&mut self, flow: usize, kind: Kind, sequence: u32) {
         let packet =
             Packet { flow, life: self.flows[flow].life, kind, sequence, path: Vec::new(), source: None };
         let [_, loss] = self.settings.loss;
@@ -504,6 +546,10 @@ impl World {
 
     /// Handles a packet at a backend.
     pub(super) fn at_backend(&mut self, backend: usize, packet: Packet) {
+        // The server ignores a forged segment, and closes its socket without an answer at the last ACK.
+        if packet.kind != Kind::IcmpError && [FORGED, LAST_ACK].contains(&packet.sequence) {
+            return;
+        }
         self.delivered(backend, &packet);
         if packet.kind == Kind::IcmpError {
             let flow = &self.flows[packet.flow];
@@ -551,7 +597,10 @@ impl World {
                 if current && entry.backend == Some(backend) && entry.established.is_none() {
                     entry.established = Some(now);
                 }
-                Some(Reply::Ack)
+                let closes = source.is_some()
+                    && packet.kind == Kind::Fin
+                    && (entry.phase == Phase::Closing || matches!(entry.profile, Profile::Brief(_)));
+                Some(if closes { Reply::Fin } else { Reply::Ack })
             }
             _ => Some(Reply::Reset),
         };
@@ -575,7 +624,7 @@ impl World {
             return;
         }
         if let Some(to) = source {
-            self.send_segment(Segment { flow, life, backend, to, sequence, reply: Some(reply) });
+            self.send_segment(Segment { flow, life, backend, to, sequence, reply: Some(reply), stray: None });
         } else if !self.settings.nat || self.translates_reply(flow, life, backend) {
             let late = self.latency();
             self.push_in(late, Event::AtClient { flow, life, sequence, backend, source, reply });
@@ -643,6 +692,7 @@ impl World {
                 if entry.phase != Phase::Opening {
                     return;
                 }
+                self.source_counts.late += u64::from(entry.tries > 0);
                 entry.phase = Phase::Open;
                 (entry.backend, entry.source) = (Some(backend), source);
                 entry.unanswered = None;
@@ -653,6 +703,14 @@ impl World {
                 self.send(flow, Kind::Ack, sequence);
                 let pause = self.pause(flow);
                 self.client_timer(flow, pause);
+            }
+            Reply::Refusal => self.refuse_client(flow),
+            Reply::Fin => {
+                if entry.unanswered.is_some_and(|(_, waiting)| waiting == sequence) {
+                    entry.stop_waiting();
+                    self.send(flow, Kind::Ack, LAST_ACK);
+                    self.close(flow);
+                }
             }
             Reply::Ack => {
                 if entry.phase == Phase::Opening {
@@ -725,7 +783,6 @@ impl World {
 
     /// Builds the parsed packet that a forwarder would see.
     pub(super) fn parsed(&self, packet: &Packet) -> phalanx_flow::packet::Packet {
-        use phalanx_flow::packet::{PacketKind, tcp_flags};
         let (kind, payload) = match packet.kind {
             Kind::Syn => (PacketKind::TcpSyn, 0),
             Kind::Ack => (PacketKind::Tcp { flags: tcp_flags::ACK }, 0),
@@ -740,6 +797,7 @@ impl World {
                 Kind::Syn => self.initial_sequence(packet.flow, packet.life),
                 _ => packet.sequence,
             },
+            tcp_acknowledgment: if packet.sequence == LAST_ACK { SERVER_FIN + 1 } else { 0 },
             l3_length: 40 + payload,
             l4_offset: 20,
             l4_length: 20 + payload,

@@ -8,5 +8,6 @@ mod coordination;
 mod random_seeds;
 mod service_features;
 mod sites;
+mod source_nat;
 mod stale_records;
 mod wrapping_clocks;

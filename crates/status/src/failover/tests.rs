@@ -3,8 +3,6 @@ use std::sync::Arc;
 use phalanx_flow::{BackendId, FlowKey, Method};
 use phalanx_membership::{Digest, MemberView, Metadata};
 
-use phalanx_flow::FlowState;
-
 use super::*;
 
 const RESUMED_MS: u64 = 1_000_000;
@@ -79,8 +77,23 @@ fn count_on_member(
     created_ms: i64,
     last_packet_ms: i64,
 ) -> [u64; 3] {
-    let timestamp = |ms: i64| RESUMED_MS.saturating_add_signed(ms) << TIMESTAMP_MS_BITS;
-    let record = Record {
+    let mut share = FailoverShare::default();
+    share.add(
+        &record(state, is_guess, created_ms, last_packet_ms),
+        true,
+        is_sole_survivor,
+        timestamp(0),
+        timestamp(5000),
+    );
+    counts(share)
+}
+
+fn timestamp(ms: i64) -> u64 {
+    RESUMED_MS.saturating_add_signed(ms) << TIMESTAMP_MS_BITS
+}
+
+fn record(state: FlowState, is_guess: bool, created_ms: i64, last_packet_ms: i64) -> Record {
+    Record {
         key: FlowKey::new(6, ([198, 51, 100, 7].into(), 1234), ([192, 0, 2, 1].into(), 80)).unwrap(),
         backend: BackendId::new([10, 0, 2, 21].into(), Method::L2, 0),
         created_at: timestamp(created_ms),
@@ -88,9 +101,10 @@ fn count_on_member(
         state,
         flags: FlowFlags::default().with(FlowFlags::RECOVERED, is_guess),
         idle_ms: (5000 - last_packet_ms) as u32,
-    };
-    let mut share = FailoverShare::default();
-    share.add(&record, true, is_sole_survivor, timestamp(0), timestamp(5000));
+    }
+}
+
+fn counts(share: FailoverShare) -> [u64; 3] {
     let summary = Departure { member: MemberId(2), is_graceful: false }
         .summary(&[share], Vec::new(), false)
         .summary
@@ -110,6 +124,26 @@ fn only_a_guess_after_which_the_client_fell_silent_may_have_broken() {
     assert_eq!(count(Closing, true, 300, 301), [0, 1, 0]);
     assert_eq!(count(HalfOpen, true, 300, 300), [0, 1, 1]);
     assert_eq!(count(Established, true, 300, 302), [0, 1, 1], "a burst of segments");
+}
+
+#[test]
+fn connections_that_were_open_break_with_their_server() {
+    use FlowState::{Closing, Established, Reset};
+    for (state, created_ms, last_packet_ms, broken) in [
+        (Established, -60_000, -30_000, 1),
+        (Reset, -60_000, 500, 1),
+        (Reset, -60_000, -500, 0),
+        (Closing, -60_000, 500, 0),
+        (Established, 100, 500, 0),
+    ] {
+        let mut share = FailoverShare::default();
+        share.add_of_lost_server(
+            &record(state, false, created_ms, last_packet_ms),
+            timestamp(0),
+            timestamp(5000),
+        );
+        assert_eq!(counts(share), [0, 0, broken], "{state:?}, {created_ms}, {last_packet_ms}");
+    }
 }
 
 #[test]
@@ -136,7 +170,7 @@ fn outage_lasts_from_the_last_reply_until_the_last_member_has_taken_over() {
     assert_eq!(
         event.text,
         "member 3 failed, and other members took over after 0.5 s; counted: 20 of its connections continued from their \
-         backup, and 4 depended on the hash; inferred: 2 of those may have broken; the counts of member 4 are missing"
+         backup, and 4 depended on the hash; inferred: 2 may have broken; the counts of member 4 are missing"
     );
     assert_eq!(event.summary.map(|summary| event.at_ms - summary.began_ms), Some(7500));
 }

@@ -63,6 +63,11 @@ impl Tally {
         }
     }
 
+    /// The tally of SYNs that a backend has refused. Like a retransmission, that shows a real failure.
+    pub fn refused(count: u64) -> Self {
+        Self { retried: count, ..Self::default() }
+    }
+
     /// The counts as the admin API has them.
     pub const fn handshakes(self) -> Handshakes {
         Handshakes { completed: self.completed, retried: self.retried, abandoned: self.abandoned }

@@ -8,6 +8,7 @@ mod host_setup;
 mod host_traffic;
 pub(crate) mod network;
 mod pgbench;
+mod server_replies;
 mod source_nat;
 mod translation;
 

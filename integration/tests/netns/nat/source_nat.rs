@@ -19,13 +19,13 @@ use super::echo::Connection;
 use super::network::{FAMILIES, Family, ip};
 use super::{MEMBERS, NatSite, other, web, web_backends, web_services};
 
-const ANSWER_ARP: &str = "answer_arp = true";
+pub(super) const ANSWER_ARP: &str = "answer_arp = true";
 
 /// Enough for hundreds of full segments.
 const BULK: usize = 300_000;
 
 /// The source prefix, which is in the near backend's subnet.
-fn prefix(family: Family) -> IpNet {
+pub(super) fn prefix(family: Family) -> IpNet {
     IpNet::new(family.address(2, 224), if family == Family::V4 { 28 } else { 125 }).unwrap()
 }
 

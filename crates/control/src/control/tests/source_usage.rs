@@ -1,11 +1,11 @@
-//! Tests of the estimate of a backend's sources, and of the eviction of dormant flows when they run low.
+//! Tests of the estimate of a backend's sources, and of the fate of dormant flows when they run low.
 
 use super::*;
 
 const DORMANT: u16 = 1_000;
 
 /// Returns two members that hold `count` records with source NAT, of which the first are dormant, after two scans.
-fn holding(count: u16) -> Cluster {
+fn holding(count: u16, version: &str) -> Cluster {
     let backend = BackendId::new(backend().ip(), Method::Snat, 80);
     let hour = Duration::from_secs(3_600);
     let settings = ServiceSettings {
@@ -21,9 +21,13 @@ fn holding(count: u16) -> Cluster {
         cluster.forwarder(id).renew_lease(hour);
     }
     cluster.see(&[1, 2], &[], 1, None);
+    cluster.set_version(2, version);
     cluster.pass(LINGER + 20 * TICK);
+    cluster.set_next_hops();
     let flags = |n| FlowFlags::default().with(FlowFlags::DORMANT, n < DORMANT);
-    let records: Vec<Record> = (0..count).map(|n| Record { backend, flags: flags(n), ..record(n) }).collect();
+    let records: Vec<Record> = (0..count)
+        .map(|n| Record { backend, flags: flags(n), created_at: (1 << 30) + 1, ..record(n) })
+        .collect();
     for id in [1, 2] {
         cluster.forwarder(id).upsert(&records);
     }
@@ -32,14 +36,24 @@ fn holding(count: u16) -> Cluster {
 }
 
 #[test]
-fn each_member_estimates_the_total_and_dormant_flows_yield_above_half() {
+fn each_member_estimates_the_total_and_asks_once_about_dormant_flows_above_half() {
     for (count, is_high) in [(20_000, false), (40_000, true)] {
-        let cluster = holding(count);
+        let cluster = holding(count, "0.6.0");
         for (id, (control, _)) in &cluster.members {
             let usage = *control.source_usage().values().next().expect("an estimate");
             assert!(usage.records.abs_diff(count.into()) < u64::from(count) / 10, "{usage:?}");
             assert_eq!(usage.is_high(), is_high);
-            assert!((0..DORMANT).all(|n| cluster.has(*id, n) != is_high) && cluster.has(*id, DORMANT));
+            assert!((0..=DORMANT).all(|n| cluster.has(*id, n)));
         }
+        let probes: usize = cluster.members.values().map(|(_, forwarder)| forwarder.take_sent().len()).sum();
+        assert_eq!(probes, if is_high { DORMANT.into() } else { 0 });
+    }
+}
+
+#[test]
+fn dormant_flows_yield_above_half_beside_a_member_of_0_5() {
+    let cluster = holding(40_000, "0.5.0");
+    for id in [1, 2] {
+        assert!((0..DORMANT).all(|n| !cluster.has(id, n)) && cluster.has(id, DORMANT));
     }
 }

@@ -93,7 +93,7 @@ fn needs_recording(decision: &Decision, lookups: &Lookups) -> bool {
     let acts = match decision.action {
         Action::Keep => false,
         Action::Update | Action::UpdateCache => lookups.passed_ms.get() != decision.entry.last_passed_ms,
-        Action::Insert | Action::Await => true,
+        Action::Insert | Action::Await | Action::NoteServerFin => true,
     };
     acts || decision.event.is_some() || decision.store_fragment_ports || decision.erase_cache
 }
@@ -105,6 +105,7 @@ pub(super) fn execute<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut W
         Verdict::Forward(_) => tail_call(ctx, counters, stage::FORWARD),
         Verdict::HandOff(_) => tail_call(ctx, counters, stage::HAND_OFF),
         Verdict::ToClient => tail_call(ctx, counters, stage::TO_CLIENT),
+        Verdict::Withhold => H::DROP,
         Verdict::EchoReply if work.bare == 0 => tail_call(ctx, counters, stage::REPLY),
         Verdict::EchoReply => {
             work.why = punt::ECHO;

@@ -148,7 +148,12 @@ fn punt_large<H: Hook>(ctx: &H, work: &Work, length: usize) -> bool {
 /// # Safety
 /// `to` must have room for `MASK` + 1 bytes.
 #[inline(always)]
-unsafe fn copy<H: Hook, const MASK: i32>(ctx: &H, from: usize, length: usize, to: *mut u8) -> bool {
+pub(super) unsafe fn copy<H: Hook, const MASK: i32>(
+    ctx: &H,
+    from: usize,
+    length: usize,
+    to: *mut u8,
+) -> bool {
     let mut bounded = length.wrapping_sub(1);
     // SAFETY: the assembly only does arithmetic. It keeps LLVM from dropping the mask, which only the verifier needs.
     unsafe {

@@ -7,18 +7,19 @@ use phalanx_flow::encap::{EncapError, check_mtu_and_ttl};
 use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
 use phalanx_flow::packet::Packet;
 use phalanx_flow::rules::{claim_source, gather_reply, resolve_reply};
-use phalanx_flow::source_nat::{Claim, SourcePool};
+use phalanx_flow::source_nat::{Claim, SYN_COPY_BYTES, SourcePool};
 use phalanx_flow::{BackendIndex, Method};
 
 use super::decide::finish;
 use super::nat_reply::{egress, find_route, punt, send};
+use super::reply::copy;
 use super::send::{backend, is_translatable};
 use super::{counters, header, tail_call, work};
-use crate::abi::{Header, LOOPBACK, picks_key, punt, stage};
+use crate::abi::{FOLLOWS_SERVERS, Header, LOOPBACK, picks_key, punt, stage};
 use crate::decision_tables::View;
 use crate::flow_keys::in_map;
 use crate::hook::Hook;
-use crate::maps::{SOURCE_INDEX, SOURCE_POOLS, Work};
+use crate::maps::{SOURCE_INDEX, SOURCE_POOLS, SYNS, Work};
 use crate::packet_access::read;
 use crate::{flow_tables, half_open_table, services};
 
@@ -38,7 +39,22 @@ pub(super) fn claim_stage<H: Hook>(ctx: &H) -> u32 {
         counters.table_full = counters.table_full.wrapping_add(1);
     }
     // The barrier lets the verifier merge the paths through the claim.
-    finish(ctx, counters, black_box(work))
+    let work = black_box(work);
+    if work.decision.needs_syn_copy(&work.packet) {
+        keep_syn(ctx, work);
+    }
+    finish(ctx, counters, work)
+}
+
+/// Copies the SYN to `SYNS`. Without the copy, a retry waits for the client's retransmission.
+#[inline(always)]
+fn keep_syn<H: Hook>(ctx: &H, work: &mut Work) {
+    let Packet { l3_offset, l3_length, .. } = work.packet;
+    let to = (&raw mut work.syn).cast();
+    // SAFETY: the buffer has `SYN_COPY_BYTES` bytes.
+    if unsafe { copy::<H, { SYN_COPY_BYTES as i32 - 1 }>(ctx, l3_offset.into(), l3_length.into(), to) } {
+        let _ = SYNS.insert(&work.decision.key, &work.syn, flow_tables::ANY);
+    }
 }
 
 /// Runs the first half of the decision on a packet that may be a reply.
@@ -116,6 +132,11 @@ pub(super) fn source_of(header: &'static Header, work: &Work) -> Option<Endpoint
 }
 
 impl SourceTables for View<'_, false> {
+    #[inline(always)]
+    fn follows_servers(&self) -> bool {
+        self.header.flags & FOLLOWS_SERVERS != 0
+    }
+
     #[inline(always)]
     fn source_pool(&self, service: u32) -> SourcePool {
         // SAFETY: the active plan's entries are never changed.

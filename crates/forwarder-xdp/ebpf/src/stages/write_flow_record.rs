@@ -97,6 +97,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         Action::Update => update(header, decision, work.lookups.found_in.get()),
         Action::UpdateCache => update(header, decision, FoundIn::Cache),
         Action::Await => await_record(decision, work.lookups.found_in.get()),
+        Action::NoteServerFin => note_server_fin(header, decision),
     }
     if promoted {
         half_open_table::remove(counters, header, &decision.key);
@@ -143,6 +144,18 @@ fn await_record(decision: &Decision, found_in: FoundIn) {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks.
         Some(entry) => unsafe { (*entry).token = decision.entry.token },
         None => flow_tables::cache(&decision.key, &decision.entry),
+    }
+}
+
+/// Writes the server's FIN to the flow's entry, in whichever flow table has it.
+#[inline(always)]
+fn note_server_fin(header: &Header, decision: &Decision) {
+    if let Some(entry) = flow_tables::find_in_map(&decision.key) {
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks.
+        unsafe { (*entry).keep_server_fin(&decision.entry) };
+    } else if let Some((_, entry)) = half_open_table::find(header, &decision.key) {
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks.
+        unsafe { (*entry).keep_server_fin(&decision.entry) };
     }
 }
 

@@ -55,6 +55,7 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
         interface: service.interface.clone(),
         has_one_active: service.on_members.as_ref().is_some_and(|own| own.active == Active::One),
         affinity_timeout: service.affinity_timeout,
+        retries: service.retries_in_force(),
     };
     services.iter().map(service).collect()
 }

@@ -187,7 +187,7 @@ fn describe_action(
         }
         (Verdict::Pass, _) => "the destination is not a VIP: packets are passed to the kernel".to_owned(),
         // These verdicts cannot occur, because the synthetic packet is never a ping, a fragment or a reply.
-        (Verdict::EchoReply | Verdict::Hold | Verdict::ToClient, _) => "this member handles the packet itself".to_owned(),
+        (Verdict::EchoReply | Verdict::Hold | Verdict::ToClient | Verdict::Withhold, _) => "this member handles the packet itself".to_owned(),
     }
 }
 

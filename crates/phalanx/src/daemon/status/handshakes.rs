@@ -98,6 +98,10 @@ impl HandshakeCounter {
         let completed = self.shared.completed_handshakes.take().into_iter();
         let completed =
             completed.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::completed(count)));
+        let refused = self.shared.completed_handshakes.take_refused().into_iter();
+        let refused =
+            refused.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::refused(count)));
+        let failed = failed.chain(refused);
         let in_use = backends_in_use(&status);
         let second = now.duration_since(self.started).as_secs();
         lock(&self.ledger).update(second, completed.chain(failed), |one| in_use.get(one).copied());

@@ -12,12 +12,12 @@ use phalanx_config::counted;
 use phalanx_control::TableRanking;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Record};
-use phalanx_forwarder::RowSet;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_membership::View;
+use phalanx_forwarder::{RowSet, ServiceLookup};
+use phalanx_membership::{MemberView, View};
 use phalanx_replication::Ranking as _;
 use phalanx_status::failover::{
-    Departure, Departures, FailoverShare, SETTLE_TIME, Transition, partition_summary,
+    Departure, Departures, FailoverShare, RESETS_WITHIN, SETTLE_TIME, Transition, partition_summary,
 };
 use phalanx_status::history;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
@@ -31,7 +31,7 @@ use crate::daemon::policy::status_problems::FailedBackend;
 const SCAN_TIME: Duration = Duration::from_secs(2);
 
 /// A share that is older than this belongs to an earlier departure of the member.
-const SHARE_KEPT: Duration = Duration::from_secs(12);
+const SHARE_KEPT: Duration = RESETS_WITHIN.saturating_add(Duration::from_secs(7));
 
 /// The incidents that have no summary yet.
 pub(in crate::daemon) struct Incidents {
@@ -52,6 +52,10 @@ struct OwnShare {
     resumed: Instant,
     /// `None` until the flow table has been scanned.
     counts: Option<FailoverShare>,
+}
+
+fn is_alive(member: &MemberView) -> bool {
+    member.liveness == Liveness::Alive
 }
 
 impl Incidents {
@@ -81,17 +85,19 @@ impl Incidents {
                     let mut shares = lock(&self.shares);
                     shares.retain(|_, share| now - share.resumed < SHARE_KEPT);
                     // The summary that is under way covers a member that flaps.
-                    if shares
-                        .get(&departure.member)
-                        .is_some_and(|share| now - share.resumed < SETTLE_TIME + SCAN_TIME)
-                    {
+                    let is_under_way = |share: &OwnShare| {
+                        share.counts.is_none() || now - share.resumed < SETTLE_TIME + SCAN_TIME
+                    };
+                    if shares.get(&departure.member).is_some_and(is_under_way) {
                         continue;
                     }
                     let heard = heard.get(&departure.member).copied();
                     shares.insert(departure.member, OwnShare { heard, resumed: now, counts: None });
                     let resumed = self.member.forwarder.timestamp();
+                    let address = before.get(departure.member).map(|member| member.address.ip());
                     self.member.runtime.spawn(Arc::clone(self).summarize(
                         departure,
+                        address,
                         Arc::clone(table),
                         resumed,
                     ));
@@ -100,11 +106,29 @@ impl Incidents {
         }
     }
 
-    async fn summarize(self: Arc<Self>, departure: Departure, table: Arc<TableRanking>, resumed: u64) {
-        let (member, scanned_at) = (departure.member, tokio::time::Instant::now() + SETTLE_TIME);
+    async fn summarize(
+        self: Arc<Self>,
+        departure: Departure,
+        address: Option<IpAddr>,
+        table: Arc<TableRanking>,
+        resumed: u64,
+    ) {
+        let member = departure.member;
+        let began = tokio::time::Instant::now();
+        let mut scanned_at = began + SETTLE_TIME;
         tokio::time::sleep_until(scanned_at).await;
-        let incidents = Arc::clone(&self);
-        let counts = run_blocking(move || incidents.count(member, &table, resumed)).await;
+        let is_back = self.member.shared.status.load().view.get(member).is_some_and(is_alive);
+        let lost_server = address.filter(|_| !departure.is_graceful && !is_back);
+        let (incidents, rows) = (Arc::clone(&self), Arc::clone(&table));
+        let mut counts = run_blocking(move || incidents.count(member, lost_server, &rows, resumed)).await;
+        if self.may_have_lost_sources(member, &table) {
+            scanned_at = began + RESETS_WITHIN;
+            tokio::time::sleep_until(scanned_at).await;
+        }
+        let lost = self.member.forwarder.lost_flows(began.elapsed());
+        counts.add_broken(
+            lost.iter().filter(|key| table.holders(table.row_of(key, 0))[0] == Some(member)).count(),
+        );
         lock(&self.shares).entry(member).and_modify(|share| share.counts = Some(counts));
         tokio::time::sleep_until(scanned_at + SCAN_TIME).await;
         let own = self.failover_share(member);
@@ -118,22 +142,45 @@ impl Incidents {
         missing.retain(|id| *id != member.0);
         let shares: Vec<FailoverShare> =
             replies.into_iter().filter_map(|(_, share)| share).chain(own).collect();
-        let is_back = status.view.get(member).is_some_and(|one| one.liveness == Liveness::Alive);
+        let is_back = status.view.get(member).is_some_and(is_alive);
         self.report(departure.summary(&shares, missing, is_back));
     }
 
-    /// Counts the flows of `member`'s rows in `table`. A flow's first remaining holder is responsible for
-    /// it, or its new owner if none remains. Blocks.
-    fn count(&self, member: MemberId, table: &TableRanking, resumed: u64) -> FailoverShare {
-        let (status, mut share) = (self.member.shared.status.load(), FailoverShare::default());
-        let remains = |id: &MemberId| {
-            *id != member && status.view.get(*id).is_some_and(|one| one.liveness == Liveness::Alive)
+    /// Whether a service has source NAT, and one of `member`'s rows in `table` has lost all its holders.
+    fn may_have_lost_sources(&self, member: MemberId, table: &TableRanking) -> bool {
+        let status = self.member.shared.status.load();
+        let remains =
+            |id: MemberId| id != member && status.view.get(id).is_some_and(|one| !one.is_unresponsive());
+        let is_lost = |holders: [Option<MemberId>; 3]| {
+            holders[0] == Some(member) && !holders.into_iter().flatten().any(remains)
         };
+        status.services.iter().any(|service| service.source.is_some())
+            && (0..table.row_count()).any(|row| is_lost(table.holders(row)))
+    }
+
+    /// Counts the flows of `member`'s rows in `table`, and those of its own server at `lost_server`. A flow's first remaining holder is responsible for
+    /// it, or its new owner if none remains. Blocks.
+    fn count(
+        &self,
+        member: MemberId,
+        lost_server: Option<IpAddr>,
+        table: &TableRanking,
+        resumed: u64,
+    ) -> FailoverShare {
+        let (status, mut share) = (self.member.shared.status.load(), FailoverShare::default());
+        let remains = |id: &MemberId| *id != member && status.view.get(*id).is_some_and(is_alive);
+        let on_members = status.services.iter().filter(|service| service.on_members.is_some());
+        let on_members: ServiceLookup =
+            on_members.map(|service| (service.key(), service.last_port)).collect();
         let now = self.member.forwarder.timestamp();
         self.member.forwarder.visit(&RowSet::All, &mut |record: &Record| {
             let holders = table.holders(table.row_of(&record.key, record.created_at));
             let counter = || holders.into_iter().chain(status.holders(record)).flatten().find(remains);
-            if holders[0] == Some(member) {
+            if Some(record.backend.ip()) == lost_server && on_members.of_flow(&record.key).is_some() {
+                if counter() == Some(self.member.local) {
+                    share.add_of_lost_server(record, resumed, now);
+                }
+            } else if holders[0] == Some(member) {
                 share.add(
                     record,
                     counter() == Some(self.member.local),

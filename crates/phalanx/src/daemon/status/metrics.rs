@@ -85,6 +85,10 @@ impl Source {
         push(&metrics::RESET_PROBES, &["sent"], status.counters.probes.sent);
         push(&metrics::RESET_PROBES, &["failed"], status.counters.probes.failed);
         push(&metrics::RESETS_UNANSWERED, &[], status.counters.probes.unanswered);
+        push(&metrics::SYN_RETRIES, &["refused"], status.counters.retries.refused);
+        push(&metrics::SYN_RETRIES, &["occupied"], status.counters.retries.occupied);
+        push(&metrics::SERVER_PROBES, &[], status.counters.server_probes.sent);
+        push(&metrics::SERVER_PROBES_ENDED, &[], status.counters.server_probes.ended);
         push(&metrics::REPLICATION_PENDING, &[], status.replication_pending);
         push(&metrics::TRANSFER_RECORDS, &["out"], status.replication.transferred);
         push(&metrics::TRANSFER_RECORDS, &["in"], status.replication.applied_of_transfers);

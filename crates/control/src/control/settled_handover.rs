@@ -1,0 +1,35 @@
+//! Decides when a handover has no records left to deliver. From then on, members reset a connection with source NAT that
+//! no holder knows, although previous row tables apply for the rest of the linger time.
+
+use std::time::{Duration, Instant};
+
+use super::Control;
+
+/// The cluster must be calm for this long. A member does not know whether its peers still have records for it.
+pub(super) const CALM_FOR: Duration = Duration::from_secs(2);
+
+impl Control {
+    /// Passes the current state to the planner. Returns whether the forwarding plan has changed.
+    pub(super) fn update_settled(&mut self, now: Instant) -> bool {
+        if self.has_sources && self.handover.in_handover() && self.is_calm() {
+            self.calm_since.get_or_insert(now);
+        } else {
+            self.calm_since = None;
+        }
+        self.planner.set_settled(self.calm_since.is_some_and(|since| now >= since + CALM_FOR))
+    }
+
+    pub(super) fn settle_if_due(&mut self, now: Instant) {
+        if self.update_settled(now) {
+            self.install();
+        }
+    }
+
+    /// Whether all members use the same row table and answer, and no change or merge is pending.
+    fn is_calm(&self) -> bool {
+        !self.transferring
+            && self.view.pending.is_none()
+            && self.all_switched()
+            && self.view.members.iter().all(|member| member.is_in_force() && !member.is_unresponsive())
+    }
+}

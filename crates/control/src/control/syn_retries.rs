@@ -1,0 +1,189 @@
+//! Tries a SYN with source NAT again: on another backend if it was refused, or from another source if that was occupied
+//! (docs/contributing/design/source-nat.md).
+//!
+//! The daemon only moves the record. The packet path then decides on its copy of the SYN, exactly as it would on the
+//! client's retransmission.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use phalanx_flow::encap::BareSegment;
+use phalanx_flow::packet::tcp_flags;
+use phalanx_flow::source_nat::{MAX_POOL_SIZE, next_without_source};
+use phalanx_flow::{BackendId, FlowEvent, FlowFlags, FlowKey, FlowState, RankedBackend, Record};
+use phalanx_replication::Flows as _;
+
+use super::interval_timer::Interval;
+use super::row_summary::version_of;
+use super::{Control, Event};
+
+/// A SYN's attempts are remembered for at least this long, which covers the client's first retransmissions.
+const REMEMBERED_FOR: Duration = Duration::from_secs(5);
+
+/// The most SYNs that are tried again within that time, in about 15 MB. The refusals of further ones pass to the clients.
+const MAX_SYNS: usize = 1 << 16;
+
+/// Retry counters since startup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RetryCounters {
+    /// SYNs that moved to another backend.
+    pub refused: u64,
+    /// SYNs that were sent again from another source.
+    pub occupied: u64,
+}
+
+/// The SYNs that have been tried again.
+#[derive(Debug, Default)]
+pub(super) struct SynRetries {
+    /// By flow and sequence number. The second map is the older one.
+    attempts: [HashMap<(FlowKey, u32), Attempts>; 2],
+    forget: Interval,
+    pub(super) counters: RetryCounters,
+}
+
+#[derive(Debug, Default)]
+struct Attempts {
+    refused_by: Vec<BackendId>,
+    occupied: u8,
+}
+
+impl SynRetries {
+    /// Returns the attempts of the event's SYN, or `None` if there is no room for them.
+    fn of(&mut self, event: &FlowEvent) -> Option<&mut Attempts> {
+        let syn = (event.record.key, event.sequence);
+        let [newer, older] = &mut self.attempts;
+        if let Some(attempts) = older.get_mut(&syn) {
+            return Some(attempts);
+        }
+        if newer.len() >= MAX_SYNS {
+            return newer.get_mut(&syn);
+        }
+        Some(newer.entry(syn).or_default())
+    }
+
+    fn remove(&mut self, event: &FlowEvent) {
+        for attempts in &mut self.attempts {
+            attempts.remove(&(event.record.key, event.sequence));
+        }
+    }
+
+    pub(super) fn forget_if_due(&mut self, now: Instant) {
+        if self.forget.is_due(now, REMEMBERED_FOR) {
+            self.attempts[1] = std::mem::take(&mut self.attempts[0]);
+        }
+    }
+}
+
+impl Control {
+    /// Handles [`FlowEventKind::Occupied`](phalanx_flow::FlowEventKind::Occupied). The packet path has marked the record,
+    /// so that its SYN gets the next source.
+    pub(super) fn handle_occupied_source(&mut self, event: &FlowEvent) {
+        if !self.is_current(&event.record) {
+            return;
+        }
+        let Some(attempts) = self.retries.of(event).filter(|attempts| attempts.occupied < MAX_POOL_SIZE)
+        else {
+            return;
+        };
+        attempts.occupied += 1;
+        if self.forwarder.repeat_syn(&event.record.key, event.sequence) {
+            self.retries.counters.occupied += 1;
+        }
+    }
+
+    /// Handles [`FlowEventKind::Refused`](phalanx_flow::FlowEventKind::Refused).
+    pub(super) fn handle_refusal(&mut self, now: Instant, event: &FlowEvent) {
+        let record = &event.record;
+        if !self.is_current(record) {
+            return;
+        }
+        let Some((service, usable)) = self.planner.service_with_usable(&record.key) else { return };
+        self.completed.count_refusal(service.key(), record.backend);
+        self.events.push_back(Event::HandshakesStalled(service.key(), record.backend));
+
+        let next = self.retries.of(event).and_then(|attempts| {
+            attempts.refused_by.push(record.backend);
+            next_backend(usable, &attempts.refused_by, service.retries, self.planner.secret_hash(record))
+        });
+        let Some(backend) = next else { return self.pass_refusal_on(now, event) };
+        // The record is not replicated, because the SYN replaces it on both holders.
+        let created_at = next_without_source(record.created_at, self.forwarder.timestamp());
+        let moved = Record { backend, created_at, update: 0, flags: FlowFlags::default(), ..*record };
+        self.with_flows(now).1.upsert(&[moved]);
+        self.forwarder.repeat_syn(&record.key, event.sequence);
+        self.retries.counters.refused += 1;
+    }
+
+    /// Sends the client the RST that the packet path has withheld, and frees the source.
+    fn pass_refusal_on(&mut self, now: Instant, event: &FlowEvent) {
+        self.retries.remove(event);
+        let refusal = BareSegment {
+            key: event.record.key.reversed(),
+            sequence: 0,
+            acknowledgment: event.sequence.wrapping_add(1),
+            flags: tcp_flags::RST | tcp_flags::ACK,
+        };
+        // If this fails, the client retransmits its SYN.
+        let _ = self.forwarder.send_to_client(&refusal);
+        self.end_flow(now, &event.record);
+    }
+
+    /// Makes this version of a record reset, on all its holders.
+    pub(super) fn end_flow(&mut self, now: Instant, current: &Record) {
+        let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
+        let update = current.update.wrapping_add(1);
+        self.update_records(now, vec![Record { state: FlowState::Reset, update, flags, ..*current }]);
+    }
+
+    /// Whether the flow table still has this version. A retransmitted SYN or the backend's answer may have replaced it.
+    fn is_current(&self, record: &Record) -> bool {
+        self.forwarder.get(&record.key).is_some_and(|current| version_of(&current) == version_of(record))
+    }
+}
+
+/// Chooses, by weight, a usable backend that has not refused the SYN. Returns `None` once the retries are used up.
+fn next_backend(
+    usable: &[RankedBackend],
+    refused_by: &[BackendId],
+    retries: u32,
+    hash: u64,
+) -> Option<BackendId> {
+    if refused_by.len() > retries as usize {
+        return None;
+    }
+    let candidates = || usable.iter().filter(|backend| !refused_by.contains(&backend.id));
+    let mut position = hash.checked_rem(candidates().map(|backend| u64::from(backend.weight)).sum())?;
+    for backend in candidates() {
+        match position.checked_sub(backend.weight.into()) {
+            Some(rest) => position = rest,
+            None => return Some(backend.id),
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_flow::Method;
+
+    use super::*;
+
+    #[test]
+    fn next_backend_is_weighted_and_has_not_refused() {
+        let id = |n: u8| BackendId::new([10, 0, 1, n].into(), Method::Snat, 80);
+        let usable = [(1, 1), (2, 1), (3, 2), (4, 0)].map(|(n, weight)| RankedBackend { id: id(n), weight });
+        // The backends that have refused, the retries, and the choices for six hashes.
+        for (refused_by, retries, expected) in [
+            (&[1][..], 2, &[2, 3, 3, 2, 3, 3][..]),
+            (&[1, 3], 2, &[2; 6]),
+            (&[9, 8], 2, &[1, 2, 3, 3, 1, 2]),
+            (&[1], 0, &[]),
+            (&[1, 2], 1, &[]),
+            (&[1, 2, 3], 9, &[]),
+        ] {
+            let refused_by: Vec<_> = refused_by.iter().copied().map(id).collect();
+            let chosen = (0..6).filter_map(|hash| next_backend(&usable, &refused_by, retries, hash));
+            assert!(chosen.eq(expected.iter().copied().map(id)), "{refused_by:?}, {retries} retries");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! With source NAT: servers that reset their connections or answer probes, and the segments that others forge.
+
+use std::time::Duration;
+
+use phalanx_flow::packet::tcp_flags::{ACK, FIN, RST};
+use phalanx_flow::{FlowState, Record};
+use phalanx_forwarder::FlowTable as _;
+use rand::RngExt as _;
+
+use super::World;
+use super::event::Kind;
+use super::node::backend_number;
+use super::source_nat::{Segment, Source};
+use super::traffic::{Flow, Phase};
+
+/// The sequence number of every server's FIN.
+pub(super) const SERVER_FIN: u32 = 0x5000_0000;
+
+/// The sequence numbers that mark a client's packet as the ACK of the server's FIN, and as a forgery.
+pub(super) const LAST_ACK: u32 = u32::MAX;
+pub(super) const FORGED: u32 = u32::MAX - 1;
+
+/// The time in which members learn that a server has closed its socket, and in which a client gets an answer.
+const PROMPTLY: Duration = Duration::from_secs(4);
+
+/// What became of refusals and of ended connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SourceCounts {
+    /// Clients that saw a refusal.
+    pub refused: u64,
+    /// Connections that opened only after their client had retransmitted its SYN.
+    pub late: u64,
+    /// Connections that their server had closed well before the end of the run.
+    pub closed: u64,
+    /// Those of them whose record was not reset then.
+    pub lingering: u64,
+    /// Open connections whose clients were still waiting for an answer at the end of the run.
+    pub hanging: u64,
+}
+
+impl World {
+    /// Delivers a member's probe. Only an open socket, or one in TIME_WAIT, answers with an ACK.
+    pub(super) fn answer_probe(&mut self, node: usize, record: &Record, number: u32) {
+        let source = self.nodes[node].forwarder.as_ref().and_then(|one| one.plan().source_socket(record));
+        let backend = backend_number(&record.backend);
+        let Some(source) = source.filter(|_| self.backends[backend].alive) else { return };
+        let to = (phalanx_flow::key::octets(source.ip()).0, source.port().to_be_bytes());
+        let has_socket = self.backends[backend].sockets.get(&to).is_some_and(|socket| {
+            let flow = &self.flows[socket.flow];
+            let is_in_syn_recv = flow.life == socket.life && flow.established.is_none();
+            socket.until.is_none_or(|until| self.now < until && !is_in_syn_recv)
+        });
+        self.send_stray(backend, to, self.by_key[&record.key], if has_socket { ACK } else { RST }, number);
+    }
+
+    /// Ends every other established connection at its server. The RST passes the members.
+    pub(super) fn reset_at_servers(&mut self) {
+        for number in (0..self.flows.len()).step_by(2) {
+            let flow = &mut self.flows[number];
+            let Some((backend, source)) = flow.backend.zip(flow.source) else { continue };
+            if !flow.is_live() || flow.established.is_none() {
+                continue;
+            }
+            flow.phase = Phase::Over;
+            flow.closed_at = Some(self.now);
+            flow.stop_waiting();
+            self.backends[backend].connections.remove(&flow.key);
+            self.backends[backend].sockets.remove(&source);
+            self.send_stray(backend, source, number, RST | ACK, SERVER_FIN);
+        }
+    }
+
+    pub(super) fn forge_replies(&mut self) {
+        self.forged_until = self.now + Duration::from_secs(1);
+        for backend in 0..self.backends.len() {
+            for (source, socket) in self.backends[backend].sockets.clone() {
+                self.forge_replies_to(backend, source, socket.flow);
+            }
+        }
+    }
+
+    pub(super) fn forge_replies_to(&mut self, backend: usize, source: Source, flow: usize) {
+        for flags in [ACK, FIN | ACK, RST, RST | ACK] {
+            let sequence = self.extras.random();
+            self.send_stray(backend, source, flow, flags, sequence);
+        }
+    }
+
+    pub(super) fn forge_requests(&mut self) {
+        for flow in 0..self.flows.len() {
+            if self.flows[flow].is_live() {
+                self.send(flow, Kind::Ack, FORGED);
+                self.send(flow, Kind::Rst, FORGED);
+            }
+        }
+    }
+
+    fn send_stray(&mut self, backend: usize, to: Source, flow: usize, flags: u8, sequence: u32) {
+        let life = self.flows[flow].life;
+        self.send_segment(Segment { flow, life, backend, to, sequence, reply: None, stray: Some(flags) });
+    }
+
+    /// Completes the counts at the end of a run.
+    pub(super) fn count_sources(&self) -> SourceCounts {
+        let is_long_ago = |at: Option<Duration>| at.is_some_and(|at| at + PROMPTLY < self.now);
+        let lingers = |flow: &&Flow| {
+            let mut records = self.nodes.iter().filter_map(|node| node.forwarder.as_ref()?.get(&flow.key));
+            records.any(|record| record.state != FlowState::Reset)
+        };
+        let closed = || self.flows.iter().filter(|flow| is_long_ago(flow.closed_at));
+        let hanging = self.flows.iter().filter(|flow| flow.is_live() && is_long_ago(flow.waiting_since));
+        SourceCounts {
+            closed: closed().count() as u64,
+            lingering: closed().filter(lingers).count() as u64,
+            hanging: hanging.count() as u64,
+            ..self.source_counts
+        }
+    }
+}

@@ -13,7 +13,7 @@ use rand::RngExt as _;
 
 use crate::schedule::Change::{
     Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, Crash, CrashDaemon, Flood,
-    ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, Stall, StraySyns,
+    ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, StraySyns, Unplug,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -116,13 +116,7 @@ pub const SOURCE_NAT_TRIALS: [Trial; 7] = [
         name: "crash+crash",
         changes: |draw| vec![(0, Crash(draw.first)), (0, Crash(draw.second)), CHECKPOINT],
     },
-    Trial {
-        name: "crash,stall+stall",
-        changes: |draw| {
-            let stall = |node: usize| (8_000, Stall(node % MEMBERS, 3 * RESTART));
-            vec![(0, Crash(draw.first)), stall(draw.first + 1), stall(draw.first + 2)]
-        },
-    },
+    Trial { name: "unplug", changes: |draw| vec![(3_000, Unplug(draw.first)), (11_000, Heal)] },
 ];
 
 impl Trial {

@@ -206,6 +206,7 @@ fn main() -> ExitCode {
     }
     let mut by_checker: BTreeMap<&'static str, (u64, u64)> = BTreeMap::new();
     let (mut errors, mut foreign_segments) = ([0, 0], 0);
+    let mut outside_partitions = [0, 0];
     let mut writes = phalanx_sim::world::catalog_history::WriteCounts::default();
     let (mut opened, mut broken, mut lost, mut live, mut off, mut packets, mut hand_offs) =
         (0, 0, 0, 0, 0, 0, 0);
@@ -226,6 +227,8 @@ fn main() -> ExitCode {
         packets += report.packets;
         hand_offs += report.hand_offs;
         foreign_segments += report.foreign_segments;
+        let [avoidable, unavoidable] = report.sources.broken_outside_partitions;
+        outside_partitions = [outside_partitions[0] + avoidable, outside_partitions[1] + unavoidable];
         errors = [errors[0] + report.errors[0], errors[1] + report.errors[1]];
         slowest = slowest.max(report.converged_in.unwrap_or_default());
         writes += report.catalog_writes;
@@ -269,6 +272,8 @@ fn main() -> ExitCode {
     }
     if options.snat {
         println!("  {foreign_segments} segments reached another client");
+        let [broken, lost] = outside_partitions;
+        println!("  outside partitions: {broken} broken, {lost} lost with all holders");
     }
     if options.mixed {
         println!(

@@ -55,6 +55,7 @@ impl Control {
             if matches!(event.kind, FlowEventKind::Changed | FlowEventKind::Released) {
                 let is_replicated = event.urgent || self.replicator.needs_replication(&event.record);
                 self.ended.schedule(now, &self.planner, &event.record, is_replicated);
+                self.watch_closing_flow(now, &event.record);
             }
             self.handle_flow_event(now, event);
         }

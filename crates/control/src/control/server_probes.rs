@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::entry::TIMESTAMP_MS_BITS;
-use phalanx_flow::{FlowEvent, FlowKey, FlowState, Record};
+use phalanx_flow::{FlowEvent, FlowKey, FlowState, Method, Record};
 use phalanx_replication::RateLimit;
 
 use super::Control;
@@ -49,8 +49,8 @@ pub(super) struct ServerProbes {
 
 impl ServerProbes {
     /// Probes a flow once.
-    pub(super) fn ask_once(&mut self, now: Instant, record: &Record) {
-        self.add(now, record, &[]);
+    pub(super) fn ask_once(&mut self, at: Instant, record: &Record) {
+        self.add(at, record, &[]);
     }
 
     fn add(&mut self, at: Instant, record: &Record, pauses: &'static [Duration]) {
@@ -75,6 +75,17 @@ impl Control {
         } else if let Some(current) = self.open_record(&record.key, record.created_at) {
             self.server_probes.counters.ended += 1;
             self.end_flow(now, &current);
+        }
+    }
+
+    /// Probes a connection whose client has just sent a FIN, unless it closes soon. The client's last ACK can overtake
+    /// replication and pass only the backup, which has not seen the server's FIN.
+    pub(super) fn watch_closing_flow(&mut self, now: Instant, record: &Record) {
+        if record.state == FlowState::Closing
+            && record.backend.uses(Method::Snat)
+            && self.planner.follows_servers
+        {
+            self.server_probes.ask_once(now + MIN_AGE, record);
         }
     }
 

@@ -124,6 +124,8 @@ pub struct World {
     foreign_segments: u64,
     /// Until this time, forged replies race each SYN's answer.
     forged_until: Duration,
+    /// With source NAT, the last sample at which members were partitioned or paused.
+    last_apart: Option<Duration>,
     source_counts: SourceCounts,
 }
 
@@ -229,6 +231,7 @@ impl World {
             errors: [0; 2],
             foreign_segments: 0,
             forged_until: Duration::ZERO,
+            last_apart: None,
             source_counts: SourceCounts::default(),
             settings,
         };
@@ -379,6 +382,9 @@ impl World {
             Event::EndImpairment(Some(node)) => self.nodes[node].slow = Duration::ZERO,
             Event::Sample => {
                 self.credit_partitioned_activity();
+                if self.settings.snat && self.has_active_fault() && !self.all_linked() {
+                    self.last_apart = Some(self.now);
+                }
                 self.check(|checker, world, findings| checker.on_sample(world, findings));
                 self.push_in(SAMPLE, Event::Sample);
             }
@@ -609,6 +615,9 @@ impl World {
         self.broken_at.push(self.now);
         let excused = entry.excused;
         let key = entry.key;
+        if self.last_apart.is_none_or(|at| self.now > at + MERGED_WITHIN) {
+            self.source_counts.broken_outside_partitions[usize::from(excused)] += 1;
+        }
         self.broken_by.entry(self.last_change).or_default()[usize::from(excused)] += 1;
         let note = if excused { " (unavoidable)" } else { "" };
         self.log(|| format!("flow {flow} ({key}) is broken{note}"));
@@ -621,6 +630,9 @@ fn flow_is_down(flow: &Flow) -> bool {
 
 /// The maximum number of members that a packet visits, even if a fault makes it loop.
 const TTL: usize = 16;
+
+/// The time after a partition's end in which broken connections still count as its effect.
+const MERGED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The interval between calls of [`Checker::on_sample`].
 pub(super) const SAMPLE: Duration = Duration::from_millis(250);

@@ -36,6 +36,8 @@ pub struct SourceCounts {
     pub lingering: u64,
     /// Open connections whose clients were still waiting for an answer at the end of the run.
     pub hanging: u64,
+    /// Connections that broke outside a partition or a pause: \[avoidably, unavoidably\].
+    pub broken_outside_partitions: [u64; 2],
 }
 
 impl World {

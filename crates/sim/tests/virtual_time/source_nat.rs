@@ -23,13 +23,16 @@ fn broken(name: &str, fault: Option<Fault>) -> u64 {
 #[test]
 fn no_client_sees_a_refusal_or_waits_and_the_copy_only_saves_time() {
     let outcome = |fault| {
-        let report = run("backends-refuse", fault, CHECKPOINT);
+        let report = run("backends-refuse", fault, None);
         assert_eq!((report.broken_at.len(), report.foreign_segments), (0, 0));
-        (report.sources.refused > 0, report.sources.late > 0)
+        (report.sources.refused, report.sources.late)
     };
-    assert_eq!(outcome(None), (false, false));
-    assert_eq!(outcome(Some(Fault::SynCopyLost)), (false, true));
-    assert!(outcome(Some(Fault::OlderMember)).0);
+    let (refused, late) = outcome(None);
+    // The trial has so few rows that a SYN occasionally finds all sources of its row occupied.
+    assert!(refused == 0 && late <= 2, "{refused} refused, {late} late");
+    let (refused, late) = outcome(Some(Fault::SynCopyLost));
+    assert!(refused == 0 && late > 20, "{refused} refused, {late} late");
+    assert!(outcome(Some(Fault::OlderMember)).0 > 0);
     assert_eq!(broken("backend-refuses+crash", None), 0);
 }
 
@@ -52,9 +55,15 @@ fn forged_segments_end_no_connection_that_older_members_keep() {
 }
 
 #[test]
-fn lost_connections_are_reset_promptly_but_not_while_their_holders_are_suspected() {
+fn lost_connections_are_reset_promptly_but_not_by_a_member_that_was_cut_off() {
     assert_eq!(run("crash+crash", None, CHECKPOINT).sources.hanging, 0);
     assert!(run("crash+crash", Some(Fault::OlderMember), CHECKPOINT).sources.hanging > 0);
-    assert_eq!(broken("crash,stall+stall", None), 0);
-    assert!(broken("crash,stall+stall", Some(Fault::SettledAtOnce)) > 0);
+    let breaks = |seed, fault| {
+        let options = Options { trial: Trial::named("unplug"), fault, snat: true, ..Options::default() };
+        runner::run(seed, options).broken_since(Duration::ZERO) > 0
+    };
+    // In some seeds the router uses the returning member before that has heard from the others.
+    let exposed =
+        (0..16).find(|seed| breaks(*seed, Some(Fault::SettledAtOnce))).expect("a broken connection");
+    assert!(!breaks(exposed, None));
 }

@@ -170,6 +170,15 @@ fn record_is_reset_once_the_client_has_closed_and_acknowledged_the_servers_fin()
 }
 
 #[test]
+fn connection_that_stays_half_closed_is_probed_once() {
+    let mut cluster = snat(1, 0);
+    cluster.open_translated(1, 0);
+    cluster.segment(1, key(0), FIN | ACK, CLIENT + 1, SERVER + 1);
+    let probed: Vec<_> = (0..30).filter(|_| cluster.sent_after(TICK, 0).to_server.is_some()).collect();
+    assert_eq!(probed, [4], "the event is read after the first tick");
+}
+
+#[test]
 fn only_the_answer_to_a_probe_ends_a_record() {
     let mut cluster = snat(1, 0);
     for (member, n) in [(1, 0), (2, 1), (3, 2)] {

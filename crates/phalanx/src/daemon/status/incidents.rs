@@ -40,6 +40,8 @@ pub(in crate::daemon) struct Incidents {
     departures: Mutex<Departures>,
     /// This member's counts of the latest departure of each member.
     shares: Mutex<HashMap<MemberId, OwnShare>>,
+    /// When a summary last counted the lost flows.
+    lost_flows_counted: Mutex<Option<Instant>>,
     /// The failed backends, each with the number of connections that it had at first, if that is known.
     backends: Mutex<BTreeMap<phalanx_status::ServiceBackend, (FailedBackend, Option<u64>)>>,
     /// The summaries of the failures that have ended, which wait to be combined by host.
@@ -65,6 +67,7 @@ impl Incidents {
             counter,
             departures: Mutex::default(),
             shares: Mutex::default(),
+            lost_flows_counted: Mutex::default(),
             backends: Mutex::default(),
             ended: Mutex::default(),
         }
@@ -125,10 +128,7 @@ impl Incidents {
             scanned_at = began + RESETS_WITHIN;
             tokio::time::sleep_until(scanned_at).await;
         }
-        let lost = self.member.forwarder.lost_flows(began.elapsed());
-        counts.add_broken(
-            lost.iter().filter(|key| table.holders(table.row_of(key, 0))[0] == Some(member)).count(),
-        );
+        counts.add_broken(self.take_lost_flows(began.into_std()));
         lock(&self.shares).entry(member).and_modify(|share| share.counts = Some(counts));
         tokio::time::sleep_until(scanned_at + SCAN_TIME).await;
         let own = self.failover_share(member);
@@ -144,6 +144,13 @@ impl Incidents {
             replies.into_iter().filter_map(|(_, share)| share).chain(own).collect();
         let is_back = status.view.get(member).is_some_and(is_alive);
         self.report(departure.summary(&shares, missing, is_back));
+    }
+
+    /// Counts the flows that were reset for lack of a record since `began`, and that no other summary has counted. If
+    /// several members fail together, such a flow has lost each of them.
+    fn take_lost_flows(&self, began: Instant) -> usize {
+        let counted = lock(&self.lost_flows_counted).replace(Instant::now());
+        self.member.forwarder.lost_flows(counted.map_or(began, |at| at.max(began)).elapsed()).len()
     }
 
     /// Whether a service has source NAT, and one of `member`'s rows in `table` has lost all its holders.

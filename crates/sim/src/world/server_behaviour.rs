@@ -26,7 +26,7 @@ const PROMPTLY: Duration = Duration::from_secs(4);
 /// What became of refusals and of ended connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourceCounts {
-    /// Clients that saw a refusal.
+    /// Clients that saw a refusal, unless the previous connection of their tuple had ended unseen.
     pub refused: u64,
     /// Connections that opened only after their client had retransmitted its SYN.
     pub late: u64,

@@ -427,7 +427,8 @@ impl World {
         if entry.phase == Phase::Opening {
             entry.phase = Phase::Over;
             entry.stop_waiting();
-            self.source_counts.refused += 1;
+            // A SYN on the tuple of an established record is not tried again.
+            self.source_counts.refused += u64::from(!matches!(entry.profile, Profile::Vanishing(_)));
         }
     }
 

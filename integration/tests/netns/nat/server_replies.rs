@@ -75,8 +75,11 @@ fn service(family: Family, (port, backends): (u16, &[u16])) -> String {
 fn until_reset(site: &NatSite, family: Family, port: u16, clients: &[SocketAddr]) {
     let backend = SocketAddr::new(family.near(), port).to_string();
     until(&format!("the records of {clients:?} are reset"), || {
-        let listed = site.run_ok(1, &["connections", "--state", "reset", "--backend", &backend]);
-        clients.iter().all(|client| listed.contains(&client.to_string()))
+        let listed = site.run_ok(1, &["connections", "--backend", &backend]);
+        let is_reset = |line: &str, client: &SocketAddr| {
+            line.contains(&format!("{client} ")) && line.contains(" reset ")
+        };
+        clients.iter().all(|client| listed.lines().any(|line| is_reset(line, client)))
     });
 }
 

@@ -595,7 +595,7 @@ pub struct Handshakes {
     /// The client has acknowledged the backend's reply.
     pub completed: u64,
     /// The client has retransmitted its SYN, and the handshake did not complete within 4 s. These are real clients that
-    /// get no reply.
+    /// get no reply. With source NAT, it also counts each SYN that the backend has refused.
     pub retried: u64,
     /// Nothing followed the SYN for 4 s: the backend refused it, the client gave up early, or the SYN was forged.
     pub abandoned: u64,

@@ -13,6 +13,9 @@ import { counted, timeOfDay } from "./units.js";
 /** @type {Partial<Record<Event["kind"], string>>} */
 const INCIDENTS = { failover: "Failover", leave: "Leave", partition: "Partition" };
 
+/** A problem and a summary follow a change of a backend's health within this time. */
+const FOLLOWS_WITHIN_MS = 10_000;
+
 /**
  * Renders events, newest first.
  * @param {Snapshot} snapshot
@@ -23,7 +26,7 @@ const INCIDENTS = { failover: "Failover", leave: "Leave", partition: "Partition"
 export function eventList(snapshot, { events, missing }, hasLinks) {
   const gap = missing.length > 0 ? [element("p", { class: "notice" }, `The events of ${memberList(snapshot, missing)} are missing.`)] : [];
   if (events.length === 0) return [...gap, element("p", { class: "none" }, "No events.")];
-  const items = [...events].reverse().map((event) => {
+  const items = events.filter((_, at) => !isRepeated(events, at)).reverse().map((event) => {
     const link = hasLinks && event.subject.service !== undefined && linkTo(event.subject.service);
     return element(
       "li",
@@ -49,4 +52,32 @@ function headline({ kind, summary }) {
   const outcome = continued === undefined || broken === undefined ? ""
     : `: ${counted(continued, "connection")} continued, ${counted(broken, "may have broken", "may have broken")}${missing.length > 0 ? " (incomplete)" : ""}`;
   return element("p", {}, element("strong", {}, title + outcome));
+}
+
+/**
+ * Returns true if another event says more about the same change of a backend's health. `phalanx events` has the same rule.
+ * @param {Event[]} events sorted by time
+ * @param {number} at
+ */
+function isRepeated(events, at) {
+  const event = events[at];
+  if (event === undefined || detail(event) === 0) return false;
+  return [events.slice(0, at).reverse(), events.slice(at + 1)].some((others) => {
+    for (const other of others) {
+      if (Math.abs(other.at_ms - event.at_ms) > FOLLOWS_WITHIN_MS) break;
+      if (detail(other) === 0 || JSON.stringify(other.subject) !== JSON.stringify(event.subject)) continue;
+      if ((other.level === "info") !== (event.level === "info")) break;
+      if (detail(other) > detail(event)) return true;
+    }
+    return false;
+  });
+}
+
+/**
+ * Ranks the events of a backend's health by how much they say. Returns 0 for all others.
+ * @param {Event} event
+ */
+function detail({ kind, code, summary }) {
+  if (kind === "backend") return summary === undefined ? 2 : 3;
+  return code === "backend_unhealthy" ? 1 : 0;
 }

@@ -24,6 +24,7 @@ pub(crate) mod doctor;
 mod explain;
 mod on_call;
 mod overview;
+mod repeated_events;
 mod traffic;
 
 const NO_SERVICES: &str = "no services: add some with `phalanx apply` or `phalanx service add`\n";

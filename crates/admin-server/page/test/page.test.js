@@ -245,6 +245,18 @@ test("backends with problems stay visible when the others are collapsed", () => 
   assert.match(text(all(page, "details")), /^75 more Backend/);
 });
 
+test("a backend's failure is listed once, and so is its end", () => {
+  /** @type {import('../api').Event} */
+  const failed = { at_ms: Date.now(), kind: "backend", level: "warning", seen_by: [], subject: { service: "web" }, text: "failed" };
+  /** @type {import('../api').Event} */
+  const problem = { ...failed, kind: "problem", code: "backend_unhealthy", text: "problem" };
+  /** @type {import('../api').Event[]} */
+  const events = [failed, problem, { ...failed, level: "info", text: "healthy" }, { ...problem, level: "info" },
+    { ...failed, level: "info", summary: { began_ms: 0 }, text: "ended" }, { ...problem, subject: { service: "api" }, text: "other" }];
+  const shown = text(eventList(snapshot(), { events, missing: [] }, false));
+  assert.deepEqual(shown.match(/failed|problem|healthy|ended|other/g), ["other", "ended", "failed"]);
+});
+
 test("events are listed newest first, with a failover's outcome and the members that are missing", () => {
   /** @type {import('../api').Event} */
   const event = { at_ms: Date.now(), kind: "backend", level: "info", seen_by: [1], subject: { service: "web" }, text: "first" };

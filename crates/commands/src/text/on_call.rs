@@ -8,6 +8,7 @@ use phalanx_admin::{
 };
 use phalanx_config::counted;
 
+use super::repeated_events::without_repetitions;
 use super::{columns, now_ms, rough_duration};
 
 /// Formats each problem with its remedy.
@@ -48,7 +49,7 @@ pub(super) fn problem_count(list: &ClusterProblems, names: &MemberNames) -> Stri
 /// Formats the events as a table. `limit` is the number that was requested.
 pub(crate) fn events(list: &Events, names: &MemberNames, limit: usize) -> String {
     let mut rows = vec![["time (UTC)", "level", "kind", "seen by", "event"].map(str::to_owned).to_vec()];
-    for event in &list.events {
+    for event in without_repetitions(&list.events) {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(event.at_ms.min(MAX_TIME_MS));
         let level = match event.level {
             ChangeLevel::Info => "info",

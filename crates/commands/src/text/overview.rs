@@ -73,9 +73,10 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
     if let Some(replies) = overview.nat_replies {
         let _ = writeln!(out, "NAT replies translated by this member: {replies}");
     }
-    if !overview.drops.is_empty() {
-        let drops: Vec<String> =
-            overview.drops.iter().map(|drop| format!("{} {}", drop.packets, drop.reason)).collect();
+    // A healthy member has these, because routers answer its own pings to a VIP with ICMP redirects.
+    let drops = overview.drops.iter().filter(|drop| drop.reason != "protocol");
+    let drops: Vec<String> = drops.map(|drop| format!("{} {}", drop.packets, drop.reason)).collect();
+    if !drops.is_empty() {
         let _ = writeln!(out, "packets dropped by this member: {}", drops.join(", "));
     }
     let _ = write!(out, "\n{}\n{}\n", self::members(overview), vips(overview, &names));
@@ -363,7 +364,10 @@ last reload: REFUSED 1m ago (SIGHUP or ConfigMap)
     #[tokio::test]
     async fn status_shows_drops_nat_replies_and_gateways() {
         let mut overview = Arc::new(Fake { ready: true }).overview(Freshness::Current).await;
-        overview.drops = vec![phalanx_admin::DropCount { reason: "source_not_allowed".into(), packets: 12 }];
+        let drops = |reason: &str| phalanx_admin::DropCount { reason: reason.into(), packets: 12 };
+        overview.drops = vec![drops("protocol")];
+        assert!(!status(&overview).contains("dropped"), "a healthy member receives ICMP redirects");
+        overview.drops.push(drops("source_not_allowed"));
         (overview.nat_replies, overview.vips[0].gateway) = (Some(7), true);
         let text = status(&overview);
         let counters = "NAT replies translated by this member: 7\npackets dropped by this member: 12 source_not_allowed\n";

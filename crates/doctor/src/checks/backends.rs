@@ -103,6 +103,11 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
                 ),
                 "check that the server runs and listens on the VIP, and that the backend's firewall admits the port",
             ),
+            Some(reason) if hides_vip => findings.fail(
+                subject,
+                format!("{name} fails its health checks: {reason}"),
+                "check that the server runs, and that the backend's firewall admits the members",
+            ),
             Some(reason) => findings.fail(
                 subject,
                 format!("{name} fails its health checks: {reason}"),
@@ -120,7 +125,10 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
             ),
             None => findings.untested(
                 subject,
-                format!("{name} answers no pings, and has no passing health check of the VIP"),
+                format!(
+                    "{name} answers no pings, and has no passing health check{}",
+                    if hides_vip { "" } else { " of the VIP" }
+                ),
                 "check that it runs, and give the service a health check or let ICMP echo pass",
             ),
         }

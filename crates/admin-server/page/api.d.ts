@@ -706,7 +706,7 @@ export interface EditResult {
   warnings: string[];
   /** The same warnings, each with its line as a field. */
   warning_details?: EditWarning[];
-  /** The capacity of each changed service with source NAT, in one sentence each. Since version 0.5. */
+  /** The capacity of each changed service with source NAT, and other notes, in one sentence each. Since version 0.5. */
   notes?: string[];
   /** The cluster's problems that are critical, or are about a changed service. The change may not have affected them yet. */
   problems?: ClusterProblem[];

@@ -10,8 +10,10 @@ use utoipa::{IntoParams, IntoResponses};
 pub(crate) struct EditParameters {
     /// Validate the change and report the difference, but change nothing.
     dry_run: Option<bool>,
-    /// Proceed even if connections break, a service loses its last backend, or `prune` has a body without services.
+    /// Proceed even if connections break, a service loses its last backend, or `prune` has a body without services. It implies `take_addresses`.
     force: Option<bool>,
+    /// Proceed even if a new VIP, source address or gateway is in use by another host. Since version 0.6.
+    take_addresses: Option<bool>,
     /// The name that is logged with the change, after the name of the token if there is one.
     author: Option<String>,
 }
@@ -45,7 +47,7 @@ pub(crate) enum EditResponses {
     /// There is no such service, backend or revision
     #[response(status = 404)]
     Unknown(Problem),
-    /// The change would break connections, the configuration file defines the service, or a member is too old, cannot hold the result or disagrees with this one's clock; nothing was changed
+    /// The change would break connections or take an address that is in use or not allowed, the configuration file defines the service, or a member is too old, cannot hold the result or disagrees with this one's clock; nothing was changed
     #[response(status = 409)]
     Conflict(Problem),
     /// A precondition is false; nothing was changed

@@ -17,7 +17,7 @@ use crate::preconditions::{Preconditions, with_etag};
 pub(crate) const TOML: &str = "application/toml";
 
 /// The query parameters that every change takes.
-const COMMON_PARAMETERS: [&str; 3] = ["dry_run", "force", "author"];
+const COMMON_PARAMETERS: [&str; 4] = ["dry_run", "force", "take_addresses", "author"];
 
 /// A query string in which every parameter is known, and is given once.
 pub(crate) struct Parameters(Vec<(String, String)>);
@@ -69,6 +69,7 @@ pub(crate) struct PendingEdit<const PRUNES: bool = false> {
     author: String,
     dry_run: bool,
     pub(crate) force: bool,
+    take_addresses: bool,
     pub(crate) prune: bool,
     preconditions: Preconditions,
     format: DocumentFormat,
@@ -89,6 +90,7 @@ impl<S: Sync, const PRUNES: bool> FromRequest<S> for PendingEdit<PRUNES> {
             caller,
             dry_run: parameters.flag("dry_run")?,
             force: parameters.flag("force")?,
+            take_addresses: parameters.flag("take_addresses")?,
             prune: parameters.flag("prune")?,
             preconditions: Preconditions::of(&head.headers)?,
             format: format(&head.headers),
@@ -122,13 +124,14 @@ impl<const PRUNES: bool> PendingEdit<PRUNES> {
         source: std::sync::Arc<impl CatalogSource>,
         edit: Edit,
     ) -> Result<Response, ApiError> {
-        let Self { caller, author, dry_run, force, preconditions, .. } = self;
+        let Self { caller, author, dry_run, force, take_addresses, preconditions, .. } = self;
         let Preconditions { if_match, if_none_match } = preconditions;
         let action = describe(&edit);
         let outcome = source.edit(EditRequest {
             edit,
             dry_run,
             force,
+            take_addresses,
             author: author.clone(),
             if_match,
             if_none_match,

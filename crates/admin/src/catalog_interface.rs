@@ -79,8 +79,10 @@ pub struct EditRequest {
     pub edit: Edit,
     /// Validate the change and report the difference, but change nothing.
     pub dry_run: bool,
-    /// Proceed even if connections break, or if a service loses its last backend.
+    /// Proceed even if connections break, or if a service loses its last backend. It implies `take_addresses`.
     pub force: bool,
+    /// Proceed even if another host uses a new VIP, source address or gateway.
+    pub take_addresses: bool,
     /// The name that is logged with the change.
     pub author: String,
     /// The `If-Match` header.

@@ -36,7 +36,7 @@ pub struct EditResult {
     /// The same warnings, each with its line as a field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warning_details: Vec<EditWarning>,
-    /// The capacity of each changed service with source NAT, in one sentence each. Since version 0.5.
+    /// The capacity of each changed service with source NAT, and other notes, in one sentence each. Since version 0.5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The cluster's problems that are critical, or are about a changed service. The change may not have affected them yet.

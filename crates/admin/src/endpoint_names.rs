@@ -1,9 +1,11 @@
 //! The names by which operators know services' endpoints, members and backends.
 
+use phalanx_config::AddressRole;
 use phalanx_forwarder::BackendKey;
 
 use crate::{
     BackendHealth, BackendStatus, ConnectionBackend, MemberNames, Members, ServiceStatus, UnhealthyBackend,
+    VipStatus,
 };
 
 impl ServiceStatus {
@@ -20,6 +22,13 @@ impl ServiceStatus {
         } else {
             format!("{protocol} [{address}]:{ports}")
         }
+    }
+}
+
+impl VipStatus {
+    /// What the cluster uses the address for.
+    pub const fn role(&self) -> AddressRole {
+        AddressRole::new(self.gateway, self.source_prefix)
     }
 }
 

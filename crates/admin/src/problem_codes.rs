@@ -76,7 +76,7 @@ codes! {
     /// See [the usual causes](../on-call/symptoms.md#a-backend-is-unhealthy-although-its-server-runs).
     BackendUnhealthy = "backend_unhealthy" Warning
         "A backend fails its health checks, and gets no new connections"
-        "Repair the server, or its setup for the VIP";
+        "Repair the server or its setup, starting from the reason that the problem names";
     /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy).
     ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
@@ -87,7 +87,7 @@ codes! {
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
     BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
         "Some or all handshakes with one backend do not complete, while those with others do"
-        "Drain the backend, and compare its routes, firewall and VIP with those of a backend that works";
+        "Drain the backend, and compare it with one that works, starting from the likely causes that the problem names";
     /// It has [`on_recovery = "manual"`](../operate/failed-backends.md#databases).
     BackendStaysDrained = "backend_stays_drained" Warning
         "A backend has failed, and stays drained although it may have recovered"
@@ -130,15 +130,15 @@ codes! {
 
     /// See [address conflicts](../set-up/lan.md#address-conflicts).
     VipConflict = "vip_conflict" Critical
-        "A host that is no member claims a VIP or a NAT gateway, so clients may bypass the cluster"
-        "Run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it, or give the service another VIP or source prefix";
+        "A host that is no member claims a VIP, a source address or a NAT gateway, so clients may bypass the cluster"
+        "Run `phalanx backend-setup` on that host if it is a DSR backend, and otherwise remove the address from it, or give the service another VIP or source prefix";
     /// See [address conflicts](../set-up/lan.md#address-conflicts).
     VipOnInterface = "vip_on_interface" Warning
         "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"
         "Stop keepalived or whatever has added the address, and delete it from the interface";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     SplitBrain = "split_brain" Critical
-        "Two members that do not see each other advertise the same VIP"
+        "Two members on one LAN do not see each other, so both advertise the same VIP, or one has left it to the other"
         "Let gossip and hand-offs pass between them in both directions, and give them the same key";
     VipNotAdvertised = "vip_not_advertised" Critical raise_after 5
         "No member advertises a VIP, although some are configured to"

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use phalanx_admin::{Announcement, PlannedWithdrawal, VipStatus};
-use phalanx_config::Placement;
+use phalanx_config::{AddressRole, Placement};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::named;
@@ -33,6 +33,10 @@ pub struct Advertisements {
     pub(crate) unstable: BTreeSet<MemberId>,
     /// The VIPs that a router no longer sends to their holder, each with that router.
     pub(crate) misdirected: BTreeSet<(IpAddr, IpAddr)>,
+    /// The addresses that this member is elected for, and leaves to a peer on the other side of a partition.
+    pub(crate) ceded: BTreeMap<IpAddr, MemberId>,
+    /// No service has a healthy backend.
+    pub(crate) lacks_backends: bool,
     pub(crate) vips: BTreeMap<IpAddr, Advertisement>,
 }
 
@@ -43,6 +47,8 @@ pub(crate) struct Advertisement {
     pub(crate) is_gateway: bool,
     /// The prefix of which this is a source address.
     pub(crate) source_prefix: Option<ipnet::IpNet>,
+    /// The address is the VIP of a service on the members.
+    pub(crate) is_floating: bool,
     /// A hook advertises the VIP. `l2` and `elected` then refer to that.
     pub(crate) is_by_hook: bool,
     /// This member has the VIP, as far as hooks are concerned.
@@ -111,7 +117,33 @@ impl Advertisements {
         answered.map(|(address, vip)| (*address, vip.is_gateway)).collect()
     }
 
-    /// Returns the member that answers ARP or NDP for `address`.
+    /// Returns true if this member or a peer has `address` in force.
+    pub(crate) fn is_known(&self, address: IpAddr) -> bool {
+        self.vips.contains_key(&address) || self.members.iter().any(|member| member.vip(address).is_some())
+    }
+
+    /// Returns true if a member other than `local` can answer ARP or NDP for an address that is no gateway.
+    pub(crate) fn peer_answers_for_vips(&self, local: MemberId) -> bool {
+        let mut offers =
+            self.members.iter().filter(|peer| peer.id != local).filter_map(|peer| peer.offer.as_ref());
+        offers.any(|offer| {
+            let is_gateway = |address| offer.gateways.as_ref().is_some_and(|all| all.contains_key(address));
+            offer.vips.iter().any(|(address, vip)| vip.l2 && !is_gateway(address))
+        })
+    }
+
+    /// Returns the routers that the members test.
+    pub(crate) fn routers(&self) -> impl Iterator<Item = IpAddr> {
+        let offers = self.members.iter().filter_map(|member| member.offer.as_ref());
+        offers.flat_map(|offer| offer.router_tests.values().flatten()).map(|test| test.router)
+    }
+
+    /// Returns the member that answers ARP or NDP for `address`. In a partition, that may be one of the other side.
+    pub fn answered_by(&self, address: IpAddr) -> Option<MemberId> {
+        self.ceded.get(&address).copied().or_else(|| self.elected(address))
+    }
+
+    /// Returns the member that is elected to answer ARP or NDP for `address`.
     pub fn elected(&self, address: IpAddr) -> Option<MemberId> {
         self.vips.get(&address)?.elected
     }
@@ -251,20 +283,20 @@ impl Advertisements {
         if let Some(vip) = self.delayed.keys().next() {
             return Some(format!("no member has VIP {vip} yet, because of its takeover_delay"));
         }
-        let mut vips = self.irreplaceable();
-        let first = vips.next()?;
-        Some(format!("no other member can advertise {}{}", self.name(first), and_more(vips.count())))
+        self.irreplaceable().next()?;
+        Some(format!("no other member can advertise {}", self.name_some(self.irreplaceable())))
     }
 
     /// Describes the VIPs that this member cannot advertise although it is ready, for `/healthz`.
     pub fn note(&self) -> Option<String> {
-        let mut blocked = self.vips.iter().filter_map(|(address, vip)| Some((address, vip.obstacle()?)));
+        let blocked = || self.vips.iter().filter_map(|(address, vip)| Some((*address, vip.obstacle()?)));
         let (first, reason) =
-            blocked.next().filter(|(_, why)| !matches!(why, Reason::NotReady | Reason::Leaving))?;
+            blocked().next().filter(|(_, why)| !matches!(why, Reason::NotReady | Reason::Leaving))?;
+        let names: BTreeSet<String> = blocked().map(|(address, _)| self.name(address)).collect();
         Some(format!(
             "this member cannot advertise {}{}: {reason}",
-            self.name(*first),
-            and_more(blocked.count())
+            self.name(first),
+            and_more(names.len() - 1)
         ))
     }
 
@@ -306,26 +338,46 @@ impl Advertisements {
 
     /// Describes all VIPs for the admin API.
     pub fn statuses(&self) -> Vec<VipStatus> {
-        let status = |(address, vip): (&IpAddr, &Advertisement)| VipStatus {
-            address: *address,
-            gateway: vip.is_gateway,
-            source_prefix: vip.source_prefix,
-            by_hook: vip.is_by_hook,
-            awaits_hook: self.awaits_hook(*address),
-            hooks_pending_on: self.hooks_pending_on(*address).map(|id| id.0).collect(),
-            answered_by: vip.elected.map(|id| id.0),
-            routed_by: vip.routed_by.iter().map(|id| id.0).collect(),
-            advertised: vip.advertised,
-            reason: (!vip.advertised).then(|| self.explain(vip)),
+        let status = |(address, vip): (&IpAddr, &Advertisement)| {
+            let ceded_to = self.ceded.get(address).copied();
+            let is_routed = vip.routed().is_some_and(Result::is_ok);
+            let advertised = if ceded_to.is_some() { is_routed } else { vip.advertised };
+            let reason = || match ceded_to {
+                Some(peer) => {
+                    format!("the members are partitioned, and member {} answers for it", named(peer))
+                }
+                None => self.explain(vip),
+            };
+            VipStatus {
+                address: *address,
+                gateway: vip.is_gateway,
+                source_prefix: vip.source_prefix,
+                by_hook: vip.is_by_hook,
+                awaits_hook: self.awaits_hook(*address),
+                hooks_pending_on: self.hooks_pending_on(*address).map(|id| id.0).collect(),
+                answered_by: self.answered_by(*address).map(|id| id.0),
+                routed_by: vip.routed_by.iter().map(|id| id.0).collect(),
+                advertised,
+                reason: (!advertised).then(reason),
+            }
         };
         self.vips.iter().map(status).collect()
     }
 
-    fn name(&self, address: IpAddr) -> String {
-        match self.vips.get(&address) {
-            Some(Advertisement { source_prefix: Some(prefix), .. }) => format!("source prefix {prefix}"),
-            vip => format!("{} {address}", noun(vip.is_some_and(|vip| vip.is_gateway))),
-        }
+    /// Returns what messages call an address. All addresses of a source prefix have the same name.
+    pub fn name(&self, address: IpAddr) -> String {
+        self.role(address).name(address)
+    }
+
+    /// See [`name_some`].
+    pub(crate) fn name_some(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
+        name_some(addresses.into_iter().map(|address| (address, self.role(address))))
+    }
+
+    pub(crate) fn role(&self, address: IpAddr) -> AddressRole {
+        self.vips
+            .get(&address)
+            .map_or(AddressRole::Vip, |vip| AddressRole::new(vip.is_gateway, vip.source_prefix))
     }
 
     pub(crate) fn member(&self, id: MemberId) -> Option<&Member> {
@@ -333,7 +385,7 @@ impl Advertisements {
     }
 
     fn explain(&self, vip: &Advertisement) -> String {
-        let noun = noun(vip.is_gateway);
+        let noun = if vip.source_prefix.is_some() { "source address" } else { noun(vip.is_gateway) };
         match (vip.obstacle(), &vip.l2, vip.elected) {
             (Some(reason), ..) => reason.to_string(),
             (None, None, _) => {
@@ -371,6 +423,13 @@ impl Advertisement {
 /// Returns what messages call an advertised address.
 pub(crate) const fn noun(is_gateway: bool) -> &'static str {
     if is_gateway { "gateway" } else { "VIP" }
+}
+
+/// Names the first of the addresses, and counts the others. A source prefix counts once.
+pub(crate) fn name_some(addresses: impl IntoIterator<Item = (IpAddr, AddressRole)>) -> String {
+    let mut names: Vec<String> = addresses.into_iter().map(|(address, role)| role.name(address)).collect();
+    names.dedup();
+    names.first().map(|first| format!("{first}{}", and_more(names.len() - 1))).unwrap_or_default()
 }
 
 pub(crate) fn and_more(count: usize) -> String {

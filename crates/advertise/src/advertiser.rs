@@ -32,7 +32,7 @@ use crate::router_evidence::RouterTests;
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::{Link, Peerings};
-use crate::{BetterServed, OwnServer, Standing, hooks};
+use crate::{ArpBudget, BetterServed, OwnServer, Standing, hooks};
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,6 +57,7 @@ pub struct Advertiser {
     /// Reports silent routers and lossy links.
     reporter: Reporter,
     state: Mutex<State>,
+    arp_budget: Arc<ArpBudget>,
     current: ArcSwap<Advertisements>,
     /// Wakes the ARP and NDP thread.
     waker: OnceLock<Waker>,
@@ -119,7 +120,10 @@ impl Advertiser {
             lacks_offers_since: None,
             fetching: BTreeSet::new(),
         };
+        let arp_budget = Arc::<ArpBudget>::default();
+        arp_budget.set_limit(config.member.arp_rate_limit);
         Self {
+            arp_budget,
             local: config.member.id,
             readiness,
             reporter,
@@ -133,6 +137,11 @@ impl Advertiser {
     /// Returns the latest result. It never blocks, and returns the same `Arc` until something changes.
     pub fn current(&self) -> Arc<Advertisements> {
         self.current.load_full()
+    }
+
+    /// The limit that all of this member's ARP packets share.
+    pub const fn arp_budget(&self) -> &Arc<ArpBudget> {
+        &self.arp_budget
     }
 
     /// Returns a receiver that is notified whenever [`Self::current`] changes.
@@ -176,6 +185,10 @@ impl Advertiser {
                 changed |= replace(&mut state.inputs.gateways, gateways(services));
                 changed |= replace(&mut state.inputs.sources, sources(services));
             }
+            let has_none = |key| health.fails_open(key) || health.refuses(key);
+            let lacks_backends =
+                !services.is_empty() && services.iter().all(|service| has_none(service.key()));
+            changed |= replace(&mut state.inputs.lacks_backends, lacks_backends);
             let State { inputs, backends: monitor, .. } = state;
             let is_open = |service| inputs.has_open_connections(service);
             let backends = monitor.evaluate(now, services, |service, id| health.get(service, id), is_open);
@@ -301,6 +314,10 @@ impl Advertiser {
     /// Sets the link state of each VIP. A VIP without an entry is not offered by ARP or NDP.
     pub(crate) fn set_links(&self, links: BTreeMap<IpAddr, Link>) {
         self.change(|state| replace(&mut state.inputs.links, links));
+    }
+
+    pub(crate) fn set_ceded(&self, ceded: &BTreeMap<IpAddr, MemberId>) {
+        self.change(|state| replace(&mut state.inputs.ceded, ceded.clone()));
     }
 
     pub(crate) fn set_routers(&self, routers: RouterTests) {

@@ -12,16 +12,17 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use phalanx_admin::{BgpPeering, ChangeLevel};
+use phalanx_admin::BgpPeering;
 use phalanx_bgp::Families;
 use phalanx_config::{BgpPeer, Config, EffectiveServices, Labels, RouteAttributes};
 use phalanx_flow::MemberId;
 use phalanx_host::Routers;
-use phalanx_status::{Code, EventKind, Problems, Readiness, Reporter, Severity, Subject, condition, lock};
+use phalanx_status::{Code, Problems, Readiness, Reporter, Severity, condition, lock};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::address_events::AddressEvents;
 use crate::advertisements::Advertisements;
 use crate::advertiser::{Advertiser, UNUSED_VIP};
 use crate::vip_state::{Peerings, Reason};
@@ -75,6 +76,7 @@ struct Speaker {
     advertisements: Arc<Advertisements>,
     /// The VIPs that were last logged as advertised.
     logged: BTreeSet<IpAddr>,
+    events: AddressEvents,
 }
 
 /// What `[bgp]` says for this member.
@@ -116,6 +118,7 @@ impl BgpSpeaker {
             readiness,
             peer_reporter: problems.reporter(),
             thread_reporter: problems.reporter(),
+            events: AddressEvents::new(problems.history().clone()),
             problems,
             runtime: None,
             settings: None,
@@ -308,7 +311,7 @@ impl Speaker {
             }
         }
         if is_new {
-            self.log_changes(&verdicts().collect());
+            self.log_changes(&verdicts().collect(), &advertisements);
             self.advertisements = advertisements;
         }
     }
@@ -331,9 +334,8 @@ impl Speaker {
         }
     }
 
-    fn log_changes(&mut self, verdicts: &BTreeMap<IpAddr, &Result<(), Reason>>) {
-        let (member, history) = (self.member, self.problems.history());
-        let record = |text: String| history.add(EventKind::Vip, ChangeLevel::Info, Subject::default(), &text);
+    fn log_changes(&mut self, verdicts: &BTreeMap<IpAddr, &Result<(), Reason>>, all: &Advertisements) {
+        let member = self.member;
         let routes = &self.routes;
         let is_withdrawn =
             |vip: &IpAddr| !matches!(verdicts.get(vip), Some(Ok(()))) && !routes.is_shutting_down(*vip);
@@ -344,14 +346,15 @@ impl Speaker {
                 _ => UNUSED_VIP.to_owned(),
             };
             tracing::info!(%vip, %member, reason, "VIP withdrawn from BGP");
-            record(format!("VIP {vip} is withdrawn from BGP: {reason}"));
+            self.events.end(vip, &format!("is withdrawn from BGP: {reason}"));
         }
         for (vip, verdict) in verdicts {
             if verdict.is_ok() && self.logged.insert(*vip) {
                 tracing::info!(%vip, %member, "VIP advertised by BGP");
-                record(format!("VIP {vip} is advertised via BGP"));
+                self.events.begin(*vip, all.role(*vip), "is advertised via BGP");
             }
         }
+        self.events.flush();
     }
 }
 

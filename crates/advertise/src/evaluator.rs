@@ -56,6 +56,9 @@ pub(crate) struct Inputs {
     pub(crate) backends_digest: Digest,
     /// The VIPs whose backends are not [`Backends::Up`].
     pub(crate) backends: BTreeMap<IpAddr, Backends>,
+    /// See [`Advertisements::lacks_backends`] and [`Advertisements::ceded`].
+    pub(crate) lacks_backends: bool,
+    pub(crate) ceded: BTreeMap<IpAddr, MemberId>,
     /// The services whose connections this member has counted, and whether any is open.
     pub(crate) open: BTreeMap<ServiceKey, bool>,
     /// This member's link to the LAN of each VIP and gateway.
@@ -265,6 +268,8 @@ impl Evaluator {
             placements: Arc::clone(&inputs.placements),
             unstable: Handicaps::new(self.local, &members).unstable,
             misdirected: self.routers.misdirected(&members, &vips),
+            ceded: inputs.ceded.clone(),
+            lacks_backends: inputs.lacks_backends,
             members,
             vips,
         }
@@ -402,6 +407,7 @@ impl Evaluator {
             .into_iter()
             .any(|verdict| matches!(verdict, Some(Err(Reason::NotReady | Reason::Delayed))));
         Advertisement {
+            is_floating: inputs.servers.iter().any(|server| server.service.address == address),
             is_by_hook,
             is_taken: !only_forwards && !waits && (answers || routes && elected.is_none() && !is_standby),
             is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting && !waits,

@@ -10,7 +10,7 @@ use phalanx_flow::MemberId;
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 use serde::{Deserialize, Serialize};
 
-use crate::advertisements::{Advertisements, and_more, noun};
+use crate::advertisements::Advertisements;
 use crate::vip_offer::Member;
 use crate::vip_state::Reason;
 
@@ -163,16 +163,15 @@ fn router_conditions(all: &Advertisements) -> Vec<Condition> {
             (_, Some(path)) => (path, false),
             _ => continue,
         };
-        let name = format!("{} {address}", noun(vip.is_gateway));
         by_router
             .entry((&path.interface, path.router, has_moved, path.answers_discovery))
             .or_default()
-            .push(name);
+            .push(*address);
     }
-    let describe = |(key, names): ((&String, IpAddr, bool, bool), Vec<String>)| {
+    let describe = |(key, addresses): ((&String, IpAddr, bool, bool), Vec<IpAddr>)| {
         let (interface, router, has_moved, answers_discovery) = key;
         let only = if answers_discovery { " (ARP or NDP still passes, but pings no longer do)" } else { "" };
-        let addresses = format!("{}{}", names[0], and_more(names.len() - 1));
+        let addresses = all.name_some(addresses);
         let subject = Subject::interface(interface);
         if has_moved {
             let detail = format!(
@@ -200,10 +199,10 @@ fn misdirected_conditions(all: &Advertisements) -> impl Iterator<Item = Conditio
     by_router.into_iter().map(|(router, vips)| {
         let vip = vips[0];
         let detail = format!(
-            "router {router} answers the members, but no longer passes their pings on to VIP {vip}{}, and announcing the \
-             VIP again has not helped; clear the router's ARP or neighbour entry for it, and check for a static entry, a \
+            "router {router} answers the members, but no longer passes their pings on to {}, and announcing it \
+             again has not helped; clear the router's ARP or neighbour entry for it, and check for a static entry, a \
              route or a filter there",
-            and_more(vips.len() - 1)
+            all.name_some(vips)
         );
         let about = (Code::RouterMissesVip, Subject::vip(vip));
         condition!(about, Severity::Warning, "router does not reach a VIP", detail, %router, %vip)

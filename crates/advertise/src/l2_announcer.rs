@@ -16,11 +16,13 @@ use std::thread::JoinHandle;
 
 use phalanx_config::Config;
 use phalanx_membership::{KeyRing, View};
-use phalanx_netlink::Waker;
+use phalanx_netlink::{DiscoveryPacket, Family, Waker};
 use phalanx_status::Problems;
 
 use crate::Advertiser;
 
+mod address_probe;
+mod arp_queue;
 mod conflict_detection;
 pub(crate) mod hello_frame;
 mod host_settings_check;
@@ -32,12 +34,14 @@ mod responder;
 mod router_check;
 mod router_watch;
 mod routers;
+mod split;
 mod vip_interfaces;
 mod vip_pings;
 mod vip_query;
 mod warnings;
 mod worker;
 
+pub(crate) use address_probe::AddressProbe;
 pub use host_settings_check::obstacles;
 pub use vip_query::VipQuery;
 use worker::{ThreadState, Worker};
@@ -85,5 +89,13 @@ impl Drop for L2Announcer {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
+    }
+}
+
+/// Parses a received ARP or NDP packet.
+fn parse(received: &DiscoveryPacket, packet: &[u8]) -> Option<packets::Parsed> {
+    match received.family {
+        Family::V4 => packets::parse_arp(packet),
+        Family::V6 => packets::parse_ndp(packet, received.from.0),
     }
 }

@@ -5,9 +5,12 @@
 //! The floating gateway of NAT backends is treated as a VIP that is advertised only by ARP or NDP, whatever the state
 //! of the backends.
 
+mod address_check;
+mod address_events;
 mod advertisements;
 mod advertiser;
 mod announcer_election;
+mod arp_budget;
 mod backend_monitor;
 mod better_served;
 mod bgp_speaker;
@@ -29,8 +32,10 @@ mod trackers;
 mod vip_offer;
 mod vip_state;
 
+pub use address_check::{AddressCheck, AddressReport, ClusterFacts};
 pub use advertisements::Advertisements;
 pub use advertiser::{Advertiser, Fetch, Placements};
+pub use arp_budget::ArpBudget;
 pub use better_served::{BetterServed, without_local_backends};
 pub use bgp_speaker::BgpSpeaker;
 pub use cluster_probe::{ClusterProbe, Ping};

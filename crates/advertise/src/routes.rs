@@ -12,15 +12,16 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use phalanx_admin::{Announcement, ChangeLevel};
+use phalanx_admin::Announcement;
 use phalanx_flow::MemberId;
 use phalanx_netlink::{Netlink, NextHop, Route, Tun};
 
+use crate::address_events::AddressEvents;
 use crate::advertisements::Advertisements;
 use crate::advertiser::{Advertiser, POLL_INTERVAL, UNUSED_VIP};
 use crate::vip_state::Reason;
 use phalanx_config::Config;
-use phalanx_status::{Code, EventKind, Problems, Reporter, Severity, Subject, condition, lock};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 
 /// The route protocol number by which routing daemons recognize the routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
@@ -48,7 +49,7 @@ struct Table {
     netlink: Netlink,
     device: Tun,
     table: u32,
-    problems: Problems,
+    events: AddressEvents,
     reporter: Reporter,
     /// The VIPs for which a kernel route is installed.
     installed: BTreeSet<IpAddr>,
@@ -71,7 +72,7 @@ impl Routes {
             device: Tun::open(DEVICE)?,
             table,
             reporter: problems.reporter(),
-            problems,
+            events: AddressEvents::new(problems.history().clone()),
             installed: BTreeSet::new(),
             vip_states: Arc::default(),
             advertisements: Arc::default(),
@@ -141,6 +142,7 @@ impl Table {
                 table = self.table
             )
         });
+        self.events.flush();
         self.reporter.report(now, failure);
     }
 
@@ -162,7 +164,7 @@ impl Table {
             match self.netlink.delete_route(&self.route(address, index)) {
                 Err(error) if !error.is_not_found() => {
                     failure = Some(format!(
-                        "VIP {address} is still advertised, because its route cannot be deleted: {error}"
+                        "{address} is still advertised, because its route cannot be deleted: {error}"
                     ));
                 }
                 _ => {
@@ -182,13 +184,16 @@ impl Table {
                 Err(error) if error.is_exists() && self.installed.contains(address) => continue,
                 Err(error) if error.is_exists() => {
                     let message = format!(
-                        "table {} already has another route to {address}, so the VIP stays advertised even if this member \
+                        "table {} already has another route to {address}, so it stays advertised even if this member \
                          fails; delete that route, or set member.route_table to another table",
                         self.table
                     );
                     (message.clone(), message)
                 }
-                Err(error) => (error.to_string(), format!("VIP {address} is not advertised: {error}")),
+                Err(error) => {
+                    let name = self.advertisements.name(*address);
+                    (error.to_string(), format!("{name} is not advertised: {error}"))
+                }
             };
             self.refused.insert(*address, reason);
             failure = Some(message);
@@ -217,25 +222,16 @@ impl Table {
         Route { table: self.table, protocol: PROTOCOL, ..route }
     }
 
-    fn log_advertised(&self, vip: IpAddr) {
+    fn log_advertised(&mut self, vip: IpAddr) {
         let Self { member, table, .. } = *self;
         tracing::info!(%vip, %member, via = "route", table, "VIP advertised");
-        self.problems.history().add(
-            EventKind::Vip,
-            ChangeLevel::Info,
-            Subject::default(),
-            &format!("VIP {vip} is advertised via a route in table {table}"),
-        );
+        let change = format!("is advertised via a route in table {table}");
+        self.events.begin(vip, self.advertisements.role(vip), &change);
     }
 
-    fn log_withdrawn(&self, vip: IpAddr, reason: &str) {
+    fn log_withdrawn(&mut self, vip: IpAddr, reason: &str) {
         let Self { member, table, .. } = *self;
         tracing::info!(%vip, %member, via = "route", table, reason, "VIP withdrawn");
-        self.problems.history().add(
-            EventKind::Vip,
-            ChangeLevel::Info,
-            Subject::default(),
-            &format!("VIP {vip} is withdrawn from table {table}: {reason}"),
-        );
+        self.events.end(vip, &format!("is withdrawn from table {table}: {reason}"));
     }
 }

@@ -44,6 +44,8 @@ pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::source_address;
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
+pub use model::address_role::AddressRole;
+pub use model::arp_limit::{arp_limit, count_ipv4_addresses, unlimited_arp_note};
 pub use model::balance::{Balance, Spares};
 pub use model::bgp::{
     BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,

@@ -1,5 +1,7 @@
 //! What a configuration is: its types, the rules that hold between them, their digests and their written form.
 
+pub(crate) mod address_role;
+pub(crate) mod arp_limit;
 pub(crate) mod balance;
 pub(crate) mod bgp;
 pub(crate) mod check_load;

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_admin::{BgpPeering, ClusterProblem, Code, VipStatus};
+use phalanx_advertise::ArpBudget;
 use phalanx_config::{BackendSpec, Config, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
@@ -32,6 +34,8 @@ pub struct Facts {
     pub vips: Vec<VipStatus>,
     /// The BGP peerings, or `None` without `[bgp]`.
     pub peerings: Option<Vec<BgpPeering>>,
+    /// The limit that the check of the VIPs shares with the member's other ARP packets.
+    pub arp_budget: Arc<ArpBudget>,
     /// `member.advertise`.
     pub advertises: bool,
     /// The member's own problems.
@@ -92,7 +96,7 @@ pub enum Quic {
 pub struct HostInfo {
     pub(crate) wall_ms: u64,
     /// The MAC addresses of all its interfaces.
-    pub(crate) macs: BTreeSet<[u8; 6]>,
+    pub macs: BTreeSet<[u8; 6]>,
 }
 
 impl HostInfo {

@@ -89,6 +89,9 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
         };
     }
     output_lines.extend(capacities(&shown, &config.services));
+    if config.member.answer_arp {
+        output_lines.extend(arp_note(&shown, config.member.arp_rate_limit, &config.services));
+    }
     // A node's pod lacks the capabilities for tc.
     if cfg!(feature = "xdp") && config.kubernetes.is_none() && !phalanx_config::names_forwarder(&text) {
         output_lines.push(format!("{shown}: note: {FASTER_FORWARDER}."));
@@ -114,6 +117,12 @@ fn capacities(file: &str, services: &[phalanx_config::ServiceSpec]) -> Vec<Strin
     const MAX_NOTES: usize = 20;
     let capacities = services.iter().filter_map(|service| service.describe_source_capacity());
     capacities.take(MAX_NOTES).map(|capacity| format!("{file}: note: {capacity}.")).collect()
+}
+
+/// Returns a line if the services have too many addresses for the default of `member.arp_rate_limit`.
+fn arp_note(file: &str, setting: Option<u32>, services: &[phalanx_config::ServiceSpec]) -> Option<String> {
+    let note = phalanx_config::unlimited_arp_note(setting, phalanx_config::count_ipv4_addresses(services))?;
+    Some(format!("{file}: note: {note}."))
 }
 
 /// Returns warnings about settings that are valid but risky. Each is one sentence without the final full stop.

@@ -60,6 +60,21 @@ pub trait Daemon: Send + Sync + 'static {
     ) -> impl Future<Output = Option<Vec<u64>>> + Send;
     /// The services that are in force.
     fn configured(&self) -> Arc<Configured>;
+    /// The configuration file, as far as reloads have put it in force.
+    fn file(&self) -> Arc<Config>;
+    /// Finds out whether other hosts use those addresses of `services` that no member has in force.
+    fn check_addresses(&self, services: Vec<ServiceSpec>) -> impl Future<Output = AddressFindings> + Send;
+}
+
+/// The result of [`Daemon::check_addresses`]. Each entry is a sentence without a full stop.
+#[derive(Debug, Default)]
+pub struct AddressFindings {
+    /// The addresses that other hosts need.
+    pub conflicts: Vec<String>,
+    /// The addresses of which that is unknown.
+    pub doubts: Vec<String>,
+    /// What else the operator should know about the new addresses.
+    pub note: Option<String>,
 }
 
 /// Owns the member's replica of the catalog. It needs a multi-threaded runtime.

@@ -101,6 +101,12 @@ impl Editor<'_> {
         Ok(Edited { at_risk, applied, version, stated, target, warnings: first(warnings.into_iter()) })
     }
 
+    /// Returns the services that an edit wants in force, or none if it is invalid.
+    pub(crate) fn wanted_services(&self, request: &EditRequest) -> Vec<ServiceSpec> {
+        let desired = self.desired(request, &mut Vec::new());
+        desired.map(|(desired, _)| desired.into_values().flatten().collect()).unwrap_or_default()
+    }
+
     /// Evaluates `If-Match` and `If-None-Match` (RFC 9110 §13.2.2).
     fn check_preconditions(&self, request: &EditRequest) -> Result<(), EditRefusal> {
         let (what, etag) = match &request.edit {

@@ -10,6 +10,7 @@
 //! [`CatalogDriver`] owns the member's replica of the catalog (`phalanx-catalog`), and sees the rest of the daemon only
 //! through [`Daemon`]. `docs/contributing/design/catalog.md` describes the design.
 
+mod allowed_vips;
 mod applied;
 mod catalog_store;
 mod configured;
@@ -29,7 +30,7 @@ mod store;
 mod writer;
 
 pub use configured::{Configured, PeerServers, format_value};
-pub use driver::{CatalogDriver, Daemon};
+pub use driver::{AddressFindings, CatalogDriver, Daemon};
 pub use effective::Effective;
 pub use event_store::EventStore;
 pub use handle::CatalogHandle;

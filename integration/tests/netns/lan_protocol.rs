@@ -263,20 +263,22 @@ fn probe_finds_a_host_with_an_ipv6_vip() {
 }
 
 #[test]
-fn split_brain_is_reported_and_the_survivor_takes_the_client_back() {
-    let mut lan = Lan::start(ForwarderKind::Rawsock, false, FRONT);
-    let (holder, standby) = lan.roles();
-    assert!(!lan.warns(holder, "partitioned"));
-    for (from, to) in [(holder, standby), (standby, holder)] {
-        let route = Route { kind: RouteKind::Blackhole, ..Route::new(lan.host(to).v4, 32, Vec::new()) };
-        netlink(lan.host(from)).add_route(&route).expect("a route");
+fn one_side_of_a_split_brain_has_the_vip_and_the_survivor_takes_the_client_back() {
+    for ipv6 in [false, true] {
+        let mut lan = Lan::start(ForwarderKind::Rawsock, ipv6, FRONT);
+        lan.roles();
+        assert!(!lan.warns(1, "partitioned") && !lan.warns(2, "partitioned"));
+        for (from, to) in [(1, 2), (2, 1)] {
+            let route = Route { kind: RouteKind::Blackhole, ..Route::new(lan.host(to).v4, 32, Vec::new()) };
+            netlink(lan.host(from)).add_route(&route).expect("a route");
+        }
+        until("both members warn", || lan.warns(1, "partitioned") && lan.warns(2, "partitioned"));
+        assert_eq!(lan.roles(), (1, 2));
+        lan.kill(1);
+        let killed = Instant::now();
+        lan.until_client_sends_to(2);
+        assert!(killed.elapsed() < Duration::from_secs(15), "the periodic refresh is no defence");
     }
-    until("the holder warns", || lan.warns(holder, "partitioned"));
-    lan.until_client_sends_to(standby);
-    lan.kill(standby);
-    let killed = Instant::now();
-    lan.until_client_sends_to(holder);
-    assert!(killed.elapsed() < Duration::from_secs(15), "the periodic refresh is no defence");
 }
 
 #[test]

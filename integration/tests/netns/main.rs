@@ -25,6 +25,7 @@ mod lab_reloads;
 mod lab_self_test;
 mod lan;
 mod lan_faults;
+mod lan_neighbours;
 mod lan_protocol;
 mod nat;
 mod netlink;

@@ -71,8 +71,12 @@ async fn socket(line: &str, headers: &[(&str, &str)], body: impl Into<Body>) -> 
 async fn apply_passes_its_options_and_returns_the_result_with_its_tag() {
     let headers =
         [("content-type", "Application/TOML; charset=utf-8"), ("if-match", "\"c1\""), ("if-match", "\"c0\"")];
-    let reply =
-        socket("POST /v1/services?prune=true&dry_run=true&force=false&author=al%20ice", &headers, WEB).await;
+    let reply = socket(
+        "POST /v1/services?prune=true&dry_run=true&force=false&take_addresses=true&author=al%20ice",
+        &headers,
+        WEB,
+    )
+    .await;
     assert_eq!((reply.status, reply.header("etag")), (200, "\"e2\""), "{}", reply.text);
     assert!(serde_json::from_str::<EditResult>(&reply.text).unwrap().dry_run);
     let expected = EditRequest {
@@ -82,6 +86,7 @@ async fn apply_passes_its_options_and_returns_the_result_with_its_tag() {
         },
         dry_run: true,
         force: false,
+        take_addresses: true,
         author: "al ice".into(),
         if_match: Some(Tags::OneOf(vec!["c1".into(), "c0".into()])),
         if_none_match: None,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use phalanx_config::AddressRole;
 use phalanx_flow::MemberId;
 use phalanx_netlink::Mac;
 use phalanx_status::named;
@@ -176,7 +177,7 @@ impl Conflict {
     }
 
     /// Returns a fixed summary, and a sentence with the cause and the remedy.
-    pub(super) fn describe(&self, is_gateway: bool) -> (&'static str, String) {
+    pub(super) fn describe(&self, role: AddressRole) -> (&'static str, String) {
         let Self { vip, mac, claimant, kind } = *self;
         let host = match claimant {
             Claimant::Member(member) => {
@@ -185,15 +186,23 @@ impl Conflict {
             Claimant::Host(Some(address)) => format!("host {address} with MAC address {mac}"),
             Claimant::Host(None) => format!("another host with MAC address {mac}"),
         };
+        let name = role.name(vip);
         match (claimant, kind, vip) {
             (Claimant::Member(_), ClaimKind::Announcement, _) => (
                 "another member advertises the same VIP",
                 format!(
-                    "{host} also advertises {vip}, so the members are partitioned (split brain); check that gossip \
+                    "{host} also advertises {name}, so the members are partitioned (split brain); check that gossip \
                      and hand-offs pass between them in both directions, and that they have the same cluster key"
                 ),
             ),
-            _ if is_gateway => (
+            _ if let AddressRole::Source(prefix) = role => (
+                "another host claims a source address",
+                format!(
+                    "{host} claims {vip} of source prefix {prefix}, so that host loses its traffic, and connections from \
+                     that address may fail; give the service a prefix of spare addresses, or the host another address"
+                ),
+            ),
+            _ if role == AddressRole::Gateway => (
                 "another host claims a gateway",
                 format!(
                     "{host} claims the gateway {vip}, so replies from NAT backends may not be translated; remove the \
@@ -204,14 +213,15 @@ impl Conflict {
                 "another host claims a VIP",
                 format!(
                     "{host} sends ARP requests from {vip}, so clients may bypass the load balancer; if that host is a \
-                     backend, set net.ipv4.conf.all.arp_announce = 2 on it, or run `phalanx backend-setup` there"
+                     DSR backend, set net.ipv4.conf.all.arp_announce = 2 on it, or run `phalanx backend-setup` there; \
+                     otherwise remove the address"
                 ),
             ),
             (_, ClaimKind::Reply, IpAddr::V4(_)) => (
                 "another host answers ARP for a VIP",
                 format!(
-                    "{host} answers ARP for {vip}, so clients may bypass the load balancer; if that host is a backend, \
-                     keep the VIP on lo and set net.ipv4.conf.all.arp_ignore = 1 on it (with kube-proxy's IPVS mode, \
+                    "{host} answers ARP for {vip}, so clients may bypass the load balancer; if that host is a DSR \
+                     backend, keep the VIP on lo and set net.ipv4.conf.all.arp_ignore = 1 on it (with kube-proxy's IPVS mode, \
                      strictARP); otherwise remove the address"
                 ),
             ),
@@ -219,7 +229,7 @@ impl Conflict {
                 "another host claims a VIP",
                 format!(
                     "{host} claims {vip}, so clients may bypass the load balancer; remove the address from that \
-                     host's LAN interface (a backend keeps it on lo), or stop the load balancer that advertises it there"
+                     host's LAN interface (a DSR backend keeps it on lo), or stop the load balancer that advertises it there"
                 ),
             ),
         }
@@ -243,7 +253,11 @@ mod tests {
     }
 
     fn warnings(detector: &mut ConflictDetector, now: Instant) -> String {
-        detector.poll_conflicts(now, |_| Claimant::Host(None)).iter().map(|it| it.describe(false).1).collect()
+        detector
+            .poll_conflicts(now, |_| Claimant::Host(None))
+            .iter()
+            .map(|it| it.describe(AddressRole::Vip).1)
+            .collect()
     }
 
     #[test]
@@ -264,6 +278,16 @@ mod tests {
     }
 
     #[test]
+    fn host_in_a_source_prefix_is_not_taken_for_a_backend() {
+        let source = AddressRole::Source("192.0.2.0/29".parse().unwrap());
+        for kind in [ClaimKind::Request, ClaimKind::Reply, ClaimKind::Announcement] {
+            let (_, text) =
+                Conflict { vip: VIP, mac: MAC, claimant: Claimant::Host(None), kind }.describe(source);
+            assert!(text.contains("source prefix 192.0.2.0/29") && !text.contains("backend"), "{text}");
+        }
+    }
+
+    #[test]
     fn only_repeated_claims_of_a_member_are_a_partition() {
         // The member is known by its hellos, or by its address if it sends none.
         for (member, identity) in [(Some(PEER), Claimant::Host(None)), (None, Claimant::Member(PEER))] {
@@ -272,7 +296,7 @@ mod tests {
             let now = now + HANDOVER;
             assert_eq!(detector.poll_conflicts(now, |_| identity), []);
             detector.handle_claim(now, VIP, MAC, ClaimKind::Announcement, member);
-            let (_, text) = detector.poll_conflicts(now, |_| identity)[0].describe(false);
+            let (_, text) = detector.poll_conflicts(now, |_| identity)[0].describe(AddressRole::Vip);
             assert!(text.starts_with("member 2 ") && text.contains("partitioned"), "{text}");
             assert_eq!(detector.poll_conflicts(now + MEMBER_EXPIRY, |_| identity), []);
         }

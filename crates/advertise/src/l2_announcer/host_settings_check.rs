@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use phalanx_netlink::Netlink;
 
 use super::vip_interfaces::{self, Segment};
-use crate::advertisements::and_more;
-use crate::evaluator::gateways;
-use phalanx_config::{Config, Placement};
+use crate::advertisements::{and_more, name_some};
+use crate::evaluator::{gateways, sources};
+use phalanx_config::{AddressRole, Config, Placement};
 
 /// Lists the host settings that currently prevent correct answers. Each message is one sentence without a full stop.
 pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
@@ -56,7 +56,10 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
     let mut unplaced = addresses.clone();
     unplaced
         .retain(|vip, _| config.kubernetes.as_ref().is_none_or(|settings| settings.pool_of(*vip).is_none()));
-    let off_link = [false, true].map(|gateways| off_link_warning(&unplaced, &found, gateways));
+    let sources = sources(&config.services);
+    let role =
+        |address| AddressRole::new(addresses.get(&address) == Some(&true), sources.get(&address).copied());
+    let off_link = [false, true].map(|gateways| off_link_warning(&unplaced, &found, gateways, role));
     Ok(off_link.into_iter().chain([on_interface, vip_assigned, gateway_assigned]).flatten().collect())
 }
 
@@ -83,22 +86,26 @@ pub(super) fn off_link_warning(
     addresses: &BTreeMap<IpAddr, bool>,
     segments: &BTreeMap<IpAddr, Segment>,
     gateways: bool,
+    role: impl Fn(IpAddr) -> AddressRole,
 ) -> Option<String> {
-    let mut off_link = addresses
+    let off_link = addresses
         .iter()
         .filter(|(address, is_gateway)| **is_gateway == gateways && !segments.contains_key(address));
-    let (first, _) = off_link.next()?;
-    let (setting, remedy) = if gateways {
-        ("service.gateway:", "list the interface on the backends' network there")
+    let off_link: Vec<_> = off_link.map(|(address, _)| (*address, role(*address))).collect();
+    let (first, _) = off_link.first()?;
+    let (subject, remedy) = if gateways {
+        let subject = format!("service.gateway: {first}{}", and_more(off_link.len() - 1));
+        (subject, "list the interface on the backends' network there")
     } else {
-        (
-            "member.answer_arp: VIP",
-            "give an interface an address in the VIP's subnet, set the service's interface, or route the VIP to the members",
-        )
+        let remedy = if off_link.iter().all(|(_, role)| matches!(role, AddressRole::Source(_))) {
+            "take the prefix from one of those subnets, or route it to the members"
+        } else {
+            "give an interface an address in the VIP's subnet, set the service's interface, or route the VIP to the members"
+        };
+        (format!("member.answer_arp: {}", name_some(off_link)), remedy)
     };
     Some(format!(
-        "{setting} {first}{} is in no subnet of forwarder.interfaces, so it cannot be advertised by ARP or NDP; {remedy}",
-        and_more(off_link.count())
+        "{subject} is in no subnet of forwarder.interfaces, so it cannot be advertised by ARP or NDP; {remedy}"
     ))
 }
 
@@ -110,20 +117,27 @@ mod tests {
     fn off_link_vips_share_one_warning() {
         let address = |last: u8| IpAddr::from([192, 0, 2, last]);
         let segments = BTreeMap::from([(address(1), Segment::default())]);
+        let prefix = AddressRole::Source("192.0.2.16/29".parse().unwrap());
+        let role = |one: IpAddr| if one >= address(16) { prefix } else { AddressRole::Vip };
         let warning = |list: &[u8]| {
             off_link_warning(
                 &list.iter().map(|last| (address(*last), *last == 9)).collect(),
                 &segments,
                 false,
+                role,
             )
         };
         assert_eq!(warning(&[1, 9]), None);
         let of_gateways =
-            off_link_warning(&[(address(2), false), (address(9), true)].into(), &segments, true);
+            off_link_warning(&[(address(2), false), (address(9), true)].into(), &segments, true, role);
         assert!(
             of_gateways.is_some_and(|text| text.starts_with("service.gateway: 192.0.2.9 is in no subnet"))
         );
         assert!(warning(&[1, 2]).is_some_and(|text| text.contains("192.0.2.2 is in no subnet")));
         assert!(warning(&[1, 2, 3]).is_some_and(|text| text.contains("192.0.2.2 (and 1 more) is")));
+        assert!(warning(&[2, 16, 17]).is_some_and(|text| text.contains("VIP 192.0.2.2 (and 1 more) is")));
+        assert!(
+            warning(&[16, 17]).is_some_and(|text| text.contains(": source prefix 192.0.2.16/29 is in no"))
+        );
     }
 }

@@ -2,18 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_flow::MemberId;
-use phalanx_netlink::{DiscoveryPacket, Family};
+use phalanx_netlink::DiscoveryPacket;
 
+use super::arp_queue::{ArpQueue, Queued};
 use super::conflict_detection::ConflictDetector;
 use super::hello_frame::{Hello, cluster_hash};
 use super::member_adjacency::{Adjacencies, Changes};
 use super::packets::{self, ClaimKind, Mac, Query};
-use super::responder::{Election, Responder, Rival};
+use super::responder::{Announcement, Election, Responder, Rival};
+use super::split::Split;
 use super::vip_interfaces::Segment;
 use crate::Link;
+use crate::arp_budget::{ArpBudget, Load, Priority};
 
 /// The results of electing, for each VIP, the member that answers ARP and NDP.
 pub(super) trait Elections {
@@ -21,9 +25,13 @@ pub(super) trait Elections {
     fn elected(&self, vip: IpAddr) -> Option<MemberId>;
     /// Whether `member` can serve `vip`, regardless of whether that member's hello frames arrive.
     fn offers(&self, member: MemberId, vip: IpAddr) -> bool;
+    /// Whether `vip` is that of a service on the members, which each side of a partition keeps.
+    fn is_floating(&self, vip: IpAddr) -> bool;
+    /// Whether this member reaches no backend, or not the router of `vip`.
+    fn is_impaired(&self, vip: IpAddr) -> bool;
 }
 
-/// Combines the [`Responder`], the [`ConflictDetector`] and each LAN's [`Adjacencies`].
+/// Combines the [`Responder`], the [`ConflictDetector`], the [`Split`] and each LAN's [`Adjacencies`].
 #[derive(Debug)]
 pub(super) struct Speaker {
     local: MemberId,
@@ -38,6 +46,12 @@ pub(super) struct Speaker {
     peers: BTreeSet<MemberId>,
     responder: Responder,
     conflicts: ConflictDetector,
+    split: Split,
+    /// The addresses that this member holds while it [is impaired](Elections::is_impaired).
+    impaired: BTreeSet<IpAddr>,
+    budget: Arc<ArpBudget>,
+    /// The frames that wait for the budget, and those that do not.
+    paced: ArpQueue,
     outgoing: VecDeque<(u32, Vec<u8>)>,
     links_changed: bool,
 }
@@ -50,7 +64,7 @@ struct Lan {
 }
 
 impl Speaker {
-    pub(super) fn new(local: MemberId, cluster_name: &str) -> Self {
+    pub(super) fn new(local: MemberId, cluster_name: &str, budget: Arc<ArpBudget>) -> Self {
         Self {
             local,
             cluster: cluster_hash(cluster_name),
@@ -60,6 +74,10 @@ impl Speaker {
             peers: BTreeSet::new(),
             responder: Responder::default(),
             conflicts: ConflictDetector::default(),
+            split: Split::default(),
+            impaired: BTreeSet::new(),
+            budget,
+            paced: ArpQueue::default(),
             outgoing: VecDeque::new(),
             links_changed: false,
         }
@@ -67,6 +85,10 @@ impl Speaker {
 
     pub(super) const fn conflicts(&mut self) -> &mut ConflictDetector {
         &mut self.conflicts
+    }
+
+    pub(super) const fn split(&self) -> &Split {
+        &self.split
     }
 
     /// The VIPs for which this member answers ARP or NDP, each with its LAN segment.
@@ -118,7 +140,7 @@ impl Speaker {
         if segments == self.segments {
             return;
         }
-        self.responder.reannounce(now, |vip| segments.get(&vip) != self.segments.get(&vip));
+        self.responder.correct(now, |vip| segments.get(&vip) != self.segments.get(&vip));
         let mut before = std::mem::take(&mut self.lans);
         for segment in segments.values().filter(|segment| segment.is_running) {
             self.lans.entry(segment.index).or_insert_with(|| {
@@ -128,7 +150,13 @@ impl Speaker {
                 Lan { segment: segment.clone(), adjacencies }
             });
         }
+        let added = segments.iter().filter(|(vip, _)| vip.is_ipv4() && !self.segments.contains_key(vip));
+        let extended: BTreeSet<u32> = added.map(|(_, segment)| segment.index).collect();
         self.segments = segments;
+        self.update_loads();
+        for index in extended {
+            self.budget.reserve_for_new_service(now, index);
+        }
         self.links_changed = true;
     }
 
@@ -146,6 +174,14 @@ impl Speaker {
         }
     }
 
+    /// Replaces the set of members that gossip has not confirmed dead.
+    pub(super) fn set_members(&mut self, now: Instant, members: &BTreeSet<MemberId>) {
+        // The lost peer may be running, and cedes only the addresses that it hears announced from now on.
+        if self.split.set_members(members) {
+            self.responder.reannounce(now, |_| true);
+        }
+    }
+
     /// Acquires and releases VIPs. Returns each VIP that this member acquired or released, with its new holder.
     pub(super) fn assign(
         &mut self,
@@ -153,21 +189,42 @@ impl Speaker {
         vips: &BTreeSet<IpAddr>,
         elections: &impl Elections,
     ) -> Vec<(IpAddr, Option<MemberId>)> {
+        self.decide_split(now, vips, elections);
         let removed = self.responder.addresses().into_iter().filter(|vip| !vips.contains(vip));
         let mut changes = Vec::new();
         for vip in removed.chain(vips.iter().copied()) {
-            let elected = elections.elected(vip).filter(|_| vips.contains(&vip));
-            let election = match elected {
-                Some(elected) if elected == self.local => Election::Local,
-                Some(_) => Election::Peer,
-                None => Election::Vacant,
+            let (election, holder) = match elections.elected(vip).filter(|_| vips.contains(&vip)) {
+                // The lost peer has announced the VIP already, so no overlap is needed.
+                _ if let Some(peer) = self.split.ceded().get(&vip) => (Election::Vacant, Some(*peer)),
+                Some(elected) if elected == self.local => (Election::Local, Some(elected)),
+                Some(elected) => (Election::Peer, Some(elected)),
+                None => (Election::Vacant, None),
             };
             if let Some(is_held) = self.responder.assign(now, vip, election) {
                 self.conflicts.handle_assignment(now, vip, is_held);
-                changes.push((vip, elected));
+                changes.push((vip, holder));
             }
         }
+        // A lost peer may have taken the addresses back meanwhile.
+        let impaired = self.held().map(|(vip, _)| vip).filter(|vip| elections.is_impaired(*vip)).collect();
+        let before = std::mem::replace(&mut self.impaired, impaired);
+        if self.split.has_lost_peers() {
+            self.responder.correct(now, |vip| before.contains(&vip) && !self.impaired.contains(&vip));
+        }
+        self.update_loads();
         changes
+    }
+
+    /// Probes the addresses that this member has ceded. Call it after the received packets have been handled.
+    pub(super) fn probe_ceded(&mut self, now: Instant) {
+        for address in self.split.poll_probes(now, self.budget.is_limited()) {
+            let Some(segment) = self.segments.get(&address) else { continue };
+            if address.is_ipv4() {
+                self.budget.count_request(now, segment.index);
+            }
+            let probe = packets::probe(address, segment.mac, segment.own);
+            self.outgoing.extend(probe.map(|frame| (segment.index, frame)));
+        }
     }
 
     /// Announces again the selected VIPs for which this member answers ARP or NDP.
@@ -184,11 +241,7 @@ impl Speaker {
         elections: &impl Elections,
     ) {
         let (index, from) = (received.index, received.from.0);
-        let parsed = match received.family {
-            Family::V4 => packets::parse_arp(packet),
-            Family::V6 => packets::parse_ndp(packet, from),
-        };
-        let Some(parsed) = parsed else { return };
+        let Some(parsed) = super::parse(received, packet) else { return };
         if let Some(hello) = Hello::parse(packet).filter(|hello| hello.cluster == self.cluster) {
             if let Some(lan) = self.lans.get_mut(&index).filter(|lan| lan.segment.mac != from) {
                 let changes = lan.adjacencies.handle_hello(now, from, &hello);
@@ -206,24 +259,50 @@ impl Speaker {
             let segment = self.segments.get(&vip).filter(|segment| segment.is_running).filter(is_foreign)?;
             segment.interfaces().find_map(|(own, mac)| (own == index).then_some(mac))
         };
+        let lost_sender = member.filter(|member| self.split.is_lost(*member));
+        let lost_peer = |vip| {
+            let is_on_own_lan = self.segments.get(&vip).is_some_and(|segment| segment.index == index);
+            lost_sender.filter(|_| is_on_own_lan && !elections.is_floating(vip))
+        };
         let query = parsed.query.and_then(|query| Some((mac_for(query.address)?, query)));
         if let Some((vip, kind)) = parsed.claim.filter(|(vip, _)| mac_for(*vip).is_some()) {
             // A kernel that has the VIP answers an announcement with a unicast reply of the same form.
             let kind = if received.is_unicast { kind.max(ClaimKind::Reply) } else { kind };
             let is_proxy_reply =
                 member.is_some() && kind == ClaimKind::Reply && received.is_unicast && !parsed.is_probe_reply;
+            let lost = lost_peer(vip);
+            match (lost, kind) {
+                (Some(peer), ClaimKind::Announcement) => self.split.handle_announcement(now, vip, peer),
+                (Some(_), ClaimKind::Reply) => self.split.handle_reply(vip),
+                _ => {}
+            }
             if !is_proxy_reply {
-                self.responder.handle_claim(
-                    now,
-                    vip,
-                    if member.is_some() { Rival::Member } else { Rival::Other },
-                );
+                match (lost, member) {
+                    (Some(_), _) if self.impaired.contains(&vip) => {}
+                    (Some(peer), _) if self.split.outranks(peer) => {
+                        self.responder.handle_claim(now, vip, Rival::Other);
+                    }
+                    (_, Some(_)) => self.responder.handle_claim(now, vip, Rival::Member),
+                    (_, None) => self.responder.handle_claim(now, vip, Rival::Other),
+                }
                 self.conflicts.handle_claim(now, vip, received.from, kind, member);
             }
         }
         if let Some((mac, query)) = query
             && self.should_reply(now, &query, member, elections)
         {
+            // An IPv6 probe is an ordinary solicitation.
+            let is_probe = query.is_probe() || query.address.is_ipv6();
+            if let Some(peer) = lost_peer(query.address).filter(|_| is_probe) {
+                // Without a reply the peer takes the address back, and may serve it better.
+                if self.impaired.contains(&query.address) {
+                    return;
+                }
+                self.split.handle_probe(now, peer);
+            }
+            if query.address.is_ipv4() {
+                self.budget.count_reply(now, index);
+            }
             let is_router = self.segments.get(&query.address).is_some_and(|segment| segment.is_gateway);
             self.outgoing.push_back((index, packets::reply(&query, mac, is_router)));
             // The rival probably replies too, by unicast, where this member cannot see it.
@@ -259,20 +338,17 @@ impl Speaker {
                 return Some((*index, hello.frame(segment.mac, segment.own)));
             }
         }
+        while let Some(due) = self.responder.poll_announcement(now) {
+            self.enqueue(due);
+        }
+        if let Some(frame) = self.outgoing.pop_front() {
+            return Some(frame);
+        }
         loop {
-            let due = self.responder.poll_announcement(now)?;
-            let Some(segment) = self.segments.get(&due.address) else { continue };
-            if due.with_probe {
-                let probe = packets::probe(due.address, segment.mac, segment.own);
-                self.outgoing.extend(probe.map(|frame| (segment.index, frame)));
+            let packet = self.paced.pop(now, &self.budget, |address| self.responder.holds(address))?;
+            if let Some(frame) = self.frame(packet) {
+                return Some((packet.index, frame));
             }
-            let elsewhere =
-                |&(index, mac)| (index, packets::announcement(due.address, mac, segment.is_gateway));
-            self.outgoing.extend(segment.others.iter().map(elsewhere));
-            return Some((
-                segment.index,
-                packets::announcement(due.address, segment.mac, segment.is_gateway),
-            ));
         }
     }
 
@@ -282,7 +358,55 @@ impl Speaker {
             .values()
             .map(|lan| lan.adjacencies.poll_timeout())
             .chain(self.responder.poll_timeout())
+            .chain(self.paced.poll_timeout())
+            .chain(self.split.poll_timeout())
             .min()
+    }
+
+    fn decide_split(&mut self, now: Instant, vips: &BTreeSet<IpAddr>, elections: &impl Elections) {
+        let may_cede = |vip: &IpAddr| vips.contains(vip) && !elections.is_floating(*vip);
+        let rank = vips.iter().filter(|vip| may_cede(vip)).filter_map(|vip| elections.elected(*vip)).min();
+        self.split.decide(now, rank, |vip| {
+            let can_probe = self.segments.get(&vip).is_some_and(|lan| vip.is_ipv4() || lan.own.is_some());
+            can_probe && may_cede(&vip) && elections.elected(vip) == Some(self.local)
+        });
+    }
+
+    fn update_loads(&self) {
+        let mut loads: BTreeMap<u32, Load> = BTreeMap::new();
+        for (vip, segment) in self.segments.iter().filter(|(vip, _)| vip.is_ipv4()) {
+            let load = loads.entry(segment.index).or_default();
+            load.addresses += 1;
+            load.unheld += usize::from(!self.responder.holds(*vip));
+        }
+        self.budget.set_loads(loads);
+    }
+
+    fn enqueue(&mut self, Announcement { address, with_probe, is_urgent }: Announcement) {
+        let Some(segment) = self.segments.get(&address) else { return };
+        let priority = if is_urgent { Priority::Urgent } else { Priority::Repeat };
+        let announcement = |(index, _)| (priority, Queued { index, address, is_probe: false });
+        let mut packets: Vec<_> = segment.interfaces().map(announcement).collect();
+        if with_probe {
+            packets.push((Priority::Repeat, Queued { index: segment.index, address, is_probe: true }));
+        }
+        for (priority, packet) in packets {
+            // Switches limit ARP, but not NDP.
+            if address.is_ipv4() {
+                self.paced.push(priority, packet);
+            } else if let Some(frame) = self.frame(packet) {
+                self.outgoing.push_back((packet.index, frame));
+            }
+        }
+    }
+
+    fn frame(&self, Queued { index, address, is_probe }: Queued) -> Option<Vec<u8>> {
+        let segment = self.segments.get(&address)?;
+        let (_, mac) = segment.interfaces().find(|(own, _)| *own == index)?;
+        if is_probe {
+            return packets::probe(address, mac, segment.own);
+        }
+        Some(packets::announcement(address, mac, segment.is_gateway))
     }
 
     /// The holder replies to every host but its own, whose requests it never receives. The other members reply to that
@@ -310,9 +434,14 @@ impl Speaker {
 }
 
 #[cfg(test)]
+mod lan_tests;
+
+#[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
     use std::time::Duration;
+
+    use phalanx_netlink::Family;
 
     use super::*;
 
@@ -329,6 +458,14 @@ mod tests {
 
         fn offers(&self, member: MemberId, _: IpAddr) -> bool {
             member.0 <= self.0
+        }
+
+        fn is_floating(&self, _: IpAddr) -> bool {
+            false
+        }
+
+        fn is_impaired(&self, _: IpAddr) -> bool {
+            false
         }
     }
 
@@ -355,7 +492,7 @@ mod tests {
         fn settled(cluster: &str) -> Self {
             let now = Instant::now();
             let members = [(1_u8, "office"), (2, cluster)].map(|(id, cluster)| {
-                let mut speaker = Speaker::new(MemberId(id.into()), cluster);
+                let mut speaker = Speaker::new(MemberId(id.into()), cluster, Arc::default());
                 speaker.set_peers(now, BTreeSet::from([MemberId((3 - id).into())]));
                 speaker.set_segments(now, BTreeMap::from([(VIP, segment(id))]));
                 speaker.assign(now, &BTreeSet::from([VIP]), &Offering(2));

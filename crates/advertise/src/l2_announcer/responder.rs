@@ -28,8 +28,8 @@ const REFRESH_SPACING: Duration = Duration::from_millis(10);
 
 /// The most announcements in one burst, and the time between bursts. A member that takes over many VIPs must not
 /// overrun the switch's or the neighbours' queues.
-const BURST: usize = 64;
-const BURST_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const BURST: usize = 64;
+pub(super) const BURST_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The time from acquiring a VIP to its first probe, because the previous holder still answers for a moment.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
@@ -49,6 +49,7 @@ pub(super) enum Election {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rival {
     Member,
+    /// A host that is no member, or a lost peer that is expected to cede the VIP.
     Other,
 }
 
@@ -71,6 +72,8 @@ pub(super) struct Announcement {
     pub(super) address: IpAddr,
     /// Also send a probe, to find other hosts that answer for the VIP.
     pub(super) with_probe: bool,
+    /// Clients may be waiting for it: it is the first from this MAC address, or a defence.
+    pub(super) is_urgent: bool,
 }
 
 /// The state machine in the module's diagram. Call [`Responder::assign`] whenever the ranking changes. Then call
@@ -98,6 +101,8 @@ struct Held {
     /// The time of the latest defence, which may be in the future.
     defended: Option<Instant>,
     probe_at: Instant,
+    /// The next announcement [is urgent](Announcement::is_urgent).
+    is_urgent: bool,
 }
 
 impl Responder {
@@ -125,10 +130,8 @@ impl Responder {
     pub(super) fn assign(&mut self, now: Instant, address: IpAddr, election: Election) -> Option<bool> {
         match (self.holds(address), election) {
             (false, Election::Local) => {
-                self.hold(
-                    address,
-                    Held { sent: 0, due: now, defended: None, probe_at: now + FIRST_PROBE_DELAY },
-                );
+                let probe_at = now + FIRST_PROBE_DELAY;
+                self.hold(address, Held { sent: 0, due: now, defended: None, probe_at, is_urgent: true });
                 Some(true)
             }
             (true, Election::Peer) => {
@@ -147,11 +150,12 @@ impl Responder {
     /// Restarts the announcements of the held VIPs that `select` accepts, because neighbours may have another MAC
     /// address for them.
     pub(super) fn reannounce(&mut self, now: Instant, select: impl Fn(IpAddr) -> bool) {
-        for address in self.addresses().into_iter().filter(|address| select(*address)) {
-            if let Some(&VipState::Held(held)) = self.vips.get(&address) {
-                self.hold(address, Held { sent: 0, due: held.due.min(now), ..held });
-            }
-        }
+        self.restart(now, false, select);
+    }
+
+    /// Like [`Self::reannounce`], for VIPs whose previous announcements are no longer true.
+    pub(super) fn correct(&mut self, now: Instant, select: impl Fn(IpAddr) -> bool) {
+        self.restart(now, true, select);
     }
 
     /// Handles another host's claim to `address`. The rate limit delays a defence, but never drops it.
@@ -163,7 +167,9 @@ impl Responder {
                 let at = held.defended.map_or(now, |defended| defended + interval).max(now + delay);
                 // Otherwise an earlier announcement follows the claim, and so serves as the defence.
                 if at < held.due {
-                    self.hold(address, Held { due: at, defended: Some(at), ..held });
+                    self.hold(address, Held { due: at, defended: Some(at), is_urgent: true, ..held });
+                } else if rival == Rival::Other {
+                    self.hold(address, Held { is_urgent: true, ..held });
                 }
             }
             None => {}
@@ -182,14 +188,24 @@ impl Responder {
         let due = PAUSES.get(held.sent).map_or_else(|| self.next_refresh(now), |pause| now + *pause);
         let with_probe = held.probe_at <= now;
         let probe_at = if with_probe { now + REFRESH_INTERVAL } else { held.probe_at };
-        self.hold(address, Held { sent: held.sent.saturating_add(1), due, probe_at, ..held });
-        Some(Announcement { address, with_probe })
+        let sent = held.sent.saturating_add(1);
+        self.hold(address, Held { sent, due, probe_at, is_urgent: false, ..held });
+        Some(Announcement { address, with_probe, is_urgent: held.is_urgent })
     }
 
     /// Returns when the next announcement is due.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let (due, _) = *self.due.first()?;
         Some(self.burst.filter(|(_, count)| *count >= BURST).map_or(due, |(end, _)| end.max(due)))
+    }
+
+    fn restart(&mut self, now: Instant, is_urgent: bool, select: impl Fn(IpAddr) -> bool) {
+        for address in self.addresses().into_iter().filter(|address| select(*address)) {
+            if let Some(&VipState::Held(held)) = self.vips.get(&address) {
+                let is_urgent = is_urgent || held.is_urgent;
+                self.hold(address, Held { sent: 0, due: held.due.min(now), is_urgent, ..held });
+            }
+        }
     }
 
     /// Returns a time for a refresh that is spaced from all others, and at most two intervals away.

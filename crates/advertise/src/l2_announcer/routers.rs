@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Instant;
 
-use phalanx_netlink::{DiscoveryPacket, Family, Lookup, Netlink, NextHop};
+use phalanx_netlink::{DiscoveryPacket, Lookup, Netlink, NextHop};
 
 use super::packets::{self, ClaimKind, Mac};
 use super::router_watch::{Request, RouterWatch};
@@ -71,6 +71,15 @@ impl Router {
 impl Routers {
     pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {
         self.routers.keys().map(|(_, address)| *address).collect()
+    }
+
+    /// Counts the routers that this member asks by ARP, by interface index.
+    pub(super) fn count_ipv4(&self) -> BTreeMap<u32, usize> {
+        let mut counts = BTreeMap::new();
+        for (index, _) in self.routers.keys().filter(|(_, address)| address.is_ipv4()) {
+            *counts.entry(*index).or_default() += 1;
+        }
+        counts
     }
 
     /// Returns the results for each router of each VIP and gateway. `vip_pings` takes a VIP and a router.
@@ -175,10 +184,7 @@ impl Routers {
 
     /// Handles a received ARP or NDP packet.
     pub(super) fn handle_packet(&mut self, now: Instant, received: &DiscoveryPacket, packet: &[u8]) {
-        let parsed = match received.family {
-            Family::V4 => packets::parse_arp(packet),
-            Family::V6 => packets::parse_ndp(packet, received.from.0),
-        };
+        let parsed = super::parse(received, packet);
         // Clients' packets come by unicast, so only that is evidence.
         if let Some((address, ClaimKind::Reply)) = parsed.and_then(|parsed| parsed.claim)
             && received.is_unicast

@@ -1,8 +1,8 @@
-//! Turns unheard members and conflicting hosts into conditions.
+//! Turns unheard members, partitions and conflicting hosts into conditions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
@@ -10,6 +10,11 @@ use phalanx_netlink::{Mac, Neighbour, Netlink};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
 use super::conflict_detection::{Claimant, ConflictDetector};
+use super::split::Split;
+use crate::Advertisements;
+
+/// A member that returns from a pause may still be lost to its peers for this long.
+const SPLIT_DELAY: Duration = Duration::from_secs(3);
 
 /// Names the hosts that claim a VIP.
 #[derive(Debug, Default)]
@@ -25,25 +30,25 @@ impl Warnings {
         self.members.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
     }
 
-    /// Returns a condition for each host that claims one of the `vips`, which also says whether each is a gateway.
+    /// Returns a condition for each host that claims one of the addresses in `all`.
     pub(super) fn conflicts(
         &mut self,
         now: Instant,
         detector: &mut ConflictDetector,
         netlink: &mut Netlink,
-        vips: &BTreeMap<IpAddr, bool>,
+        all: &Advertisements,
     ) -> Vec<Condition> {
         // Without the neighbour table, a host is still named by its MAC address.
         let mut neighbours =
             if detector.is_empty() { Vec::new() } else { netlink.neighbours().unwrap_or_default() };
-        neighbours.retain(|neighbour| !vips.contains_key(&neighbour.address));
+        neighbours.retain(|neighbour| !all.vips.contains_key(&neighbour.address));
         let conflicts = detector.poll_conflicts(now, |mac| match self.claimants.get(&mac) {
             None | Some(Claimant::Host(None)) => self.identify(mac, &neighbours),
             Some(known) => *known,
         });
         let mut conditions = Vec::new();
         for conflict in &conflicts {
-            let (summary, detail) = conflict.describe(vips.get(&conflict.vip) == Some(&true));
+            let (summary, detail) = conflict.describe(all.role(conflict.vip));
             let about = (conflict.code(), Subject::vip(conflict.vip));
             conditions.push(condition!(about, Severity::Warning, summary, detail, vip = %conflict.vip, mac = %conflict.mac));
         }
@@ -73,4 +78,38 @@ pub(super) fn unheard(unheard: BTreeMap<String, BTreeSet<MemberId>>) -> impl Ite
         let about = (Code::MemberNotOnLan, Subject::interface(&interface));
         condition!(about, Severity::Warning, "member not heard on the LAN", detail, %interface, members)
     })
+}
+
+/// Returns a condition for each lost peer that this member has ceded addresses to, or that has ceded some of `held`.
+pub(super) fn split(
+    now: Instant,
+    split: &Split,
+    mut held: impl Iterator<Item = IpAddr>,
+    all: &Advertisements,
+) -> Vec<Condition> {
+    let mut ceded: BTreeMap<MemberId, Vec<IpAddr>> = BTreeMap::new();
+    for (address, peer) in split.ceded() {
+        ceded.entry(*peer).or_default().push(*address);
+    }
+    let mut effects = Vec::new();
+    for (peer, addresses) in ceded {
+        let names = all.name_some(addresses.iter().copied());
+        effects.push((peer, addresses[0], format!("this member leaves {names} to it")));
+    }
+    if let Some(first) = held.next() {
+        let effect = "it leaves its addresses on this LAN to this member's side";
+        effects.extend(split.probers(now).map(|peer| (peer, first, effect.to_owned())));
+    }
+    let condition = |(member, vip, effect): (MemberId, IpAddr, String)| {
+        let detail = format!(
+            "member {} is on the LAN although it is taken for dead, so the members are partitioned (split brain), and \
+             {effect}; check that gossip and hand-offs pass between them in both directions, and that they have the same \
+             cluster key",
+            named(member)
+        );
+        let about = (Code::SplitBrain, Subject::vip(vip));
+        condition!(about, Severity::Warning, "one side of a partition has ceded its addresses", detail, %vip, %member)
+            .raise_after(SPLIT_DELAY)
+    };
+    effects.into_iter().map(condition).collect()
 }

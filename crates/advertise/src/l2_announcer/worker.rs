@@ -11,10 +11,11 @@ use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
 use phalanx_host::Hairpin;
 use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
-use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity, Subject, condition, named};
+use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition, named};
 
 use super::hello_frame;
 use super::host_settings_check::{off_link_warning, on_interface_warning};
@@ -23,6 +24,7 @@ use super::reply_paths::ReplyPaths;
 use super::router_check::RouterCheck;
 use super::vip_interfaces::{self, Segment};
 use super::warnings::{self, Warnings};
+use crate::address_events::AddressEvents;
 use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
 use crate::{Advertisements, Advertiser, Link, Placements};
@@ -56,7 +58,7 @@ pub(super) struct Worker {
     is_node: bool,
     state: Arc<ThreadState>,
     advertiser: Arc<Advertiser>,
-    problems: Problems,
+    events: AddressEvents,
     /// Report the host's interfaces, its routes, and the other hosts on the LAN.
     segment_reporter: Reporter,
     route_reporter: Reporter,
@@ -101,11 +103,16 @@ impl Worker {
             is_node: config.node_name().is_some(),
             state,
             advertisements: Arc::default(),
+            speaker: Speaker::new(
+                config.member.id,
+                &config.cluster.name,
+                Arc::clone(advertiser.arp_budget()),
+            ),
             advertiser,
             segment_reporter: problems.reporter(),
             route_reporter: problems.reporter(),
             lan_reporter: problems.reporter(),
-            problems,
+            events: AddressEvents::new(problems.history().clone()),
             socket: DiscoverySocket::open().context("cannot open the ARP and NDP sockets")?,
             sender: FrameSender::open().context("cannot open a packet socket")?,
             netlink: Netlink::open()?,
@@ -113,7 +120,6 @@ impl Worker {
             vips: BTreeMap::new(),
             placements: Arc::default(),
             view: Arc::default(),
-            speaker: Speaker::new(config.member.id, &config.cluster.name),
             warnings: Warnings::default(),
             hairpin: Hairpin::new(SocketAddr::new(config.member.address, config.cluster.handoff_port)),
             reply_paths: ReplyPaths::default(),
@@ -145,6 +151,7 @@ impl Worker {
                 self.check_routers(now);
                 self.advertiser.poll(now);
             }
+            self.speaker.probe_ceded(now);
             self.follow_election(now);
             while let Some((index, frame)) = self.speaker.poll_transmit(now) {
                 self.send(index, &frame);
@@ -153,6 +160,7 @@ impl Worker {
                 self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
                 self.check_reply_paths();
                 self.report(now);
+                self.events.flush();
                 self.update_host_access();
             } else if self.has_stale_neighbours {
                 self.update_host_access();
@@ -160,6 +168,7 @@ impl Worker {
             self.hairpin.relay(self.state.cookie.load(Ordering::Relaxed));
             self.wait(poll_at.min(self.segments_at));
         }
+        self.events.flush();
     }
 
     fn send(&self, index: u32, frame: &[u8]) {
@@ -215,9 +224,10 @@ impl Worker {
             conditions.push(condition!(Code::AdvertisingFails, Severity::Warning, "cannot join multicast groups", detail, %error));
         }
         // Only some nodes may have the LAN of a pool. The controller reports an address that no member advertises.
+        let role = |address| self.advertisements.role(address);
         let mut unplaced = self.vips.clone();
         unplaced.retain(|vip, _| !self.placements.contains_key(vip));
-        if let Some(detail) = off_link_warning(&unplaced, &found, false) {
+        if let Some(detail) = off_link_warning(&unplaced, &found, false, role) {
             conditions.push(condition!(
                 Code::VipOffLink,
                 Severity::Warning,
@@ -225,7 +235,7 @@ impl Worker {
                 detail
             ));
         }
-        if let Some(detail) = off_link_warning(&self.vips, &found, true) {
+        if let Some(detail) = off_link_warning(&self.vips, &found, true, role) {
             conditions.push(condition!(
                 Code::VipOffLink,
                 Severity::Warning,
@@ -257,6 +267,7 @@ impl Worker {
         {
             tracing::debug!(%error, "cannot find the routers");
         }
+        self.advertiser.arp_budget().set_routers(routers.count_ipv4());
         if routers.addresses() != before {
             self.select_packets();
         }
@@ -306,6 +317,8 @@ impl Worker {
         let peers = view.members.iter().filter(|member| member.id != self.local);
         let peers = peers.filter(|member| hello_frame::is_sent_by(&member.metadata.version));
         self.speaker.set_peers(now, peers.map(|member| member.id).collect());
+        let present = view.members.iter().filter(|member| member.liveness != Liveness::Down);
+        self.speaker.set_members(now, &present.map(|member| member.id).collect());
         self.speaker.set_starting(view.get(self.local).is_none_or(|own| own.state == MemberState::Joining));
         self.warnings.handle_view(&view);
         self.view = view;
@@ -317,7 +330,7 @@ impl Worker {
             self.publish_links();
         }
         let advertisements = self.advertiser.current();
-        if Arc::ptr_eq(&advertisements, &self.advertisements) {
+        if Arc::ptr_eq(&advertisements, &self.advertisements) && !self.speaker.split().needs_decision() {
             return;
         }
         // A new member may have answered for this member's VIPs during a partition.
@@ -340,6 +353,7 @@ impl Worker {
         for (vip, holder) in self.speaker.assign(now, &addresses, &*self.advertisements) {
             self.log_assignment(vip, self.vips.get(&vip).or_else(|| before.get(&vip)) == Some(&true), holder);
         }
+        self.advertiser.set_ceded(self.speaker.split().ceded());
         self.has_stale_neighbours = true;
     }
 
@@ -352,18 +366,22 @@ impl Worker {
     }
 
     /// Logs that `holder` now answers for `vip`, or that no member does, and adds the change to the history.
-    fn log_assignment(&self, vip: IpAddr, is_gateway: bool, holder: Option<MemberId>) {
+    fn log_assignment(&mut self, vip: IpAddr, is_gateway: bool, holder: Option<MemberId>) {
         let noun = noun(is_gateway);
         let (via, protocol) = if vip.is_ipv4() { ("arp", "ARP") } else { ("ndp", "NDP") };
         let change = if let Some(member) = holder {
             tracing::info!(%vip, %member, via, "{noun} advertised");
-            format!("{noun} {vip} is advertised by member {member} via {protocol}", member = named(member))
+            format!("is advertised by member {member} via {protocol}", member = named(member))
         } else {
             let reason = if self.vips.contains_key(&vip) { "no member can advertise it" } else { UNUSED_VIP };
             tracing::info!(%vip, member = %self.local, via, reason, "{noun} withdrawn");
-            format!("{noun} {vip} is no longer advertised via {protocol}: {reason}")
+            format!("is no longer advertised via {protocol}: {reason}")
         };
-        self.problems.history().add(EventKind::Vip, ChangeLevel::Info, Subject::default(), &change);
+        if holder == Some(self.local) {
+            self.events.begin(vip, self.advertisements.role(vip), &change);
+        } else {
+            self.events.end(vip, &change);
+        }
     }
 
     fn receive_packets(&mut self, now: Instant) {
@@ -380,8 +398,11 @@ impl Worker {
         let unheard = warnings::unheard(self.speaker.unheard(&*self.advertisements));
         let is_responsive = |id| self.view.get(id).is_some_and(|member| !member.is_unresponsive());
         self.speaker.conflicts().excuse_members(now, is_responsive);
-        let conflicts = self.warnings.conflicts(now, self.speaker.conflicts(), &mut self.netlink, &self.vips);
-        self.lan_reporter.report(now, unheard.chain(conflicts));
+        let conflicts =
+            self.warnings.conflicts(now, self.speaker.conflicts(), &mut self.netlink, &self.advertisements);
+        let held = self.speaker.held().map(|(vip, _)| vip);
+        let split = warnings::split(now, self.speaker.split(), held, &self.advertisements);
+        self.lan_reporter.report(now, unheard.chain(conflicts).chain(split));
     }
 
     /// Lets this host reach the VIPs that this member holds: through a peer if possible, and otherwise by the hairpin.
@@ -418,5 +439,13 @@ impl Elections for Advertisements {
 
     fn offers(&self, member: MemberId, vip: IpAddr) -> bool {
         Self::offers(self, member, vip)
+    }
+
+    fn is_floating(&self, vip: IpAddr) -> bool {
+        self.vips.get(&vip).is_some_and(|vip| vip.is_floating)
+    }
+
+    fn is_impaired(&self, vip: IpAddr) -> bool {
+        self.lacks_backends || self.vips.get(&vip).is_some_and(|vip| vip.silent_router.is_some())
     }
 }

@@ -25,11 +25,16 @@ pub struct Apply {
     /// Refuse if the catalog has changed since `phalanx export --etag-file` wrote this entity tag.
     #[arg(long, value_name = "TAG", value_parser = entity_tag)]
     if_match: Option<String>,
+    /// Take a new VIP, source prefix or gateway even if another host uses it.
+    #[arg(long)]
+    take_addresses: bool,
     #[command(flatten)]
     options: EditOptions,
 }
 
-pub(crate) async fn apply(Apply { file, prune, if_match, options }: &Apply) -> anyhow::Result<ExitCode> {
+pub(crate) async fn apply(
+    Apply { file, prune, if_match, take_addresses, options }: &Apply,
+) -> anyhow::Result<ExitCode> {
     let is_stdin = file == Path::new("-");
     let file = if is_stdin { Path::new(STDIN) } else { file };
     let text = match read(file, is_stdin) {
@@ -51,7 +56,8 @@ pub(crate) async fn apply(Apply { file, prune, if_match, options }: &Apply) -> a
         DocumentFormat::Toml => "application/toml",
         DocumentFormat::Json => "application/json",
     };
-    let mut request = Request::new(Method::POST, "/v1/services").flag("prune", *prune).body(media_type, text);
+    let request = Request::new(Method::POST, "/v1/services").flag("prune", *prune);
+    let mut request = request.flag("take_addresses", *take_addresses).body(media_type, text);
     if let Some(tag) = if_match {
         request = request.header(header::IF_MATCH, tag);
     }

@@ -31,7 +31,8 @@ pub(super) struct EditOptions {
     /// Validate the change and print the difference, but change nothing.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Proceed even if a service that has connections is removed, or loses its last backend.
+    /// Proceed even if a service that has connections is removed or loses its last backend, or if another host
+    /// uses a new address.
     #[arg(long)]
     pub(super) force: bool,
     /// Print every difference. By default, a large change is summarised.

@@ -77,6 +77,9 @@ pub struct AddService {
     /// The port that is checked, instead of the service's.
     #[arg(long, value_name = "PORT", requires = "health")]
     health_port: Option<u16>,
+    /// Take a new VIP, source prefix or gateway even if another host uses it.
+    #[arg(long)]
+    take_addresses: bool,
     #[command(flatten)]
     options: EditOptions,
 }
@@ -113,6 +116,7 @@ async fn add(args: &AddService) -> anyhow::Result<ExitCode> {
     let client = args.options.daemon.connection.for_action()?;
     // Without the precondition, a PUT would replace an existing service and its backends.
     let request = Request::new(Method::PUT, service_path(&args.name)).header(header::IF_NONE_MATCH, "*");
+    let request = request.flag("take_addresses", args.take_addresses);
     let response = args.options.send(&client, request.json(&args.definition())?).await?;
     args.options.report(&client, &response, None)
 }

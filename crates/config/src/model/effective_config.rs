@@ -109,6 +109,8 @@ struct Member<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     route_table: Option<u32>,
     answer_arp: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    arp_rate_limit: Option<u32>,
     advertise: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     state_dir: Option<&'a Path>,
@@ -160,6 +162,8 @@ struct Admin<'a> {
     listen: String,
     allow_remote: bool,
     allowed_hosts: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    allowed_vips: Option<Vec<String>>,
     socket: &'a Path,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert: Option<&'a Path>,
@@ -349,6 +353,7 @@ impl Config {
                 seeds: member.seeds.iter().map(seed).collect(),
                 route_table: member.route_table,
                 answer_arp: member.answer_arp,
+                arp_rate_limit: member.arp_rate_limit,
                 advertise: member.advertise,
                 state_dir: member.state_dir.as_deref(),
             },
@@ -401,6 +406,10 @@ impl Config {
                 listen: admin.listen.to_string(),
                 allow_remote: admin.allow_remote,
                 allowed_hosts: &admin.allowed_hosts,
+                allowed_vips: admin
+                    .allowed_vips
+                    .as_ref()
+                    .map(|list| list.iter().map(ToString::to_string).collect()),
                 socket: admin.socket.as_deref().unwrap_or(Path::new("")),
                 tls_cert: admin.tls.as_ref().map(|tls| tls.cert.as_path()),
                 tls_key: admin.tls.as_ref().map(|tls| tls.key.as_path()),

@@ -8,11 +8,13 @@ use crate::{Config, KubernetesConfig};
 type CopySetting = fn(&mut Config, &Config);
 
 /// The settings outside the services that a reload applies.
-const RELOADABLE: [(&str, CopySetting); 9] = [
+const RELOADABLE: [(&str, CopySetting); 11] = [
     ("member.name", |to, from| to.member.name.clone_from(&from.member.name)),
     ("member.weight", |to, from| to.member.weight = from.member.weight),
     ("member.seeds", |to, from| to.member.seeds.clone_from(&from.member.seeds)),
     ("member.advertise", |to, from| to.member.advertise = from.member.advertise),
+    ("member.arp_rate_limit", |to, from| to.member.arp_rate_limit = from.member.arp_rate_limit),
+    ("admin.allowed_vips", |to, from| to.admin.allowed_vips.clone_from(&from.admin.allowed_vips)),
     ("cluster.key_file", |to, from| {
         to.cluster.key_file.clone_from(&from.cluster.key_file);
         to.cluster.keys.clone_from(&from.cluster.keys);

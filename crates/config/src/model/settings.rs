@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use phalanx_flow::{FlowSeed, MemberId};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_membership::Timing;
@@ -61,6 +62,12 @@ pub struct MemberConfig {
     ///
     /// Default: `false`.
     pub answer_arp: bool,
+    /// The most ARP packets per second that the member sends on one interface, for switches that shut a port above a
+    /// limit. The member delays announcements and probes to stay within it, but no replies. 0 turns the limit off.
+    ///
+    /// Value: 0, or 8 to 100000. Default: 15 while the member answers for at most ten IPv4 addresses, and otherwise no
+    /// limit.
+    pub arp_rate_limit: Option<u32>,
     /// If false, the member checks backends and forwards what reaches it, but advertises no VIP and no gateway. That
     /// serves for a dry start beside another load balancer.
     ///
@@ -379,6 +386,11 @@ pub struct AdminConfig {
     ///
     /// Value: a list of host names. Default: none.
     pub allowed_hosts: Vec<String>,
+    /// The addresses that a change of the catalog on this member may give a service as its VIP, source prefix or
+    /// gateway. No flag overrides it. An empty list allows none. It does not apply to services from files or Kubernetes.
+    ///
+    /// Value: a list of addresses and prefixes. Default: any address.
+    pub allowed_vips: Option<Vec<IpNet>>,
     /// The Unix socket, which also accepts actions from any user who can open it. If the default socket cannot be
     /// created, the member logs that and continues. For any other path this is an error.
     ///

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::{describe_non_ascii, shown};
+use crate::read::client_settings::parse_source;
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::{url, values};
 use crate::{ADMIN_PORT, ADMIN_SOCKET, AdminConfig, AdminTls};
@@ -43,8 +44,10 @@ pub(crate) fn admin(section: &mut Section<'_, '_>, file: &Path) -> AdminConfig {
     }
     let allowed_hosts = section.short_list("allowed_hosts", host_name).unwrap_or_default();
     let allowed_hosts = allowed_hosts.into_iter().map(|at| at.value).collect();
+    let allowed_vips = section.short_list("allowed_vips", parse_source);
+    let allowed_vips = allowed_vips.map(|list| list.into_iter().map(|at| at.value).collect());
     let socket = socket.map_or_else(|| Some(ADMIN_SOCKET.into()), |at| at.value);
-    AdminConfig { listen: listen.value, allow_remote, allowed_hosts, socket, tls }
+    AdminConfig { listen: listen.value, allow_remote, allowed_hosts, allowed_vips, socket, tls }
 }
 
 /// Reads `tls_cert`, `tls_key` and `token_file`. The admin API reads the files themselves.

@@ -10,6 +10,7 @@ use crate::error::ConfigErrorKind as Kind;
 use crate::host::checks::{HostChecks, Origin};
 use crate::host::member_identity::{self, Derived, Underived};
 use crate::lookalike_characters::{describe_stray, shown};
+use crate::model::arp_limit::MIN_ARP_RATE_LIMIT;
 use crate::model::kubernetes::NodeRole;
 use crate::read::purpose::Purpose;
 use crate::syntax::toml_reader::{At, Section};
@@ -62,6 +63,7 @@ pub(crate) fn member<'a>(
         Ok(table)
     });
     let answer_arp = section.boolean("answer_arp", false);
+    let arp_rate_limit = arp_rate_limit(section);
     let advertise = section.boolean("advertise", true);
     let state_dir = state_dir(section, file, environment);
 
@@ -133,10 +135,24 @@ pub(crate) fn member<'a>(
         seeds: seed_list,
         route_table: route_table.map(|at| at.value),
         answer_arp,
+        arp_rate_limit,
         advertise,
         state_dir,
     };
     (member, context)
+}
+
+fn arp_rate_limit(section: &mut Section<'_, '_>) -> Option<u32> {
+    let limit = section.take("arp_rate_limit", |value| match values::integer(value, 0..=100_000)? {
+        1..MIN_ARP_RATE_LIMIT => Err((
+            Kind::Range,
+            format!(
+                "a member needs {MIN_ARP_RATE_LIMIT} ARP packets per second: use that or more, or 0 for no limit"
+            ),
+        )),
+        limit => Ok(limit),
+    });
+    limit.map(|at| at.value)
 }
 
 /// Reads `member.name`. A host name that is no valid name leaves the member without one.

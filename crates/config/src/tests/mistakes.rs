@@ -217,3 +217,20 @@ fn allowed_hosts_are_plain_names() {
         assert_advice("[forwarder]", &admin(&format!("allowed_hosts = [\"{host}\"]")), words);
     }
 }
+
+#[test]
+fn allowed_vips_are_prefixes_and_an_empty_list_is_not_the_default() {
+    let allowed = |line: &str| good(&SMALL.replace("[forwarder]", &admin(line))).admin.allowed_vips;
+    assert_eq!((allowed(""), allowed("allowed_vips = []")), (None, Some(Vec::new())));
+    assert_eq!(allowed("allowed_vips = [\"10.0.1.100\"]"), Some(vec!["10.0.1.100/32".parse().unwrap()]));
+    assert_advice("[forwarder]", &admin("allowed_vips = [\"10.0.1.100/24\"]"), "write \"10.0.1.0/24\"");
+}
+
+#[test]
+fn arp_rate_limit_leaves_room_for_announcements() {
+    let line = |limit: u32| format!("id = 1\narp_rate_limit = {limit}");
+    for limit in [0, 8] {
+        assert_eq!(good(&SMALL.replace("id = 1", &line(limit))).member.arp_rate_limit, Some(limit));
+    }
+    assert_advice("id = 1", &line(7), "0 for no limit");
+}

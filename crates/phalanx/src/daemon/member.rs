@@ -23,6 +23,7 @@ use phalanx_replication::Replicator;
 use phalanx_status::{Lease, Problems, Readiness};
 use tokio::sync::mpsc;
 
+use super::address_check::AddressChecker;
 use super::alarm::Alarm;
 use super::control::advertising::Advertising;
 use super::control::backends::Backends;
@@ -114,7 +115,8 @@ impl Member {
         let shared = self.shared_state(&core, lease, &problems, checks.board(), routes.clone(), &next_hops);
         let advertiser = Arc::clone(&shared.advertiser);
         let requests = senders.requests;
-        let reloader = Reloader::new(Arc::clone(file), requests.clone())?;
+        let addresses = AddressChecker { shared: Arc::clone(&shared), peers: peers.clone() };
+        let reloader = Reloader::new(Arc::clone(file), requests.clone(), Some(addresses.clone()))?;
         let handle = MemberHandle::new(
             file,
             Arc::clone(&shared),
@@ -140,7 +142,11 @@ impl Member {
             peers.clone(),
             requests.clone(),
         ));
-        tokio::spawn(catalog_driver.run(Arc::new(CatalogDaemon { counter: Arc::clone(&queries.counter) })));
+        tokio::spawn(catalog_driver.run(Arc::new(CatalogDaemon {
+            counter: Arc::clone(&queries.counter),
+            reloader: Arc::clone(&reloader),
+            addresses,
+        })));
         let source = Arc::new(Source::new(
             file,
             self.choice.clone(),

@@ -3,6 +3,7 @@
 //! [`run`] starts the forwarder, the next-hop driver, QUIC, the membership, the health checks and the admin API, in
 //! that order. It then runs the control task, which connects them, until the member has left.
 
+mod address_check;
 mod alarm;
 mod clock_steps;
 mod compatibility;

@@ -9,6 +9,7 @@ use phalanx_config::{Config, ConfigError, first, read_text_from};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
+use super::address_check::AddressChecker;
 use super::operator_request::Request;
 
 /// Performs the reloads that SIGHUP and the admin API request.
@@ -18,6 +19,8 @@ pub(crate) struct Reloader {
     /// The admin API's certificate and tokens, if it has TLS.
     credentials: Option<Credentials>,
     requests: mpsc::Sender<Request>,
+    /// `None` without a running member.
+    addresses: Option<AddressChecker>,
     /// Held during a reload, so that an earlier read of the file is never applied after a later one.
     turn: Mutex<()>,
     latest: ArcSwapOption<Reload>,
@@ -28,16 +31,19 @@ pub(crate) struct Reloader {
 }
 
 impl Reloader {
-    pub(super) fn new(running: Arc<Config>, requests: mpsc::Sender<Request>) -> anyhow::Result<Arc<Self>> {
+    pub(super) fn new(
+        running: Arc<Config>,
+        requests: mpsc::Sender<Request>,
+        addresses: Option<AddressChecker>,
+    ) -> anyhow::Result<Arc<Self>> {
         let credentials = Credentials::of(&running.admin).map_err(|errors| {
             anyhow::anyhow!(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
         })?;
         let ((turn, latest, text), in_force) = (Default::default(), ArcSwap::new(Arc::clone(&running)));
-        Ok(Arc::new(Self { running, credentials, requests, turn, latest, in_force, text }))
+        Ok(Arc::new(Self { running, credentials, requests, addresses, turn, latest, in_force, text }))
     }
 
     /// The configuration file, as far as reloads have put it in force.
-    #[cfg(feature = "kubernetes")]
     pub(super) fn in_force(&self) -> Arc<Config> {
         self.in_force.load_full()
     }
@@ -79,9 +85,11 @@ impl Reloader {
         match tokio::task::spawn_blocking(move || reloader.read_files()).await.ok()? {
             Ok((config, credentials)) => {
                 config.log_warnings();
-                result.warnings = first(config.warnings.iter().map(ToString::to_string));
                 let needs_restart = self.running.settings_that_need_restart(&config);
-                let reloaded = self.in_force.load().reloaded(config.clone());
+                let reloaded = Arc::new(self.in_force.load().reloaded(config.clone()));
+                let in_use = self.check_addresses(&reloaded).await;
+                result.warnings =
+                    first(in_use.into_iter().chain(config.warnings.iter().map(ToString::to_string)));
                 let (reply, outcome) = oneshot::channel();
                 self.requests.send(Request::Reload(Box::new(config), reply)).await.ok()?;
                 match outcome.await.ok()? {
@@ -89,7 +97,7 @@ impl Reloader {
                         if let Some((current, new)) = self.credentials.as_ref().zip(credentials) {
                             current.replace(&new);
                         }
-                        self.in_force.store(Arc::new(reloaded));
+                        self.in_force.store(reloaded);
                         (result.applied, result.needs_restart) = (true, needs_restart);
                     }
                     Err(error) => result.errors.push(error),
@@ -106,6 +114,18 @@ impl Reloader {
         }
         self.latest.store(Some(Arc::new(result.clone())));
         Some(result)
+    }
+
+    /// Returns warnings about the new addresses that other hosts use. They refuse no file, which must work at a restart too.
+    async fn check_addresses(&self, file: &Arc<Config>) -> Vec<String> {
+        let Some(addresses) = &self.addresses else { return Vec::new() };
+        let report = addresses.check(Arc::clone(file), file.services.clone()).await;
+        let conflicts = report.conflicts.into_iter().map(|conflict| format!("{conflict}, which loses it"));
+        let warnings: Vec<String> = first(conflicts.chain(report.doubts));
+        for detail in &warnings {
+            tracing::warn!(detail, "new address may be in use");
+        }
+        warnings
     }
 
     /// Reads the credentials from the paths that the daemon started with, because `[admin]` needs a restart.

@@ -84,7 +84,7 @@ mod tests {
             let config =
                 phalanx_config::Config { file: "no such file".into(), ..phalanx_testkit::config::small("") };
             spawn(
-                Reloader::new(config.into(), requests.clone()).expect("a reloader"),
+                Reloader::new(config.into(), requests.clone(), None).expect("a reloader"),
                 Termination::listen().expect("signals"),
                 requests,
             )

@@ -3,7 +3,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use phalanx_admin::{ChangeKind, EditRefusal, EditRequest, EditResult, Refusal, Tagged, rough_duration};
+use phalanx_admin::{
+    ChangeKind, Edit, EditRefusal, EditRequest, EditResult, Refusal, Tagged, rough_duration,
+};
 use phalanx_catalog::{Catalog, Coordinator, Denied, Host as _, Turn, WrongClock};
 use phalanx_config::{ServiceSpec, System, Validator, counted, first, unsupported_setting};
 use phalanx_control::peer_replies::NoReply;
@@ -13,13 +15,14 @@ use phalanx_membership::{MemberState, View};
 use phalanx_status::named;
 use tokio::task::block_in_place;
 
-use super::Daemon;
 use super::replica::{Change, Replica};
+use super::{AddressFindings, Daemon};
+use crate::configured::Configured;
 use crate::edit::{Edited, Editor, Risk};
 use crate::handle::EditReply;
 use crate::lag::Confirmation;
 use crate::protocol::{CatalogRequest, Progress};
-use crate::{difference, lag};
+use crate::{allowed_vips, difference, lag};
 
 impl<D: Daemon> Replica<D> {
     pub(super) async fn edit(
@@ -31,6 +34,8 @@ impl<D: Daemon> Replica<D> {
         if reply.is_closed() {
             return;
         }
+        // The probe precedes the turn, so that other members' edits do not wait for it.
+        let addresses = self.check_addresses(&request).await;
         let turn = match request.dry_run {
             true => coordinator.refresh(self).await,
             false => coordinator.take_turn(self, self.state.local.0).await,
@@ -39,7 +44,7 @@ impl<D: Daemon> Replica<D> {
             Ok(turn) => turn,
             Err(denied) => return drop(reply.send(Err(conflict(explain(&denied))))),
         };
-        let result = self.edit_in_turn(coordinator, &turn, &request, &reply).await;
+        let result = self.edit_in_turn(coordinator, &turn, &request, addresses, &reply).await;
         self.set_ticket(None);
         match result {
             Ok((mut result, stated)) if !request.dry_run => {
@@ -60,6 +65,7 @@ impl<D: Daemon> Replica<D> {
         coordinator: &Coordinator,
         turn: &Turn,
         request: &EditRequest,
+        addresses: AddressFindings,
         reply: &EditReply,
     ) -> Result<(Tagged<EditResult>, BTreeSet<String>), EditRefusal> {
         let view = self.view();
@@ -71,16 +77,29 @@ impl<D: Daemon> Replica<D> {
         obstacles.extend(self.unsupported_setting(&view, &applied.services));
         let unfit = phalanx_config::conflict_with_rows(self.daemon.configured().rows, &applied.services);
         obstacles.extend(unfit.map(|(_, message)| message));
+        let before = &self.state.applied.services;
+        let forbidden = allowed_vips::violations(&self.daemon.file().admin, before, &applied.services);
+        obstacles.extend(first(forbidden.into_iter()));
         let is_changed =
             |service: &&ServiceSpec| changes.iter().any(|(change, _)| change.service == service.name);
         let notes =
             applied.services.iter().filter(is_changed).filter_map(ServiceSpec::describe_source_capacity);
-        let notes = first(notes);
+        let notes = first(addresses.note.into_iter().chain(notes));
         obstacles.extend(self.objections(&view, &applied.catalog, &changes).await);
         let is_forcible = obstacles.is_empty();
         let risks =
             if request.force { Vec::new() } else { connections_at_risk(&self.daemon, &at_risk).await };
         obstacles.extend(first(risks.iter().map(|risk| format!("{risk}, or use --force"))));
+        let mut conflicts = first(addresses.conflicts.into_iter());
+        // A rollback must work in an emergency, and its addresses were accepted once.
+        if request.force || request.take_addresses || matches!(request.edit, Edit::Rollback { .. }) {
+            warnings.extend(conflicts.drain(..).map(|conflict| format!("{conflict}, which loses it").into()));
+        } else if !conflicts.is_empty() {
+            let advice =
+                "choose spare addresses, or use --take-addresses or --force to take these from their hosts";
+            obstacles.push(format!("{}: {advice}", conflicts.join("; ")));
+        }
+        warnings.extend(first(addresses.doubts.into_iter().map(Into::into)));
         if request.dry_run {
             warnings.extend(
                 obstacles.iter().map(|obstacle| format!("this change would be refused: {obstacle}").into()),
@@ -88,7 +107,10 @@ impl<D: Daemon> Replica<D> {
         } else if !obstacles.is_empty() {
             let message = obstacles.join("; ");
             return Err(EditRefusal::Other(if is_forcible {
-                Refusal::Forcible { reason: first(risks.into_iter()).join("; "), message }
+                Refusal::Forcible {
+                    reason: [first(risks.into_iter()), conflicts].concat().join("; "),
+                    message,
+                }
             } else {
                 Refusal::Conflict(message)
             }));
@@ -120,25 +142,53 @@ impl<D: Daemon> Replica<D> {
         Ok((Tagged { value, etag }, stated))
     }
 
+    /// Checks the addresses that an edit adds. Nothing is sent for those that the API may not use.
+    async fn check_addresses(&self, request: &EditRequest) -> AddressFindings {
+        if !matches!(request.edit, Edit::Apply { .. } | Edit::PutService { .. } | Edit::Rollback { .. }) {
+            return AddressFindings::default();
+        }
+        let configured = self.daemon.configured();
+        let services =
+            block_in_place(|| self.editor(&configured, Validator::default(), false).wanted_services(request));
+        if !allowed_vips::violations(&self.daemon.file().admin, &self.state.applied.services, &services)
+            .is_empty()
+        {
+            return AddressFindings::default();
+        }
+        self.daemon.check_addresses(services).await
+    }
+
     fn validate(&self, view: &View, turn: &Turn, request: &EditRequest) -> Result<Edited, EditRefusal> {
-        let (state, configured, host) = (&self.state, self.daemon.configured(), System::default());
+        let state = &self.state;
+        let host = System::default();
         let members = view.members.iter().map(|member| member.address.ip());
         let others: Vec<_> =
             members.chain(state.seeds.iter().copied()).filter(|other| *other != state.address).collect();
-        let editor = Editor {
+        let validator = Validator { member: Some(state.address), others, environment: Some(&host) };
+        let has_absent_member = state.has_met_none()
+            || !turn.silent.is_empty()
+            || state.met.iter().any(|id| view.get(*id).is_none());
+        self.editor(&self.daemon.configured(), validator, has_absent_member).edit(request)
+    }
+
+    fn editor<'a>(
+        &'a self,
+        configured: &'a Configured,
+        validator: Validator<'a>,
+        has_absent_member: bool,
+    ) -> Editor<'a> {
+        let state = &self.state;
+        Editor {
             applied: &state.applied,
             file: configured.file_services(),
             kubernetes: configured.kubernetes_services(),
-            validator: Validator { member: Some(state.address), others, environment: Some(&host) },
+            validator,
             forwarder: state.forwarder,
             member: state.local.0,
             wall_ms: wall_ms(),
             stamp: state.stamp,
-            has_absent_member: state.has_met_none()
-                || !turn.silent.is_empty()
-                || state.met.iter().any(|id| view.get(*id).is_none()),
-        };
-        editor.edit(request)
+            has_absent_member,
+        }
     }
 
     /// Lists the reasons why the cluster cannot take any edit now.

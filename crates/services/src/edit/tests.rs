@@ -75,6 +75,7 @@ fn request(edit: Edit) -> EditRequest {
         edit,
         dry_run: false,
         force: false,
+        take_addresses: false,
         author: "alice".to_owned(),
         if_match: None,
         if_none_match: None,

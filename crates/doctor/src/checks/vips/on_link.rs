@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use phalanx_admin::{Subject, VipStatus};
-use phalanx_advertise::VipQuery;
+use phalanx_advertise::{ArpBudget, VipQuery};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Mac, Neighbour};
 use phalanx_status::named;
 
@@ -18,6 +19,12 @@ use crate::{Facts, Quic};
 const PACKET_BYTES: usize = 512;
 /// The most hosts remembered for one address, because any host can send replies.
 const MAX_HOSTS: usize = 8;
+/// No request waits for `member.arp_rate_limit` after this time, so that the check ends with the others.
+const PACING_TIME: Duration = Duration::from_secs(3);
+/// The check `source_prefix` makes each backend ask for each source address. The replies use up the limit for this long.
+const SOURCE_CHECK_TIME: Duration = Duration::from_millis(1100);
+/// Under that limit, at most this many addresses can be asked for in every round.
+const FEW_ADDRESSES: usize = 3;
 
 struct Target<'a> {
     vip: &'a VipStatus,
@@ -32,6 +39,10 @@ struct Requests<'a> {
     indexes: BTreeMap<IpAddr, usize>,
     sender: FrameSender,
     socket: DiscoverySocket,
+    budget: &'a ArpBudget,
+    deadline: Instant,
+    /// This member's ID, if the limit of ARP packets allows only the necessary requests.
+    sparing_as: Option<u32>,
 }
 
 pub(super) fn check(
@@ -56,7 +67,20 @@ pub(super) fn check(
     socket.select(&indexes.keys().copied().collect(), [0xff; 4])?;
     let targets =
         vips.into_iter().map(|(vip, query)| Target { vip, query, requests: 0, replies: BTreeSet::new() });
-    let mut requests = Requests { targets: targets.collect(), indexes, sender: FrameSender::open()?, socket };
+    let is_sparing = facts.arp_budget.is_limited()
+        && indexes.keys().filter(|address| address.is_ipv4()).count() > FEW_ADDRESSES;
+    if is_sparing && facts.vips.iter().any(|vip| vip.source_prefix.is_some()) {
+        std::thread::sleep(SOURCE_CHECK_TIME);
+    }
+    let mut requests = Requests {
+        targets: targets.collect(),
+        indexes,
+        sender: FrameSender::open()?,
+        socket,
+        budget: &facts.arp_budget,
+        deadline: Instant::now() + PACING_TIME,
+        sparing_as: is_sparing.then_some(local),
+    };
     let count = requests.targets.len();
     let has_result = rounds::run(&mut requests, count);
     let neighbours = routes.netlink.neighbours()?;
@@ -85,10 +109,10 @@ fn askers(facts: &Facts, routes: &mut Routes) -> BTreeSet<u32> {
 }
 
 fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings: &mut Findings) {
-    let (VipStatus { address, answered_by: elected, gateway, .. }, local) =
-        (target.vip, facts.config.member.id.0);
-    let (subject, name) =
-        (Subject::vip(*address), format!("{} {address}", if *gateway { "gateway" } else { "VIP" }));
+    let VipStatus { address, answered_by: elected, gateway, .. } = target.vip;
+    let local = facts.config.member.id.0;
+    let subject = Subject::vip(*address);
+    let name = target.vip.role().name_exactly(*address);
     let addresses_at = |mac: Mac| {
         let entries =
             neighbours.iter().filter(move |entry| entry.mac == Some(mac) && entry.address != *address);
@@ -133,10 +157,15 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
             format!("member {id} answers for {name} although it is taken for dead, so the cluster is partitioned (split brain)", id = named(id)),
             "let gossip pass between the members in both directions",
         ),
+        _ if !strangers.is_empty() && target.vip.source_prefix.is_some() => findings.fail(
+            subject,
+            format!("{hosts} answers for {name} and is no member, so both it and the service lose packets"),
+            "give the service a prefix of spare addresses, or that host another address",
+        ),
         _ if !strangers.is_empty() => findings.fail(
             subject,
             format!("{hosts} answers for {name} and is no member, so clients may bypass the cluster"),
-            "run `phalanx backend-setup` on that host if it is a backend, and otherwise remove the address from it, or give the service another VIP or source prefix",
+            "run `phalanx backend-setup` on that host if it is a DSR backend, and otherwise remove the address from it, or give the service another VIP",
         ),
         (_, Some(id)) => findings.fail(
             subject,
@@ -164,7 +193,10 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
 
 impl Probes for Requests<'_> {
     fn send(&mut self, index: usize, _: usize) {
-        let Target { query: VipQuery { index, frame }, requests, .. } = &mut self.targets[index];
+        let Target { vip, query: VipQuery { index, frame }, requests, .. } = &mut self.targets[index];
+        if vip.address.is_ipv4() && !self.budget.wait_to_probe(*index, self.deadline) {
+            return;
+        }
         *requests += usize::from(frame.as_ref().is_some_and(|frame| self.sender.send(*index, frame).is_ok()));
     }
 
@@ -183,9 +215,12 @@ impl Probes for Requests<'_> {
         }
     }
 
-    /// Every address is asked for twice, so that one lost packet does not hide a rival.
+    /// If the limit allows, every address is asked for twice, so that one lost packet does not hide a rival.
     fn is_settled(&self, index: usize) -> bool {
-        let Target { requests, replies, .. } = &self.targets[index];
+        let Target { vip, requests, replies, .. } = &self.targets[index];
+        if self.sparing_as.is_some() && vip.address.is_ipv4() {
+            return *requests >= 1 && (!replies.is_empty() || vip.answered_by == self.sparing_as);
+        }
         *requests >= 2 && !replies.is_empty()
     }
 

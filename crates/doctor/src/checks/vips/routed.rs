@@ -40,6 +40,8 @@ pub(super) fn check(
     routes: &mut Routes,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
+    let roles: BTreeMap<_, _> = facts.vips.iter().map(|vip| (vip.address, vip.role())).collect();
+    let name = |address: IpAddr| roles[&address].name_exactly(address);
     let mut targets = Vec::new();
     for &vip in vips.iter().take(MAX_TARGETS) {
         let path = routes.router_to(vip, &facts.config.forwarder.interfaces).and_then(|hop| {
@@ -60,13 +62,13 @@ pub(super) fn check(
         } else {
             findings.untested(
                 Subject::vip(vip),
-                format!("this host has no router through which to ping VIP {vip}"),
+                format!("this host has no router through which to ping {}", name(vip)),
                 BY_HAND,
             );
         }
     }
     for &vip in vips.iter().skip(MAX_TARGETS) {
-        findings.untested(Subject::vip(vip), format!("VIP {vip} was not probed"), NOT_PROBED);
+        findings.untested(Subject::vip(vip), format!("{} was not probed", name(vip)), NOT_PROBED);
     }
     if targets.is_empty() {
         return Ok(());
@@ -77,19 +79,19 @@ pub(super) fn check(
     let mut pings = Pings { targets, indexes, routes, sockets };
     rounds::run(&mut pings, count);
     for Target { vip, by_forwarder, by_kernel, .. } in pings.targets {
-        let (subject, stranger) = (Subject::vip(vip), format!("a host's kernel answers pings to VIP {vip}"));
+        let subject = Subject::vip(vip);
+        let name = name(vip);
+        let stranger = format!("a host's kernel answers pings to {name}");
         if by_kernel && !facts.advertises {
             findings.untested(subject, format!("{stranger}, which is not advertised"), NOT_ADVERTISING);
         } else if by_kernel {
-            let remedy =
-                "route the VIP only to running members, and remove it from routers and former load balancers";
+            let remedy = "route the address only to running members, and remove it from routers and former load balancers";
             findings.fail(subject, format!("{stranger}, so clients may bypass the cluster"), remedy);
         } else if by_forwarder {
-            findings.pass(subject, format!("the router leads VIP {vip} to a forwarder"));
+            findings.pass(subject, format!("the router leads {name} to a forwarder"));
         } else {
-            let detail = format!(
-                "nobody answers pings to VIP {vip}: its route is missing, or the network filters them"
-            );
+            let detail =
+                format!("nobody answers pings to {name}: its route is missing, or the network filters them");
             findings.untested(subject, detail, BY_HAND);
         }
     }

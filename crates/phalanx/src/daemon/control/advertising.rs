@@ -68,6 +68,7 @@ impl Advertising {
         self.advertiser.set_services(now, &effective.services, digest, &selection.health);
         self.hooks.set(&file.hooks);
         self.trackers.set(&file.trackers);
+        self.advertiser.arp_budget().set_limit(file.member.arp_rate_limit);
         self.advertiser.set_enabled(file.member.advertise);
         self.fetch_offers();
         if self.l2_announcer.is_none() {

@@ -88,7 +88,7 @@ impl Actions<'_> {
         let is_kept = |id: &u32| self.view.members.iter().any(|member| member.id.0 == *id && stays(member));
         let mut statuses = vips.statuses().into_iter();
         let lost = statuses.find(|vip| !vip.routed_by.is_empty() && !vip.routed_by.iter().any(is_kept))?;
-        Some(format!("no other site advertises VIP {}", lost.address))
+        Some(format!("no other site advertises {}", lost.role().name(lost.address)))
     }
 }
 

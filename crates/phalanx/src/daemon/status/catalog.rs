@@ -8,18 +8,21 @@ use phalanx_admin::{
     CatalogSource, ClusterProblems, EditRefusal, EditRequest, EditResult, Freshness, History,
     ProblemSeverity, Refusal, ServiceSource, Tagged,
 };
-use phalanx_config::{ServiceDefinition, ServiceDefinitions, ServiceSpec};
+use phalanx_advertise::AddressReport;
+use phalanx_config::{Config, ServiceDefinition, ServiceDefinitions, ServiceSpec};
 use phalanx_control::peer_replies::Replies;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_services::{CatalogRequest, Configured, Daemon};
+use phalanx_services::{AddressFindings, CatalogRequest, Configured, Daemon};
 use phalanx_status::named;
 use tokio::sync::oneshot;
 
 use super::cluster_totals::Counter;
 use super::{Source, shutting_down};
+use crate::daemon::address_check::AddressChecker;
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{self, Limits};
+use crate::daemon::reloader::Reloader;
 
 /// The time that a peer may take to fetch, install and store a large catalog. A dead peer is detected much earlier.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,6 +77,8 @@ impl CatalogSource for Source {
 /// The rest of the daemon, as the catalog's driver sees it.
 pub(in crate::daemon) struct CatalogDaemon {
     pub(in crate::daemon) counter: Arc<Counter>,
+    pub(in crate::daemon) reloader: Arc<Reloader>,
+    pub(in crate::daemon) addresses: AddressChecker,
 }
 
 impl Daemon for CatalogDaemon {
@@ -108,5 +113,14 @@ impl Daemon for CatalogDaemon {
 
     fn configured(&self) -> Arc<Configured> {
         Arc::clone(&self.counter.member.shared.status.load().configured)
+    }
+
+    fn file(&self) -> Arc<Config> {
+        self.reloader.in_force()
+    }
+
+    async fn check_addresses(&self, services: Vec<ServiceSpec>) -> AddressFindings {
+        let AddressReport { conflicts, doubts, note } = self.addresses.check(self.file(), services).await;
+        AddressFindings { conflicts, doubts, note }
     }
 }

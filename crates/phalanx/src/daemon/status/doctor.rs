@@ -179,6 +179,7 @@ impl Doctor {
             checks: self.member.shared.checks.statuses(),
             vips: advertisements.statuses(),
             peerings: self.member.shared.bgp.peerings(),
+            arp_budget: Arc::clone(self.member.shared.advertiser.arp_budget()),
             advertises: advertisements.is_enabled(),
             problems: self.member.own_problems(),
         }

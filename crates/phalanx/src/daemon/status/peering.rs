@@ -9,14 +9,15 @@ pub(super) fn lacks_peering(shared: &DaemonState) -> Option<String> {
     let advertisements = shared.advertiser.current();
     if let Some(vip) = advertisements.lacks_method_for() {
         return Some(format!(
-            "other members advertise VIP {vip} by a route, but this member's settings give it neither a route nor \
-             ARP or NDP on its subnet"
+            "other members advertise {} by a route, but this member's settings give it neither a route nor \
+             ARP or NDP on its subnet",
+            advertisements.name(vip)
         ));
     }
     let vip = advertisements.lacks_peering_for()?;
     let selects_no_node = shared.kubernetes.load().as_ref().is_some_and(|status| status.selects_no_node);
     let why = obstacle(&shared.bgp.peerings()?, selects_no_node)?;
-    Some(format!("other members advertise VIP {vip}, but {why}"))
+    Some(format!("other members advertise {}, but {why}", advertisements.name(vip)))
 }
 
 /// Returns the fault that would also cost the other members their sessions if they had this member's settings. A node

@@ -122,7 +122,7 @@ impl Source {
                 }
                 (announcement, _) => announcement,
             },
-            answered_by: vips.elected(service.address).map(|id| id.0),
+            answered_by: vips.answered_by(service.address).map(|id| id.0),
             fail_open: status.health.fails_open(key),
             refuses: status.health.refuses(key),
             uses_spares: status.health.uses_spares(key),

@@ -1,0 +1,49 @@
+//! Gives the check of new addresses what it needs from the member and its peers.
+
+use std::sync::Arc;
+
+use phalanx_advertise::{AddressCheck, AddressReport, ClusterFacts};
+use phalanx_config::{Config, ServiceSpec};
+
+use super::peer_rpc::{self, Json};
+use super::peers::Peers;
+use super::state_snapshot::DaemonState;
+
+/// Checks the addresses that a change of the catalog or a reload adds.
+#[derive(Clone)]
+pub(super) struct AddressChecker {
+    pub(super) shared: Arc<DaemonState>,
+    pub(super) peers: Peers,
+}
+
+impl AddressChecker {
+    /// Finds out whether other hosts use those addresses of `services` that no member has in force.
+    pub(super) async fn check(&self, file: Arc<Config>, services: Vec<ServiceSpec>) -> AddressReport {
+        let local = file.member.id;
+        let shared = Arc::clone(&self.shared);
+        let check = tokio::task::spawn_blocking(move || {
+            let status = shared.status.load_full();
+            let members = status.view.members.iter().map(|member| member.address.ip());
+            let lost = status.lost.iter().filter_map(|(_, address, _)| *address);
+            let seeds = file.member.seeds.iter().map(|seed| seed.address.ip());
+            let peerings = shared.bgp.peerings().unwrap_or_default();
+            let cluster = ClusterFacts {
+                file: &file,
+                in_force: &status.configured.services,
+                members: members.chain(lost).chain(seeds).filter(|one| *one != file.member.address).collect(),
+                bgp_peers: peerings.iter().filter_map(|peering| peering.address).collect(),
+            };
+            AddressCheck::run(&shared.advertiser, cluster, &services)
+        });
+        let check = match check.await {
+            Ok(check) => check,
+            Err(error) => return AddressReport::failed(&error.to_string()),
+        };
+        let mut hosts = Vec::new();
+        if check.has_answers() {
+            let view = Arc::clone(&self.shared.status.load().view);
+            (hosts, _) = self.peers.ask_view(&view, local, peer_rpc::DescribeHost()).await;
+        }
+        check.report(&self.shared.advertiser, hosts.into_iter().flat_map(|(_, Json(host))| host.macs))
+    }
+}

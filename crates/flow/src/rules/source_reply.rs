@@ -20,6 +20,10 @@ use crate::{FlowEntry, FlowEventKind, FlowState, MemberId, MemberSlot, flow_hash
 /// The most data in a SYN that its answer may acknowledge (TCP Fast Open, RFC 7413).
 const MAX_SYN_DATA: u32 = 1 << 14;
 
+/// An ACK within this many bytes of a SYN's sequence number belongs to that SYN's connection. One in 4,096 of another
+/// connection's does too, and its SYN waits for the client's retransmission.
+const MAX_EARLY_DATA: u32 = 1 << 20;
+
 const SYN_ACK: u8 = tcp_flags::SYN | tcp_flags::ACK;
 
 /// Whether the decision has refused a packet that may be a reply to a source address.
@@ -128,8 +132,12 @@ impl<T: SourceTables> Resolution<'_, T> {
             return;
         }
         if !newest.is_some() {
-            // `gather_reply` has marked the source as occupied.
-            if matches!(decision.action, Action::Insert) && decision.entry.has_syn_sequence() {
+            // `gather_reply` has marked the source as occupied. If the other holder has completed the handshake alone,
+            // the occupant is this very connection.
+            if matches!(decision.action, Action::Insert)
+                && decision.entry.has_syn_sequence()
+                && env.packet.tcp_acknowledgment.wrapping_sub(decision.entry.sequence()) > MAX_EARLY_DATA
+            {
                 decision.event = Some(FlowEventKind::Occupied);
             }
             return;

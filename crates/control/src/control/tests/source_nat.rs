@@ -142,6 +142,10 @@ fn occupied_source_is_replaced_a_bounded_number_of_times() {
         left = cluster.sent_after(POLL, 0);
     }
     assert_eq!((sources.len(), sources.iter().collect::<BTreeSet<_>>().len()), (17, 7));
+
+    let syn = cluster.segment(1, key(1), SYN, CLIENT, 0).to_server.expect("a SYN");
+    cluster.segment(2, syn.key.reversed(), ACK, 77, CLIENT + 500);
+    assert!(cluster.sent_after(POLL, 1).to_server.is_none(), "the socket is that of this SYN");
 }
 
 #[test]

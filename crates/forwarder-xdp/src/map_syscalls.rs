@@ -166,7 +166,30 @@ pub(crate) fn program_id(program: &OwnedFd) -> io::Result<u32> {
     Ok(info[1])
 }
 
-/// Pins the map with this id.
+/// Returns the ids of the maps that a program uses. aya opens the program by its id for that, which needs `CAP_SYS_ADMIN`.
+pub(crate) fn maps_of_program(program: &OwnedFd) -> io::Result<Vec<u32>> {
+    /// The beginning of `struct bpf_prog_info`.
+    #[derive(Clone, Copy)]
+    #[repr(C)]
+    struct Info {
+        other_fields: [u32; 13],
+        nr_map_ids: u32,
+        map_ids: u64,
+    }
+    // SAFETY: it has only integers, and no padding.
+    unsafe impl Plain for Info {}
+
+    /// `MAX_USED_MAPS` in include/linux/bpf_verifier.h.
+    const MAX_MAPS: u32 = 64;
+
+    let mut ids = vec![0_u32; MAX_MAPS as usize];
+    let mut info = Info { other_fields: [0; 13], nr_map_ids: MAX_MAPS, map_ids: address(ids.as_mut_ptr()) };
+    read_info(program, &mut info)?;
+    ids.truncate(info.nr_map_ids as usize);
+    Ok(ids)
+}
+
+/// Pins the map with this id. Needs `CAP_SYS_ADMIN`.
 pub(crate) fn pin_by_id(id: u32, path: &Path) -> io::Result<()> {
     // The attribute is `map_id`, `next_id` and `open_flags`.
     pin_at(&open(MAP_BY_ID, &mut [id, 0, 0])?, path)

@@ -9,7 +9,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use crate::abi::{ENTRY, STAGES};
 use crate::load_error::refused;
-use crate::map_syscalls::{Map, data};
+use crate::map_syscalls::{Map, data, maps_of_program};
 use crate::{StartError, slot_table};
 
 /// The place in the kernel where the programs get an interface's packets.
@@ -150,8 +150,8 @@ impl Programs {
             let table = data(self.ebpf.map(slot_table::NAME).ok_or(io::ErrorKind::NotFound)?)?;
             let table = table.info().map_err(io::Error::other)?.id();
             let program = self.ebpf.program(name).ok_or(io::ErrorKind::NotFound)?;
-            let maps = program.info().and_then(|info| info.map_ids()).map_err(io::Error::other)?;
-            Ok(maps.unwrap_or_default().contains(&table))
+            let program = program.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()?;
+            Ok(maps_of_program(&program)?.contains(&table))
         };
         query().map_err(|error| StartError::system(format!("list the maps of {name}"), error))
     }

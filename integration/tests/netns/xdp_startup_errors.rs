@@ -106,8 +106,8 @@ fn missing_cap_bpf_is_named() {
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
     let message = refusal(&start(&host(1500), &text, &[CAP_SYS_ADMIN, CAP_BPF]));
     assert_contains_all(&message, &["forwarder.kind", "no permission for XDP", "CAP_BPF", "rawsock"]);
-    // Control: the same configuration starts with all capabilities.
-    assert_eq!(start(&host(1500), &text, &[]).status.code(), RAN);
+    // Control: the same configuration starts with CAP_BPF. The systemd unit has no CAP_SYS_ADMIN either.
+    assert_eq!(start(&host(1500), &text, &[CAP_SYS_ADMIN]).status.code(), RAN);
 }
 
 #[test]

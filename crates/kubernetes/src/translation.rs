@@ -94,7 +94,7 @@ struct Translator<'a, 'b> {
 
 impl<'a> Translator<'a, '_> {
     /// Adds the free ports of the Services that have a VIP among their external IPs. Members take all packets to a VIP, so
-    /// kube-proxy would get none for those ports otherwise.
+    /// kube-proxy would get none for those ports otherwise. A pool's `namespaces` applies as it does to an allocation.
     fn add_external_ips(&mut self, cluster: &Cluster, vips: &BTreeSet<IpAddr>) {
         let reports = self.result.reports.len();
         let mut services: Vec<&Service> =
@@ -103,6 +103,10 @@ impl<'a> Translator<'a, '_> {
         for service in services {
             for (number, vip) in service.external_ips.iter().enumerate().filter(|(_, vip)| vips.contains(vip))
             {
+                let mut pools = self.config.pools.iter();
+                if pools.any(|pool| pool.contains(*vip) && !pool.admits(&service.key.namespace)) {
+                    continue;
+                }
                 let key =
                     Key { name: format!("{}.external{number}", service.key.name), ..service.key.clone() };
                 for named in &service.ports {

@@ -352,3 +352,18 @@ fn external_ip_is_not_allocated_and_its_free_ports_on_a_vip_are_served() {
     );
     assert!(problems(&site.settle()).contains(&("web", Reason::AddressConflict)));
 }
+
+#[test]
+fn external_ip_gets_no_port_in_a_pool_of_other_namespaces() {
+    for (namespaces, expected) in [(&[][..], 2), (&["shop", "lab"], 2), (&["shop"], 1)] {
+        let mut site = site_with([service("web")]);
+        site.config.pools[0].namespaces = namespaces.iter().map(|name| (*name).to_owned()).collect();
+        assert_eq!(sockets(&mut site), ["shop.web.80 192.0.2.1:80 tcp"]);
+        let external = json!({
+            "metadata": {"namespace": "lab"},
+            "spec": {"type": "ClusterIP", "loadBalancerClass": null, "externalIPs": ["192.0.2.1"]},
+        });
+        site.put(with(with(service("old"), external), ports(&[("ssh", 22, "TCP")])));
+        assert_eq!(sockets(&mut site).len(), expected, "{namespaces:?}");
+    }
+}

@@ -116,7 +116,7 @@ pub(crate) fn vip_interfaces(
         })
         .collect();
     let mut found = HashMap::new();
-    for FloatingAddress { address, interface, location, .. } in
+    for FloatingAddress { address, prefix, interface, location, .. } in
         director.floating.iter().filter(|one| one.is_vip)
     {
         let name = interface.as_ref().map(|at| &at.value).filter(|name| member.interfaces.contains(name));
@@ -127,16 +127,29 @@ pub(crate) fn vip_interfaces(
         let what = match name {
             Some(name) => {
                 found.insert(*address, name.clone());
-                "the address is in no subnet of its interface, and brings no route: the machines must reach its neighbours \
-                 and its router by other routes"
+                missing_route(*address, *prefix, name)
             }
-            None => {
-                "the address is in no subnet of this host: on the machines it must be, or its services need interface"
-            }
+            None => "the address is in no subnet of this host: on the machines it must be, or its services need interface"
+                .to_owned(),
         };
         notes.review_traffic(location, what);
     }
     found
+}
+
+/// Words the note for an address whose subnet's route the kernel added only while keepalived had the address.
+fn missing_route(address: IpAddr, prefix: Option<u8>, interface: &str) -> String {
+    let subnet = prefix.and_then(|prefix| ipnet::IpNet::new(address, prefix).ok());
+    let remedy = match subnet.filter(|subnet| subnet.prefix_len() < subnet.max_prefix_len()) {
+        Some(subnet) => format!(
+            "run `ip route add {} dev {}` on every machine and add that route to its network configuration, or replies do \
+             not reach that subnet and its router",
+            subnet.trunc(),
+            shown(interface)
+        ),
+        None => "the machines must reach its neighbours and its router by other routes".to_owned(),
+    };
+    format!("the address is in no subnet of its interface, and brings no route: {remedy}")
 }
 
 /// Notes the addresses that are advertised differently than before.

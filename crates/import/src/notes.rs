@@ -65,6 +65,8 @@ pub enum Importance {
     Loss,
     /// Traffic may go elsewhere, or by another protocol.
     Traffic,
+    /// The operator must verify or complete something else.
+    Review,
     /// Any other difference in behaviour.
     Other,
     /// A summary of differences that do not affect the clients.
@@ -174,7 +176,7 @@ impl Notes {
 
     /// Notes something that the operator should verify or complete.
     pub(crate) fn review(&mut self, location: &Location, what: impl fmt::Display) {
-        self.add(location, (Importance::Other, format!("review: {what}")));
+        self.add(location, (Importance::Review, format!("review: {what}")));
     }
 
     /// Notes a difference that does not affect the clients.

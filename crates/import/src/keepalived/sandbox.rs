@@ -84,14 +84,14 @@ impl<'a> Sandbox<'a> {
     pub(super) fn note(&mut self, command: &[String], location: &Location, notes: &mut Notes) {
         let line = command.join(" ");
         for (_, what) in FINDINGS.iter().filter(|(test, _)| test(&line, &words(&line))) {
-            notes.review(location, format!("the command {what}"));
+            notes.review_traffic(location, format!("the command {what}"));
         }
         let program = &command[0];
         if self.read.len() < MAX_FILES && !self.read.contains_key(program) {
             self.read.insert(program.clone(), search(self.files, program));
         }
         match self.read.get(program) {
-            Some(Some(findings)) => findings.iter().for_each(|finding| notes.review(location, finding)),
+            Some(Some(findings)) => findings.iter().for_each(|finding| notes.review_traffic(location, finding)),
             _ if !program.starts_with('/') => {}
             _ => notes.review(
                 location,

@@ -28,6 +28,16 @@ fn losses_come_first_and_then_changes_of_traffic() {
 }
 
 #[test]
+fn notes_that_need_an_action_come_before_those_that_describe() {
+    let text = "vrrp_script a {\nscript \"/usr/bin/killall -0 haproxy\"\n}\nvrrp_instance a {\ninterface eth0\n\
+                virtual_ipaddress {\n192.0.2.1\n}\ntrack_script {\na\n}\nnotify_master /bin/promote\n}";
+    let notes = accepted(text).notes;
+    assert!(notes.is_sorted_by_key(|note| !note.message.starts_with("review: ")), "{notes:#?}");
+    let at = |words: &str| notes.iter().position(|note| note.message.contains(words)).unwrap();
+    assert!(["sends a signal", "primary_only", "becomes a hook"].map(at).is_sorted(), "{notes:#?}");
+}
+
+#[test]
 fn every_lost_service_backend_and_check_is_a_loss() {
     let losses = |text: &str| -> Vec<usize> {
         let notes = outcome(text.as_bytes(), &options()).notes;

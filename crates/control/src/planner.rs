@@ -258,18 +258,19 @@ impl Planner {
         changes
     }
 
-    /// Whether the record is of a TCP connection that is reset, by itself or with all those of its backend.
+    /// Whether the record is of a TCP connection that is reset even if its client is silent, by itself or with all those of
+    /// its backend.
     pub(crate) fn is_reset(&self, record: &Record) -> bool {
         let is_evicted = |(_, plan): (usize, &ServicePlan)| {
-            record.flags.has(FlowFlags::EVICTED) || plan.failed.evicted.contains(&record.backend)
+            record.flags.has(FlowFlags::EVICTED) || plan.failed.probed().any(|id| id == record.backend)
         };
         record.key.protocol == TCP && self.services.of(&record.key).is_some_and(is_evicted)
     }
 
-    /// The backends whose TCP connections are reset, each with its service.
+    /// The backends whose silent TCP clients are probed, each with its service.
     pub(crate) fn reset_backends(&self) -> HashSet<(ServiceKey, BackendId)> {
         let tcp = self.services.iter().filter(|plan| plan.config.protocol == TCP);
-        tcp.flat_map(|plan| plan.failed.evicted.iter().map(|backend| (plan.config.key(), *backend))).collect()
+        tcp.flat_map(|plan| plan.failed.probed().map(|backend| (plan.config.key(), backend))).collect()
     }
 
     /// How long the flow's record would be kept as a dormant one.

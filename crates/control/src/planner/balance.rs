@@ -39,7 +39,7 @@ impl ServicePlan {
 
     /// Whether the backend keeps its pinned clients: it takes new flows, or is only drained.
     fn is_pinnable(&self, backend: &BackendId, usable: &[RankedBackend]) -> bool {
-        let FailedBackends { unhealthy, evicted, unpinned } = &self.failed;
+        let FailedBackends { unhealthy, evicted, unpinned, .. } = &self.failed;
         usable.iter().any(|one| one.id == *backend)
             || self.config.backends.contains(backend)
                 && ![unhealthy, evicted, unpinned].iter().any(|list| list.contains(backend))

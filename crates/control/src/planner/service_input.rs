@@ -66,6 +66,15 @@ pub struct FailedBackends {
     pub unhealthy: Vec<BackendId>,
     /// Those whose TCP connections are reset, or whose UDP flows move.
     pub evicted: Vec<BackendId>,
+    /// The evicted ones whose silent clients get no probes, so that a connection is reset only if its client sends.
+    pub unprobed: Vec<BackendId>,
     /// Further ones that keep no pinned clients unless they are usable, such as spares.
     pub unpinned: Vec<BackendId>,
+}
+
+impl FailedBackends {
+    /// The evicted backends whose silent clients get probes.
+    pub(crate) fn probed(&self) -> impl Iterator<Item = BackendId> {
+        self.evicted.iter().copied().filter(|backend| !self.unprobed.contains(backend))
+    }
 }

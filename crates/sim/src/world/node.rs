@@ -342,7 +342,7 @@ pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<FailedBacken
         [reset, dead].map(|evicted| FailedBackends {
             unhealthy: unhealthy.clone(),
             evicted,
-            unpinned: Vec::new(),
+            ..FailedBackends::default()
         })
     };
     addresses(settings).into_iter().flat_map(of_vip).collect()

@@ -48,6 +48,27 @@ fn dead_machine(forwarder: ForwarderKind, lines: &str) {
 }
 
 #[test]
+fn suspended_machine_loses_only_the_connections_whose_clients_send() {
+    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let _servers = pair.servers();
+    pair.start(&services(TCP_CHECK));
+    until_served_by(&pair.network.client, &[1, 2]);
+    let mut idle = open(&pair.network.client);
+    let busy = idle.remove(idle.iter().position(|(_, machine)| *machine == 2).expect("one on machine 2")).0;
+    ip(&pair.network.switch, "link set port1-12 nomaster");
+    pair.member_mut(2).pause().unwrap();
+    busy.set_read_timeout(Some(3 * TIMEOUT)).unwrap();
+    assert_eq!(served_by(&busy).map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset));
+    // Probes would have reset the others by the end of this time.
+    std::thread::sleep(Duration::from_secs(2));
+    ip(&pair.network.switch, "link set port1-12 master subnet1");
+    pair.member_mut(2).resume().unwrap();
+    pair.until_settled();
+    until_served_by(&pair.network.client, &[1, 2]);
+    assert_unbroken(&idle);
+}
+
+#[test]
 fn new_connections_work_within_a_second_of_a_machines_death() {
     dead_machine(ForwarderKind::Rawsock, "");
 }

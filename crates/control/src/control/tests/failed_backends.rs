@@ -34,7 +34,7 @@ fn with_connections(count: u16, listed: Vec<BackendId>) -> Cluster {
 }
 
 fn fail(cluster: &mut Cluster, evicted: Vec<BackendId>) {
-    let failed = [FailedBackends { unhealthy: vec![backend()], evicted, unpinned: Vec::new() }];
+    let failed = [FailedBackends { unhealthy: vec![backend()], evicted, ..FailedBackends::default() }];
     let now = cluster.now;
     (1..=3).for_each(|id| cluster.control(id).set_failed(now, &failed));
 }
@@ -123,6 +123,21 @@ fn probes_stop_when_the_backend_returns() {
     cluster.pass(20 * TICK);
     assert_eq!(probes(&cluster).len(), 1);
     assert!(cluster.forwarder(cluster.holders(0)[0]).get(&key(0)).is_some_and(|record| record.is_active()));
+}
+
+#[test]
+fn client_of_an_unprobed_backend_is_left_alone() {
+    let mut cluster = with_connections(1, vec![backend(), other()]);
+    let failed =
+        [FailedBackends { evicted: vec![backend()], unprobed: vec![backend()], ..FailedBackends::default() }];
+    let now = cluster.now;
+    (1..=3).for_each(|id| cluster.control(id).set_failed(now, &failed));
+    cluster.pass(20 * TICK);
+    assert_eq!(probes(&cluster), []);
+    // A drain's deadline, for example, still ends the connection.
+    fail(&mut cluster, vec![backend()]);
+    cluster.step(PROBE_EVERY);
+    assert_eq!(probes(&cluster), [key(0)]);
 }
 
 #[test]

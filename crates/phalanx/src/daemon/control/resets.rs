@@ -94,16 +94,21 @@ impl Resets {
         );
         let failed = |(service, backends): (&ServiceSpec, Vec<_>)| {
             let mut evicted = overdue(now, service, overrides);
-            for (id, _) in backends {
+            let mut unprobed = Vec::new();
+            for (id, ground) in backends {
                 let is_agreed = self.agreement.is_agreed(&(service.key(), BackendKey::of(&id)));
                 if (is_agreed || service.protocol == Protocol::Udp) && !evicted.contains(&id) {
                     evicted.push(id);
+                    if ground == Ground::Silence {
+                        unprobed.push(id);
+                    }
                 }
             }
             let ids = service.backends.iter().map(|backend| service.backend_id(backend));
             FailedBackends {
                 unhealthy: ids.filter(|id| health.is_unhealthy(service.key(), *id)).collect(),
                 evicted,
+                unprobed,
                 unpinned: Vec::new(),
             }
         };

@@ -16,8 +16,11 @@ use phalanx_membership::View;
 /// Why a member would evict a backend's flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ground {
-    /// The backend fails its check, or its machine is dead.
+    /// The backend has failed, and its service's settings say that this ends its flows.
     Failure,
+    /// The server's machine seems dead, and no setting asks for resets. It may only be suspended, so its idle connections
+    /// are left alone.
+    Silence,
     /// The server is not the active one, and its service has `on_move = "reset"`.
     Standby,
 }
@@ -39,15 +42,24 @@ impl Evidence<'_> {
         let usable = std::cell::LazyCell::new(|| self.health.usable(service));
         let has_other_server = || service.backends.iter().any(|other| !self.is_unhealthy(service, other));
         let ground = |(index, backend): (usize, &BackendSpec)| {
-            let has_failed = self.is_unhealthy(service, backend) && {
-                let resets =
-                    service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
-                let is_dead = backend.member.is_some_and(|member| self.dead_machines.contains(&member));
-                (resets || service.protocol == Protocol::Udp) && usable.may_evict[index]
-                    || is_dead && has_other_server()
+            let is_unhealthy = self.is_unhealthy(service, backend);
+            let ends_flows = service.protocol == Protocol::Udp
+                || service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
+            let is_dead = is_unhealthy
+                && backend.member.is_some_and(|member| self.dead_machines.contains(&member))
+                && has_other_server();
+            let ground = if is_unhealthy && ends_flows && usable.may_evict[index]
+                || is_dead && (ends_flows || service.resets_on_move())
+            {
+                Ground::Failure
+            } else if is_dead {
+                Ground::Silence
+            } else if self.is_displaced(service, backend) {
+                Ground::Standby
+            } else {
+                return None;
             };
-            let standby = || self.is_displaced(service, backend).then_some(Ground::Standby);
-            Some((service.backend_id(backend), has_failed.then_some(Ground::Failure).or_else(standby)?))
+            Some((service.backend_id(backend), ground))
         };
         service.backends.iter().enumerate().filter_map(ground).collect()
     }

@@ -563,7 +563,8 @@ fn server_loses_its_connections_only_with_its_machine_or_by_on_move() {
         // A replica has the VIP while the primary's daemon is down, and takes nothing over.
         ("xx", OnMove::Reset, &[], &[]),
         (".x", OnMove::Keep, &[], &[]),
-        (".x", OnMove::Keep, &[2], &[Ground::Failure]),
+        (".x", OnMove::Keep, &[2], &[Ground::Silence]),
+        (".x", OnMove::Reset, &[2], &[Ground::Failure]),
         // The server counts as healthy until `takeover_delay` has passed.
         ("..", OnMove::Keep, &[2], &[]),
         ("xx", OnMove::Keep, &[2], &[]),

@@ -9,4 +9,5 @@ pub(crate) mod host;
 pub(crate) mod mtu;
 pub(crate) mod source_filter;
 pub(crate) mod source_prefix;
+pub(crate) mod stateful_filter;
 pub(crate) mod vips;

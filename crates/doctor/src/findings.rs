@@ -70,6 +70,15 @@ impl Findings {
     }
 }
 
+/// Turns a check's failures into untested results, because another fault would cause them too.
+pub(crate) fn void_failures(check: &mut DoctorCheck, remedy: &str) {
+    check.untested += std::mem::take(&mut check.failed);
+    for finding in check.findings.iter_mut().filter(|finding| finding.outcome == Outcome::Failed) {
+        finding.outcome = Outcome::Untested;
+        finding.remedy = Some(remedy.to_owned());
+    }
+}
+
 /// Merges the members' results, each with its age in milliseconds. A member without results is missing.
 pub fn merge(results: BTreeMap<MemberId, Option<(u64, Vec<DoctorCheck>)>>) -> DoctorReport {
     let (mut members, mut missing, mut age_ms) = (Vec::new(), Vec::new(), 0);

@@ -13,20 +13,24 @@ mod packets;
 mod rounds;
 mod routes;
 mod tap;
+mod witness;
 
 use phalanx_admin::DoctorCheck;
 use phalanx_forwarder::Forwarder;
 
-pub use checks::source_filter::{Watch, Witness};
 pub use facts::{Channels, Facts, HandOffPath, HostInfo, Peer, Quic};
 pub use findings::merge;
 pub use phalanx_host::path_mtu::black_holes::CLIENT_MTU;
+pub use witness::{ProbeKind, Watch, Witness};
 
 use findings::Findings;
 
 /// Runs this member's checks in parallel. It blocks for up to 5 s.
 pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) -> Vec<DoctorCheck> {
-    use checks::{backends, bgp, channels, clocks, firewall, host, mtu, source_filter, source_prefix, vips};
+    use checks::{
+        backends, bgp, channels, clocks, firewall, host, mtu, source_filter, source_prefix, stateful_filter,
+        vips,
+    };
     type Check<'a> = &'a (dyn Fn(&Facts, &mut Findings) -> anyhow::Result<()> + Sync);
 
     let all: [(&str, &str, Check<'_>); _] = [
@@ -37,6 +41,11 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
         ("source_filter", "members may send with a client's source address", &|facts, findings| {
             source_filter::check(facts, witness, findings)
         }),
+        (
+            stateful_filter::NAME,
+            "no filter between the members tracks TCP connections",
+            &|facts, findings| stateful_filter::check(facts, witness, findings),
+        ),
         ("backends", "each backend receives each member's packets, and replies", &|facts, findings| {
             backends::check(facts, forwarder, findings)
         }),
@@ -56,7 +65,7 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
     ];
     let has_source_nat =
         facts.config.services.iter().any(|service| service.method == phalanx_flow::Method::Snat);
-    std::thread::scope(|scope| {
+    let mut checks: Vec<DoctorCheck> = std::thread::scope(|scope| {
         let threads = all.map(|(name, description, check)| {
             let run = move || {
                 let mut findings = Findings::new(facts.config.member.id, name, description);
@@ -82,5 +91,15 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
             .filter(|check| check.name != bgp::NAME || facts.peerings.is_some())
             .filter(|check| check.name != source_prefix::NAME || has_source_nat)
             .collect()
-    })
+    });
+    // Such a filter also drops the backends' answers to the probes of the source prefix.
+    if checks.iter().any(|check| check.name == stateful_filter::NAME && check.failed > 0)
+        && let Some(check) = checks.iter_mut().find(|check| check.name == source_prefix::NAME)
+    {
+        findings::void_failures(
+            check,
+            "remove the filter that the check stateful_filter has found, and test again",
+        );
+    }
+    checks
 }

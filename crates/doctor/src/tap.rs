@@ -3,7 +3,7 @@
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 
-use phalanx_flow::key::{ICMP, ICMPV6, UDP};
+use phalanx_flow::key::{ICMP, ICMPV6, TCP, UDP};
 use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
@@ -26,6 +26,11 @@ impl Selector {
     /// Selects UDP datagrams to a port.
     pub(crate) fn udp(is_ipv6: bool, port: u16) -> Self {
         Self::new(is_ipv6, UDP).with(LD_H_ABS, 2, port.into())
+    }
+
+    /// Selects the TCP segments to a port that have this sequence number.
+    pub(crate) fn tcp(is_ipv6: bool, port: u16, sequence: u32) -> Self {
+        Self::new(is_ipv6, TCP).with(LD_H_ABS, 2, port.into()).with(LD_W_ABS, 4, sequence)
     }
 
     /// Selects the datagrams whose payload starts with `token`.

@@ -131,6 +131,7 @@ with_both_forwarders!(
     silent_mtu_limit_to_a_backend_fails,
     silent_mtu_limit_between_members_fails,
     source_filter_fails_only_where_it_matters,
+    stateful_filter_between_members_fails,
     other_hosts_that_answer_for_a_vip_fail,
     wrong_clock_fails,
 );
@@ -286,6 +287,34 @@ fn source_filter_fails_only_where_it_matters(forwarder: ForwarderKind) {
     let snat = site.web().replace("\"l2\"", &format!("\"snat\"\nsource = \"{source}\""));
     site.ids().for_each(|id| site.reload(id, &snat));
     Report::of(&site, 1).has("source_filter", "passed", 2, "with snat, the filter must allow");
+}
+
+fn stateful_filter_between_members_fails(forwarder: ForwarderKind) {
+    let site = Site::builder(2).forwarder(forwarder).ipv6(forwarder == Xdp).start();
+    let switch = &site.world.router;
+    let settings = ["net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"];
+    switch.sysctl(&settings.map(|name| (name, "1"))).expect("br_netfilter");
+    let to_second = format!("ether daddr {}", mac(&site.host(2).netns));
+
+    let rule = Rule::on(switch, "forward", "ct state invalid accept");
+    assert_eq!(Report::of(&site, 1).fails(&[]).check("stateful_filter")["passed"], 2);
+    drop(rule);
+
+    let rule = Rule::on(switch, "forward", "ct state invalid drop");
+    let report = Report::of(&site, 1);
+    for id in site.ids() {
+        report.has("stateful_filter", "failed", id, "nf_conntrack_allow_invalid");
+    }
+    drop(rule);
+
+    let _rule = Rule::on_switch(&site, &format!("{to_second} meta l4proto tcp drop"));
+    let report = Report::of(&site, 1);
+    report.has("stateful_filter", "untested", 1, "not even a SYN").has(
+        "stateful_filter",
+        "passed",
+        2,
+        "passes",
+    );
 }
 
 fn other_hosts_that_answer_for_a_vip_fail(forwarder: ForwarderKind) {

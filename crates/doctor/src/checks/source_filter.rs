@@ -4,67 +4,22 @@
 //! address, and a documentation address that stands for a client's. Only the loss of the second alone is a fault.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use phalanx_admin::Subject;
 use phalanx_config::source_address::outside;
-use phalanx_flow::{MemberId, Method};
-use phalanx_netlink::{FrameSender, Mac};
-use serde::{Deserialize, Serialize};
+use phalanx_flow::Method;
+use phalanx_netlink::FrameSender;
 
+use crate::Facts;
 use crate::findings::Findings;
 use crate::packets::udp_packet;
 use crate::rounds::MAX_TARGETS;
 use crate::routes::Routes;
-use crate::tap::{Selector, Tap};
-use crate::{Facts, Peer, Quic};
-
-/// How long a witness watches. The datagrams are repeated meanwhile, because its start is not known.
-const WATCH_TIME: Duration = Duration::from_secs(1);
-const SEND_INTERVAL: Duration = Duration::from_millis(100);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+use crate::witness::{self, Path, ProbeKind, Watch, Witness};
 
 const BY_HAND: &str =
     "send a request to a service from a client, which fails if the network filters source addresses";
-
-/// The means to have a peer run a [`Watch`].
-pub trait Witness: Sync {
-    /// Sends the request. The channel yields the peer's result or `None`, within 2 s.
-    fn watch(&self, peer: MemberId, watch: Watch) -> Receiver<Option<[bool; 2]>>;
-}
-
-/// The datagrams that a witness looks for.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Watch {
-    is_ipv6: bool,
-    port: u16,
-    /// The payloads of the datagram with the sender's own address, and of the one with a foreign address.
-    tokens: [u32; 2],
-}
-
-impl Watch {
-    /// Returns whether each of the two datagrams has arrived. It blocks for up to a second.
-    pub fn run(self) -> io::Result<[bool; 2]> {
-        let open = |token| Tap::before_firewall(&Selector::udp(self.is_ipv6, self.port).carrying(token));
-        let (taps, started) = ([open(self.tokens[0])?, open(self.tokens[1])?], Instant::now());
-        while started.elapsed() < WATCH_TIME && !taps.iter().all(Tap::has_packet) {
-            sleep(POLL_INTERVAL);
-        }
-        Ok(taps.each_ref().map(Tap::has_packet))
-    }
-}
-
-/// A peer that shares a LAN with this member.
-struct Neighbour<'a> {
-    peer: &'a Peer,
-    index: u32,
-    mac: Mac,
-    port: u16,
-}
 
 pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Findings) -> anyhow::Result<()> {
     let mut routes = Routes::open()?;
@@ -120,24 +75,19 @@ pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Finding
     Ok(())
 }
 
-/// Lists the possible witnesses, starting with the next higher ID, so that members choose different ones.
-fn neighbours<'a>(facts: &'a Facts, routes: &mut Routes) -> Vec<Neighbour<'a>> {
-    let (lower, higher) =
-        facts.peers.split_at(facts.peers.partition_point(|peer| peer.member.id < facts.config.member.id));
-    let able = higher.iter().chain(lower).filter(|peer| matches!(peer.quic, Quic::Replied { .. }));
-    able.filter_map(|peer| {
+/// Lists the possible witnesses that share a LAN with this member.
+fn neighbours<'a>(facts: &'a Facts, routes: &mut Routes) -> Vec<Path<'a>> {
+    let on_link = witness::candidates(facts).filter_map(|peer| {
         let hop = routes.hop(peer.address()).filter(|hop| hop.gateway.is_none())?;
-        let (mac, port) =
-            (routes.next_mac(&hop, peer.address())?, peer.member.metadata.transfer_address?.port());
-        Some(Neighbour { peer, index: hop.index, mac, port })
-    })
-    .collect()
+        Some(Path { peer, index: hop.index, mac: routes.next_mac(&hop, peer.address())? })
+    });
+    on_link.collect()
 }
 
-/// Sends the datagrams until the witness replies. They go to its QUIC port, which firewalls pass and which ignores them.
+/// Sends the datagrams to the witness's QUIC port, which firewalls pass and which ignores them.
 fn probe(
     facts: &Facts,
-    Neighbour { peer, index, mac, port }: &Neighbour<'_>,
+    path @ Path { peer, index, .. }: &Path<'_>,
     is_ipv6: bool,
     routes: &Routes,
     sender: &FrameSender,
@@ -154,20 +104,8 @@ fn probe(
         };
         (routes.own_address(*index, all)?, all)
     };
-    let watch = Watch { is_ipv6, port: *port, tokens: [rand::random(), rand::random()] };
-    let ethertype = if is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16;
-    let frame = |from, token| {
-        Some([&mac.0[..], &[0; 6], &ethertype.to_be_bytes(), &udp_packet(from, to, *port, token)?].concat())
-    };
-    // The foreign one is first, so that a witness that ends between the two does not report its loss.
-    let frames = [frame(outside(to), watch.tokens[1])?, frame(own, watch.tokens[0])?];
-    let reply = witness.watch(peer.member.id, watch);
-    loop {
-        match reply.recv_timeout(SEND_INTERVAL) {
-            Err(RecvTimeoutError::Timeout) => {
-                frames.iter().try_for_each(|frame| sender.send(*index, frame)).ok()?;
-            }
-            result => return result.ok()?,
-        }
-    }
+    let watch = Watch::new(is_ipv6, peer.member.metadata.transfer_address?.port());
+    let control = udp_packet(own, to, watch.port, watch.tokens[0])?;
+    let foreign = udp_packet(outside(to), to, watch.port, watch.tokens[1])?;
+    path.probe(sender, witness, ProbeKind::Datagrams, watch, [control, foreign])
 }

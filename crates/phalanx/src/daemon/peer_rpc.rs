@@ -111,6 +111,8 @@ requests! {
     SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<(Vec<Option<SocketAddr>>, phalanx_status::Share)>;
     /// Has the receiver release the pins that this service had before this timestamp. Since version 0.6.
     ReleasePins(ServiceKey, u64) -> bool;
+    /// Asks which of the sender's probes of a stateful filter arrive. Since version 0.6.
+    WatchSegments(phalanx_doctor::Watch) -> Option<[bool; 2]>;
 }
 
 /// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.

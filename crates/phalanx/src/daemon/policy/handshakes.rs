@@ -18,7 +18,8 @@ const OWN_SHARE: u64 = 4;
 
 /// The faults that fail only a share of the clients.
 const PARTIAL_CAUSES: &str = "one link of a bond or of an ECMP group drops packets; a route or a firewall rule covers only some \
-                              clients; a server's accept queue or connection tracking table is full";
+                              clients; a server's accept queue or connection tracking table is full; a stateful filter in front \
+                              of a member drops packets";
 
 type ByService = BTreeMap<ServiceKey, Vec<(BackendKey, Evidence)>>;
 

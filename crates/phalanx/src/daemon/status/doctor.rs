@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{DoctorCheck, DoctorReport, EventKind, Freshness};
 use phalanx_config::Config;
 use phalanx_control::peer_replies::NoReply;
-use phalanx_doctor::{Facts, HostInfo, Peer, Quic, Watch, Witness};
+use phalanx_doctor::{Facts, HostInfo, Peer, ProbeKind, Quic, Watch, Witness};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::oneshot;
@@ -72,9 +72,14 @@ impl Doctor {
         self.member.runtime.spawn_blocking(move || reply.send(&Json(HostInfo::read())));
     }
 
-    /// Answers a peer's [`peer_rpc::WatchProbes`] in the background.
-    pub(in crate::daemon) fn answer_watch_probes(&self, watch: Watch, reply: Responder<Option<[bool; 2]>>) {
-        self.member.runtime.spawn_blocking(move || reply.send(&watch.run().ok()));
+    /// Answers a peer's [`peer_rpc::WatchProbes`] or [`peer_rpc::WatchSegments`] in the background.
+    pub(in crate::daemon) fn answer_watch_probes(
+        &self,
+        kind: ProbeKind,
+        watch: Watch,
+        reply: Responder<Option<[bool; 2]>>,
+    ) {
+        self.member.runtime.spawn_blocking(move || reply.send(&watch.run(kind).ok()));
     }
 
     async fn collect_results(self: Arc<Self>, max_age: Duration) -> DoctorReport {
@@ -186,10 +191,19 @@ impl Doctor {
 }
 
 impl Witness for Doctor {
-    fn watch(&self, peer: MemberId, watch: Watch) -> std::sync::mpsc::Receiver<Option<[bool; 2]>> {
+    fn watch(
+        &self,
+        peer: MemberId,
+        kind: ProbeKind,
+        watch: Watch,
+    ) -> std::sync::mpsc::Receiver<Option<[bool; 2]>> {
         let (peers, (reply, result)) = (self.member.peers.clone(), std::sync::mpsc::channel());
         self.member.runtime.spawn(async move {
-            reply.send(peers.ask(peer, peer_rpc::WatchProbes(watch), Limits::DEFAULT).await.ok().flatten())
+            let arrived = match kind {
+                ProbeKind::Datagrams => peers.ask(peer, peer_rpc::WatchProbes(watch), Limits::DEFAULT).await,
+                ProbeKind::Segments => peers.ask(peer, peer_rpc::WatchSegments(watch), Limits::DEFAULT).await,
+            };
+            reply.send(arrived.ok().flatten())
         });
         result
     }

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use phalanx_control::peer_replies::{Replies, live_peers};
+use phalanx_doctor::ProbeKind;
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_host::Obstacle;
@@ -118,7 +119,10 @@ impl ControlDriver {
             Incoming::Examine(request, reply) => self.queries.doctor.answer_examine(request.0, reply),
             Incoming::DescribeHost(_, reply) => self.queries.doctor.answer_describe_host(reply),
             Incoming::WatchProbes(request, reply) => {
-                self.queries.doctor.answer_watch_probes(request.0, reply)
+                self.queries.doctor.answer_watch_probes(ProbeKind::Datagrams, request.0, reply)
+            }
+            Incoming::WatchSegments(request, reply) => {
+                self.queries.doctor.answer_watch_probes(ProbeKind::Segments, request.0, reply)
             }
             Incoming::NatReplies(_, reply) => {
                 reply.send(&self.nat_replies.own_list().map(|(digest, list)| (digest, list.to_vec())));

@@ -195,6 +195,11 @@ codes! {
     MemberCannotJoin = "member_cannot_join" Critical raise_after 10
         "A member has not joined its cluster, and takes no traffic"
         "Remove what it waits for, such as a firewall or a wrong key";
+    /// That is a pause of a second, or three of 0.15 s within a minute.
+    /// See [members without CPU time](../on-call/limits.md#members-without-cpu-time).
+    MemberPaused = "member_paused" Warning clear_after 60
+        "A member did not run for a while, so its clients waited and its peers may have taken over"
+        "Give its machine CPU time and memory of its own, remove CPU limits, and drain the member before a snapshot or a live migration";
     MemberStalled = "member_stalled" Critical raise_after 5
         "A member's forwarder or control task has stopped running"
         "Give the daemon CPU time, or restart it";

@@ -83,6 +83,20 @@ pub struct Metadata {
     // Encoded after `has_young_flows`.
     #[serde(skip)]
     pub name: String,
+    /// Its latest pause, which [`crate::Membership::report_pause`] sets. `None` if it has had none, for versions before
+    /// 0.6, and if the item has no room for it.
+    // Encoded after `name`.
+    #[serde(skip)]
+    pub pause: Option<Pause>,
+}
+
+/// A time in which a member did not run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pause {
+    /// Differs from that of the member's previous pause.
+    pub serial: u8,
+    /// The length of its longest recent pause.
+    pub longest_ms: u32,
 }
 
 /// The gossiped state of a member's service catalog, whose records peers fetch over QUIC.
@@ -130,6 +144,7 @@ impl Metadata {
             nat_replies,
             has_young_flows,
             name,
+            pause,
         } = self;
         *weight != other.weight
             || *site != other.site
@@ -145,6 +160,7 @@ impl Metadata {
             || *nat_replies != other.nat_replies
             || *has_young_flows != other.has_young_flows
             || *name != other.name
+            || *pause != other.pause
     }
 }
 
@@ -192,7 +208,8 @@ impl Item {
     /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = encode(self);
-        let Metadata { answers, offer, catalog, nat_replies, has_young_flows, name, .. } = &self.metadata;
+        let Metadata { answers, offer, catalog, nat_replies, has_young_flows, name, pause, .. } =
+            &self.metadata;
         let fields = [
             encode(answers),
             encode(offer),
@@ -200,9 +217,12 @@ impl Item {
             encode(nat_replies),
             encode(has_young_flows),
             encode(name),
+            encode(pause),
         ];
-        let has_name =
-            !name.is_empty() && bytes.len() + fields.iter().map(Vec::len).sum::<usize>() <= MAX_ITEM_BYTES;
+        let fits =
+            |fields: &[Vec<u8>]| bytes.len() + fields.iter().map(Vec::len).sum::<usize>() <= MAX_ITEM_BYTES;
+        let has_name = !name.is_empty() && fits(&fields[..6]);
+        let has_pause = pause.is_some() && fits(&fields);
         // Absent fields at the end are left out.
         let last = [
             answers.is_some(),
@@ -211,6 +231,7 @@ impl Item {
             nat_replies.is_some(),
             *has_young_flows,
             has_name,
+            has_pause,
         ]
         .iter()
         .rposition(|is_present| *is_present);
@@ -230,7 +251,9 @@ impl Item {
         item.metadata.nat_replies = nat_replies;
         let (has_young_flows, more) = postcard::take_from_bytes(more).unwrap_or_default();
         item.metadata.has_young_flows = has_young_flows;
-        item.metadata.name = postcard::from_bytes(more).unwrap_or_default();
+        let (name, more) = postcard::take_from_bytes(more).unwrap_or_default();
+        item.metadata.name = name;
+        item.metadata.pause = postcard::from_bytes(more).unwrap_or_default();
         item.metadata.answers = answers.filter(|exceptions| exceptions.len() <= MAX_EXCEPTIONS);
         Ok(item)
     }
@@ -418,6 +441,7 @@ mod tests {
                 nat_replies: None,
                 has_young_flows: false,
                 name: String::new(),
+                pause: None,
             },
         }
     }
@@ -456,9 +480,22 @@ mod tests {
     }
 
     #[test]
+    fn pause_follows_the_fields_that_version_0_5_reads() {
+        for name in ["", "lb1"] {
+            let mut paused = item(None);
+            paused.metadata.name = name.to_owned();
+            let before = paused.encode();
+            paused.metadata.pause = Some(Pause { serial: 1, longest_ms: 3000 });
+            assert!(paused.encode().starts_with(&before));
+            assert_eq!(Item::decode(&paused.encode()).unwrap(), paused);
+        }
+    }
+
+    #[test]
     fn the_longest_item_fits() {
         let mut longest = with_summaries(item(Some(vec![u32::MAX; MAX_EXCEPTIONS])));
         longest.metadata.name = "n".repeat(MAX_NAME_BYTES);
+        longest.metadata.pause = Some(Pause { serial: u8::MAX, longest_ms: u32::MAX });
         assert!(longest.metadata.validate().is_ok());
         assert!(longest.encode().len() <= MAX_ITEM_BYTES, "{}", longest.encode().len());
         assert!(item(Some(vec![0; MAX_EXCEPTIONS + 1])).metadata.validate().is_err());

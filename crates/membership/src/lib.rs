@@ -33,6 +33,7 @@ pub use identity::{Identity, start_time};
 pub use incompatible_peers::{Incompatibility, IncompatiblePeer};
 pub use item::{
     CatalogSummary, ChangeRequest, MAX_EXCEPTIONS, MAX_VERSION_BYTES, MemberState, Metadata, OfferSummary,
+    Pause,
 };
 pub use membership::{GossipPath, Input, JoinWait, Membership};
 pub use release::Release;

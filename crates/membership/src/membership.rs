@@ -429,12 +429,24 @@ impl Membership {
     /// weight is a planned change, which takes effect when the peers are ready.
     pub fn update_metadata(&mut self, now: Instant, metadata: Metadata) -> Result<(), ConfigError> {
         metadata.validate()?;
+        let metadata = Metadata { pause: self.config.metadata.pause, ..metadata };
         self.publish_soon |= self.config.metadata.differs_from(&metadata);
         self.config.metadata = metadata;
         self.request_weight(now);
         self.publish_if_due(now);
         self.update(now);
         Ok(())
+    }
+
+    /// Notifies the peers that this member has just been paused. `longest` is its longest recent pause.
+    pub fn report_pause(&mut self, now: Instant, longest: Duration) {
+        self.catch_up(now);
+        let serial = self.config.metadata.pause.map_or(0, |pause| pause.serial.wrapping_add(1));
+        let longest_ms = u32::try_from(longest.as_millis()).unwrap_or(u32::MAX);
+        self.config.metadata.pause = Some(crate::Pause { serial, longest_ms });
+        self.publish_soon = true;
+        self.publish_if_due(now);
+        self.update(now);
     }
 
     /// Replaces the seeds, of which the first 256 count.

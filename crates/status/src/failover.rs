@@ -19,7 +19,7 @@ use crate::history::event;
 use crate::named;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// The time in which stalled clients have retransmitted. The record of an unconfirmed guess lasts longer, by default.
 pub const SETTLE_TIME: Duration = Duration::from_secs(5);

@@ -6,6 +6,7 @@
 //! ```
 //! Each detector has a [`Reporter`] of its own. A [`Condition`] becomes a problem once it has lasted for its code's
 //! `raise_after`, and ends once it has been absent for `clear_after`. No detector can end another's problem.
+//! A [`Pause`] holds back the conditions that it explains.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,9 +22,11 @@ use crate::lock;
 
 mod condition;
 mod list;
+mod pauses;
 
 pub use condition::{About, Condition, Severity};
 pub use list::{limited, merged};
+pub use pauses::Pause;
 
 /// The most [occurrences](Reporter::report_once) with one code and subject that are problems at a time. A fault with
 /// thousands of causes must not fill the history.
@@ -33,6 +36,7 @@ const MAX_OCCURRENCES: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub struct Problems {
     detectors: Arc<ArcSwap<Vec<Arc<Detector>>>>,
+    pauses: Pauses,
     history: History,
 }
 
@@ -43,8 +47,12 @@ pub struct Reporter {
     history: History,
 }
 
+/// The latest pause of each member that has had one.
+type Pauses = Arc<ArcSwap<Vec<Pause>>>;
+
 #[derive(Debug, Default)]
 struct Detector {
+    pauses: Pauses,
     tracked: Mutex<Vec<Tracked>>,
     /// The tracked conditions that are problems.
     raised: ArcSwap<Vec<Tracked>>,
@@ -64,7 +72,7 @@ struct Tracked {
 impl Problems {
     /// Creates the handle for another detector. Its last report stays in force when it is dropped.
     pub fn reporter(&self) -> Reporter {
-        let detector = Arc::<Detector>::default();
+        let detector = Arc::new(Detector { pauses: Arc::clone(&self.pauses), ..Detector::default() });
         self.detectors.rcu(|all| all.iter().chain([&detector]).cloned().collect::<Vec<_>>());
         Reporter { detector, history: self.history.clone() }
     }
@@ -77,6 +85,18 @@ impl Problems {
                 detector.advance(now, &mut tracked, &self.history);
             }
         }
+    }
+
+    /// Takes note of a pause. The caller reports it, in place of the problems that it explains.
+    pub fn handle_pause(&self, pause: Pause) {
+        self.pauses.rcu(|all| {
+            all.iter().copied().filter(|other| other.peer != pause.peer).chain([pause]).collect::<Vec<_>>()
+        });
+    }
+
+    /// Returns when this member's latest pause ended.
+    pub fn resumed_at(&self) -> Option<Instant> {
+        self.pauses.load().iter().find(|pause| pause.peer.is_none()).map(|pause| pause.ended)
     }
 
     /// The history of problems and other events.
@@ -173,6 +193,12 @@ impl Tracked {
     fn new(now: Instant, condition: Arc<Condition>) -> Self {
         Self { condition, since: now, since_ms: wall_ms(), absent_since: None, logged: None }
     }
+
+    /// A problem that is older than the pause has another cause.
+    fn is_effect_of(&self, pause: &Pause, now: Instant) -> bool {
+        pause.explains(now, self.condition.code, &self.condition.subject)
+            && (self.logged.is_none() || pause.began_by(self.since))
+    }
 }
 
 /// Matches `conditions` with the tracked ones, and marks the others as absent.
@@ -204,9 +230,18 @@ impl Detector {
         let has_ended = |one: &mut Tracked| {
             one.absent_since.is_some_and(|at| now.saturating_duration_since(at) >= one.condition.clear_after)
         };
-        let ended: Vec<Tracked> = tracked.extract_if(.., has_ended).collect();
+        let mut ended: Vec<Tracked> = tracked.extract_if(.., has_ended).collect();
+        let pauses = self.pauses.load();
         let mut news = Vec::new();
-        for one in tracked.iter_mut().filter(|one| one.absent_since.is_none()) {
+        for one in tracked.iter_mut() {
+            if pauses.iter().any(|pause| one.is_effect_of(pause, now)) {
+                ended.push(one.clone());
+                one.logged = None;
+                continue;
+            }
+            if one.absent_since.is_some() {
+                continue;
+            }
             let is_news = match &one.logged {
                 None => now.saturating_duration_since(one.since) >= one.condition.raise_after,
                 Some(logged) => one.condition.is_news_after(logged),

@@ -32,6 +32,7 @@ mod old_commands;
 mod on_call;
 mod operator_status;
 mod outages;
+mod pauses;
 mod quick_start;
 mod rawsock;
 mod release_compatibility;

@@ -268,15 +268,16 @@ fn packets_that_the_slow_path_of_xdp_loses_are_a_problem() {
     site.file.member_lines = "answer_arp = true".to_owned();
     site.start(&site.service("dns", 53, "protocol = \"udp\"").replace("\"l2\"", "\"ipip\""));
     let socket = site.udp_flows(53).remove(0);
-    // A packet whose TTL expires takes the slow path, which a paused daemon does not serve.
+    // A packet whose TTL expires takes the slow path, which a frozen thread does not serve.
     socket.set_ttl(1).expect("a TTL");
+    let process = format!("/proc/{}", site.pid(1).expect("a daemon"));
     until("the problem begins", || {
-        site.member_mut(1).pause().expect("SIGSTOP");
+        let frozen = crate::supervisor::Frozen::thread(process.as_ref(), "phalanx-punts");
         let began = Instant::now();
         while began.elapsed() < Duration::from_millis(300) {
             let _ = socket.send(&[0; 1400]);
         }
-        site.member_mut(1).resume().expect("SIGCONT");
+        drop(frozen);
         std::thread::sleep(Duration::from_secs(1));
         !with_code(&site, 1, "problems", "packets_lost").is_empty()
     });

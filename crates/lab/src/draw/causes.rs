@@ -65,6 +65,7 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
                 | Code::MemberCannotJoin
                 | Code::MemberDown
                 | Code::MemberIsolated
+                | Code::MemberPaused
                 | Code::NoNextHop
                 | Code::PeerIncompatible
                 | Code::RouterMissesMember

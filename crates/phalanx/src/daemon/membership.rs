@@ -31,7 +31,7 @@ use super::compatibility::CompatibilityMonitor;
 use super::policy::membership_rounds::{self, TICK};
 use phalanx_netlink::Waker;
 use phalanx_status::Problems;
-use phalanx_status::{FORWARDER_DEAD, Lease};
+use phalanx_status::{FORWARDER_DEAD, Lease, PauseMonitor};
 
 mod path_test;
 
@@ -46,6 +46,9 @@ pub const XDP_LEASE: Duration = Duration::from_millis(100);
 /// For this long after its last renewal the daemon counts as late rather than dead. Its XDP program keeps creating
 /// records wherever no other member can.
 const LATE_GRACE: Duration = Duration::from_millis(500);
+
+/// After a pause of the whole process, the forwarder's threads have run again within this time.
+const FORWARDER_RESUME_TIME: Duration = Duration::from_millis(200);
 
 /// The thread's nice value. It uses little CPU, and all other work depends on it.
 const MEMBERSHIP_NICE: i32 = -15;
@@ -166,6 +169,8 @@ impl MembershipDriver {
             echoes: Echoes::new(local, echo_period, Instant::now()),
             echoes_lost: HashMap::new(),
             heard: HashMap::new(),
+            pauses: PauseMonitor::new(local, &problems),
+            resumed_at: None,
             compatibility: CompatibilityMonitor::new(local, problems),
             alive: true,
             cookie,
@@ -213,6 +218,9 @@ struct Worker {
     /// The time of each peer's last echo reply.
     heard: HashMap<MemberId, Instant>,
     compatibility: CompatibilityMonitor,
+    pauses: PauseMonitor,
+    /// The end of the latest pause that was long enough to make the forwarder seem dead.
+    resumed_at: Option<Instant>,
     alive: bool,
     /// The cookie with which this member sends hand-offs.
     cookie: u64,
@@ -224,8 +232,15 @@ impl Worker {
         raise_priority();
         let mut buffer = vec![0; 64 << 10];
         let mut report_at = self.round_at;
+        let mut woke_at = Instant::now();
         loop {
-            let has_datagrams = self.wait();
+            let due = self.next_round();
+            let timeout = due.saturating_duration_since(Instant::now());
+            let has_datagrams = self.waker.wait(&[self.socket.as_fd()], timeout).unwrap_or(true);
+            // A pause counts once, also if it began while the thread was working.
+            let expected = due.max(woke_at);
+            woke_at = Instant::now();
+            self.handle_wake_up(woke_at, woke_at.saturating_duration_since(expected));
             self.check_clock();
             if has_datagrams {
                 receive(&self.socket, &mut buffer, |from, datagram| {
@@ -263,6 +278,15 @@ impl Worker {
         }
     }
 
+    fn handle_wake_up(&mut self, now: Instant, late: Duration) {
+        if late > FORWARDER_DEAD / 2 {
+            self.resumed_at = Some(now);
+        }
+        if let Some(longest) = self.pauses.handle_wake_up(now, late) {
+            self.membership.report_pause(now, longest);
+        }
+    }
+
     /// Checks for clock steps. A VM restored from a snapshot resumes with an old clock and RNG state.
     fn check_clock(&mut self) {
         if let Some(step) = self.compatibility.detect_clock_step() {
@@ -276,14 +300,13 @@ impl Worker {
         }
     }
 
-    /// Waits for a datagram, a command or the next round. Returns true if the socket should be read.
-    fn wait(&self) -> bool {
+    /// Returns when the next round is due.
+    fn next_round(&self) -> Instant {
         let (now, echoes) = (Instant::now(), self.echoes.poll_timeout());
         let timer = self.membership.poll_timeout().map_or(echoes, |due| due.min(echoes));
         let timer = timer.saturating_duration_since(self.round_at);
         let polls = self.probe.is_some() || self.path_test.is_some() || self.echoes.awaits_reply(now);
-        let until = self.round_at + membership_rounds::interval(timer, self.longest_lease, polls);
-        self.waker.wait(&[self.socket.as_fd()], until.saturating_duration_since(now)).unwrap_or(true)
+        self.round_at + membership_rounds::interval(timer, self.longest_lease, polls)
     }
 
     fn handle_command(&mut self, command: Command) {
@@ -329,6 +352,9 @@ impl Worker {
 
     /// Ties liveness to the packet path: a member whose forwarder has stalled stops gossiping.
     fn watch_forwarder(&mut self, now: Instant) {
+        if self.alive && self.resumed_at.is_some_and(|at| now < at + FORWARDER_RESUME_TIME) {
+            return;
+        }
         let alive = self.forwarder.idle_for() < FORWARDER_DEAD;
         if alive != self.alive {
             self.alive = alive;
@@ -399,6 +425,10 @@ impl Worker {
     fn drain(&mut self) {
         while let Some(transmit) = self.membership.poll_transmit() {
             self.send(transmit.to, &transmit.payload);
+        }
+        // A peer's pause must be known before the warnings that it has caused.
+        if self.membership.view_revision() != self.view_revision {
+            self.pauses.handle_view(Instant::now(), self.membership.view());
         }
         while let Some(event) = self.membership.poll_event() {
             match event {

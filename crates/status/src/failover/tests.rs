@@ -10,7 +10,7 @@ use super::*;
 const RESUMED_MS: u64 = 1_000_000;
 
 /// A view of member 1, in which `change` has altered member 2. It returns false to remove it.
-fn view(change: impl Fn(&mut MemberView) -> bool) -> View {
+pub(crate) fn view(change: impl Fn(&mut MemberView) -> bool) -> View {
     let member = |id: u32| MemberView {
         id: MemberId(id),
         address: ([10, 0, 0, id as u8], 7946).into(),

@@ -131,3 +131,22 @@ fn occurrences_beyond_the_limit_wait_for_room() {
     occur(start + SECOND * 60, MAX_OCCURRENCES);
     assert_eq!(problems.of(Severity::Warning), [MAX_OCCURRENCES.to_string()]);
 }
+
+#[test]
+fn pause_replaces_the_problems_that_began_with_it_until_they_outlast_it() {
+    let problems = Problems::default();
+    let reporter = problems.reporter();
+    let start = Instant::now();
+    let report = |seconds, details: &[&str]| {
+        let conditions = details.iter().map(|one| found(Code::SplitBrain, Severity::Warning, one));
+        reporter.report(start + SECOND * seconds, conditions);
+        problems.of(Severity::Warning)
+    };
+    report(0, &["before"]);
+    assert_eq!(report(4, &["before", "during"]), ["before", "during"]);
+    problems.handle_pause(Pause { peer: Some(MemberId(2)), ended: start + SECOND * 5, length: SECOND * 3 });
+    assert_eq!(report(6, &["before", "during", "after"]), ["before"]);
+    assert_eq!(report(14, &["before", "during", "after"]), ["before"]);
+    assert_eq!(report(15, &["before", "after"]), ["before", "after"]);
+    assert_eq!(events(&problems), ["before", "during", "resolved: summary (this member)", "after"]);
+}

@@ -27,6 +27,9 @@ const PEER_FULL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Live peers are back in the view within this time after the routes to them have returned.
 const RETURN_TIME: Duration = Duration::from_secs(5);
 
+/// A member that resumes after a pause has noticed its expired lease within this time.
+const RESUME_TIME: Duration = Duration::from_secs(1);
+
 /// Returns the fixed log message for a membership warning, and the member that it is about.
 pub(super) const fn summarize(warning: &Warning) -> (&'static str, Option<MemberId>) {
     match warning {
@@ -131,6 +134,9 @@ impl EventLog {
             MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason, view),
             MemberEvent::Liveness { id, liveness } => self.report_liveness(id, liveness),
             MemberEvent::StateChanged(state) => self.report_own_state(state),
+            // This member sent no probes while it was paused.
+            MemberEvent::ProbesUnanswered
+                if self.problems.resumed_at().is_some_and(|at| at.elapsed() < RESUME_TIME) => {}
             MemberEvent::ProbesUnanswered => {
                 tracing::warn!("no peer is responding; this member may be partitioned");
                 self.add_to_history(

@@ -190,6 +190,7 @@ fn metadata(overlay: &Overlay, inputs: &Inputs) -> Metadata {
         }),
         nat_replies: own.nat_replies,
         has_young_flows: !file.cluster.replicate_after.is_zero(),
+        pause: None,
         name: file.member.name.clone(),
     }
 }

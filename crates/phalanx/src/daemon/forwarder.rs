@@ -84,6 +84,7 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<(Started, Cho
 }
 
 fn start_kind(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow::Result<Started> {
+    super::capabilities::drop_unneeded(kind);
     match kind {
         #[cfg(feature = "rawsock")]
         ForwarderKind::Rawsock => {

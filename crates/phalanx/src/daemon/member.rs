@@ -35,6 +35,7 @@ use super::control::reachability::Reachability;
 use super::control::report::Monitors;
 use super::control::withdrawal::Withdrawal;
 use super::control::{ControlDriver, Ended, inboxes};
+use super::core_settings;
 use super::forwarder::Choice;
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
@@ -46,8 +47,8 @@ use super::signals::{self, Termination};
 use super::state_snapshot::{DaemonState, Status, loss_risks};
 use super::status::{CatalogDaemon, MemberHandle, Queries, Source, handshake_problems};
 use super::stored_state::StoredState;
+use super::supervisor::Supervisor;
 use super::watcher::Watcher;
-use super::{core_settings, supervisor};
 
 /// The sources of requests that exist before the member does.
 pub(super) struct Requesters<'a> {
@@ -171,7 +172,8 @@ impl Member {
             withdrawal: Withdrawal::default(),
         };
         advertising.set_keys(keys);
-        supervisor::spawn(Arc::clone(&shared.readiness));
+        let _supervisor =
+            Supervisor::start(Arc::clone(&shared.readiness)).context("cannot notify the service manager")?;
         tracing::info!(
             member = %file.member.id,
             address = %file.member.address,

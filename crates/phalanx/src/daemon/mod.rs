@@ -4,6 +4,7 @@
 //! that order. It then runs the control task, which connects them, until the member has left.
 
 mod alarm;
+mod capabilities;
 mod clock_steps;
 mod compatibility;
 mod config_map;

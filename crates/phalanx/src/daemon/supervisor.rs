@@ -6,8 +6,13 @@
 //!
 //! Watchdog pings are sent only while no loop has stalled ([`ReadinessState::stalled`]). A partly working member is worse
 //! than a dead one, so the supervisor then restarts it.
+//!
+//! The supervisor's timer cannot tell a hung daemon from a paused machine, and would kill all members of one hypervisor when
+//! it resumes. The unit's timeout is therefore long, and the daemon triggers the watchdog itself after [`STALL_LIMIT`].
 
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::notify::{NotifySocket, State};
@@ -26,24 +31,65 @@ const STARTUP_GRACE: Duration = Duration::from_secs(5);
 /// was busy when it was polled.
 const PINGS_PER_TIMEOUT: u32 = 4;
 
-/// Spawns the reporting task if a supervisor listens. It runs on the runtime, so the pings stop if the runtime stalls
-/// or ends.
-pub(super) fn spawn(readiness: Arc<Readiness>) {
-    let (socket, watchdog_timeout) = match notify::from_environment() {
-        Ok(Some(found)) => found,
-        Ok(None) => return,
-        Err(error) => {
-            tracing::warn!(%error, "cannot open NOTIFY_SOCKET; the service manager will get no notifications");
-            return;
+/// The longest interval between pings, so that a pause has nearly the whole timeout.
+const MAX_PING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A stall of this length triggers the watchdog. It is counted in polls, so time in which the process is paused is left out.
+const STALL_LIMIT: Duration = Duration::from_secs(30);
+
+/// The async runtime has stalled if it does not run a task within this many polls.
+const RUNTIME_POLLS: u32 = 8;
+
+/// The thread that notifies the service manager. Dropping the value ends it.
+pub(super) struct Supervisor {
+    stop: mpsc::Sender<()>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Supervisor {
+    /// Starts the thread if a service manager listens. Call it on the runtime, which the thread watches too.
+    pub(super) fn start(readiness: Arc<Readiness>) -> std::io::Result<Option<Self>> {
+        let (socket, watchdog_timeout) = match notify::from_environment() {
+            Ok(Some(found)) => found,
+            Ok(None) => return Ok(None),
+            Err(error) => {
+                tracing::warn!(%error, "cannot open NOTIFY_SOCKET; the service manager will get no notifications");
+                return Ok(None);
+            }
+        };
+        let runtime = tokio::runtime::Handle::current();
+        let (stop, stopped) = mpsc::channel();
+        let run = move || {
+            let mut notifier = Notifier::new(Instant::now());
+            let mut task = runtime.spawn(async {});
+            let mut task_polls = 0;
+            loop {
+                let mut member_state = readiness.current();
+                task_polls += 1;
+                if task.is_finished() {
+                    task = runtime.spawn(async {});
+                    task_polls = 0;
+                } else if task_polls > RUNTIME_POLLS {
+                    member_state.stalled.push("the async runtime");
+                }
+                notifier.update(&member_state, Instant::now(), watchdog_timeout, &socket);
+                if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("supervisor".to_owned()).spawn(run)?;
+        Ok(Some(Self { stop, thread: Some(thread) }))
+    }
+}
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        let _ = self.stop.send(());
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
         }
-    };
-    tokio::spawn(async move {
-        let mut notifier = Notifier::new(Instant::now());
-        loop {
-            notifier.update(&readiness.current(), Instant::now(), watchdog_timeout, &socket);
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    });
+    }
 }
 
 /// The state last sent to the service manager, such as systemd.
@@ -57,12 +103,21 @@ struct Notifier {
     status: String,
     /// When the last watchdog ping was sent.
     last_ping: Option<Instant>,
+    /// The number of polls in a row that found a stall.
+    stalled_polls: u32,
 }
 
 impl Notifier {
     fn new(now: Instant) -> Self {
         let startup_deadline = now + STARTUP_GRACE;
-        Self { startup_deadline, ready: false, stopping: false, status: String::new(), last_ping: None }
+        Self {
+            startup_deadline,
+            ready: false,
+            stopping: false,
+            status: String::new(),
+            last_ping: None,
+            stalled_polls: 0,
+        }
     }
 
     /// Sends what has changed. If that fails, the next call sends it again.
@@ -75,6 +130,7 @@ impl Notifier {
     ) {
         let (notifications, notifier) = self.pending(member_state, now, watchdog_timeout);
         if notifications.is_empty() {
+            *self = notifier;
             return;
         }
         match socket.send(&notifications) {
@@ -105,16 +161,22 @@ impl Notifier {
         }
         let is_due = watchdog_timeout.is_some_and(|watchdog_timeout| {
             self.last_ping.is_none_or(|last_ping| {
-                now.saturating_duration_since(last_ping) >= watchdog_timeout / PINGS_PER_TIMEOUT
+                now.saturating_duration_since(last_ping)
+                    >= MAX_PING_INTERVAL.min(watchdog_timeout / PINGS_PER_TIMEOUT)
             })
         });
         let pings = is_due && member_state.stalled.is_empty();
         if pings {
             notifications.push(State::Watchdog);
         }
+        let stalled_polls =
+            if member_state.stalled.is_empty() { 0 } else { self.stalled_polls.saturating_add(1) };
+        if watchdog_timeout.is_some() && POLL_INTERVAL * stalled_polls == STALL_LIMIT {
+            notifications.push(State::WatchdogTrigger);
+        }
         let last_ping = if pings { Some(now) } else { self.last_ping };
         let stopping = self.stopping || member_state.leaving;
-        (notifications, Self { ready, stopping, status, last_ping, ..*self })
+        (notifications, Self { ready, stopping, status, last_ping, stalled_polls, ..*self })
     }
 }
 
@@ -209,6 +271,22 @@ mod tests {
         assert_eq!(pings(&member_states, None), [false; 5]);
         member_states[2..4].fill(stalled);
         assert_eq!(pings(&member_states, WATCHDOG_TIMEOUT), [true, false, false, false, true]);
+    }
+
+    #[test]
+    fn only_a_stall_that_lasts_while_the_process_runs_triggers_the_watchdog() {
+        let stalled = ReadinessState { stalled: vec!["the control task"], ..ready() };
+        let limit = STALL_LIMIT.div_duration_f32(POLL_INTERVAL) as usize;
+        // `sent` polls four times too seldom, as a process does that is paused for most of the time.
+        let triggers = |member_states: &[ReadinessState], watchdog_timeout| {
+            let sent = sent(member_states, watchdog_timeout);
+            sent.iter().position(|notifications| notifications.contains(&State::WatchdogTrigger))
+        };
+        let mut member_states = vec![stalled; limit + 10];
+        assert_eq!(triggers(&member_states, WATCHDOG_TIMEOUT), Some(limit - 1));
+        assert_eq!(triggers(&member_states, None), None);
+        member_states[limit - 1] = ready();
+        assert_eq!(triggers(&member_states, WATCHDOG_TIMEOUT), None);
     }
 
     #[test]

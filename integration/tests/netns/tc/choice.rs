@@ -1,5 +1,7 @@
 //! `kind = "auto"`, and members that change their forwarder.
 
+use std::collections::BTreeSet;
+
 use phalanx::lab::network::INTERFACE;
 use phalanx_integration::{Connection, Site, until};
 use phalanx_netlink::Tcx;
@@ -18,6 +20,21 @@ fn programs(site: &Site, id: u32) -> Vec<String> {
     on_tcx.into_iter().map(|program| name(program.name)).chain(xdp).collect()
 }
 
+/// Whether each thread of member 1 has `CAP_PERFMON`, and `CAP_SYS_MODULE`, without repetitions.
+fn capabilities(site: &Site) -> BTreeSet<[bool; 2]> {
+    /// The numbers are from include/uapi/linux/capability.h.
+    const NUMBERS: [u32; 2] = [38, 16];
+    let threads =
+        std::fs::read_dir(format!("/proc/{}/task", site.pid(1).expect("a daemon"))).expect("threads");
+    let statuses =
+        threads.flatten().filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+    let permitted = statuses.map(|status| {
+        let bits = status.lines().find_map(|line| line.strip_prefix("CapPrm:")).expect("capabilities");
+        u64::from_str_radix(bits.trim(), 16).expect("a number")
+    });
+    permitted.map(|bits| NUMBERS.map(|number| bits >> number & 1 == 1)).collect()
+}
+
 fn assert_all_work(connections: &mut [Connection]) {
     connections.iter_mut().for_each(Connection::assert_works);
 }
@@ -31,6 +48,7 @@ fn auto_chooses_tc_or_says_why_not() {
     let status = site.run_ok(1, &["status"]);
     assert!(status.contains("tc forwarder") && status.contains("\"auto\" chose tc"), "{status}");
     assert_eq!(site.ask(1, "/v1/status")["hooks"][0]["hook"], "tc");
+    assert_eq!(capabilities(&site), [[true, false]].into());
     site.run_ok(1, &["reload"]);
     assert_eq!(site.ask(1, "/v1/status")["last_reload"]["needs_restart"], serde_json::json!([]));
 
@@ -46,6 +64,7 @@ fn auto_chooses_tc_or_says_why_not() {
         "{status}"
     );
     assert_eq!(programs(&site, 1), ["drop filter"]);
+    assert_eq!(capabilities(&site), [[false, false]].into());
 }
 
 #[test]

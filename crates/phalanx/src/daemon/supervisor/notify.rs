@@ -19,6 +19,8 @@ pub(super) enum State {
     Status(String),
     /// A watchdog ping.
     Watchdog,
+    /// A request to act as if the watchdog had timed out. Since systemd 243.
+    WatchdogTrigger,
 }
 
 impl Display for State {
@@ -31,6 +33,7 @@ impl Display for State {
                 write!(f, "STATUS={}", phalanx_config::printable(&text.replace(char::is_control, " ")))
             }
             Self::Watchdog => f.write_str("WATCHDOG=1"),
+            Self::WatchdogTrigger => f.write_str("WATCHDOG=trigger"),
         }
     }
 }

@@ -5,6 +5,7 @@
 
 mod address_check;
 mod alarm;
+mod capabilities;
 mod clock_steps;
 mod compatibility;
 mod config_map;

@@ -22,6 +22,8 @@ const KEYWORDS: &[(&str, &[&str])] = &[
     ("http", &["http_get", "httpchk"]),
     ("https", &["ssl_get", "ssl", "tls"]),
     ("dns", &["dns_check"]),
+    ("mysql", &["mysql_check", "mariadb"]),
+    ("postgres", &["pgsql", "pgsql_check", "postgresql"]),
     ("script", &["misc_check", "misc", "exec", "external", "external_check", "command"]),
     ("backend", &["real_server", "real", "rip"]),
     ("rawsock", &["raw", "af_packet"]),
@@ -59,6 +61,10 @@ const FIELDS: &[(&[&str], &str)] = &[
     (&["connect_timeout", "misc_timeout"], "write timeout, in [service.health]"),
     (&["connect_port", "check_port", "checkport"], "write port, in [service.health]"),
     (&["retry", "retries", "nb_get_retry"], "write fall, in [service.health]"),
+    (
+        &["redispatch"],
+        "remove it: with method = \"snat\", each of a service's retries goes to another backend",
+    ),
     (&["on_marked_down"], "write on_failure = \"reset\", in [service.health]"),
     (&["status_code"], "write expect_status, in [service.health]"),
     (&["virtualhost"], "write host, in [service.health]"),
@@ -136,6 +142,12 @@ pub(crate) fn field(section: &str, name: &str) -> Option<String> {
     }
     if section.ends_with(".health") && name == "service" {
         return Some("write grpc_service".to_owned());
+    }
+    if section.ends_with(".health") && name == "password" {
+        return Some("remove it: no check logs in with a password".to_owned());
+    }
+    if section == "service" && name == "retry" {
+        return Some("write retries".to_owned());
     }
     if section == "service.backend" && name == "backup" {
         return Some("write spare = true".to_owned());

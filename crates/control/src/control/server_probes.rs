@@ -2,13 +2,14 @@
 //! (docs/contributing/design/source-nat.md).
 //!
 //! Anyone can forge a server's RST, so it only causes a probe. The probe's acknowledgment number is a keyed hash of the
-//! record, and a server without the socket returns it in a RST. Only that ends the record.
+//! record, and a server without the socket returns it in a RST. Only that, or a RST of the client, ends the record.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::entry::TIMESTAMP_MS_BITS;
 use phalanx_flow::{FlowEvent, FlowKey, FlowState, Method, Record};
+use phalanx_forwarder::rewrite::reset_probe;
 use phalanx_replication::RateLimit;
 
 use super::Control;
@@ -39,23 +40,32 @@ pub struct ServerProbeCounters {
 /// The flows whose servers are being asked.
 #[derive(Debug, Default)]
 pub(super) struct ServerProbes {
-    /// By the time of the next probe: the flow and its creation time, with the pauses before the probes after that.
-    queue: BTreeMap<(Instant, FlowKey, u64), &'static [Duration]>,
+    /// By the time of the next probe: the flow and its creation time.
+    queue: BTreeMap<(Instant, FlowKey, u64), Cause>,
     /// The flows in `queue`.
     waiting: HashSet<(FlowKey, u64)>,
     limit: RateLimit<PER_SECOND>,
     pub(super) counters: ServerProbeCounters,
 }
 
+/// Why a flow is probed.
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    /// It is dormant or closing, and gets one probe.
+    Silence,
+    /// Its server seems to have sent a RST. These are the pauses before the probes after the next one.
+    Reset(&'static [Duration]),
+}
+
 impl ServerProbes {
     /// Probes a flow once.
     pub(super) fn ask_once(&mut self, at: Instant, record: &Record) {
-        self.add(at, record, &[]);
+        self.add(at, record, Cause::Silence);
     }
 
-    fn add(&mut self, at: Instant, record: &Record, pauses: &'static [Duration]) {
+    fn add(&mut self, at: Instant, record: &Record, cause: Cause) {
         if self.waiting.len() < MAX_WAITING && self.waiting.insert((record.key, record.created_at)) {
-            self.queue.insert((at, record.key, record.created_at), pauses);
+            self.queue.insert((at, record.key, record.created_at), cause);
         }
     }
 
@@ -71,7 +81,7 @@ impl Control {
         if event.sequence != self.probe_number(record) {
             let age_ms = self.forwarder.timestamp().saturating_sub(record.created_at) >> TIMESTAMP_MS_BITS;
             let first = now + MIN_AGE.saturating_sub(Duration::from_millis(age_ms));
-            self.server_probes.add(first, record, PAUSES);
+            self.server_probes.add(first, record, Cause::Reset(PAUSES));
         } else if let Some(current) = self.open_record(&record.key, record.created_at) {
             self.server_probes.counters.ended += 1;
             self.end_flow(now, &current);
@@ -95,14 +105,20 @@ impl Control {
             if !probes.is_due(now) || !probes.limit.admit(now) {
                 return;
             }
-            let Some(((_, key, created_at), pauses)) = probes.queue.pop_first() else { return };
+            let Some(((_, key, created_at), cause)) = probes.queue.pop_first() else { return };
             probes.waiting.remove(&(key, created_at));
             let Some(record) = self.open_record(&key, created_at) else { continue };
             if self.forwarder.probe_server(&record, self.probe_number(&record)).is_ok() {
                 self.server_probes.counters.sent += 1;
             }
-            if let Some((pause, later)) = pauses.split_first() {
-                self.server_probes.add(now + *pause, &record, later);
+            match cause {
+                Cause::Silence => {}
+                Cause::Reset([pause, later @ ..]) => {
+                    self.server_probes.add(now + *pause, &record, Cause::Reset(later))
+                }
+                // The server's firewall may drop all probes. If its RST was real, the client has no socket either, and
+                // answers with a RST.
+                Cause::Reset([]) => _ = self.forwarder.send_to_client(&reset_probe(&key)),
             }
         }
     }

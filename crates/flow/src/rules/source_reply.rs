@@ -105,6 +105,12 @@ const fn is_refusal(entry: &FlowEntry, packet: &Packet) -> bool {
         && packet.tcp_acknowledgment == entry.sequence().wrapping_add(1)
 }
 
+/// Whether [`gather_reply`] has found that this member's unanswered SYN has met a socket.
+#[inline(always)]
+const fn meets_socket(decision: &Decision) -> bool {
+    matches!(decision.action, Action::Insert) && decision.entry.has_syn_sequence()
+}
+
 /// Completes the decision on a reply. Takes the arguments that [`gather_reply`] was called with.
 #[inline(always)]
 pub fn resolve_reply<T: SourceTables>(
@@ -116,6 +122,13 @@ pub fn resolve_reply<T: SourceTables>(
 ) {
     context.step = Step::None;
     context.route = Resolution::new(context, packet, arrival, tables).facts.route();
+    // If the socket is that of this very SYN, other members have completed the handshake. This one then abstains, so that
+    // no member resets the server or repeats the SYN.
+    if meets_socket(decision)
+        && packet.tcp_acknowledgment.wrapping_sub(decision.entry.sequence()) <= MAX_EARLY_DATA
+    {
+        context.route.has_authority = false;
+    }
     // The barriers let the verifier merge the paths through each step.
     Resolution::new(black_box(&*context), packet, arrival, tables).observe_reply(decision);
     if black_box(&*decision).verdict != Verdict::Withhold {
@@ -132,12 +145,7 @@ impl<T: SourceTables> Resolution<'_, T> {
             return;
         }
         if !newest.is_some() {
-            // `gather_reply` has marked the source as occupied. If the other holder has completed the handshake alone,
-            // the occupant is this very connection.
-            if matches!(decision.action, Action::Insert)
-                && decision.entry.has_syn_sequence()
-                && env.packet.tcp_acknowledgment.wrapping_sub(decision.entry.sequence()) > MAX_EARLY_DATA
-            {
+            if meets_socket(decision) && self.route.has_authority {
                 decision.event = Some(FlowEventKind::Occupied);
             }
             return;
@@ -194,6 +202,9 @@ impl<T: SourceTables> Resolution<'_, T> {
         }
         let to = if is_last { fallback } else { self.route.next.to };
         if !to.is_some() || env.is_local(to) || env.arrival.hops > super::MAX_HAND_OFFS {
+            if !self.route.has_authority {
+                return decision.refuse(DropReason::NoService);
+            }
             return self.end_unknown(decision, DropReason::NoService);
         }
         let outcome =

@@ -60,6 +60,10 @@ impl Cluster {
                     Left { to_server: packet, to_client: None }
                 }
             }
+            [first, second] => {
+                let to_client = self.follow(std::slice::from_ref(second)).to_client;
+                Left { to_client, ..self.follow(std::slice::from_ref(first)) }
+            }
             _ => panic!("{outputs:?}"),
         }
     }
@@ -146,6 +150,11 @@ fn occupied_source_is_replaced_a_bounded_number_of_times() {
     let syn = cluster.segment(1, key(1), SYN, CLIENT, 0).to_server.expect("a SYN");
     cluster.segment(2, syn.key.reversed(), ACK, 77, CLIENT + 500);
     assert!(cluster.sent_after(POLL, 1).to_server.is_none(), "the socket is that of this SYN");
+    assert!(cluster.segment(2, syn.key.reversed(), ACK, 77, CLIENT + 500).to_client.is_none(), "no RST");
+    assert!(
+        cluster.segment(2, syn.key.reversed(), ACK, 77, 99).to_client.is_some(),
+        "a RST, by the host's routes"
+    );
 }
 
 #[test]
@@ -194,8 +203,10 @@ fn only_the_answer_to_a_probe_ends_a_record() {
         assert_eq!((probe.key, probe.tcp_flags()), (reply.reversed(), ACK));
 
         cluster.segment(member, reply, RST, probe.tcp_acknowledgment + 1, 0);
-        let further = (0..60).filter(|_| cluster.sent_after(TICK, n).to_server.is_some()).count();
-        assert_eq!((further, cluster.states(n)), (3, [Some(FlowState::Established); 2]));
+        let further = (0..60).map(|_| cluster.sent_after(TICK, n)).filter(|left| left.to_server.is_some());
+        let to_client: Vec<_> = further.map(|left| left.to_client.map(|probe| probe.tcp_flags())).collect();
+        assert_eq!(to_client, [None, None, Some(SYN | ACK)]);
+        assert_eq!(cluster.states(n), [Some(FlowState::Established); 2]);
 
         cluster.segment(member, key(n), ACK, CLIENT + 1, SERVER + 1);
         cluster.segment(member, reply, RST, probe.tcp_acknowledgment, 0);

@@ -27,6 +27,9 @@ type ByService = BTreeMap<ServiceKey, Vec<(BackendKey, Evidence)>>;
 pub(in crate::daemon) struct Reports {
     pub(in crate::daemon) local: MemberId,
     pub(in crate::daemon) own: Vec<(ServiceBackend, Evidence)>,
+    /// The services whose evidence in `own` includes refusals. Those have come back from the backend, and a member that
+    /// gets no packets from the router counts them without any completion. They show no fault of its path.
+    pub(in crate::daemon) refused: BTreeSet<ServiceKey>,
     pub(in crate::daemon) peers: Vec<Vec<(ServiceBackend, Evidence)>>,
     /// Every member has replied.
     pub(in crate::daemon) is_complete: bool,
@@ -62,8 +65,8 @@ pub(in crate::daemon) fn judge_services(
                 {
                     findings.ejections.push((service.key(), backends));
                 }
-            } else if let Some(verdict) =
-                judge(own, has_affinity).filter(|_| is_significant(own, all, members))
+            } else if let Some(verdict) = judge(own, has_affinity)
+                .filter(|_| !reports.refused.contains(&service.key()) && is_significant(own, all, members))
             {
                 findings.add(service, &verdict, Extent::Through(reports.local));
             } else if let Some(verdict) = judge_share(all, has_affinity) {

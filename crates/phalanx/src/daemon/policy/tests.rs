@@ -276,9 +276,18 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
     ] {
         let cluster = Cluster::new(backends, "..");
         let [own, peer] = [own, peer].map(|counts| evidence(cluster.service(), counts));
-        let reports = Reports { local: LOCAL, own, peers: vec![peer], is_complete };
-        let found =
-            judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
+        let judge = |refused| {
+            let reports =
+                Reports { local: LOCAL, own: own.clone(), refused, peers: vec![peer.clone()], is_complete };
+            judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports)
+        };
+        let with_refusals = judge([cluster.service().key()].into());
+        assert!(
+            with_refusals.failures.values().all(|found| !found.contains("through member")),
+            "{with_refusals:?}"
+        );
+        assert_eq!(with_refusals.ejections.len(), usize::from(ejects), "{detail}");
+        let found = judge([].into());
         assert_eq!(found.failures.len(), usize::from(!detail.is_empty()), "{detail}: {found:?}");
         assert!(found.failures.values().all(|found| found.starts_with(detail)), "{detail}: {found:?}");
         assert_eq!(found.ejections.len(), usize::from(ejects), "{detail}");

@@ -55,7 +55,8 @@ async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> Reports {
             .await
     };
     let peers = replies.into_iter().map(|(_, evidence)| evidence).collect();
-    Reports { local: counter.local, own, peers, is_complete: missing.is_empty() }
+    let refused = lock(&counter.refusals).keys().copied().collect();
+    Reports { local: counter.local, own, refused, peers, is_complete: missing.is_empty() }
 }
 
 fn failure(((service, backend), detail): ((String, Option<BackendKey>), String)) -> Condition {

@@ -18,6 +18,9 @@ use crate::daemon::peer_rpc::Responder;
 /// second, some retried handshakes look abandoned.
 const SCAN_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration::from_secs(5));
 
+/// No handshake counts as evidence for longer.
+const EVIDENCE_LASTS: Duration = Duration::from_secs(50);
+
 /// How long failures are ignored after the forwarder has missed a record or an event. It exceeds the time for which a
 /// handshake may stay open.
 const BLIND_FOR: Duration = Duration::from_secs(6);
@@ -29,6 +32,8 @@ pub(in crate::daemon) struct HandshakeCounter {
     forwarder: Arc<dyn Forwarder>,
     started: Instant,
     pub(super) ledger: Mutex<Ledger>,
+    /// When a backend of each service last refused a SYN, within the evidence's longest span.
+    pub(super) refusals: Mutex<HashMap<ServiceKey, Instant>>,
     scans: Mutex<Scans>,
 }
 
@@ -52,6 +57,7 @@ impl HandshakeCounter {
             forwarder,
             started: Instant::now(),
             ledger: Mutex::default(),
+            refusals: Mutex::default(),
             scans: Mutex::default(),
         });
         tokio::spawn(Arc::clone(&counter).run());
@@ -98,7 +104,12 @@ impl HandshakeCounter {
         let completed = self.shared.completed_handshakes.take().into_iter();
         let completed =
             completed.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::completed(count)));
-        let refused = self.shared.completed_handshakes.take_refused().into_iter();
+        let refused = self.shared.completed_handshakes.take_refused();
+        let mut refusals = lock(&self.refusals);
+        refusals.retain(|_, at| now < *at + EVIDENCE_LASTS);
+        refusals.extend(refused.keys().map(|(service, _)| (*service, now)));
+        drop(refusals);
+        let refused = refused.into_iter();
         let refused =
             refused.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::refused(count)));
         let failed = failed.chain(refused);

@@ -143,6 +143,14 @@ impl Incidents {
         let shares: Vec<FailoverShare> =
             replies.into_iter().filter_map(|(_, share)| share).chain(own).collect();
         let is_back = status.view.get(member).is_some_and(is_alive);
+        // The silence was this member's own.
+        let resumed_at = self.member.shared.problems.resumed_at();
+        if is_back
+            && resumed_at
+                .is_some_and(|at| at + SCAN_TIME >= began.into_std() && at <= began.into_std() + SCAN_TIME)
+        {
+            return;
+        }
         self.report(departure.summary(&shares, missing, is_back));
     }
 

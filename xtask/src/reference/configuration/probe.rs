@@ -84,6 +84,21 @@ port = 5432
 method = "l2"
 health = { kind = "postgres" }
 
+[[service]]
+name = "snat"
+address = "192.0.2.8"
+port = 80
+method = "snat"
+source = "10.0.3.16/29"
+
+[[service]]
+name = "sticky-snat"
+address = "192.0.2.8"
+port = 81
+method = "snat"
+source = "10.0.3.16/29"
+affinity = "client"
+
 [[hook]]
 on_take = ["/bin/true"]
 on_release = ["/bin/true"]

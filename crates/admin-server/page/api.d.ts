@@ -434,7 +434,7 @@ export interface Usage {
 export interface Handshakes {
   /** The client has acknowledged the backend's reply. */
   completed: number;
-  /** The client has retransmitted its SYN, and the handshake did not complete within 4 s. These are real clients that get no reply. */
+  /** The client has retransmitted its SYN, and the handshake did not complete within 4 s. These are real clients that get no reply. With source NAT, it also counts each SYN that the backend has refused. */
   retried: number;
   /** Nothing followed the SYN for 4 s: the backend refused it, the client gave up early, or the SYN was forged. */
   abandoned: number;
@@ -918,7 +918,7 @@ export interface EventSummary {
   continued?: number;
   /** Counted: the member's connections that had no record, and went to their hashed backend. Only those that sent a packet within 5 s are included. */
   hashed?: number;
-  /** Inferred: those of the hashed connections whose client then fell silent, as it does after a backend's RST. */
+  /** Inferred: those of the hashed connections whose client then fell silent, as it does after a backend's RST. It also counts the connections with source NAT that were reset for lack of a record, and those of the member's own server. */
   may_have_broken?: number;
   /** Counted: the connections that a backend had when it was found unhealthy. */
   connections?: number;

@@ -86,6 +86,7 @@ address = "192.0.2.4"
 port = 80
 method = "snat"
 source = "10.0.2.224/28"
+retries = 7
 [[service]]
 name = "members"
 address = "192.0.2.2"

@@ -128,7 +128,7 @@ impl Control {
         self.end_flow(now, &event.record);
     }
 
-    /// Makes this version of a record reset, on all its holders.
+    /// Resets this version of a record, as a RST of its client would.
     pub(super) fn end_flow(&mut self, now: Instant, current: &Record) {
         let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
         let update = current.update.wrapping_add(1);

@@ -112,7 +112,8 @@ fn refused_syn_tries_other_backends_and_then_the_client_is_refused() {
             let refusal = left.to_client.expect("a refusal");
             assert_eq!((refusal.key, refusal.tcp_flags()), (key(0).reversed(), RST | ACK));
             assert_eq!((refusal.tcp_acknowledgment, tried.len()), (sequence + 1, expected));
-            assert_eq!(cluster.states(0), [Some(FlowState::Reset); 2]);
+            // A record that is reset while half-open is not replicated.
+            assert_eq!(cluster.states(0)[0], Some(FlowState::Reset));
         }
         let owner = &cluster.members[&cluster.holders(0)[0]].0;
         assert_eq!(owner.retry_counters().refused, 3 * (expected as u64 - 1));

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{BackendId, FlowKey, FlowState, Record};
+use phalanx_flow::{BackendId, FlowKey, FlowState, Method, Record};
 use phalanx_forwarder::engine::entry::with_report_delay;
 
 use super::Control;
@@ -58,10 +58,13 @@ struct Ended {
 }
 
 impl Ended {
-    /// Whether the connection may be only half closed, and would reach another backend without its record.
+    /// Whether the connection may be only half closed, and would break without its record.
     fn depends_on_record(&self, planner: &Planner) -> bool {
-        self.state == FlowState::Closing
-            && planner.hashed_backend(&self.key).is_some_and(|(_, hashed)| hashed != Some(self.backend))
+        // Beside an older member, closed connections with source NAT are closing too, and would fill the table.
+        let has_source = self.backend.uses(Method::Snat) && planner.follows_servers;
+        let is_off_hash =
+            || planner.hashed_backend(&self.key).is_some_and(|(_, hashed)| hashed != Some(self.backend));
+        self.state == FlowState::Closing && (has_source || is_off_hash())
     }
 }
 

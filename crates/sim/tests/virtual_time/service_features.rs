@@ -31,6 +31,8 @@ fn source_nat_passes_all_checkers() {
     assert_no_violations(20..30, Options { affinity: true, mixed: true, ..plain });
     // A SYN-ACK enters at a member that has kept the half-open record from before a partition healed.
     assert_no_violations(638..639, plain);
+    // A nearly full table must keep the record of a half-closed download, although it is on its hashed backend.
+    assert_no_violations(1991..1992, plain);
 }
 
 #[test]

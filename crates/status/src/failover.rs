@@ -224,7 +224,7 @@ pub fn partition_summary(member: MemberId, duration: Duration) -> Event {
     let duration_ms = duration.as_millis() as u64;
     let text = format!(
         "member {member} is reachable again; counted: it was unreachable for {}; inferred: it has kept its flow table, so \
-         it was partitioned, paused, or restarted with pinned XDP tables",
+         it was partitioned, paused, or restarted with pinned BPF tables",
         rough_duration(duration_ms),
         member = named(member)
     );

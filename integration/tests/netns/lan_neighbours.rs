@@ -165,17 +165,39 @@ fn apply_and_failover_stay_within_the_arp_limit() {
 
 #[test]
 fn one_member_holds_all_addresses_while_a_firewall_splits_the_pair() {
+    let rules =
+        "table inet split { chain input { type filter hook input priority 0; meta l4proto udp drop; }; }";
+    assert_one_member_holds_all_addresses(&[2], rules);
+}
+
+/// Gossip still passes, so the members suspect each other, and never confirm it. The forwarder answers hand-off echoes
+/// before the hook `input`.
+#[test]
+fn one_member_holds_all_addresses_while_a_firewall_drops_hand_offs() {
+    let chain = format!("type filter hook egress device {INTERFACE} priority 0; udp dport 6081 drop;");
+    assert_one_member_holds_all_addresses(
+        &[1, 2],
+        &format!("table netdev split {{ chain out {{ {chain} }}; }}"),
+    );
+}
+
+/// Loads `rules` into nftables on the members `ids`, and later removes them.
+fn assert_one_member_holds_all_addresses(ids: &[u32], rules: &str) {
     let site = start(false);
     assert_outcome(&apply(&site, &service(&site, VIP, SOURCE_NAT), &[]), 0, &[]);
     let is_shared = || [1, 2].map(Some).iter().all(|id| source_holders(&site, 2).contains(id));
     until("the members share the addresses", is_shared);
-    let nft = |rules: &str| stdout_of(&site.host(2).netns, Command::new("nft").arg(rules));
-    nft("table inet split { chain input { type filter hook input priority 0; meta l4proto udp drop; }; }");
+    let nft = |rules: &str| {
+        for id in ids {
+            stdout_of(&site.host(*id).netns, Command::new("nft").arg(rules));
+        }
+    };
+    nft(rules);
     until("member 1 holds them all", || site.ids().all(|id| source_holders(&site, id) == [Some(1); 8]));
     until("both members report the partition", || {
         site.ids().all(|id| site.ask(id, "/v1/problems").to_string().contains("split_brain"))
     });
-    nft("delete table inet split");
+    nft("flush ruleset");
     site.until_settled();
     until("the members share the addresses again", is_shared);
 }

@@ -4,7 +4,7 @@
 //!             a lost peer announces it, and that peer's side ranks first
 //!   Held ──────────────────────────────────────────────────────────────────► Ceded
 //!        ◄──────────────────────────────────────────────────────────────────
-//!             its probes go unanswered, or the peer is in the view again
+//!             its probes go unanswered, or the peer is alive again
 //! ```
 //! With source NAT, requests and replies must enter at the same side. A side's rank is the lowest ID among its members
 //! that hold an address, because that is all that the other side can observe.
@@ -35,7 +35,7 @@ const PROBER_EXPIRY: Duration = Duration::from_secs(2);
 /// The state machine in the module's diagram, for all addresses.
 #[derive(Debug, Default)]
 pub(super) struct Split {
-    /// The peers that have been in the view, and those of them that no longer are.
+    /// The peers that have been alive in the view, and those of them that no longer are.
     met: BTreeSet<MemberId>,
     lost: BTreeSet<MemberId>,
     /// The rank of this side. It is `None` while none of its members holds an address.
@@ -89,7 +89,7 @@ impl Split {
         self.needs_decision
     }
 
-    /// Takes the members that are in the view, and returns true if that loses a peer. A member of another cluster is never
+    /// Takes the members that are alive, and returns true if that loses a peer. A member of another cluster is never
     /// lost, even if the cluster has the same name.
     pub(super) fn set_members(&mut self, present: &BTreeSet<MemberId>) -> bool {
         self.met.extend(present);

@@ -317,7 +317,8 @@ impl Worker {
         let peers = view.members.iter().filter(|member| member.id != self.local);
         let peers = peers.filter(|member| hello_frame::is_sent_by(&member.metadata.version));
         self.speaker.set_peers(now, peers.map(|member| member.id).collect());
-        let present = view.members.iter().filter(|member| member.liveness != Liveness::Down);
+        // The election passes over a suspected peer, and one whose hand-offs are blocked stays suspected.
+        let present = view.members.iter().filter(|member| member.liveness == Liveness::Alive);
         self.speaker.set_members(now, &present.map(|member| member.id).collect());
         self.speaker.set_starting(view.get(self.local).is_none_or(|own| own.state == MemberState::Joining));
         self.warnings.handle_view(&view);

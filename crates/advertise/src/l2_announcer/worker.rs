@@ -317,7 +317,7 @@ impl Worker {
         let peers = view.members.iter().filter(|member| member.id != self.local);
         let peers = peers.filter(|member| hello_frame::is_sent_by(&member.metadata.version));
         self.speaker.set_peers(now, peers.map(|member| member.id).collect());
-        // The election passes over a suspected peer, and one whose hand-offs are blocked stays suspected.
+        // A suspected peer counts as lost, as in the election. A peer whose hand-offs are blocked is never confirmed down.
         let present = view.members.iter().filter(|member| member.liveness == Liveness::Alive);
         self.speaker.set_members(now, &present.map(|member| member.id).collect());
         self.speaker.set_starting(view.get(self.local).is_none_or(|own| own.state == MemberState::Joining));

@@ -674,6 +674,15 @@ impl Control {
         self.scans.probes.set_backends(self.planner.reset_backends());
     }
 
+    /// Notes the services in which a backend's health is in doubt. Other members may have decided already, and would then
+    /// hash a connection to another backend. These services therefore replicate at the SYN for [`REMAPPED`] from `now`.
+    pub fn note_health_in_doubt(&mut self, now: Instant, services: impl IntoIterator<Item = ServiceKey>) {
+        if services.into_iter().filter(|service| self.planner.remap_all(service, now)).count() > 0 {
+            self.expedite(now);
+            self.install();
+        }
+    }
+
     /// Sets which services refuse new flows for lack of a backend, in configuration order. The others drop such flows.
     pub fn set_refusing(&mut self, refusing: impl IntoIterator<Item = bool>) {
         let changes = refusing

@@ -255,6 +255,13 @@ impl Planner {
         }
     }
 
+    /// Has all hash slots of a service count as remapped for [`REMAPPED`] from `now`. Returns whether the forwarding plan
+    /// changed.
+    pub(crate) fn remap_all(&mut self, service: &ServiceKey, now: Instant) -> bool {
+        let index = self.services.positions.get(service).copied();
+        index.and_then(|index| self.services.get_mut(index)).is_some_and(|plan| plan.remap_all(now))
+    }
+
     /// Sets a service's failed backends, at the forwarder's `timestamp`. Returns whether the forwarding plan changed.
     pub fn set_failed(&mut self, service: usize, failed: &FailedBackends, now: Instant) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };

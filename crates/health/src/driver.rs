@@ -150,6 +150,14 @@ impl HealthDriver {
         self.tracked.get(&(service, backend)).map(|tracked| lock(&tracked.status).clone())
     }
 
+    /// Returns the service of each backend whose latest check here contradicts its health, or whose checks have not decided.
+    pub fn services_in_doubt(&self) -> impl Iterator<Item = ServiceKey> {
+        self.ordered.iter().filter_map(|status| {
+            let status = lock(status);
+            status.tracker.is_in_doubt().then_some(status.service)
+        })
+    }
+
     /// Checks a backend ahead of its schedule, at most once in each interval.
     pub fn check_now(&self, service: ServiceKey, backend: BackendId) {
         if let Some(running) =

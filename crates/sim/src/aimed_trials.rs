@@ -12,8 +12,8 @@ use phalanx_forwarder::engine::TableLimits;
 use rand::RngExt as _;
 
 use crate::schedule::Change::{
-    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, Crash, CrashDaemon, Flood,
-    ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, StraySyns, Unplug,
+    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, Burst, ChecksFail, Crash,
+    CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, StraySyns, Unplug,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -56,7 +56,7 @@ const FLOOD: Duration = Duration::from_secs(10);
 const SPRAYING: &str = "spraying";
 
 /// All trials.
-pub const TRIALS: [Trial; 15] = [
+pub const TRIALS: [Trial; 16] = [
     Trial { name: SPRAYING, changes: |_| vec![] },
     Trial { name: "rehash", changes: |_| vec![(0, Rehash)] },
     Trial { name: "rehash,stray-syns", changes: |_| vec![(0, Rehash), (100, StraySyns)] },
@@ -69,6 +69,15 @@ pub const TRIALS: [Trial; 15] = [
     Trial {
         name: "backend-fails+crash",
         changes: |draw| vec![(0, BackendFail(1)), (draw.soon, Crash(draw.first))],
+    },
+    Trial {
+        name: "checks-fail+crash",
+        // The members decide between 1.6 and 3 s, one after the other. The burst ends 5 ms before the crash, because even
+        // an urgent record takes 2 ms to leave.
+        changes: |draw| {
+            let crash = 2_000 + draw.soon / 2;
+            vec![(0, ChecksFail(1)), (crash - 55, Burst(200)), (crash, Crash(draw.first))]
+        },
     },
     Trial { name: "crash", changes: |draw| vec![(0, Crash(draw.first))] },
     Trial { name: "drain,crash", changes: |draw| vec![(0, DRAIN), (6_000, Crash(draw.first))] },

@@ -118,6 +118,8 @@ pub enum Fault {
     PinsIgnored,
     /// Members guess by their current slot table, and not by a lost member's. Only the aimed trials notice.
     EarlierSlotsIgnored,
+    /// Members replicate as usual while a backend's health is in doubt. Only the aimed trials notice.
+    FailedCheckIgnored,
     /// Members ignore the overrides that their peers send.
     OverridesIgnored,
     /// Members call every backend unhealthy that a peer asks about.
@@ -244,6 +246,7 @@ impl Fault {
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
             Self::EarlierSlotsIgnored => "earlier-slots-ignored",
+            Self::FailedCheckIgnored => "failed-check-ignored",
             Self::OverridesIgnored => "overrides-ignored",
             Self::FailureIgnored => "failure-ignored",
             Self::DormantDropped => "dormant-dropped",
@@ -266,6 +269,7 @@ impl Fault {
                 Self::AffinityIgnored,
                 Self::PinsIgnored,
                 Self::EarlierSlotsIgnored,
+                Self::FailedCheckIgnored,
                 Self::ResetBelieved,
                 Self::FinNotCompared,
                 Self::SynCopyLost,

@@ -55,6 +55,8 @@ pub enum Change {
     BackendDrain(usize),
     /// A backend dies, and health checks detect that.
     BackendFail(usize),
+    /// A backend fails its health checks, but keeps serving its connections.
+    ChecksFail(usize),
     /// A failed or drained backend returns to service.
     BackendBack(usize),
     /// The router changes its ECMP hash.
@@ -114,6 +116,7 @@ impl Change {
             Self::BackendAdd(_) => "backend added",
             Self::BackendDrain(_) => "backend drained",
             Self::BackendFail(_) => "backend failed",
+            Self::ChecksFail(_) => "checks failed",
             Self::BackendBack(_) => "backend back",
             Self::Rehash => "router rehash",
             Self::Burst(_) | Self::Arrivals(..) => "burst",
@@ -159,6 +162,7 @@ impl fmt::Display for Change {
             Self::BackendAdd(backend) => write!(f, "b{backend} is added"),
             Self::BackendDrain(backend) => write!(f, "b{backend} drains"),
             Self::BackendFail(backend) => write!(f, "b{backend} fails"),
+            Self::ChecksFail(backend) => write!(f, "b{backend} fails its checks"),
             Self::BackendBack(backend) => write!(f, "b{backend} recovers"),
             Self::Rehash => write!(f, "the router rehashes all flows"),
             Self::Burst(flows) => write!(f, "{flows} connections are opened"),

@@ -102,7 +102,7 @@ pub(super) fn split(
     }
     let condition = |(member, vip, effect): (MemberId, IpAddr, String)| {
         let detail = format!(
-            "member {} is on the LAN although it is taken for dead, so the members are partitioned (split brain), and \
+            "member {} is on the LAN although this member has lost contact with it, so the members are partitioned (split brain), and \
              {effect}; check that gossip and hand-offs pass between them in both directions, and that they have the same \
              cluster key",
             named(member)

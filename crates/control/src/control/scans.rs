@@ -13,7 +13,7 @@
 use std::ops::{Deref, DerefMut};
 use std::time::Instant;
 
-use phalanx_flow::{Record, Upserted};
+use phalanx_flow::{FlowFlags, FlowState, Record, Upserted};
 use phalanx_forwarder::{Forwarder, ScanCursor};
 use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Replicator, TransferPlan};
@@ -206,6 +206,13 @@ impl Control {
                 self.replay(now, record);
             }
         }
+    }
+
+    /// Resets this version of a record, as a RST of its client would.
+    pub(super) fn end_flow(&mut self, now: Instant, current: &Record) {
+        let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
+        let update = current.update.wrapping_add(1);
+        self.update_records(now, vec![Record { state: FlowState::Reset, update, flags, ..*current }]);
     }
 
     fn carry_out(&mut self, now: Instant, action: Action) {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::source_nat::{MAX_POOL_SIZE, next_without_source};
-use phalanx_flow::{BackendId, FlowEvent, FlowFlags, FlowKey, FlowState, RankedBackend, Record};
+use phalanx_flow::{BackendId, FlowEvent, FlowFlags, FlowKey, RankedBackend, Record};
 use phalanx_replication::Flows as _;
 
 use super::interval_timer::Interval;
@@ -126,13 +126,6 @@ impl Control {
         // If this fails, the client retransmits its SYN.
         let _ = self.forwarder.send_to_client(&refusal);
         self.end_flow(now, &event.record);
-    }
-
-    /// Resets this version of a record, as a RST of its client would.
-    pub(super) fn end_flow(&mut self, now: Instant, current: &Record) {
-        let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
-        let update = current.update.wrapping_add(1);
-        self.update_records(now, vec![Record { state: FlowState::Reset, update, flags, ..*current }]);
     }
 
     /// Whether the flow table still has this version. A retransmitted SYN or the backend's answer may have replaced it.

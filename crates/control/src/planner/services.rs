@@ -90,7 +90,7 @@ struct Frozen {
     until: Instant,
 }
 
-/// The hash slots whose backend changed recently.
+/// The hash slots whose backend changed recently, or may have changed on another member.
 #[derive(Clone)]
 struct Remapped {
     between: VecDeque<Arc<Slots>>,
@@ -213,6 +213,24 @@ impl ServicePlan {
         }
         if self.previous_slots.len() > MAX_PREVIOUS_SLOTS {
             self.previous_slots.pop_front();
+        }
+    }
+
+    /// Has every hash slot count as remapped for [`REMAPPED`] from `now`. Returns whether the forwarding plan changed.
+    pub(super) fn remap_all(&mut self, now: Instant) -> bool {
+        let until = now + REMAPPED;
+        match &mut self.remapped {
+            _ if self.slots.is_empty() => false,
+            Some(remapped) if remapped.between.iter().any(|slots| slots.is_empty()) => {
+                remapped.until = until;
+                false
+            }
+            remapped => {
+                let between = VecDeque::from([no_slots(), Arc::clone(&self.slots)]);
+                let set = Arc::new(SlotSet::differing(between.iter().cloned()));
+                *remapped = Some(Remapped { between, set, until });
+                true
+            }
         }
     }
 

@@ -424,6 +424,27 @@ fn draft_changes_nothing_and_its_tables_are_reused() {
 }
 
 #[test]
+fn all_slots_stay_remapped_until_a_while_after_the_last_doubt() {
+    let (mut planner, now, two) = (of_three(), start(), service(&[1, 2]));
+    let are_all_remapped = |planner: &Planner| {
+        planner.plan().services[0].remapped.as_ref().is_some_and(|set| set.uniform() == Some(true))
+    };
+    planner.set_services(std::slice::from_ref(&two));
+    planner.set_usable(0, &ranked(&two), now);
+    planner.expire(now + REMAPPED);
+    assert!(!are_all_remapped(&planner));
+
+    assert!(planner.remap_all(&two.key(), now + REMAPPED));
+    assert!(!planner.remap_all(&two.key(), now + 2 * REMAPPED), "only the time changes");
+    assert!(!planner.expire(now + 2 * REMAPPED));
+    // The checks decide.
+    planner.set_usable(0, &ranked(&service(&[1])), now + 2 * REMAPPED);
+    assert!(are_all_remapped(&planner));
+    assert!(planner.expire(now + 3 * REMAPPED));
+    assert!(planner.plan().services[0].remapped.is_none());
+}
+
+#[test]
 fn only_changed_slots_are_remapped_and_only_for_a_while() {
     let mut planner = of_three();
     let now = start();

@@ -4,6 +4,7 @@ use phalanx_config::{BackendSpec, Config, OnFailure};
 use phalanx_testkit::config::{checked, small};
 
 use super::*;
+use crate::check_failure::CheckFailure;
 use crate::network::source;
 
 const IN_USE: Health = Health::Unknown { in_use: true };
@@ -79,6 +80,21 @@ async fn health_and_counters_follow_the_service_identity() {
     // Negative control: the same name on another port is another service.
     config.services[0] = config.services[0].clone().with_port(config.services[0].port + 1);
     assert_eq!((reload(&mut driver, &config), driver.statuses()[0].good), (vec![NEW], 0));
+}
+
+#[tokio::test]
+async fn service_is_in_doubt_until_its_checks_have_decided() {
+    let (mut driver, config) = (start(), checked());
+    reload(&mut driver, &config);
+    let in_doubt = |driver: &HealthDriver| driver.services_in_doubt().eq([config.services[0].key()]);
+    assert!(in_doubt(&driver), "before the first result");
+    let failed = Err(CheckFailure::Timeout(Duration::from_secs(1)));
+    for (result, expected) in
+        [(&Ok(()), false), (&failed, true), (&failed, false), (&Ok(()), true), (&Ok(()), false)]
+    {
+        lock(&driver.ordered[0]).record(result, None, Instant::now(), Thresholds { rise: 2, fall: 2 });
+        assert_eq!(in_doubt(&driver), expected, "{result:?}");
+    }
 }
 
 #[tokio::test]

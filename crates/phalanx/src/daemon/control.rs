@@ -296,6 +296,7 @@ impl ControlDriver {
         }
         self.backends.handle_timeout(now);
         self.core.set_failing(self.backends.failing(&self.state.effective().services));
+        self.core.note_health_in_doubt(now, self.backends.services_in_doubt());
         self.query_peers(now);
         self.update_reachability(now);
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);

@@ -7,6 +7,7 @@ use rand::RngExt as _;
 
 use super::World;
 use super::event::Event;
+use crate::faults::Fault;
 use crate::schedule::Change;
 use crate::settings::{Balancer, stream};
 
@@ -123,6 +124,12 @@ impl World {
                 self.backends[backend].usable = false;
                 self.spread_health(backend, false);
             }
+            Change::ChecksFail(backend) => {
+                self.backends[backend].usable = false;
+                for node in 0..self.nodes.len() {
+                    self.push_in(self.health_lag(node), Event::FailedCheck { node, backend });
+                }
+            }
             Change::BackendFail(backend) => {
                 self.backends[backend].alive = false;
                 self.backends[backend].connections.clear();
@@ -179,12 +186,29 @@ impl World {
         }
     }
 
-    fn spread_health(&mut self, backend: usize, usable: bool) {
+    /// Simultaneous changes reach a member together.
+    fn health_lag(&self, node: usize) -> Duration {
         let [least, most] = HEALTH_LAG;
+        stream(self.settings.seed ^ self.now.as_secs(), 16 + node as u64).random_range(least..=most)
+    }
+
+    /// The member's next check fails too, and makes the backend unhealthy.
+    pub(super) fn failed_check(&mut self, node: usize, backend: usize) {
+        self.push_in(HEALTH_LAG[1], Event::Health { node, backend, usable: false });
+        let clock = self.nodes[node].clock(self.epoch, self.now);
+        if self.settings.fault != Some(Fault::FailedCheckIgnored)
+            && let Some(process) = self.nodes[node].process.as_mut()
+        {
+            let services: Vec<_> =
+                process.control.planner().services().map(|service| service.key()).collect();
+            process.control.note_health_in_doubt(clock, services);
+            self.after_control(node);
+        }
+    }
+
+    fn spread_health(&mut self, backend: usize, usable: bool) {
         for node in 0..self.nodes.len() {
-            // Simultaneous changes reach a member together.
-            let mut lag = stream(self.settings.seed ^ self.now.as_secs(), 16 + node as u64);
-            let mut late = lag.random_range(least..=most);
+            let mut late = self.health_lag(node);
             // A lagging member stays behind until its configuration is reloaded. Its own health checks still detect
             // failures on time.
             let lacks = &self.nodes[node].lacks;

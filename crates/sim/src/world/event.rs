@@ -142,6 +142,11 @@ pub(crate) enum Event {
         to: usize,
         bytes: Vec<u8>,
     },
+    /// A member's check of a healthy backend fails for the first time.
+    FailedCheck {
+        node: usize,
+        backend: usize,
+    },
     Health {
         node: usize,
         backend: usize,

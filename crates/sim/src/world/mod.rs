@@ -405,6 +405,7 @@ impl World {
             Event::Break { link, silence } => self.break_link(link, silence),
             Event::Flush { link } => self.flush(link),
             Event::Bytes { link, from, to, bytes } => self.bytes(link, from, to, bytes),
+            Event::FailedCheck { node, backend } => self.failed_check(node, backend),
             Event::Health { node, backend, usable } => self.health(node, backend, usable),
             Event::Catalog { node, life, input } => self.catalog_input(node, life, *input),
             Event::Coordination { node, life, input } => self.coordination_input(node, life, *input),

@@ -43,3 +43,10 @@ fn young_flows_break_without_the_lost_members_slot_table() {
     assert_eq!(broken(None), 0);
     assert!(broken(Some(Fault::EarlierSlotsIgnored)) > 0);
 }
+
+#[test]
+fn crash_while_the_checks_disagree_breaks_connections_only_if_a_failed_check_is_ignored() {
+    let broken = |fault| broken("checks-fail+crash", 8, Options { fault, ..Options::default() });
+    assert_eq!(broken(None), 0);
+    assert!(broken(Some(Fault::FailedCheckIgnored)) > 0);
+}

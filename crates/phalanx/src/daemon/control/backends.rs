@@ -111,6 +111,11 @@ impl Backends {
         self.checks.check_now(service, backend);
     }
 
+    /// See [`HealthDriver::services_in_doubt`].
+    pub(super) fn services_in_doubt(&self) -> impl Iterator<Item = ServiceKey> {
+        self.checks.services_in_doubt()
+    }
+
     /// The healthy backends that have failed their latest check, in the services with least connections.
     pub(super) fn failing(&self, services: &EffectiveServices) -> HashSet<(ServiceKey, BackendId)> {
         let services = services.iter().filter(|service| service.balance == Balance::LeastConnections);

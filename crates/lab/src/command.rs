@@ -451,10 +451,10 @@ mod tests {
             ("--no-events", false, None),
             ("--forwarder xdp", true, Some("or without --forwarder xdp")),
             ("--topology fabric", true, Some("run the fabric topology as root")),
-            // Seed 21 draws XDP. Seed 3 draws raw sockets, and `gue` for the service on the members.
+            // Seed 21 draws tc. Seed 5 draws raw sockets, and `gue` for the service on the members.
             ("--chaos 21 --draw", true, Some("or with another seed")),
-            ("--chaos 3 --draw", true, None),
-            ("--chaos 3 --draw", false, Some("/dev/net/tun")),
+            ("--chaos 5 --draw", true, None),
+            ("--chaos 5 --draw", false, Some("/dev/net/tun")),
         ] {
             let options = options(&words.split(' ').collect::<Vec<_>>()).unwrap();
             match (why_root_is_needed(&options, can_open_tun), expected) {

@@ -1,6 +1,7 @@
 //! Draws a chaos run's network and further services from its seed, so that features meet in one cluster.
 
 mod causes;
+mod refusals;
 mod resources;
 mod service;
 
@@ -12,13 +13,14 @@ use crate::chaos::SplitMix64;
 use crate::topology::Topology;
 
 pub(crate) use causes::{Disturbances, Scope, Stop, is_lost_with_its_server};
+pub(crate) use refusals::Refusals;
 pub use resources::{Resource, ResourceReport};
 pub(crate) use resources::{Usage, growth};
 pub(crate) use service::BALANCES;
 pub use service::{DrawnService, Role, ServiceReport};
 
-/// The members with IDs up to this one never restart, so that a leak accumulates in them. With mixed forwarders, each
-/// forwarder has one.
+/// The members with IDs up to this one never restart, so that a leak accumulates in them. With mixed forwarders, one
+/// has tc and one raw sockets.
 pub(crate) const LONG_RUNNING: u32 = 2;
 
 /// The topologies, each with its number of sites.
@@ -30,11 +32,17 @@ const NETWORKS: [(Topology, u32); 6] = [
     (Topology::Routed, 3),
     (Topology::Bgp, 3),
 ];
-/// The forwarder, and whether every second member has raw sockets instead.
-const FORWARDERS: [(ForwarderKind, bool); 3] =
-    [(ForwarderKind::Rawsock, false), (ForwarderKind::Xdp, false), (ForwarderKind::Xdp, true)];
+/// The forwarder, and whether the members have all forwarders in turn.
+const FORWARDERS: [(ForwarderKind, bool); 4] = [
+    (ForwarderKind::Rawsock, false),
+    (ForwarderKind::Xdp, false),
+    (ForwarderKind::Tc, false),
+    (ForwarderKind::Tc, true),
+];
 /// The port of the first drawn service. All of them share the lab's VIP.
 const FIRST_PORT: u16 = 81;
+/// Set in the service with source NAT, because affinity changes the default.
+const RETRIES: u32 = 2;
 
 impl LabOptions {
     /// Replaces the network by one that is drawn from the seed, and adds drawn services. Call it before
@@ -73,7 +81,7 @@ impl LabOptions {
         let roles = roles.chain([(Role::OnMembers, local), (Role::StatelessUdp, stateless)]);
         let draw = |(port, (role, method))| {
             let first_balance = rng.between(0, BALANCES.len() as u64 - 1) as u32;
-            DrawnService { role, method, port, first_balance }
+            DrawnService { role, method, port, retries: RETRIES, first_balance }
         };
         options.drawn = (FIRST_PORT..).zip(roles).map(draw).collect();
         options
@@ -86,7 +94,7 @@ impl LabOptions {
             count if self.has_owners_at_entry() => format!("{count} sites with owners at the entry"),
             count => format!("{count} sites"),
         };
-        let forwarders = if self.mixed_forwarders { "xdp and rawsock" } else { self.forwarder.as_str() };
+        let forwarders = if self.mixed_forwarders { "tc, rawsock and xdp" } else { self.forwarder.as_str() };
         let family = if self.ipv6 { "IPv6" } else { "IPv4" };
         let store = if self.catalog { "the catalog" } else { "files" };
         format!("{}, {sites}, {forwarders}, {family}, services in {store}", self.topology.as_str())

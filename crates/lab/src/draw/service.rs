@@ -45,6 +45,8 @@ pub struct DrawnService {
     pub method: Method,
     /// The port of the service, and of its servers.
     pub port: u16,
+    /// The `retries` of a service with source NAT.
+    pub retries: u32,
     pub(super) first_balance: u32,
 }
 
@@ -85,7 +87,7 @@ impl DrawnService {
         );
         match self.method {
             Method::Nat => text += &format!("gateway = \"{}\"\n", nat_gateway(options.ipv6)),
-            Method::Snat => text += &options.source_line(),
+            Method::Snat => text += &format!("{}retries = {}\n", options.source_line(), self.retries),
             Method::L2 | Method::IpIp | Method::Gue => {}
         }
         let balance = self.balance(options, services.balance_changes());

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use phalanx_admin::Subject;
+use phalanx_flow::Method;
 
 use super::super::draw::{
-    Disturbances, DrawnService, LONG_RUNNING, Role, Scope, ServiceReport, Stop, Usage, growth,
+    Disturbances, DrawnService, LONG_RUNNING, Refusals, Role, Scope, ServiceReport, Stop, Usage, growth,
     is_lost_with_its_server,
 };
 use super::super::environment::Observer;
@@ -31,6 +32,7 @@ const RESTARTED_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct State {
     traffic: Vec<(DrawnService, Traffic)>,
+    refusals: Option<Refusals>,
     observer: Option<Observer>,
     disturbances: Disturbances,
     stops: Vec<Stop>,
@@ -93,7 +95,13 @@ impl Lab {
             .add_client_addresses((1..=CLIENTS).map(|number| client_address(self.options.ipv6, number)))?;
         for service in &self.options.drawn {
             let traffic = match service.role {
-                Role::Tcp => Traffic::new(self.world.backend_listeners(service)?),
+                Role::Tcp => {
+                    let listeners = self.world.backend_listeners(service)?;
+                    if service.method == Method::Snat {
+                        self.drawn.refusals = Some(Refusals::start(&listeners)?);
+                    }
+                    Traffic::new(listeners)
+                }
                 Role::OnMembers => Traffic::new(self.world.member_listeners(service.port)?),
                 Role::StatelessUdp => Traffic::with_datagrams(self.world.datagram_sockets(service.port)?),
             };
@@ -236,6 +244,9 @@ impl Lab {
                 broken,
                 lost_with_server: if service.role == Role::OnMembers { self.drawn.lost } else { 0 },
             });
+        }
+        if let Some(Err(error)) = self.drawn.refusals.take().map(Refusals::finish) {
+            report.problems.push(format!("cannot make a server refuse connections: {error}"));
         }
         report.resources = self.drawn.usage.iter().flat_map(|(id, samples)| growth(*id, samples)).collect();
         let growing = report.resources.iter().filter(|resource| resource.keeps_growing(duration));

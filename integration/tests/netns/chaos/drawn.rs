@@ -21,8 +21,8 @@ fn breaks_nothing(seed: u64, network: &str, services: usize) {
 }
 
 #[test]
-fn arp_with_raw_sockets_and_xdp() {
-    breaks_nothing(21, "arp, one site, xdp and rawsock, IPv6, services in the catalog", 7);
+fn arp_with_all_forwarders() {
+    breaks_nothing(21, "arp, one site, tc, rawsock and xdp, IPv6, services in the catalog", 7);
 }
 
 #[test]
@@ -32,12 +32,23 @@ fn bgp_with_raw_sockets() {
 
 #[test]
 fn lan_with_xdp() {
-    breaks_nothing(24, "lan, one site, xdp, IPv4, services in the catalog", 6);
+    breaks_nothing(55, "lan, one site, xdp, IPv4, services in files", 6);
 }
 
 #[test]
 fn three_routed_sites_with_raw_sockets() {
     breaks_nothing(18, "routed, 3 sites with owners at the entry, rawsock, IPv4, services in files", 4);
+}
+
+/// Negative control: the servers of the service with source NAT refuse some SYNs.
+#[test]
+fn clients_are_refused_without_retries() {
+    let mut options = LabOptions { short_rate: 40, duration: Some(Duration::from_secs(35)), ..drawn(57) };
+    assert_eq!(options.describe_draw(), "arp, one site, tc, IPv4, services in files");
+    options.drawn.iter_mut().for_each(|service| service.retries = 0);
+    let report = phalanx::lab::run(options).unwrap();
+    let broken = report.drawn_services.iter().filter(|service| service.broken > 0);
+    assert!(broken.map(|service| &service.name).eq(["tcp-snat"]), "{:?}", report.drawn_services);
 }
 
 /// The members' links have no room for hand-offs, which chaos has not caused.

@@ -23,8 +23,7 @@ const TIME_LIMIT: Duration = Duration::from_millis(4500);
 pub(crate) const PACKETS_AT_ONCE: usize = 1024;
 
 /// The remedy for a target that was not probed.
-pub(crate) const NOT_PROBED: &str =
-    "test it by hand; a member probes up to 2,048 targets in each check, within 5 s";
+pub(crate) const NOT_PROBED: &str = "run `phalanx doctor` again, or test it by hand; a member probes up to 2,048 targets in each check, within 5 s";
 
 /// One check's probes of its targets, which are numbered from 0.
 pub(crate) trait Probes {

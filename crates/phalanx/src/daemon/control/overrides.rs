@@ -152,7 +152,7 @@ impl OverrideDriver {
         let active = self.current().get(now, subject);
         let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
             tracing::info!(service, backend, member, site, "override cleared");
-            self.record(Info, subject, &format!("{name} has no override; the configuration file applies"));
+            self.record(Info, subject, &format!("{name} has no override; its configuration applies"));
             return;
         };
         let (value, author, origin) = (format_value(set.value), &set.author, set.version.member);

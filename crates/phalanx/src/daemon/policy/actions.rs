@@ -297,7 +297,7 @@ impl Actions<'_> {
             }
             let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
             let result = if is_set { "override cleared" } else { "no override was set" };
-            results.push(format!("{name}: {result}; the configuration file applies{file}"));
+            results.push(format!("{name}: {result}; its configuration applies{file}"));
         }
         Ok((clearing(order, subjects), Done { done: results.join("; "), ..Done::default() }))
     }

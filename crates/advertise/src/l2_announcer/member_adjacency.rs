@@ -36,8 +36,8 @@ pub(super) struct Adjacencies {
     local: MemberId,
     /// The peers that gossip knows and whose version sends hello frames on the LAN.
     peers: BTreeMap<MemberId, State>,
-    /// The recent senders of hellos, including members that gossip has lost, and when each last sent one.
-    senders: BTreeMap<Mac, (MemberId, Instant)>,
+    /// The recent senders of hellos, including members that gossip has lost, each with its last hello and that one's time.
+    senders: BTreeMap<Mac, (Hello, Instant)>,
     hello_sent: Option<Instant>,
     hello_at: Instant,
     polled: Instant,
@@ -83,7 +83,12 @@ impl Adjacencies {
 
     /// The member that sends hello frames from the MAC address `mac`.
     pub(super) fn member_at(&self, mac: Mac) -> Option<MemberId> {
-        self.senders.get(&mac).map(|(id, _)| *id)
+        self.senders.get(&mac).map(|(hello, _)| hello.member)
+    }
+
+    /// Returns true if the member at `mac` says that it is not active yet.
+    pub(super) fn is_starting(&self, mac: Mac) -> bool {
+        self.senders.get(&mac).is_some_and(|(hello, _)| hello.is_starting)
     }
 
     /// Replaces the set of peers from which hello frames are expected on the LAN.
@@ -101,7 +106,7 @@ impl Adjacencies {
             return changes;
         }
         if self.senders.len() < MAX_SENDERS || self.senders.contains_key(&from) {
-            changes.senders = self.senders.insert(from, (hello.member, now)).is_none();
+            changes.senders = self.senders.insert(from, (*hello, now)).is_none();
         }
         if changes.senders {
             // Reply soon, so that the sender need not wait for a two-way hello.
@@ -141,7 +146,7 @@ impl Adjacencies {
             return None;
         }
         (self.hello_sent, self.hello_at) = (Some(now), now + HELLO_INTERVAL);
-        Some(self.senders.values().map(|(id, _)| *id).collect())
+        Some(self.senders.values().map(|(hello, _)| hello.member).collect())
     }
 
     /// Returns when the next hello is due.

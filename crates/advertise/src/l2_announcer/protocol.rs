@@ -291,8 +291,9 @@ impl Speaker {
         if let Some((mac, query)) = query
             && self.should_reply(now, &query, member, elections)
         {
-            // An IPv6 probe is an ordinary solicitation.
-            let is_probe = query.is_probe() || query.address.is_ipv6();
+            // An IPv6 probe is an ordinary solicitation. A starting member sends those too, and has ceded nothing.
+            let is_starting = self.lans.get(&index).is_some_and(|lan| lan.adjacencies.is_starting(from));
+            let is_probe = (query.is_probe() || query.address.is_ipv6()) && !is_starting;
             if let Some(peer) = lost_peer(query.address).filter(|_| is_probe) {
                 // Without a reply the peer takes the address back, and may serve it better.
                 if self.impaired.contains(&query.address) {

@@ -107,7 +107,7 @@ pub(super) fn split(
              cluster key",
             named(member)
         );
-        let about = (Code::SplitBrain, Subject::vip(vip));
+        let about = (Code::SplitBrain, Subject::member(member.0));
         condition!(about, Severity::Warning, "one side of a partition has ceded its addresses", detail, %vip, %member)
             .raise_after(SPLIT_DELAY)
     };

@@ -56,6 +56,7 @@ impl Lan {
             let budget = Arc::<ArpBudget>::default();
             budget.set_limit(setting);
             let mut speaker = Speaker::new(MemberId(id.into()), "office", budget);
+            speaker.set_starting(false);
             let own = Some([192, 0, 2, id].into());
             let segment = Segment { index: 1, mac: [id; 6], own, is_running: true, ..Segment::default() };
             speaker.set_segments(now, addresses.iter().map(|address| (*address, segment.clone())).collect());
@@ -176,6 +177,17 @@ fn one_side_of_a_partition_gets_all_addresses() {
         lan.partition(&[ids]);
         lan.run(10);
         assert_eq!(lan.holders(), [ids, ids], "{sides:?} after the partition");
+    }
+}
+
+#[test]
+fn probes_of_a_starting_member_are_no_sign_of_a_partition() {
+    for (is_starting, probers) in [(false, 1), (true, 0)] {
+        let mut lan = Lan::settled(&[1, 2], None);
+        lan.members.get_mut(&2).unwrap().0.set_starting(is_starting);
+        lan.partition(&[&[1], &[2]]);
+        lan.run(5_000);
+        assert_eq!(lan.members[&1].0.split.probers(lan.now).count(), probers);
     }
 }
 

@@ -13,7 +13,8 @@ use rand::RngExt as _;
 
 use crate::schedule::Change::{
     Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, Burst, ChecksFail, Crash,
-    CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, StraySyns, Unplug,
+    CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, StallDaemon,
+    StraySyns, Unplug,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -106,7 +107,7 @@ const RESTART: Duration = Duration::from_millis(500);
 const FORGED: &str = "forged";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 7] = [
+pub const SOURCE_NAT_TRIALS: [Trial; 9] = [
     Trial {
         name: "backends-refuse",
         changes: |_| vec![(0, BackendRefuses(1, RESTART)), (250, BackendRefuses(3, RESTART))],
@@ -114,6 +115,18 @@ pub const SOURCE_NAT_TRIALS: [Trial; 7] = [
     Trial {
         name: "backend-refuses+crash",
         changes: |draw| vec![(0, BackendRefuses(1, 5 * RESTART)), (draw.soon, Crash(draw.first))],
+    },
+    Trial {
+        name: "backend-refuses+pause",
+        changes: |draw| {
+            refused_syns().chain([(100, StallDaemon(draw.first, Duration::from_secs(4)))]).collect()
+        },
+    },
+    Trial {
+        name: "backend-refuses+restart",
+        changes: |draw| {
+            refused_syns().chain([(100, CrashDaemon(draw.first)), (4_000, Adopt(draw.first))]).collect()
+        },
     },
     Trial { name: "servers-reset", changes: |_| vec![(0, ServersReset), CHECKPOINT] },
     Trial { name: "forged-replies", changes: |_| (0..3).map(|n| (1_000 * n, ForgedReplies)).collect() },
@@ -182,4 +195,9 @@ impl Trial {
 
 fn arrivals(length: Duration) -> Change {
     Arrivals((length.as_millis() * ARRIVAL_RATE / 1_000) as usize, length)
+}
+
+/// A backend refuses a burst of SYNs that begins 100 ms into the incident.
+fn refused_syns() -> impl Iterator<Item = (u64, Change)> {
+    [(0, BackendRefuses(1, RESTART)), (100, Burst(200))].into_iter()
 }

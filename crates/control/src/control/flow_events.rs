@@ -62,7 +62,7 @@ impl Control {
         for event in &replies {
             match event.kind {
                 FlowEventKind::Refused => self.handle_refusal(now, event),
-                FlowEventKind::Occupied => self.handle_occupied_source(event),
+                FlowEventKind::Occupied => self.handle_occupied_source(now, event),
                 _ => self.handle_server_reset(now, event),
             }
         }

@@ -11,6 +11,7 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::source_nat::{MAX_POOL_SIZE, next_without_source};
 use phalanx_flow::{BackendId, FlowEvent, FlowFlags, FlowKey, RankedBackend, Record};
+use phalanx_forwarder::STALE_AFTER;
 use phalanx_replication::Flows as _;
 
 use super::interval_timer::Interval;
@@ -77,8 +78,8 @@ impl SynRetries {
 impl Control {
     /// Handles [`FlowEventKind::Occupied`](phalanx_flow::FlowEventKind::Occupied). The packet path has marked the record,
     /// so that its SYN gets the next source.
-    pub(super) fn handle_occupied_source(&mut self, event: &FlowEvent) {
-        if !self.is_current(&event.record) {
+    pub(super) fn handle_occupied_source(&mut self, now: Instant, event: &FlowEvent) {
+        if !self.is_current(now, &event.record) {
             return;
         }
         let Some(attempts) = self.retries.of(event).filter(|attempts| attempts.occupied < MAX_POOL_SIZE)
@@ -94,7 +95,7 @@ impl Control {
     /// Handles [`FlowEventKind::Refused`](phalanx_flow::FlowEventKind::Refused).
     pub(super) fn handle_refusal(&mut self, now: Instant, event: &FlowEvent) {
         let record = &event.record;
-        if !self.is_current(record) {
+        if !self.is_current(now, record) {
             return;
         }
         let Some((service, usable)) = self.planner.service_with_usable(&record.key) else { return };
@@ -128,9 +129,17 @@ impl Control {
         self.end_flow(now, &event.record);
     }
 
-    /// Whether the flow table still has this version. A retransmitted SYN or the backend's answer may have replaced it.
-    fn is_current(&self, record: &Record) -> bool {
-        self.forwarder.get(&record.key).is_some_and(|current| version_of(&current) == version_of(record))
+    /// Whether the reply is to the flow's latest SYN. A retransmission or the backend's answer may have replaced the record
+    /// here. After a pause or a restart of this daemon, that may have happened on other members, and a retry would
+    /// replace the record of an open connection.
+    fn is_current(&self, now: Instant, record: &Record) -> bool {
+        let is_stale = |record: &Record| record.flags.has(FlowFlags::STALE);
+        // The records become stale only with the first timeout after a pause.
+        let was_paused = self.last_run.is_some_and(|at| now >= at + STALE_AFTER);
+        !was_paused
+            && self.forwarder.get(&record.key).is_some_and(|current| {
+                version_of(&current) == version_of(record) && (is_stale(record) || !is_stale(&current))
+            })
     }
 }
 

@@ -36,6 +36,14 @@ fn no_client_sees_a_refusal_or_waits_and_the_copy_only_saves_time() {
     assert_eq!(broken("backend-refuses+crash", None), 0);
 }
 
+/// The client's retransmission has opened the connection through another member by then.
+#[test]
+fn daemon_that_returns_does_not_retry_an_old_syn() {
+    for name in ["backend-refuses+pause", "backend-refuses+restart"] {
+        assert_eq!(broken(name, None), 0, "{name}");
+    }
+}
+
 #[test]
 fn closed_and_reset_connections_free_their_sources() {
     let counts = run("servers-reset", None, CHECKPOINT).sources;

@@ -123,6 +123,27 @@ fn refused_syn_tries_other_backends_and_then_the_client_is_refused() {
 }
 
 #[test]
+fn reply_that_has_waited_for_a_paused_daemon_causes_no_retry() {
+    for (flags, acknowledgment) in [(RST | ACK, CLIENT + 1), (ACK, 99)] {
+        for (pause, is_retried) in [(POLL, true), (phalanx_forwarder::STALE_AFTER, false)] {
+            for takes_events_first in [false, true] {
+                let mut cluster = snat(2, 2);
+                cluster.step(POLL);
+                let syn = cluster.segment(1, key(0), SYN, CLIENT, 0).to_server.expect("a SYN");
+                cluster.segment(1, syn.key.reversed(), flags, 0, acknowledgment);
+                if takes_events_first {
+                    let (owner, now) = (cluster.holders(0)[0], cluster.now + pause);
+                    cluster.control(owner).take_events(now);
+                }
+                let left = cluster.sent_after(pause, 0);
+                assert_eq!(left.to_server.is_some(), is_retried, "{flags} {pause:?} {takes_events_first}");
+                assert!(left.to_client.is_none());
+            }
+        }
+    }
+}
+
+#[test]
 fn refusal_passes_to_the_client_if_the_syn_had_data_or_a_member_is_older() {
     for (version, data) in [("0.6.0", 100), ("0.5.0", 0)] {
         let mut cluster = snat(2, 2);

@@ -125,7 +125,7 @@ fn refused_syn_tries_other_backends_and_then_the_client_is_refused() {
 #[test]
 fn reply_that_has_waited_for_a_paused_daemon_causes_no_retry() {
     for (flags, acknowledgment) in [(RST | ACK, CLIENT + 1), (ACK, 99)] {
-        for (pause, is_retried) in [(POLL, true), (phalanx_forwarder::STALE_AFTER, false)] {
+        for (pause, is_retried) in [(POLL, true), (STALE_AFTER, false)] {
             for takes_events_first in [false, true] {
                 let mut cluster = snat(2, 2);
                 cluster.step(POLL);

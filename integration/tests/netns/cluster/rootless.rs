@@ -51,10 +51,13 @@ fn rootless_lab_without_replication_exits_with_1() {
 }
 
 #[test]
-fn rootless_lab_reports_that_xdp_needs_root() {
-    let output = lab(&["--forwarder", "xdp"]);
-    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(stderr_text.trim().lines().count(), 1, "{stderr_text}");
-    assert!(stderr_text.contains("XDP") && stderr_text.contains("as root"), "{stderr_text}");
-    assert_ne!(output.status.code(), Some(0));
+fn rootless_lab_reports_that_bpf_needs_root() {
+    for forwarder in ["xdp", "tc"] {
+        let output = lab(&["--forwarder", forwarder]);
+        let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(stderr_text.trim().lines().count(), 1, "{stderr_text}");
+        let advice = format!("as root, or without --forwarder {forwarder}");
+        assert!(stderr_text.contains("BPF") && stderr_text.contains(&advice), "{stderr_text}");
+        assert_ne!(output.status.code(), Some(0));
+    }
 }

@@ -116,6 +116,7 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
         .args(["build", "--release", "--locked", "--target", TARGET])
         .current_dir(&workspace)
         .env("RUSTC", tool("PHALANX_BPF_RUSTC", "/usr/bin/rustc", "rustc"))
+        .env("RUSTC_WRAPPER", root.join("xtask/bpf-rustc"))
         .env("RUSTC_BOOTSTRAP", "1")
         .env("CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS", "fallback")
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))

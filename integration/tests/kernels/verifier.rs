@@ -11,12 +11,12 @@ use crate::network_fixture::{GuestSite, MEMBER, NEIGHBOUR4, NEIGHBOUR6, VIP4, VI
 /// The verifier refuses a program after 1,000,000 instructions (`BPF_COMPLEXITY_LIMIT_INSNS`). The margin is for other kernels.
 const BUDGET: u32 = 600_000;
 
-/// The loaded programs of one type, each with the number of instructions that the verifier followed. The kernel shortens
-/// their names. The guest has no other BPF users.
-fn verified_instructions(kind: ProgramType) -> Vec<(String, u32)> {
+/// The programs of one type whose ID is above `after`, each with the number of instructions that the verifier followed. The
+/// kernel shortens their names.
+fn verified_instructions(kind: ProgramType, after: u32) -> Vec<(String, u32)> {
     loaded_programs()
         .flatten()
-        .filter(|program| program.program_type() == kind.into())
+        .filter(|program| program.id() > after && program.program_type() == kind.into())
         .filter_map(|program| {
             Some((program.name_as_str()?.to_owned(), program.verified_instruction_count()?))
         })
@@ -37,10 +37,11 @@ fn every_tc_program_loads_within_the_budget_and_forwards() {
 fn loads_within_the_budget_and_forwards(forwarder: &str, kind: ProgramType, count: usize) {
     let site = GuestSite::with_veth();
     let services = service(VIP4, "l2", &[NEIGHBOUR4]) + &service(VIP6, "l2", &[NEIGHBOUR6]);
+    // A killed member of an earlier test may have left its tcx program on a NIC.
+    let earlier = loaded_programs().flatten().map(|program| program.id()).max().unwrap_or_default();
     let _member = site.start(&site.member, &site.config(MEMBER, forwarder, &["eth0"], &services));
-    // The kernel frees the programs of an earlier test a moment after it.
-    within(10, "exactly these programs are loaded", || verified_instructions(kind).len() == count);
-    let programs = verified_instructions(kind);
+    within(10, "exactly these programs are loaded", || verified_instructions(kind, earlier).len() == count);
+    let programs = verified_instructions(kind, earlier);
     for (name, instructions) in &programs {
         println!("{name:16} {instructions:>7}");
     }

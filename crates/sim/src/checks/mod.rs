@@ -111,7 +111,7 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(single_owner::OneOwner),
         Box::new(hand_off_loops::NoLoop),
         Box::new(backend_stickiness::Sticky::default()),
-        Box::new(record_placement::Held),
+        Box::new(record_placement::Held::default()),
         Box::new(convergence::Converges),
         Box::new(dead_peer_bypass::Diverts::default()),
         Box::new(failed_backends::Avoids::default()),

@@ -1,6 +1,7 @@
 //! The `held` checker: in a settled cluster, exactly the owner and the backups store each flow, their records are
 //! equal, and the owner knows that the flow is replicated.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use phalanx_control::TableRanking;
@@ -10,13 +11,18 @@ use phalanx_replication::Ranking as _;
 
 use super::backend_stickiness::REPLICATED;
 use super::{Checker, Findings};
+use crate::schedule::Change;
 use crate::world::World;
 use crate::world::node::backend_number;
 use crate::world::traffic::Phase;
 
 /// Checks the placement and content of every live flow's records.
-#[derive(Debug)]
-pub struct Held;
+#[derive(Debug, Default)]
+pub struct Held {
+    /// The time at which a flow's only established record was lost, just after its handshake. A copy from its SYN is
+    /// still half-open, so it expires unless the client sends again (docs/reference/limits.md, "Young connections").
+    handshake_lost: BTreeMap<usize, Duration>,
+}
 
 /// Slack for a record's idle time. An owner or backup that sees no packets sends an idle query one second after 5/4 of
 /// the timeout. It scans once per second, and a slow peer delays the query and the reply by up to 2 s each.
@@ -25,6 +31,23 @@ const IDLE_SLACK: Duration = Duration::from_millis(6_500);
 impl Checker for Held {
     fn name(&self) -> &'static str {
         "held"
+    }
+
+    fn after_change(&mut self, world: &World, _: &Change, _: &mut Findings) {
+        // With these settings, a backup must establish the half-open records of a lost member.
+        if world.settings.snat || world.settings.balance.least_connections {
+            return;
+        }
+        for (number, flow) in world.flows.iter().enumerate() {
+            let is_young = flow.established.is_some_and(|at| world.now.saturating_sub(at) < REPLICATED);
+            let has_only_half_open_copies = || {
+                let held = records(world, number);
+                !held.is_empty() && held.iter().all(|(_, record)| record.state == FlowState::HalfOpen)
+            };
+            if is_young && has_only_half_open_copies() {
+                self.handshake_lost.insert(number, world.now);
+            }
+        }
     }
 
     fn on_settled(&mut self, world: &World, findings: &mut Findings) {
@@ -57,20 +80,24 @@ impl Checker for Held {
             {
                 continue;
             }
-            let held: Vec<(usize, Record)> = world
-                .running()
-                .filter_map(|node| {
-                    let forwarder = world.nodes[node].forwarder.as_ref()?;
-                    Some((node, phalanx_forwarder::FlowTable::get(&**forwarder, &flow.key)?))
-                })
-                .collect();
+            let held = records(world, number);
             // Rule 11: a flow is not lost while some member still forwards it by a record.
             let is_lost = flow.lost && world.now.saturating_sub(flow.forwarded) > REPLICATED;
-            if !(held.is_empty() && is_lost) {
+            let has_expired = self.handshake_lost.get(&number).is_some_and(|at| flow.forwarded <= *at);
+            if !(held.is_empty() && (is_lost || has_expired)) {
                 check(world, &table, number, &held, findings);
             }
         }
     }
+}
+
+/// Returns each running member that has a record of the flow, with that record.
+fn records(world: &World, flow: usize) -> Vec<(usize, Record)> {
+    let record = |node: usize| {
+        let forwarder = world.nodes[node].forwarder.as_ref()?;
+        Some((node, phalanx_forwarder::FlowTable::get(&**forwarder, &world.flows[flow].key)?))
+    };
+    world.running().filter_map(record).collect()
 }
 
 fn check(

@@ -297,7 +297,7 @@ fn records_reach_both_backups_after_a_crash_during_a_partition() {
 fn regression_seeds_pass_all_checkers() {
     let plain = Options::default();
     let (sprays, mixed) = (Options { sprays: true, ..plain }, Options { mixed: true, ..plain });
-    let two_backups = Options { more_backups: 1, ..plain };
+    let (two_backups, calm) = (Options { more_backups: 1, ..plain }, Options { calm: true, ..plain });
     for (options, seed, scenario) in [
         (plain, 231, "a backup's records are idle while its daemon restarts with pinned tables"),
         (plain, 640, "a daemon restarts before it has dropped the records of lost rows"),
@@ -305,6 +305,11 @@ fn regression_seeds_pass_all_checkers() {
         (plain, 3698, "a removed member returns as the other holder dies"),
         (plain, 1991, "a full table has a half-closed connection whose backend is drained"),
         (plain, 3917, "the last members leave"),
+        (
+            calm,
+            23,
+            "the owner dies just after a silent client's handshake, and the backup's copy is half-open",
+        ),
         (sprays, 111, "a reused tuple is cached while the microflow cache has its old backend"),
         (two_backups, 6670, "a row gets a new backup while its owner is suspected"),
         (two_backups, 9803, "a cache uses a record that was delayed in transit"),

@@ -84,7 +84,8 @@ fn holders(world: &World, flow: usize) -> BTreeSet<usize> {
         .collect()
 }
 
-fn record(world: &World, node: usize, key: &FlowKey) -> Option<Record> {
+/// Returns the record of a flow in the flow table of `node`.
+pub(super) fn record(world: &World, node: usize, key: &FlowKey) -> Option<Record> {
     let forwarder = world.nodes[node].forwarder.as_ref()?;
     phalanx_forwarder::FlowTable::get(&**forwarder, key)
 }

@@ -9,7 +9,7 @@ use phalanx_flow::entry::site_of;
 use phalanx_flow::{FlowFlags, FlowState, Record};
 use phalanx_replication::Ranking as _;
 
-use super::backend_stickiness::REPLICATED;
+use super::backend_stickiness::{REPLICATED, record};
 use super::{Checker, Findings};
 use crate::schedule::Change;
 use crate::world::World;
@@ -93,11 +93,7 @@ impl Checker for Held {
 
 /// Returns each running member that has a record of the flow, with that record.
 fn records(world: &World, flow: usize) -> Vec<(usize, Record)> {
-    let record = |node: usize| {
-        let forwarder = world.nodes[node].forwarder.as_ref()?;
-        Some((node, phalanx_forwarder::FlowTable::get(&**forwarder, &world.flows[flow].key)?))
-    };
-    world.running().filter_map(record).collect()
+    world.running().filter_map(|node| Some((node, record(world, node, &world.flows[flow].key)?))).collect()
 }
 
 fn check(

@@ -300,6 +300,7 @@ impl ControlDriver {
         self.query_peers(now);
         self.update_reachability(now);
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);
+        self.advertising.return_after_drain(now, self.state.desired(), &self.state.inputs.view);
         self.find_dead_machines();
     }
 

@@ -42,8 +42,14 @@ fn drained_site_stays_withdrawn_until_it_is_undrained_and_the_last_one_is_kept()
     });
     until_routed_by([true, false]);
     assert_eq!(site.ask(2, "/v1/status")["vips"][0]["reason"], "this member's site is drained");
+    let logged = site.log(2).len();
     site.run_ok(1, &["undrain", "--site", "paris"]);
     until_routed_by([true, true]);
+    let route = "VIP advertised by BGP";
+    until("member 2 has logged its route", || site.log(2)[logged..].contains(route));
+    let log = site.log(2).split_off(logged);
+    let before_route = log.split(route).next().unwrap_or_default();
+    assert!(before_route.contains("members_taking_connections=2"), "the route preceded the weight:\n{log}");
 
     site.run_ok(2, &["drain", "--site", "oslo", "--for", "3s"]);
     until_routed_by([false, true]);

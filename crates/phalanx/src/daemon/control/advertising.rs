@@ -19,7 +19,7 @@ use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 use super::withdrawal::Withdrawal;
 use crate::daemon::peer_rpc::{self, Limits};
 use crate::daemon::peers::Peers;
-use crate::daemon::reconcile::{Drains, Overlay, OwnState, Selection};
+use crate::daemon::reconcile::{Desired, Drains, Overlay, OwnState, Selection};
 
 /// The advertiser, and the drivers that carry out its result.
 pub(crate) struct Advertising {
@@ -92,11 +92,16 @@ impl Advertising {
         self.advertiser.set_drained(drains.site || drains.member);
         if drains.site {
             self.withdrawal.begin(now, &self.advertiser);
+            self.advertiser.set_site_drained(true);
+        } else {
+            self.withdrawal.cancel(now, &self.advertiser);
         }
-        self.advertiser.set_site_drained(drains.site);
-        if !drains.site {
-            self.withdrawal.cancel(&self.advertiser);
-        }
+    }
+
+    /// See [`Withdrawal::return_if_ready`].
+    pub(super) fn return_after_drain(&mut self, now: Instant, desired: &Desired, view: &View) {
+        let local = desired.configuration().file().member.id;
+        self.withdrawal.return_if_ready(now, local, desired.metadata.weight, view, &self.advertiser);
     }
 
     /// See [`Withdrawal::handle_timeout`].

@@ -1,8 +1,9 @@
 //! Withdraws this member's routes for a drain of its site, or for its leave.
 //!
 //! ```text
-//!   Advertising ── with BGP ──► AwaitingRouters ── the wait ends ──► Withdrawn
-//!        └──────────────────────── otherwise ───────────────────────────▲
+//!   Advertising ── with BGP ──► AwaitingRouters ── the wait ends ──► Withdrawn ── the drain ends ──► Returning
+//!     ▲  └──────────────────────── otherwise ───────────────────────────▲                                │
+//!     └───────────────────────────────── the member's weight is in force ────────────────────────────────┘
 //! ```
 
 use std::time::{Duration, Instant};
@@ -10,10 +11,13 @@ use std::time::{Duration, Instant};
 use phalanx_admin::ChangeLevel;
 use phalanx_advertise::{Advertiser, WITHDRAWN_FOR};
 use phalanx_config::Config;
+use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
+use phalanx_membership::View;
 use phalanx_status::{EventKind, Problems, Subject};
 
 use crate::daemon::policy::planned_withdrawal::{ClientTraffic, Wait, WaitEnd};
+use crate::daemon::policy::site_return::SiteReturn;
 
 /// The interval at which the traffic is sampled, except during the wait.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
@@ -35,13 +39,15 @@ enum Phase {
     AwaitingRouters(Wait),
     /// Packets may arrive until then.
     Withdrawn(Instant),
+    /// The drain ended at this time, and the routes stay withdrawn until [`SiteReturn`] allows them.
+    Returning(Instant),
 }
 
 impl Withdrawal {
     /// Returns true while routers may still send packets to this member, although it drains or leaves.
     pub(super) fn is_pending(&self, now: Instant) -> bool {
         match self.phase {
-            Phase::Advertising => false,
+            Phase::Advertising | Phase::Returning(_) => false,
             Phase::AwaitingRouters(_) => true,
             Phase::Withdrawn(until) => now < until,
         }
@@ -49,7 +55,7 @@ impl Withdrawal {
 
     /// Begins the withdrawal, unless it has begun. Call it before the advertiser learns of the cause.
     pub(super) fn begin(&mut self, now: Instant, advertiser: &Advertiser) {
-        let Phase::Advertising = self.phase else { return };
+        let (Phase::Advertising | Phase::Returning(_)) = self.phase else { return };
         let current = advertiser.current();
         self.phase = if current.uses_bgp() {
             let wait = Wait::new(now);
@@ -60,12 +66,37 @@ impl Withdrawal {
         };
     }
 
-    /// Ends the withdrawal of a drain.
-    pub(super) fn cancel(&mut self, advertiser: &Advertiser) {
-        if !self.is_final {
-            self.phase = Phase::Advertising;
-            advertiser.set_shutdown(None);
+    /// Handles the end of the site's drain. Routes that are not withdrawn yet stay.
+    pub(super) fn cancel(&mut self, now: Instant, advertiser: &Advertiser) {
+        match self.phase {
+            _ if self.is_final => {}
+            Phase::Advertising | Phase::AwaitingRouters(_) => self.advertise(advertiser),
+            Phase::Withdrawn(_) => self.phase = Phase::Returning(now),
+            Phase::Returning(_) => {}
         }
+    }
+
+    /// Advertises the routes again after a drain, once the cluster is ready. `weight` is the one that the member asks for.
+    pub(super) fn return_if_ready(
+        &mut self,
+        now: Instant,
+        local: MemberId,
+        weight: u32,
+        view: &View,
+        advertiser: &Advertiser,
+    ) {
+        let Phase::Returning(since) = self.phase else { return };
+        let has_other_routes = advertiser.current().has_other_routes(local);
+        let waited = now.saturating_duration_since(since);
+        if (SiteReturn { local, view, weight, has_other_routes, waited }).may_advertise() {
+            self.advertise(advertiser);
+        }
+    }
+
+    fn advertise(&mut self, advertiser: &Advertiser) {
+        self.phase = Phase::Advertising;
+        advertiser.set_site_drained(false);
+        advertiser.set_shutdown(None);
     }
 
     /// Follows the clients' traffic, and withdraws the routes that have waited for it to stop.

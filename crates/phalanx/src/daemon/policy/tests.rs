@@ -26,6 +26,7 @@ use super::gossiped_weight::{WeightInputs, gossiped_weight};
 use super::handshakes::{Reports, judge_services};
 use super::lost_members::{Forgotten, LostMembers};
 use super::manual_recovery::{CheckHistory, ManualRecovery};
+use super::site_return::{SiteReturn, WAIT_LIMIT};
 use super::status_problems::{FailedBackend, Snapshot, conditions};
 use super::{ejection, leave};
 
@@ -433,6 +434,36 @@ fn member_that_cannot_serve_gossips_no_weight_even_while_its_site_withdraws() {
         (WeightInputs { defers: true, ..withdrawing }, 0),
     ] {
         assert_eq!(gossiped_weight(inputs), expected, "{inputs:?}");
+    }
+}
+
+#[test]
+fn routes_return_after_a_site_drain_once_all_members_use_the_new_weight() {
+    type Change = fn(&mut View);
+    let lags: Change = |view| view.members[1].view_digest = Digest(7);
+    let cases: [(&str, &str, Change, u32, bool); 7] = [
+        ("all have switched", "..", |_| {}, 100, true),
+        ("the weight is not in force", "0.", |_| {}, 100, false),
+        ("a director asks for no weight", "0.", |_| {}, 0, true),
+        ("a change is planned", "..", |view| view.pending = Some(Digest(7)), 100, false),
+        ("a peer has not switched", "..", lags, 100, false),
+        ("that peer is suspected", ".?", lags, 100, true),
+        (
+            "that peer is joining",
+            "..",
+            |view| (view.members[1].view_digest, view.members[1].state) = (Digest(7), MemberState::Joining),
+            100,
+            true,
+        ),
+    ];
+    for (case, members, change, weight, expected) in cases {
+        let mut view = Cluster::new(".", members).view;
+        change(&mut view);
+        let waiting =
+            SiteReturn { local: LOCAL, view: &view, weight, has_other_routes: true, waited: SECOND };
+        assert_eq!(waiting.may_advertise(), expected, "{case}");
+        assert!(SiteReturn { has_other_routes: false, ..waiting }.may_advertise(), "{case}, no other route");
+        assert!(SiteReturn { waited: WAIT_LIMIT, ..waiting }.may_advertise(), "{case}, at the limit");
     }
 }
 

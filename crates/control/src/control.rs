@@ -845,11 +845,7 @@ impl Control {
     }
 
     fn all_switched(&self) -> bool {
-        self.view
-            .members
-            .iter()
-            .filter(|member| member.is_in_force() && member.id != self.settings.local)
-            .all(|member| member.view_digest == self.view.digest)
+        self.view.lagging_peers(self.settings.local).next().is_none()
     }
 }
 

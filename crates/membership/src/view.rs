@@ -151,6 +151,12 @@ impl View {
             .collect()
     }
 
+    /// Returns the peers of `local` that are in force, and have not yet switched to this view.
+    pub fn lagging_peers(&self, local: MemberId) -> impl Iterator<Item = &MemberView> {
+        let peers = self.members.iter().filter(move |member| member.is_in_force() && member.id != local);
+        peers.filter(|peer| peer.view_digest != self.digest)
+    }
+
     /// Returns the members that own rows, with their weights.
     pub fn ranked(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(|member| member.in_force().map(|(weight, _)| weight))

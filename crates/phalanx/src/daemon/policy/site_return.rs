@@ -32,13 +32,8 @@ impl SiteReturn<'_> {
 
     /// Returns true if every responsive member uses the row table with this member's weight, and no other is planned.
     fn is_weight_in_force(&self) -> bool {
-        let has_switched = |member: &MemberView| {
-            if member.id == self.local {
-                member.metadata.weight == self.weight
-            } else {
-                member.view_digest == self.view.digest || !member.is_in_force() || member.is_unresponsive()
-            }
-        };
-        self.view.pending.is_none() && self.view.members.iter().all(has_switched)
+        self.view.pending.is_none()
+            && self.view.get(self.local).is_none_or(|own| own.metadata.weight == self.weight)
+            && self.view.lagging_peers(self.local).all(MemberView::is_unresponsive)
     }
 }

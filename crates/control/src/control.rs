@@ -422,6 +422,7 @@ impl Control {
         if change.as_ref().is_some_and(|change| change.departed) {
             self.traffic.begin();
         }
+        self.planner.note_suspected_sites(&view);
         let lost = change.as_ref().is_some_and(loses_members);
         let still = view.suspects();
         if lost || !still.is_empty() {

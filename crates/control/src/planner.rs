@@ -377,6 +377,20 @@ impl Planner {
         }
     }
 
+    /// Detects a remote site with both suspected and unsuspected owners. Suspicions arrive one by one, so the site may be
+    /// lost, and an unknown connection may be on its backends or on ours. The plan then guesses neither, and the client
+    /// retransmits.
+    pub fn note_suspected_sites(&mut self, view: &View) {
+        let remote_sites = |liveness: Liveness| {
+            let owners =
+                view.ranked().map(|(owner, _)| owner).filter(move |owner| owner.liveness == liveness);
+            let sites = owners.map(|owner| row_tables::site_number(&self.fixed.sites, &owner.metadata.site));
+            sites.filter(|site| *site != 0 && *site != self.site())
+        };
+        self.services.is_site_in_doubt = remote_sites(Liveness::Suspect)
+            .any(|site| remote_sites(Liveness::Alive).any(|other| other == site));
+    }
+
     /// Expires remapped hash slots, previous slot tables and the newness of a suspicion. Returns whether the forwarding
     /// plan changed.
     pub fn expire(&mut self, now: Instant) -> bool {

@@ -118,6 +118,8 @@ pub enum Fault {
     PinsIgnored,
     /// Members guess by their current slot table, and not by a lost member's. Only the aimed trials notice.
     EarlierSlotsIgnored,
+    /// Members guess among their own site's backends while another site may be lost. Only a dedicated schedule notices.
+    SiteDoubtIgnored,
     /// Members replicate as usual while a backend's health is in doubt. Only the aimed trials notice.
     FailedCheckIgnored,
     /// Members ignore the overrides that their peers send.
@@ -246,6 +248,7 @@ impl Fault {
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
             Self::EarlierSlotsIgnored => "earlier-slots-ignored",
+            Self::SiteDoubtIgnored => "site-doubt-ignored",
             Self::FailedCheckIgnored => "failed-check-ignored",
             Self::OverridesIgnored => "overrides-ignored",
             Self::FailureIgnored => "failure-ignored",
@@ -269,6 +272,7 @@ impl Fault {
                 Self::AffinityIgnored,
                 Self::PinsIgnored,
                 Self::EarlierSlotsIgnored,
+                Self::SiteDoubtIgnored,
                 Self::FailedCheckIgnored,
                 Self::ResetBelieved,
                 Self::FinNotCompared,

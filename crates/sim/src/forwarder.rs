@@ -330,6 +330,11 @@ impl Forwarder for SimForwarder {
             Some(Fault::EarlierSlotsIgnored) => {
                 plan.services.iter_mut().for_each(|service| service.earlier = None)
             }
+            Some(Fault::SiteDoubtIgnored) => {
+                for service in &mut plan.services {
+                    service.earlier.take_if(|slots| slots.is_empty());
+                }
+            }
             Some(Fault::FailureIgnored) => {
                 plan.services.iter_mut().for_each(|service| service.closed = Arc::default())
             }

@@ -78,7 +78,9 @@ pub struct Settings {
     pub sites: usize,
     /// The extra one-way latency between sites.
     pub site_delay: Duration,
-    /// All clients use TCP, lose the first SYN-ACK, and then enter at the next site.
+    /// All clients use TCP, send often, and never close.
+    pub has_steady_clients: bool,
+    /// All clients lose the first SYN-ACK, and then enter at the next site.
     pub detours: bool,
     /// Members prefer the backends of their own site.
     pub near: bool,
@@ -216,6 +218,7 @@ impl Settings {
             site_rule: if rng.random_bool(0.15) { SiteRule::Other } else { SiteRule::Any },
             sites: 1,
             site_delay: Duration::ZERO,
+            has_steady_clients: false,
             detours: false,
             near: false,
             backups: 1,

@@ -118,7 +118,21 @@ pub fn settings(seed: u64, sites: usize) -> Settings {
 pub fn detour(settings: Settings, near: bool) -> Report {
     let answered = AT_REST + Duration::from_secs(5);
     let schedule = vec![(AT_REST, Change::Burst(settings.flows)), (answered, Change::Heal)];
-    run_schedule(Settings { near, detours: true, flows: 0, ..settings }, schedule, false)
+    let settings = Settings { near, has_steady_clients: true, detours: true, flows: 0, ..settings };
+    run_schedule(settings, schedule, false)
+}
+
+/// Crashes the members of the first site, `gap` apart, each at the end of a burst of new connections. Sites prefer their
+/// own backends, so the connections whose records are lost need a guess among that site's.
+pub fn crash_during_handshakes(settings: Settings, gap: Duration) -> Report {
+    const SPREAD: Duration = Duration::from_millis(50);
+    let mut schedule = Vec::new();
+    for (nth, node) in (0..).zip((0..settings.members).step_by(settings.sites)) {
+        let at = AT_REST + gap * nth;
+        schedule.extend([(at - SPREAD, Change::Arrivals(60, SPREAD)), (at, Change::Crash(node))]);
+    }
+    schedule.sort_by_key(|(at, _)| *at);
+    run_schedule(Settings { near: true, has_steady_clients: true, flows: 0, ..settings }, schedule, false)
 }
 
 /// The totals of several runs.

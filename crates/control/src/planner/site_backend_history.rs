@@ -27,6 +27,11 @@ impl Preferences {
         self.0.back().map_or(&[], |(_, latest)| latest)
     }
 
+    /// Whether two sites now prefer different backends.
+    pub(super) fn differ_by_site(&self) -> bool {
+        self.latest().windows(2).any(|pair| pair[0] != pair[1])
+    }
+
     /// The backends that site number `site` preferred at `time`, or else the earliest known ones.
     pub(super) fn at(&self, time: Instant, site: u8) -> Option<&ServiceRanking> {
         let (_, lists) = self.0.iter().rfind(|(since, _)| *since <= time).or(self.0.front())?;

@@ -536,16 +536,20 @@ fn unknown_datagram_never_goes_to_the_formerly_active_server() {
     }
 }
 
+/// An active member that owns rows at `site`.
+fn member_at(id: u32, site: &str, liveness: Liveness) -> MemberView {
+    MemberView {
+        metadata: Arc::new(Metadata { weight: 100, site: site.to_owned(), ..Metadata::default() }),
+        ..member(id, 1, MemberState::Active, liveness)
+    }
+}
+
 #[test]
 fn flows_of_a_lost_site_use_the_backends_that_it_preferred() {
     let now = start();
     let both = service(&[1, 2]);
     let prefers = |last: u8| vec![ranked(&service(&[last]))];
     let sites = ["a".to_owned(), "b".to_owned()];
-    let of = |id: u32, site: &str, liveness: Liveness| MemberView {
-        metadata: Arc::new(Metadata { weight: 100, site: site.to_owned(), ..Metadata::default() }),
-        ..member(id, 1, MemberState::Active, liveness)
-    };
     let lost = |protocol: u8, last_of_b: MemberView| {
         let fixed = PlannerSettings { sites: sites.clone().into(), site: "a".to_owned(), ..fixed(1) };
         let mut planner = Planner::new(fixed).unwrap();
@@ -560,7 +564,9 @@ fn flows_of_a_lost_site_use_the_backends_that_it_preferred() {
         let now = now + Duration::from_secs(10);
         planner.set_usable_by_site(&[prefers(1), prefers(1)], now);
         let _ = planner.expire(now);
-        let with = |last| view(1, vec![of(1, "a", Liveness::Alive), of(2, "b", Liveness::Suspect), last]);
+        let with = |last| {
+            view(1, vec![member_at(1, "a", Liveness::Alive), member_at(2, "b", Liveness::Suspect), last])
+        };
         planner.note_missing(now, true, None);
         let was = MemberView { boot: 1, liveness: Liveness::Alive, ..last_of_b.clone() };
         planner.note_lost_site(&with(was), &with(last_of_b));
@@ -571,22 +577,59 @@ fn flows_of_a_lost_site_use_the_backends_that_it_preferred() {
         plan.services[0].earlier.as_ref().map(|slots| plan.backends[slots.get(7).0 as usize].id)
     };
     let earlier = |protocol, last_of_b| earlier_of(&lost(protocol, last_of_b));
-    assert_eq!(earlier(TCP, of(3, "b", Liveness::Suspect)), Some(both.backends[1]));
-    let restarted = MemberView { boot: 2, ..of(3, "b", Liveness::Alive) };
+    assert_eq!(earlier(TCP, member_at(3, "b", Liveness::Suspect)), Some(both.backends[1]));
+    let restarted = MemberView { boot: 2, ..member_at(3, "b", Liveness::Alive) };
     assert_eq!(earlier(TCP, restarted), Some(both.backends[1]));
-    let mut drained = of(3, "b", Liveness::Alive);
+    let mut drained = member_at(3, "b", Liveness::Alive);
     Arc::make_mut(&mut drained.metadata).weight = 0;
     assert_eq!(earlier(TCP, drained), Some(both.backends[1]), "the remaining member owns no rows");
     assert_eq!(
-        earlier(UDP, of(3, "b", Liveness::Suspect)),
+        earlier(UDP, member_at(3, "b", Liveness::Suspect)),
         None,
         "flows of local clients would start on those backends"
     );
-    assert_eq!(earlier(TCP, of(3, "b", Liveness::Alive)), None, "negative control: one member is alive");
+    assert_eq!(
+        earlier(TCP, member_at(3, "b", Liveness::Alive)),
+        None,
+        "negative control: one member is alive"
+    );
     for (newly, expected) in [(false, Some(both.backends[1])), (true, None)] {
-        let mut planner = lost(TCP, of(3, "b", Liveness::Suspect));
+        let mut planner = lost(TCP, member_at(3, "b", Liveness::Suspect));
         planner.note_missing(now + Duration::from_secs(15), newly, None);
         assert_eq!(earlier_of(&planner), expected, "only the latest loss applies");
+    }
+}
+
+#[test]
+fn unknown_connections_get_no_backend_while_a_remote_site_is_partly_suspected() {
+    use Liveness::{Alive, Suspect};
+    let both = service(&[1, 2]);
+    let prefers = |last: u8| vec![ranked(&service(&[last]))];
+    let waits = |protocol: u8, backend_of_b: u8, views: &[[(&str, Liveness); 2]]| {
+        let sites = ["a", "b", "c"].map(str::to_owned).into();
+        let mut planner = Planner::new(PlannerSettings { sites, site: "a".to_owned(), ..fixed(1) }).unwrap();
+        let settings = ServiceSettings { protocol, ..both.settings.clone() };
+        planner.set_services(&[Service { settings, ..both.clone() }]);
+        planner.set_usable(0, &prefers(1)[0], start());
+        planner.set_usable_by_site(&[prefers(1), prefers(backend_of_b), prefers(1)], start());
+        for [second, third] in views {
+            let members = (1..).zip([("a", Alive), *second, *third]);
+            let members = members.map(|(id, (site, liveness))| member_at(id, site, liveness));
+            planner.note_suspected_sites(&view(1, members.collect()));
+        }
+        planner.plan().services[0].earlier.as_ref().is_some_and(|slots| slots.is_empty())
+    };
+    let partly = [("b", Suspect), ("b", Alive)];
+    assert!(waits(TCP, 2, &[partly]));
+    assert!(!waits(TCP, 1, &[partly]), "all sites prefer the same backend");
+    assert!(!waits(UDP, 2, &[partly]), "an unknown datagram usually starts a flow");
+    for (next, reason) in [
+        ([("b", Alive), ("b", Alive)], "the suspicion is refuted"),
+        ([("b", Suspect), ("b", Suspect)], "the site is lost"),
+        ([("b", Suspect), ("c", Alive)], "the site's only owner is suspected"),
+        ([("a", Suspect), ("b", Alive)], "the suspected member is at our site"),
+    ] {
+        assert!(!waits(TCP, 2, &[partly, next]), "{reason}");
     }
 }
 

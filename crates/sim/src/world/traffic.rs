@@ -251,7 +251,7 @@ impl World {
         let sparse = self.settings.sparseness();
         let half_closed = (self.settings.linger.as_secs() / 6) as u32;
         let pause = |milliseconds: u64| Duration::from_millis(milliseconds) * sparse;
-        if self.settings.detours {
+        if self.settings.has_steady_clients {
             return Profile::Steady(pause(150));
         }
         let rng = &mut self.traffic;

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use phalanx_membership::Timing;
+use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::Change;
 use phalanx_sim::settings::Settings;
-use phalanx_sim::site_incidents::{Incident, detour, settings, totals};
+use phalanx_sim::site_incidents::{Incident, crash_during_handshakes, detour, settings, totals};
 
 /// With these seeds, sites prefer their own backends.
 const SEEDS: [u64; 2] = [1, 3];
@@ -39,6 +40,20 @@ fn one_site_of_five_that_is_cut_off_keeps_its_leases() {
 fn without_replication_a_site_that_dies_breaks_connections() {
     let report = Incident::Dies.run(Settings { replication: false, ..settings(1, 3) });
     assert!(totals(3, [report].into_iter()).broken > 10);
+}
+
+/// The survivors suspect the site's members one by one, and clients retransmit in between.
+#[test]
+fn site_crash_during_handshakes_breaks_connections_only_if_members_guess_too_early() {
+    for (sites, members, gap_ms) in [(2, 4, 0), (3, 6, 0), (3, 9, 100)] {
+        let broken = |fault| {
+            let settings = |seed| Settings { members, fault, ..settings(seed, sites) };
+            let run = |seed| crash_during_handshakes(settings(seed), Duration::from_millis(gap_ms));
+            totals(sites, (0..4).map(run)).broken
+        };
+        assert_eq!(broken(None), 0, "{members} members at {sites} sites");
+        assert!(broken(Some(Fault::SiteDoubtIgnored)) > 0, "negative control: {members} members");
+    }
 }
 
 /// Returns the mean time from a member's crash until every `nth` peer suspects it.

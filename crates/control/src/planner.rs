@@ -377,9 +377,9 @@ impl Planner {
         }
     }
 
-    /// Detects a remote site with both suspected and unsuspected owners. Suspicions arrive one by one, so the site may be
-    /// lost, and an unknown connection may be on its backends or on ours. The plan then guesses neither, and the client
-    /// retransmits.
+    /// Detects a remote site with both suspected and unsuspected owners. That site may have crashed, because its members
+    /// are suspected one by one. A connection without a record may then be on its backends or on ours, so the forwarder
+    /// drops the connection's segments, and the client retransmits them.
     pub fn note_suspected_sites(&mut self, view: &View) {
         let remote_sites = |liveness: Liveness| {
             let owners =

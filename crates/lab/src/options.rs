@@ -208,7 +208,7 @@ impl LabOptions {
     }
 
     /// The forwarder of the member with this ID.
-    pub(crate) const fn forwarder_of(&self, id: u32) -> ForwarderKind {
+    pub const fn forwarder_of(&self, id: u32) -> ForwarderKind {
         match (self.mixed_forwarders, self.forwarder) {
             (true, ForwarderKind::Tc) => {
                 [ForwarderKind::Xdp, ForwarderKind::Tc, ForwarderKind::Rawsock][id as usize % 3]

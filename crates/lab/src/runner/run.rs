@@ -18,6 +18,11 @@ impl Lab {
     /// Runs the whole scenario and returns the report.
     pub fn run(mut self) -> Result<Report> {
         self.start_members()?;
+        self.run_started()
+    }
+
+    /// Like [`Self::run`], for a caller that has called [`Self::start_members`].
+    pub fn run_started(mut self) -> Result<Report> {
         let total = self.options.long_lived();
         let options = TrafficOptions {
             target: self.world.target(),

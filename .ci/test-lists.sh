@@ -19,7 +19,9 @@ check_test_lists() {
     local unit all assigned profile pattern program problems
     unit=$(cat)
     all=$(profile_tests default)
-    assigned=$(for profile in gate $(profiles '\(netns\|guest\|kubernetes\)-'); do profile_tests "$profile"; done)
+    assigned=$(for profile in gate $(profiles '\(smoke\|\(netns\|both\|rawsock\|xdp\|guest\|kubernetes\)-\)'); do
+        profile_tests "$profile"
+    done)
     problems=$(
         grep -vxFf <(echo "$assigned") <<<"$all" | sed 's|$| is in no step: add it to a profile in .config/nextest.toml|'
         grep -v '^#' .config/nextest.toml | grep -oP 'test\(/\K.*?(?=/\))' | while read -r pattern; do

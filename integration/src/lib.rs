@@ -3,11 +3,14 @@
 //! The tests need root and the program (`cargo build --bin phalanx`). Run them with cargo-nextest, which keeps the timing-sensitive
 //! ones apart, or with `--test-threads=1`; `docs/contributing/testing.md` has the commands. A failing test prints the end of the members' logs,
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
+//!
+//! Members use the [`forwarder()`] of the run, unless a test names one.
 
 pub mod bgp_router;
 mod bulk_transfer;
 mod command;
 mod fixture;
+mod forwarder;
 pub mod http;
 pub mod kubernetes;
 pub mod many_services;
@@ -22,7 +25,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::network::Host;
-use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
+use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 
 pub use self::bulk_transfer::transfer_both_ways;
@@ -31,6 +34,7 @@ pub use self::fixture::{
     Connection, Daemons, FLOWS, MANY, Site, SiteBuilder, SiteDirectory, answers, backend_line, backends,
     directory, hosts, udp_answers,
 };
+pub use self::forwarder::{SMALL_TABLE, assert_hook, forwarder};
 
 /// The timeout for conditions that should hold soon. It is generous because the machine may be busy.
 pub const SOON: Duration = Duration::from_secs(30);
@@ -79,13 +83,15 @@ pub fn program() -> PathBuf {
     })
 }
 
-/// Returns the options that most tests start from: three members, three backends, `connections` long-lived connections
-/// and some short ones. The run ends 4 s after the last event.
+/// Returns the options that most tests start from: three members with the run's forwarder, three backends,
+/// `connections` long-lived connections and some short ones. The run ends 4 s after the last event.
 pub fn site(connections: u32, events: &[Event]) -> LabOptions {
     /// Long enough to suspect a member (0.8 s), confirm it down (2 s) and transfer its flows on a busy machine.
     const AFTER_LAST: Duration = Duration::from_secs(4);
     let last = events.iter().map(|event| event.at).max().unwrap_or_default();
     LabOptions {
+        forwarder: forwarder(),
+        forwarder_lines: SMALL_TABLE.to_owned(),
         connections,
         duration: Some(last + AFTER_LAST),
         events: events.to_vec(),
@@ -105,7 +111,6 @@ pub fn xdp_site(keep: Option<&Path>, prepare: impl Fn(&Host)) -> (Lab, TcpListen
     small_site(
         LabOptions {
             forwarder: ForwarderKind::Xdp,
-            forwarder_lines: "max_flows = 65536".to_owned(),
             keep: keep.map(Path::to_owned).or(options.keep.clone()),
             ..options
         },
@@ -122,13 +127,38 @@ pub fn small_site(options: LabOptions, prepare: impl Fn(&Host)) -> (Lab, TcpList
     let mut lab = Lab::new(LabOptions { members: 1, backends: 1, traffic: false, ..options }).expect("a lab");
     prepare(&lab.world().members[0]);
     let server = lab.world().backends[0].netns.listen(lab.world().target(), 128).expect("a server");
-    lab.start_members().expect("start");
+    start_members(&mut lab);
     (lab, server)
+}
+
+/// Starts a lab's initial members, and asserts that each has the hook of its forwarder.
+///
+/// # Panics
+/// If the members form no cluster, or the assertion fails.
+pub fn start_members(lab: &mut Lab) {
+    lab.start_members().unwrap_or_else(|error| panic!("the members did not start: {error:#}"));
+    for host in lab.world().members.iter().take(lab.options().members as usize) {
+        assert_hook(&host.netns, lab.options().forwarder_of(host.number));
+    }
+}
+
+/// Runs the scenario of a lab whose members have not started yet.
+///
+/// # Panics
+/// If the site cannot be run.
+pub fn run_lab(mut lab: Lab) -> Report {
+    start_members(&mut lab);
+    lab.run_started().unwrap_or_else(|error| panic!("the lab failed: {error:#}"))
 }
 
 /// Disables replication, for a negative control: the connections that break show that the test can fail.
 pub fn without_replication(options: LabOptions) -> LabOptions {
     LabOptions { replication: false, ..options }
+}
+
+/// Disables pinning, so that a member with tc or XDP loses its records with its daemon, as one with raw sockets does.
+pub fn without_pins(options: LabOptions) -> LabOptions {
+    LabOptions { forwarder_lines: format!("{}\npin_dir = \"\"", options.forwarder_lines), ..options }
 }
 
 /// An event `seconds` after the connections are open.
@@ -161,7 +191,7 @@ fn checked(mut options: LabOptions, check: impl FnOnce(&Report)) -> Report {
     let temporary = directory();
     let keep = options.keep.get_or_insert_with(|| temporary.path().to_owned());
     let _logs = PrintLogsOnPanic(keep.clone());
-    let report = lab::run(options).unwrap_or_else(|error| panic!("the lab failed: {error:#}"));
+    let report = run_lab(Lab::new(options).unwrap_or_else(|error| panic!("no lab: {error:#}")));
     println!("{report}\n");
     check(&report);
     report

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use phalanx::lab::network::{SERVICE_PORT, Topology};
 use phalanx::lab::{Action, LabOptions};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, at, lossless, site, until};
 use phalanx_netlink::{Family, NextHop};
 
@@ -21,8 +20,8 @@ const CHECKED: &str = "[service.health]\nkind = \"tcp\"\ninterval = \"300ms\"\nt
 const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
 /// Builds a site with BIRD and one backend, without starting any member.
-fn build(forwarder: ForwarderKind, members: u32) -> Site {
-    Site::builder(members).backends(1).forwarder(forwarder).bgp().build()
+fn build(members: u32) -> Site {
+    Site::builder(members).backends(1).bgp().build()
 }
 
 /// Returns the members that are the router's next hops for an address.
@@ -57,22 +56,14 @@ fn connect_often(site: &Site) {
 }
 
 #[test]
-fn vip_advertisement_follows_membership_with_rawsock() {
-    members_come_and_go(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn vip_advertisement_follows_membership_with_xdp() {
-    members_come_and_go(ForwarderKind::Xdp);
-}
-
-fn members_come_and_go(forwarder: ForwarderKind) {
-    let mut site = build(forwarder, 3);
+fn vip_advertisement_follows_membership() {
+    let mut site = build(3);
     let service = site.world.service();
     let _server = site.listen(0, site.vip(SERVICE_PORT));
     assert_eq!(advertisers(&site, service), BTreeSet::new());
     site.spawn_all(&site.web());
     until_advertised_by(&site, service, &[1, 2, 3]);
+    site.assert_hooks();
     connect_often(&site);
 
     // The route is withdrawn before the member stops forwarding, so no client has to retransmit.
@@ -103,7 +94,7 @@ fn vip_without_healthy_backends_is_withdrawn_if_configured() {
         "[[service]]\nname = \"other\"\naddress = \"{OTHER}\"\nport = {SERVICE_PORT}\nmethod = \"l2\"\nall_down = \"use\"\n\
          {CHECKED}[[service.backend]]\naddress = \"10.0.1.101\"\n"
     );
-    let mut site = build(ForwarderKind::Rawsock, 1);
+    let mut site = build(1);
     site.file.service_lines = format!("all_down = \"withdraw\"\n{CHECKED}");
     let service = site.world.service();
 

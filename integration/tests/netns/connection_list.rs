@@ -2,22 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Connection, MANY, Site, until};
 use serde_json::Value;
 
 #[test]
-fn each_connection_is_listed_once_with_raw_sockets() {
-    each_connection_is_listed_once(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn each_connection_is_listed_once_with_xdp() {
-    each_connection_is_listed_once(ForwarderKind::Xdp);
-}
-
-fn each_connection_is_listed_once(forwarder: ForwarderKind) {
-    let mut site = Site::builder(3).forwarder(forwarder).pinned().start();
+fn each_connection_is_listed_once() {
+    let mut site = Site::builder(3).pinned().start();
     let mut open = site.open_many();
     let expected = backends_by_port(&site, &open);
     for member in site.ids() {
@@ -32,13 +22,15 @@ fn each_connection_is_listed_once(forwarder: ForwarderKind) {
     let first = list(&site, 1, "--limit 5");
     assert_eq!((listed(&first), &first["matched"]), (expected[..5].to_vec(), &MANY.into()));
 
-    let (entry, client) = (&first["connections"][0], open[0].client.local_addr().expect("an address").ip());
+    let entry = &first["connections"][0];
+    let client = open[0].client.local_addr().expect("an address").ip();
     let explained =
         site.ask(2, &format!("/v1/explain?src={client}:{}&dst={}", expected[0].0, site.world.target()));
     assert_eq!((&entry["owner"], &entry["backup"]), (&explained["owner"], &explained["backup"]));
     let table = site.run_clean(3, &["connections", "--limit", "1"]);
     let cells: Vec<&str> = table.lines().nth(1).expect("a row").split_whitespace().collect();
-    let (source, target) = (format!("{client}:{}", expected[0].0), site.world.target().to_string());
+    let source = format!("{client}:{}", expected[0].0);
+    let target = site.world.target().to_string();
     assert_eq!(cells[..6], ["tcp", &source, "web", &target, &expected[0].1, "established"]);
     assert!(table.contains(&format!("1 of {MANY} connections")), "{table}");
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::{Topology, World, WorldOptions};
-use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
 use phalanx_integration::{Connection, Site, hosts, ip, program, stdout_of, text, until};
 use serde_json::Value;
 
@@ -107,37 +106,18 @@ fn until_passing(site: &Site) {
     until("all tests pass", || Report::of(site, 1).0["outcome"] == "passed");
 }
 
-/// Defines a test with each forwarder.
-macro_rules! with_both_forwarders {
-    ($($name:ident),* $(,)?) => {$(
-        mod $name {
-            #[test]
-            fn rawsock() {
-                super::$name(super::Rawsock);
-            }
-
-            #[test]
-            fn xdp() {
-                super::$name(super::Xdp);
-            }
-        }
-    )*};
+#[test]
+fn healthy_cluster_passes_and_keeps_its_traffic_over_ipv4() {
+    healthy_cluster_passes_and_keeps_its_traffic(false);
 }
 
-with_both_forwarders!(
-    healthy_cluster_passes_and_keeps_its_traffic,
-    blocked_channels_are_named,
-    host_firewall_is_told_from_the_network,
-    silent_mtu_limit_to_a_backend_fails,
-    silent_mtu_limit_between_members_fails,
-    source_filter_fails_only_where_it_matters,
-    stateful_filter_between_members_fails,
-    other_hosts_that_answer_for_a_vip_fail,
-    wrong_clock_fails,
-);
+#[test]
+fn healthy_cluster_passes_and_keeps_its_traffic_over_ipv6() {
+    healthy_cluster_passes_and_keeps_its_traffic(true);
+}
 
-fn healthy_cluster_passes_and_keeps_its_traffic(forwarder: ForwarderKind) {
-    let site = Site::builder(3).forwarder(forwarder).ipv6(forwarder == Xdp).start();
+fn healthy_cluster_passes_and_keeps_its_traffic(ipv6: bool) {
+    let site = Site::builder(3).ipv6(ipv6).start();
     let mut connections = site.open_many();
     let state = || site.ids().map(|id| site.ask(id, "/v1/members")["view_digest"].take()).collect::<Vec<_>>();
     let before = state();
@@ -156,10 +136,12 @@ fn healthy_cluster_passes_and_keeps_its_traffic(forwarder: ForwarderKind) {
     assert!(site.ids().all(|id| site.metric(id, "phalanx_drops_total", "bad_handoff") == 0.0));
 }
 
-fn blocked_channels_are_named(forwarder: ForwarderKind) {
-    let site = Site::builder(3).forwarder(forwarder).start();
+#[test]
+fn blocked_channels_are_named() {
+    let site = Site::builder(3).start();
     let block = |from: u32, to: u32, port: u16| {
-        let (from, to) = (site.host(from).v4, site.host(to).v4);
+        let from = site.host(from).v4;
+        let to = site.host(to).v4;
         Rule::on_switch(&site, &format!("ip saddr {from} ip daddr {to} udp dport {port} drop"))
     };
     // The member that is asked is no part of the pair.
@@ -196,9 +178,11 @@ fn blocked_channels_are_named(forwarder: ForwarderKind) {
     until_passing(&site);
 }
 
-fn host_firewall_is_told_from_the_network(forwarder: ForwarderKind) {
-    let site = Site::builder(3).forwarder(forwarder).start();
-    let (host, peer) = (&site.host(2).netns, site.host(3).v4);
+#[test]
+fn host_firewall_is_told_from_the_network() {
+    let site = Site::builder(3).start();
+    let host = &site.host(2).netns;
+    let peer = site.host(3).v4;
     for (hook, rule, check, words) in [
         ("input", format!("ip saddr {peer} udp dport 7946 drop"), "gossip", "accept UDP port 7946"),
         ("output", format!("ip daddr {peer} udp dport 7946 drop"), "gossip", "firewall drops gossip to"),
@@ -213,8 +197,9 @@ fn host_firewall_is_told_from_the_network(forwarder: ForwarderKind) {
     }
 }
 
-fn silent_mtu_limit_to_a_backend_fails(forwarder: ForwarderKind) {
-    let site = Site::builder(2).forwarder(forwarder).start();
+#[test]
+fn silent_mtu_limit_to_a_backend_fails() {
+    let site = Site::builder(2).start();
     let backend = site.world.backends[0].v4;
     let rule = Rule::on_switch(&site, &format!("ip daddr {backend} ip length > 1400 drop"));
     Report::of(&site, 1).fails(&["mtu"]).has(
@@ -241,9 +226,10 @@ fn silent_mtu_limit_to_a_backend_fails(forwarder: ForwarderKind) {
     until_passing(&site);
 }
 
-fn silent_mtu_limit_between_members_fails(forwarder: ForwarderKind) {
+#[test]
+fn silent_mtu_limit_between_members_fails() {
     // QUIC stalls if its path shrinks, so the members start on the narrow one.
-    let mut site = Site::builder(2).forwarder(forwarder).build();
+    let mut site = Site::builder(2).build();
     let router = site.world.router.try_clone().expect("a namespace");
     let _rule = Rule::add(&router, "bridge", "prerouting", "ip length > 1500 drop");
     site.start(&site.web());
@@ -255,9 +241,18 @@ fn silent_mtu_limit_between_members_fails(forwarder: ForwarderKind) {
     Report::of(&site, 1).fails(&["handoffs"]).has("handoffs", "failed", 1, "full-size ones do not");
 }
 
-fn source_filter_fails_only_where_it_matters(forwarder: ForwarderKind) {
-    let ipv6 = forwarder == Xdp;
-    let site = Site::builder(2).forwarder(forwarder).ipv6(ipv6).start();
+#[test]
+fn source_filter_fails_only_where_it_matters_over_ipv4() {
+    source_filter_fails_only_where_it_matters(false);
+}
+
+#[test]
+fn source_filter_fails_only_where_it_matters_over_ipv6() {
+    source_filter_fails_only_where_it_matters(true);
+}
+
+fn source_filter_fails_only_where_it_matters(ipv6: bool) {
+    let site = Site::builder(2).ipv6(ipv6).start();
     let family = if ipv6 { "ip6" } else { "ip" };
     let foreign = if ipv6 { "ip6 saddr != { fd00::/8, fe80::/10 }" } else { "ip saddr != 10.0.1.0/24" };
     let filter = format!("ether saddr {} {foreign} drop", mac(&site.host(2).netns));
@@ -267,7 +262,8 @@ fn source_filter_fails_only_where_it_matters(forwarder: ForwarderKind) {
     report.has("source_filter", "passed", 1, "the network passes");
     drop(rule);
 
-    let (backend, vip) = (&site.world.backends[0], site.file.service);
+    let backend = &site.world.backends[0];
+    let vip = site.file.service;
     let rule =
         Rule::on_switch(&site, &format!("ether saddr {} {family} saddr {vip} drop", mac(&backend.netns)));
     let report = Report::of(&site, 1);
@@ -289,8 +285,18 @@ fn source_filter_fails_only_where_it_matters(forwarder: ForwarderKind) {
     Report::of(&site, 1).has("source_filter", "passed", 2, "with snat, the filter must allow");
 }
 
-fn stateful_filter_between_members_fails(forwarder: ForwarderKind) {
-    let site = Site::builder(2).forwarder(forwarder).ipv6(forwarder == Xdp).start();
+#[test]
+fn stateful_filter_between_members_fails_over_ipv4() {
+    stateful_filter_between_members_fails(false);
+}
+
+#[test]
+fn stateful_filter_between_members_fails_over_ipv6() {
+    stateful_filter_between_members_fails(true);
+}
+
+fn stateful_filter_between_members_fails(ipv6: bool) {
+    let site = Site::builder(2).ipv6(ipv6).start();
     let switch = &site.world.router;
     let settings = ["net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"];
     switch.sysctl(&settings.map(|name| (name, "1"))).expect("br_netfilter");
@@ -317,13 +323,15 @@ fn stateful_filter_between_members_fails(forwarder: ForwarderKind) {
     );
 }
 
-fn other_hosts_that_answer_for_a_vip_fail(forwarder: ForwarderKind) {
+#[test]
+fn other_hosts_that_answer_for_a_vip_fail() {
     for ipv6 in [false, true] {
-        let mut site = Site::builder(2).backends(1).forwarder(forwarder).ipv6(ipv6).on_link().build();
+        let mut site = Site::builder(2).backends(1).ipv6(ipv6).on_link().build();
         let _server = site.listen(0, site.vip(80));
         site.file.member_lines = "answer_arp = true".to_owned();
         site.start(&site.web());
-        let (holder, vip) = (site.agreed_holder(Duration::from_secs(2)), site.file.service);
+        let holder = site.agreed_holder(Duration::from_secs(2));
+        let vip = site.file.service;
         let other = 3 - holder;
         Report::of(&site, 1).fails(&[]).has("vips", "passed", other, "answers for VIP");
 
@@ -350,7 +358,7 @@ fn other_hosts_that_answer_for_a_vip_fail(forwarder: ForwarderKind) {
         until_passing(&site);
     }
 
-    let mut site = Site::builder(2).forwarder(forwarder).start();
+    let mut site = Site::builder(2).start();
     site.route(&[]);
     Report::of(&site, 1).fails(&[]).has("vips", "untested", 1, "its route is missing");
     ip(&site.world.router, &format!("address add {} dev lo", site.file.service));
@@ -368,7 +376,8 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     return result;
 }";
 
-fn wrong_clock_fails(forwarder: ForwarderKind) {
+#[test]
+fn wrong_clock_fails() {
     let directory = tempfile::tempdir().expect("a directory");
     let [source, library, wrapper] =
         ["clock.c", "clock.so", "phalanx"].map(|name| directory.path().join(name));
@@ -381,14 +390,15 @@ fn wrong_clock_fails(forwarder: ForwarderKind) {
             .expect("cc")
             .success()
     );
-    let (library, program) = (library.display(), program());
+    let library = library.display();
+    let program = program();
     let script = format!(
         "#!/bin/sh\ncase \"$*\" in *member3.toml*) export LD_PRELOAD={library};; esac\nexec {} \"$@\"\n",
         program.display()
     );
     std::fs::write(&wrapper, script).expect("write");
     std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755)).expect("chmod");
-    let site = Site::builder(3).forwarder(forwarder).program(&wrapper).start();
+    let site = Site::builder(3).program(&wrapper).start();
     let report = Report::of(&site, 1);
     report.fails(&["clocks"]).has("clocks", "failed", 1, " s ahead of").has(
         "clocks",

@@ -1,15 +1,15 @@
-//! Each kind of cluster change, once per forwarder. The gate runs this module.
+//! Each kind of cluster change, in two shapes of cluster. The gate runs the module `pair` with tc.
 //!
 //! The sites are small and no test measures time, so two tests may run at once. Every run first adds two backends and drains
 //! one, so that most connections survive the change only if their flow records do.
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, Event, LabOptions, Mistake};
-use phalanx_forwarder::ForwarderKind;
+use phalanx::lab::{Action, Event, Lab, LabOptions, Mistake, Topology, metrics};
+use phalanx_flow::Method;
 use phalanx_integration::{
-    assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site,
-    without_replication,
+    SOON, assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy,
+    poll_until, site, start_members, without_pins, without_replication,
 };
 
 const CONNECTIONS: u32 = 200;
@@ -22,126 +22,171 @@ const OUTAGE: Duration = Duration::from_secs(3);
 /// Long enough for suspicion, but not for confirmation: after that both sides own all rows, and connections may break.
 const BRIEF_PARTITION: Duration = Duration::from_millis(800);
 
-fn options(forwarder: ForwarderKind, events: &[Event]) -> LabOptions {
-    LabOptions {
-        forwarder,
-        forwarder_lines: "max_flows = 65536".to_owned(),
-        short_rate: 20,
-        ..site(CONNECTIONS, &deviating(events))
-    }
+/// The member that the pair elects for the VIP.
+const VIP_HOLDER: u32 = 1;
+
+/// Gives a run its members, topology and method.
+type Shape = fn(LabOptions) -> LabOptions;
+
+/// The README's recipe: two members that answer ARP for the VIP, and source NAT.
+fn pair(options: LabOptions) -> LabOptions {
+    LabOptions { members: 2, topology: Topology::Arp, method: Some(Method::Snat), ..options }
+}
+
+/// Three members behind an ECMP route, and DSR.
+fn ecmp(options: LabOptions) -> LabOptions {
+    LabOptions { members: 3, topology: Topology::Lan, method: Some(Method::L2), ..options }
+}
+
+fn options(shape: Shape, events: &[Event]) -> LabOptions {
+    shape(LabOptions { short_rate: 20, ..site(CONNECTIONS, &deviating(events)) })
 }
 
 /// On a busy machine, a restarted member must not give up on its seeds and form a cluster of its own.
-fn restarting(forwarder: ForwarderKind, action: Action) -> LabOptions {
-    LabOptions {
-        cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
-        ..options(forwarder, &[at(SETTLED, action)])
-    }
+fn restarting(shape: Shape, events: &[Event]) -> LabOptions {
+    LabOptions { cluster_lines: "bootstrap_wait = \"5s\"".to_owned(), ..options(shape, events) }
 }
 
 /// Runs a change that ends by itself after [`OUTAGE`], and keeps the traffic going while the cluster recovers.
-fn outage_breaks_nothing(forwarder: ForwarderKind, action: Action) {
-    let options = options(forwarder, &[at(SETTLED, action)]);
+fn outage_breaks_nothing(shape: Shape, action: Action) {
+    let options = options(shape, &[at(SETTLED, action)]);
     let duration = options.duration.map(|duration| duration + OUTAGE);
     lossless_with_a_third_deviating(LabOptions { duration, ..options });
 }
 
-fn breaks_nothing(forwarder: ForwarderKind, events: &[Event]) {
-    lossless_with_a_third_deviating(options(forwarder, events));
+fn breaks_nothing(shape: Shape, events: &[Event]) {
+    lossless_with_a_third_deviating(options(shape, events));
 }
 
-macro_rules! tests_with {
-    ($module:ident, $forwarder:expr) => {
-        mod $module {
-            use super::*;
+/// Defines a test of each change in a shape. The changes hit member `$subject`.
+macro_rules! each_change_in {
+    ($shape:expr, $subject:expr) => {
+        const SUBJECT: u32 = $subject;
 
-            #[test]
-            fn join_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(SETTLED, Action::Join(None))]);
-            }
+        #[test]
+        fn join_breaks_nothing() {
+            breaks_nothing($shape, &[at(SETTLED, Action::Join(None))]);
+        }
 
-            #[test]
-            fn leave_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(SETTLED, Action::Leave(2))]);
-            }
+        #[test]
+        fn leave_breaks_nothing() {
+            breaks_nothing($shape, &[at(SETTLED, Action::Leave(SUBJECT))]);
+        }
 
-            #[test]
-            fn killed_daemon_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(SETTLED, Action::Kill(2))]);
-            }
+        #[test]
+        fn killed_daemon_breaks_nothing() {
+            breaks_nothing($shape, &[at(SETTLED, Action::Kill(SUBJECT))]);
+        }
 
-            #[test]
-            fn restart_breaks_nothing() {
-                lossless_with_a_third_deviating(restarting($forwarder, Action::Restart(2)));
-            }
+        #[test]
+        fn restart_breaks_nothing() {
+            lossless_with_a_third_deviating(restarting($shape, &[at(SETTLED, Action::Restart(SUBJECT))]));
+        }
 
-            #[test]
-            fn restart_with_a_wrong_key_breaks_nothing() {
-                outage_breaks_nothing($forwarder, Action::RestartWith(Mistake::WrongKey, 2, OUTAGE));
-            }
+        #[test]
+        fn restart_with_a_wrong_key_breaks_nothing() {
+            outage_breaks_nothing($shape, Action::RestartWith(Mistake::WrongKey, SUBJECT, OUTAGE));
+        }
 
-            #[test]
-            fn restart_behind_a_firewall_breaks_nothing() {
-                outage_breaks_nothing($forwarder, Action::RestartWith(Mistake::Firewall, 2, OUTAGE));
-            }
+        #[test]
+        fn restart_behind_a_firewall_breaks_nothing() {
+            outage_breaks_nothing($shape, Action::RestartWith(Mistake::Firewall, SUBJECT, OUTAGE));
+        }
 
-            #[test]
-            fn host_crash_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(SETTLED, Action::Crash(2))]);
-            }
+        #[test]
+        fn host_crash_breaks_nothing() {
+            breaks_nothing($shape, &[at(SETTLED, Action::Crash(SUBJECT))]);
+        }
 
-            #[test]
-            fn host_crash_without_replication_breaks_connections() {
-                lossy(without_replication(options($forwarder, &[at(SETTLED, Action::Crash(2))])));
-            }
+        #[test]
+        fn member_drain_and_undrain_break_nothing() {
+            breaks_nothing(
+                $shape,
+                &[at(SETTLED, Action::Drain(SUBJECT)), at(SETTLED + 3.0, Action::Undrain(SUBJECT))],
+            );
+        }
 
-            #[test]
-            fn member_drain_and_undrain_break_nothing() {
-                breaks_nothing(
-                    $forwarder,
-                    &[at(SETTLED, Action::Drain(2)), at(SETTLED + 3.0, Action::Undrain(2))],
-                );
-            }
+        #[test]
+        fn paused_daemon_breaks_nothing() {
+            outage_breaks_nothing($shape, Action::Pause(SUBJECT, OUTAGE));
+        }
 
-            #[test]
-            fn paused_daemon_breaks_nothing() {
-                outage_breaks_nothing($forwarder, Action::Pause(2, OUTAGE));
-            }
+        #[test]
+        fn isolated_host_breaks_nothing() {
+            outage_breaks_nothing($shape, Action::Partition(SUBJECT, OUTAGE));
+        }
 
-            #[test]
-            fn isolated_host_breaks_nothing() {
-                outage_breaks_nothing($forwarder, Action::Partition(2, OUTAGE));
-            }
+        #[test]
+        fn brief_partition_between_members_breaks_nothing() {
+            breaks_nothing($shape, &[at(SETTLED, Action::Split(SUBJECT, BRIEF_PARTITION))]);
+        }
 
-            #[test]
-            fn brief_partition_between_members_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(SETTLED, Action::Split(2, BRIEF_PARTITION))]);
-            }
+        #[test]
+        fn rolling_upgrade_breaks_nothing() {
+            let options = restarting($shape, &[at(SETTLED, Action::Upgrade(None))]);
+            assert_every_member_was_upgraded(&lossless_with_a_third_deviating(options));
+        }
 
-            #[test]
-            fn rolling_upgrade_breaks_nothing() {
-                let options = restarting($forwarder, Action::Upgrade(None));
-                assert_every_member_was_upgraded(&lossless_with_a_third_deviating(options));
-            }
-
-            /// These changes move no flows. The crash at the end shows that the backups' records survived them.
-            #[test]
-            fn reload_backend_failure_and_packet_loss_break_nothing() {
-                let events = [
-                    at(1.0, Action::FailBackend(Some(2))),
-                    at(1.5, Action::Reload(None)),
-                    at(2.0, Action::Loss(2, Duration::from_secs(1))),
-                    at(4.0, Action::MendBackend(Some(2))),
-                    at(8.0, Action::Crash(2)),
-                ];
-                lossless_with_a_third_deviating(LabOptions {
-                    health_checks: true,
-                    ..options($forwarder, &events)
-                });
-            }
+        /// These changes move no flows. The crash at the end shows that the backups' records survived them.
+        #[test]
+        fn reload_backend_failure_and_packet_loss_break_nothing() {
+            let events = [
+                at(1.0, Action::FailBackend(Some(2))),
+                at(1.5, Action::Reload(None)),
+                at(2.0, Action::Loss(2, Duration::from_secs(1))),
+                at(4.0, Action::MendBackend(Some(2))),
+                at(8.0, Action::Crash(SUBJECT)),
+            ];
+            lossless_with_a_third_deviating(LabOptions { health_checks: true, ..options($shape, &events) });
         }
     };
 }
 
-tests_with!(rawsock, ForwarderKind::Rawsock);
-tests_with!(xdp, ForwarderKind::Xdp);
+mod pair {
+    use super::*;
+
+    each_change_in!(pair, VIP_HOLDER);
+
+    /// With source NAT, both members record a connection from its handshake. A member that restarts without pins has lost
+    /// those records, so the connections survive the crash only if replication has restored them.
+    fn crash_after_the_peers_restart() -> LabOptions {
+        const PEER: u32 = 3 - VIP_HOLDER;
+        // The upgrade postpones the crash until the cluster is protected again.
+        let events = [at(SETTLED, Action::Upgrade(Some(PEER))), at(SETTLED + 0.5, Action::Crash(VIP_HOLDER))];
+        without_pins(restarting(pair, &events))
+    }
+
+    #[test]
+    fn host_crash_after_the_peers_restart_breaks_nothing() {
+        lossless_with_a_third_deviating(crash_after_the_peers_restart());
+    }
+
+    #[test]
+    fn host_crash_after_the_peers_restart_breaks_connections_without_replication() {
+        lossy(without_replication(crash_after_the_peers_restart()));
+    }
+
+    /// Otherwise the changes would never move the VIP.
+    #[test]
+    fn subject_has_the_vip() {
+        let mut lab = Lab::new(options(pair, &[])).expect("a lab");
+        start_members(&mut lab);
+        poll_until(&mut lab, SOON, "both members have elected the subject", |lab| {
+            lab.world().members.iter().all(|host| {
+                let services: Option<serde_json::Value> = metrics::ask(&host.netns, "/v1/services");
+                services.is_some_and(|services| services["services"][0]["answered_by"] == VIP_HOLDER)
+            })
+        });
+    }
+}
+
+mod ecmp {
+    use super::*;
+
+    each_change_in!(ecmp, 2);
+
+    #[test]
+    fn host_crash_without_replication_breaks_connections() {
+        lossy(without_replication(options(ecmp, &[at(SETTLED, Action::Crash(SUBJECT))])));
+    }
+}

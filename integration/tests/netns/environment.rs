@@ -5,8 +5,7 @@ use std::time::Duration;
 use phalanx::lab::environment::{Channel, Direction, FAULT_LENGTH, Fault};
 use phalanx::lab::network::{INTERFACE, World};
 use phalanx::lab::{Action, Lab, LabOptions, Report, Topology};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{at, run, site};
+use phalanx_integration::{at, run, run_lab, site};
 
 /// Returns the options of a run with little traffic, in which each fault lasts for `length`, 5 s after the previous one.
 fn options(faults: &[Fault], length: Duration) -> LabOptions {
@@ -28,43 +27,21 @@ fn assert_named(options: LabOptions) {
 fn run_in(options: LabOptions, prepare: impl FnOnce(&World)) -> Report {
     let lab = Lab::new(options).expect("a lab");
     prepare(lab.world());
-    let report = lab.run().expect("run");
+    let report = run_lab(lab);
     println!("{report}");
     report
 }
 
-fn faults_on_the_clients_path_are_named(forwarder: ForwarderKind) {
+#[test]
+fn faults_on_the_clients_path_are_named() {
     let faults = [Fault::FilterSources(None), Fault::SmallMemberMtu(2), Fault::DropReplyRoute(1)];
-    assert_named(LabOptions { forwarder, ..options(&faults, Duration::from_secs(33)) });
+    assert_named(options(&faults, Duration::from_secs(33)));
 }
 
 #[test]
-fn faults_on_the_clients_path_are_named_with_raw_sockets() {
-    faults_on_the_clients_path_are_named(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn faults_on_the_clients_path_are_named_with_xdp() {
-    faults_on_the_clients_path_are_named(ForwarderKind::Xdp);
-}
-
-fn faults_of_some_clients_and_of_a_members_routes_are_named(forwarder: ForwarderKind) {
+fn faults_of_some_clients_and_of_a_members_routes_are_named() {
     let faults = [Fault::DropSomeClients(1), Fault::DropMemberRoutes(2)];
-    assert_named(LabOptions {
-        forwarder,
-        topology: Topology::Arp,
-        ..options(&faults, Duration::from_secs(33))
-    });
-}
-
-#[test]
-fn faults_of_some_clients_and_of_a_members_routes_are_named_with_raw_sockets() {
-    faults_of_some_clients_and_of_a_members_routes_are_named(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn faults_of_some_clients_and_of_a_members_routes_are_named_with_xdp() {
-    faults_of_some_clients_and_of_a_members_routes_are_named(ForwarderKind::Xdp);
+    assert_named(LabOptions { topology: Topology::Arp, ..options(&faults, Duration::from_secs(33)) });
 }
 
 #[test]
@@ -80,12 +57,9 @@ fn blocked_ports_and_a_backend_that_answers_arp_are_named() {
 
 #[test]
 fn unreached_member_and_lossy_link_are_named() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        let faults = [Fault::IsolateFromRouter(1), Fault::LossyLink(2)];
-        let options =
-            LabOptions { forwarder, topology: Topology::Arp, ..options(&faults, Duration::from_secs(33)) };
-        assert_named(options);
-    }
+    let faults = [Fault::IsolateFromRouter(1), Fault::LossyLink(2)];
+    let options = LabOptions { topology: Topology::Arp, ..options(&faults, Duration::from_secs(33)) };
+    assert_named(options);
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use phalanx::lab::report::FailoverReport;
 use phalanx::lab::{Action, LabOptions};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     Site, answers, at, deviating, lossless, lossless_with_a_third_deviating, lossy, site, until,
     without_replication,
@@ -13,11 +12,11 @@ const CONNECTIONS: u32 = 450;
 const CONFIRMATION_MS: f64 = 2000.0;
 
 /// Crashes one of three members, and returns the members' summary and the number of connections that broke.
-fn crash(forwarder: ForwarderKind, replication: bool) -> (FailoverReport, u64) {
+fn crash(replication: bool) -> (FailoverReport, u64) {
     let options = site(CONNECTIONS, &deviating(&[at(2.0, Action::Crash(2))]));
     // The summary is written 7 s after the failover.
     let duration = Some(std::time::Duration::from_secs(11));
-    let options = LabOptions { forwarder, duration, short_rate: 0, ..options };
+    let options = LabOptions { duration, short_rate: 0, ..options };
     let report = if replication {
         lossless_with_a_third_deviating(options)
     } else {
@@ -42,11 +41,12 @@ fn crash(forwarder: ForwarderKind, replication: bool) -> (FailoverReport, u64) {
     (failover, report.broken)
 }
 
-fn summary_agrees_with_the_clients(forwarder: ForwarderKind) {
-    let (failover, _) = crash(forwarder, true);
+#[test]
+fn summary_agrees_with_the_clients() {
+    let (failover, _) = crash(true);
     assert_eq!((failover.hashed, failover.may_have_broken), (0, 0), "{failover}");
 
-    let (failover, broken) = crash(forwarder, false);
+    let (failover, broken) = crash(false);
     assert_eq!(failover.continued, 0, "{failover}");
     assert!(
         failover.may_have_broken.abs_diff(broken) <= broken / 20,
@@ -54,21 +54,12 @@ fn summary_agrees_with_the_clients(forwarder: ForwarderKind) {
     );
 }
 
-#[test]
-fn summary_agrees_with_the_clients_with_raw_sockets() {
-    summary_agrees_with_the_clients(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn summary_agrees_with_the_clients_with_xdp() {
-    summary_agrees_with_the_clients(ForwarderKind::Xdp);
-}
-
 /// Without replication, no survivor has a record of the crashed member's connections. A survivor hashes them as soon as it
 /// suspects the member, so the clients' stall ends before the member is confirmed down.
-fn clients_resume_before_the_confirmation(forwarder: ForwarderKind) {
+#[test]
+fn clients_resume_before_the_confirmation() {
     const SURVIVORS: [u32; 2] = [1, 2];
-    let mut site = Site::builder(3).forwarder(forwarder).build();
+    let mut site = Site::builder(3).build();
     (0..2).for_each(|backend| site.serve(backend, 80));
     site.file.replication = false;
     // The confirmation follows the suspicion by 6 s, which is several retransmissions even on a busy machine.
@@ -103,16 +94,6 @@ fn has_completed_handover(site: &Site, member: u32) -> bool {
     let active = view["members"].as_array().into_iter().flatten().filter(|peer| peer["state"] == "active");
     let log = site.log(member);
     active.count() == site.ids().count() && log.rfind("handover complete") > log.rfind("cluster view changed")
-}
-
-#[test]
-fn clients_resume_before_the_confirmation_with_raw_sockets() {
-    clients_resume_before_the_confirmation(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn clients_resume_before_the_confirmation_with_xdp() {
-    clients_resume_before_the_confirmation(ForwarderKind::Xdp);
 }
 
 /// The last member restarts the timers of closed connections, because they may be only half-closed.

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
 use phalanx_integration::{FLOWS, SOON, Site, answers, ip, stdout_of, until, within};
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
@@ -22,8 +21,8 @@ const HASTY: Duration = Duration::from_millis(700);
 /// The time within which a problem must end.
 const ENDS_WITHIN: Duration = Duration::from_secs(90);
 
-fn site(forwarder: ForwarderKind, lines: &str) -> Site {
-    let mut site = Site::builder(2).forwarder(forwarder).build();
+fn site(lines: &str) -> Site {
+    let mut site = Site::builder(2).build();
     (0..2).for_each(|backend| site.serve(backend, PORT));
     site.start(&site.service("web", PORT, lines));
     site
@@ -104,33 +103,31 @@ impl<'a> Clients<'a> {
 
 #[test]
 fn outcomes_are_counted_once_for_the_cluster() {
-    for forwarder in [Rawsock, Xdp] {
-        let site = site(forwarder, "");
-        let served = site.connect(PORT);
-        assert!(answers(&served).iter().all(Option::is_some));
-        (0..2).for_each(|backend| set_route(&site, backend, false));
-        let mut clients = Clients::new(&site, 1, PATIENT);
-        (0..5).for_each(|_| clients.begin());
-        clients.open.clear();
-        // These retransmit several times.
-        (0..7).for_each(|_| clients.begin());
-        let expected = json!({ "completed": FLOWS, "retried": 7, "abandoned": 5 });
-        until("the half-open connections are not active", || {
-            let usage = usage(&site);
-            usage["half_open"].as_u64() >= Some(7) && usage["active"] == FLOWS
-        });
-        until("all outcomes are counted", || usage(&site)["handshakes"] == expected);
-        std::thread::sleep(Duration::from_secs(5));
-        assert_eq!(usage(&site)["handshakes"], expected, "{forwarder:?}");
-        let metric = |id| site.metric(id, "phalanx_backend_handshakes_total", "retried") as u64;
-        assert_eq!(site.ids().map(metric).sum::<u64>(), 7);
-        assert!(site.run_ok(1, &["services"]).contains("half-open  completed  retried  abandoned"));
-        assert!(culprits(&site).is_empty(), "one burst is no problem");
-    }
+    let site = site("");
+    let served = site.connect(PORT);
+    assert!(answers(&served).iter().all(Option::is_some));
+    (0..2).for_each(|backend| set_route(&site, backend, false));
+    let mut clients = Clients::new(&site, 1, PATIENT);
+    (0..5).for_each(|_| clients.begin());
+    clients.open.clear();
+    // These retransmit several times.
+    (0..7).for_each(|_| clients.begin());
+    let expected = json!({ "completed": FLOWS, "retried": 7, "abandoned": 5 });
+    until("the half-open connections are not active", || {
+        let usage = usage(&site);
+        usage["half_open"].as_u64() >= Some(7) && usage["active"] == FLOWS
+    });
+    until("all outcomes are counted", || usage(&site)["handshakes"] == expected);
+    std::thread::sleep(Duration::from_secs(5));
+    assert_eq!(usage(&site)["handshakes"], expected);
+    let metric = |id| site.metric(id, "phalanx_backend_handshakes_total", "retried") as u64;
+    assert_eq!(site.ids().map(metric).sum::<u64>(), 7);
+    assert!(site.run_ok(1, &["services"]).contains("half-open  completed  retried  abandoned"));
+    assert!(culprits(&site).is_empty(), "one burst is no problem");
 }
 
-fn backend_without_a_reply_route_is_a_problem_until_it_has_one(forwarder: ForwarderKind, patience: Duration) {
-    let site = site(forwarder, "");
+fn backend_without_a_reply_route_is_a_problem_until_it_has_one(patience: Duration) {
+    let site = site("");
     let mut clients = Clients::new(&site, 2, patience);
     clients.during(Duration::from_secs(5), || assert!(culprits(&site).is_empty()));
     set_route(&site, 0, false);
@@ -142,22 +139,22 @@ fn backend_without_a_reply_route_is_a_problem_until_it_has_one(forwarder: Forwar
 }
 
 #[test]
-fn failing_backend_is_a_problem_with_rawsock_and_hasty_clients() {
-    backend_without_a_reply_route_is_a_problem_until_it_has_one(Rawsock, HASTY);
+fn failing_backend_is_a_problem_with_hasty_clients() {
+    backend_without_a_reply_route_is_a_problem_until_it_has_one(HASTY);
 }
 
 #[test]
-fn failing_backend_is_a_problem_with_xdp_and_patient_clients() {
-    backend_without_a_reply_route_is_a_problem_until_it_has_one(Xdp, PATIENT);
+fn failing_backend_is_a_problem_with_patient_clients() {
+    backend_without_a_reply_route_is_a_problem_until_it_has_one(PATIENT);
 }
 
 #[test]
 fn service_whose_backends_all_fail_is_a_problem_and_ejects_none() {
-    for (forwarder, patience) in [(Rawsock, PATIENT), (Xdp, HASTY)] {
-        let site = site(forwarder, "eject_for = \"1m\"");
+    for patience in [PATIENT, HASTY] {
+        let site = site("eject_for = \"1m\"");
         (0..2).for_each(|backend| set_route(&site, backend, false));
-        let (mut clients, service) =
-            (Clients::new(&site, 2, patience), json!(["service_handshakes_fail", { "service": "web" }]));
+        let mut clients = Clients::new(&site, 2, patience);
+        let service = json!(["service_handshakes_fail", { "service": "web" }]);
         clients.until(SOON, "the service is a problem", || culprits(&site).contains(&service));
         clients.during(Duration::from_secs(3), || assert!(is_ejected(&site, [false; 2])));
     }
@@ -165,7 +162,7 @@ fn service_whose_backends_all_fail_is_a_problem_and_ejects_none() {
 
 #[test]
 fn failures_through_one_member_name_that_member() {
-    let site = site(Rawsock, "");
+    let site = site("");
     let links = ip(&site.host(2).netns, "-o link show type veth");
     let mac =
         links.split_whitespace().skip_while(|word| *word != "link/ether").nth(1).expect("a MAC address");
@@ -186,42 +183,40 @@ fn failures_through_one_member_name_that_member() {
 
 #[test]
 fn syns_that_get_no_reply_from_any_backend_are_no_problem_while_clients_are_served() {
-    for forwarder in [Rawsock, Xdp] {
-        let site = site(forwarder, "eject_for = \"1m\"");
-        (0..2).for_each(|backend| set_route(&site, backend, false));
-        let (mut flood, start) = (Clients::new(&site, 200, Duration::ZERO), Instant::now());
-        while start.elapsed() < Duration::from_secs(20) {
-            (0..50).for_each(|_| flood.begin());
-            flood.open.clear();
-            site.client().connect(site.vip(PORT), SOON).expect("a connection");
-            assert_eq!(problems(&site), [Value::Null; 0], "{forwarder:?}");
-            std::thread::sleep(Duration::from_millis(500));
-        }
-        assert!(usage(&site)["handshakes"]["abandoned"].as_u64() > Some(200));
+    let site = site("eject_for = \"1m\"");
+    (0..2).for_each(|backend| set_route(&site, backend, false));
+    let mut flood = Clients::new(&site, 200, Duration::ZERO);
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_secs(20) {
+        (0..50).for_each(|_| flood.begin());
+        flood.open.clear();
+        site.client().connect(site.vip(PORT), SOON).expect("a connection");
+        assert_eq!(problems(&site), [Value::Null; 0]);
+        std::thread::sleep(Duration::from_millis(500));
     }
+    assert!(usage(&site)["handshakes"]["abandoned"].as_u64() > Some(200));
 }
 
 #[test]
 fn ejected_backend_is_tried_again() {
-    for forwarder in [Rawsock, Xdp] {
-        let site = site(forwarder, "eject_for = \"10s\"");
-        set_route(&site, 0, false);
-        let mut clients = Clients::new(&site, 2, PATIENT);
-        clients.until(SOON, "the backend is ejected", || is_ejected(&site, [true, false]));
-        clients.open.clear();
-        until("all clients are served", || {
-            (0..FLOWS).all(|_| site.try_connect_from(clients.addresses[0], PORT, HASTY).is_ok())
-        });
-        assert!(culprits(&site).contains(&first_backend(&site)));
-        set_route(&site, 0, true);
-        until("the backend is used again", || answers(&site.connect(PORT)).contains(&Some(0)));
-    }
+    let site = site("eject_for = \"10s\"");
+    set_route(&site, 0, false);
+    let mut clients = Clients::new(&site, 2, PATIENT);
+    clients.until(SOON, "the backend is ejected", || is_ejected(&site, [true, false]));
+    clients.open.clear();
+    until("all clients are served", || {
+        (0..FLOWS).all(|_| site.try_connect_from(clients.addresses[0], PORT, HASTY).is_ok())
+    });
+    assert!(culprits(&site).contains(&first_backend(&site)));
+    set_route(&site, 0, true);
+    until("the backend is used again", || answers(&site.connect(PORT)).contains(&Some(0)));
 }
 
 #[test]
 fn ejection_yields_to_an_override_and_ends_when_no_other_backend_is_left() {
-    let site = site(Rawsock, "eject_for = \"1h\"");
-    let (first, second) = (site.backend_address(1), site.backend_address(2));
+    let site = site("eject_for = \"1h\"");
+    let first = site.backend_address(1);
+    let second = site.backend_address(2);
     site.run_ok(1, &["weight", "90", "web", &first]);
     set_route(&site, 0, false);
     let mut clients = Clients::new(&site, 2, PATIENT);

@@ -1,9 +1,8 @@
-//! The lab's client-side link loss and its rollouts of services and health checks, with each forwarder.
+//! The lab's client-side link loss and its rollouts of services and health checks.
 
 use std::time::Duration;
 
 use phalanx::lab::{Action, Event, LabOptions, Report, ServiceChange, Topology};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, run, site};
 
 const CONNECTIONS: u32 = 100;
@@ -12,14 +11,12 @@ const SETTLED: f64 = 3.0;
 /// Longer than the lab's time limit for a failover of the VIP.
 const CUT: Duration = Duration::from_secs(5);
 
-fn options(forwarder: ForwarderKind, topology: Topology, events: &[Event]) -> LabOptions {
+fn options(topology: Topology, events: &[Event]) -> LabOptions {
     let last = events.iter().map(|event| event.at).max().unwrap_or_default();
     let is_cut = events.iter().any(|event| matches!(event.action, Action::CutClientLink(..)));
     LabOptions {
-        forwarder,
         topology,
         members: 2,
-        forwarder_lines: "max_flows = 65536".to_owned(),
         short_rate: 10,
         duration: Some(last + Duration::from_secs(2) + if is_cut { CUT } else { Duration::ZERO }),
         ..site(CONNECTIONS, &deviating(events))
@@ -32,13 +29,14 @@ fn stall(report: &Report) -> Duration {
     Duration::from_secs_f64(cut.stall_max_ms.expect("a stall") / 1000.0)
 }
 
-fn answering_member_loses_its_carrier(forwarder: ForwarderKind, ipv6: bool) {
+fn answering_member_loses_its_carrier(ipv6: bool) {
     let cut = [at(SETTLED, Action::CutClientLink(None, CUT))];
     // The lab reports a problem unless the other member takes over in time.
-    lossless_with_a_third_deviating(LabOptions { ipv6, ..options(forwarder, Topology::Arp, &cut) });
+    lossless_with_a_third_deviating(LabOptions { ipv6, ..options(Topology::Arp, &cut) });
 }
 
-fn every_service_change_breaks_nothing(forwarder: ForwarderKind) {
+#[test]
+fn every_service_change_breaks_nothing() {
     use ServiceChange::{
         AddCheck, AddPort, AddResetCheck, AddVip, ChangeCheck, RemoveCheck, RemoveServices, Rename,
     };
@@ -46,27 +44,27 @@ fn every_service_change_breaks_nothing(forwarder: ForwarderKind) {
         [AddResetCheck, AddPort, AddVip, Rename, ChangeCheck, AddCheck, RemoveServices, RemoveCheck];
     // Each rollout of a configuration change postpones the next one.
     let events = changes.map(|change| at(SETTLED, Action::ChangeServices(change)));
-    let report = lossless_with_a_third_deviating(options(forwarder, Topology::Arp, &events));
+    let report = lossless_with_a_third_deviating(options(Topology::Arp, &events));
     for change in ServiceChange::ALL {
         assert!(report.events.iter().any(|event| event.what == change.as_str()), "no {change:?}");
     }
 }
 
 #[test]
-fn vip_fails_over_on_carrier_loss_with_raw_sockets() {
-    answering_member_loses_its_carrier(ForwarderKind::Rawsock, false);
+fn vip_fails_over_on_carrier_loss() {
+    answering_member_loses_its_carrier(false);
 }
 
 #[test]
-fn ipv6_vip_fails_over_on_carrier_loss_with_xdp() {
-    answering_member_loses_its_carrier(ForwarderKind::Xdp, true);
+fn ipv6_vip_fails_over_on_carrier_loss() {
+    answering_member_loses_its_carrier(true);
 }
 
 /// Negative control: a single member has nobody to take over.
 #[test]
 fn missing_failover_is_reported() {
     let cut = [at(1.0, Action::CutClientLink(None, CUT))];
-    let report = run(LabOptions { members: 1, ..options(ForwarderKind::Rawsock, Topology::Arp, &cut) });
+    let report = run(LabOptions { members: 1, ..options(Topology::Arp, &cut) });
     let is_reported = report.problems.iter().any(|problem| problem.contains("no member took over the VIP"));
     assert!(is_reported, "{:?}", report.problems);
     assert!(stall(&report) > CUT / 2, "the cut did not stop the clients' packets");
@@ -76,19 +74,9 @@ fn missing_failover_is_reported() {
 fn router_avoids_a_member_without_its_client_link() {
     let cut = [at(SETTLED, Action::CutClientLink(Some(1), CUT))];
     let router_detect = Duration::from_secs(1);
-    let options = LabOptions { router_detect, ..options(ForwarderKind::Rawsock, Topology::Lan, &cut) };
+    let options = LabOptions { router_detect, ..options(Topology::Lan, &cut) };
     let stall = stall(&lossless_with_a_third_deviating(options));
     assert!((router_detect / 2..CUT).contains(&stall), "{stall:?}");
-}
-
-#[test]
-fn service_changes_break_nothing_with_raw_sockets() {
-    every_service_change_breaks_nothing(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn service_changes_break_nothing_with_xdp() {
-    every_service_change_breaks_nothing(ForwarderKind::Xdp);
 }
 
 /// Negative control: the check that the lab adds is in force, and resets the connections of a backend that fails it.
@@ -98,6 +86,6 @@ fn added_reset_check_breaks_connections_of_a_failing_backend() {
         at(1.0, Action::ChangeServices(ServiceChange::AddResetCheck)),
         at(1.5, Action::FailBackend(Some(2))),
     ];
-    let options = options(ForwarderKind::Rawsock, Topology::Lan, &events);
+    let options = options(Topology::Lan, &events);
     lossy(LabOptions { duration: Some(Duration::from_secs(10)), ..options });
 }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::{CLIENT_MTU, INTERFACE, SERVICE_PORT};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site, ip, until};
 use phalanx_netlink::Mac;
 
@@ -27,8 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const TWO_LOST: Duration = Duration::from_millis(6500);
 
 /// Starts two members on a segment with a backend and a client. Those in `answering` have `answer_arp`.
-fn start(forwarder: ForwarderKind, ipv6: bool, answering: &[u32]) -> Site {
-    let mut lan = Site::builder(2).backends(1).forwarder(forwarder).ipv6(ipv6).on_link().build();
+fn start(ipv6: bool, answering: &[u32]) -> Site {
+    let mut lan = Site::builder(2).backends(1).ipv6(ipv6).on_link().build();
     let listener = lan.listen(0, lan.vip(SERVICE_PORT));
     std::thread::spawn(move || serve(&listener));
     for id in lan.ids() {
@@ -206,26 +205,16 @@ fn run_short_lived(service: SocketAddr, seen: &Mutex<ClientStats>, stop: &Atomic
 
 #[test]
 fn vip_fails_over_on_kill_leave_and_pause() {
-    members_come_and_go(ForwarderKind::Rawsock, false);
+    members_come_and_go(false);
 }
 
 #[test]
 fn vip_fails_over_with_ipv6() {
-    members_come_and_go(ForwarderKind::Rawsock, true);
+    members_come_and_go(true);
 }
 
-#[test]
-fn vip_fails_over_with_xdp() {
-    members_come_and_go(ForwarderKind::Xdp, false);
-}
-
-#[test]
-fn vip_fails_over_with_xdp_and_ipv6() {
-    members_come_and_go(ForwarderKind::Xdp, true);
-}
-
-fn members_come_and_go(forwarder: ForwarderKind, ipv6: bool) {
-    let mut lan = start(forwarder, ipv6, &[1, 2]);
+fn members_come_and_go(ipv6: bool) {
+    let mut lan = start(ipv6, &[1, 2]);
     let first = lan.agreed_holder(STEADY);
     let other = 3 - first;
     let clients = Clients::start(lan.client(), lan.vip(SERVICE_PORT));
@@ -274,7 +263,7 @@ fn members_come_and_go(forwarder: ForwarderKind, ipv6: bool) {
 
 #[test]
 fn one_member_answers_after_a_partition_heals() {
-    let lan = start(ForwarderKind::Rawsock, false, &[1, 2]);
+    let lan = start(false, &[1, 2]);
     let first = lan.agreed_holder(STEADY);
     let other = 3 - first;
     let clients = Clients::start(lan.client(), lan.vip(SERVICE_PORT));
@@ -293,7 +282,7 @@ fn one_member_answers_after_a_partition_heals() {
 /// Negative control: if only one member has `answer_arp`, the VIP is lost with it.
 #[test]
 fn vip_is_lost_without_a_second_answering_member() {
-    let mut lan = start(ForwarderKind::Rawsock, false, &[2]);
+    let mut lan = start(false, &[2]);
     until_both_report(&lan, 2);
     let connect = |timeout| lan.client().connect(lan.vip(SERVICE_PORT), timeout);
     connect(SOON).expect("a connection");

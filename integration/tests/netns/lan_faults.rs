@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::fault_injection::LinkFault;
 use phalanx::lab::network::SERVICE_PORT;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site, ip, stdout_of, text, until, within};
 use serde_json::Value;
 
@@ -18,8 +17,8 @@ struct Lan {
 }
 
 impl Lan {
-    fn start(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Self {
-        let mut site = Site::builder(members).backends(1).forwarder(forwarder).ipv6(ipv6).on_link().build();
+    fn start(members: u32, ipv6: bool) -> Self {
+        let mut site = Site::builder(members).backends(1).ipv6(ipv6).on_link().build();
         site.file.member_lines = "answer_arp = true".to_owned();
         let server = site.listen(0, site.vip(SERVICE_PORT));
         site.start(&site.web());
@@ -87,8 +86,8 @@ impl Lan {
     }
 }
 
-fn vip_leaves_a_member_that_the_router_does_not_reach(forwarder: ForwarderKind, ipv6: bool) {
-    let lan = Lan::start(2, forwarder, ipv6);
+fn vip_leaves_a_member_that_the_router_does_not_reach(ipv6: bool) {
+    let lan = Lan::start(2, ipv6);
     let holder = lan.holder();
     let other = 3 - holder;
     lan.isolate_from_router(holder, true);
@@ -106,22 +105,15 @@ fn vip_leaves_a_member_that_the_router_does_not_reach(forwarder: ForwarderKind, 
 }
 
 #[test]
-fn vip_leaves_an_unreached_member_with_raw_sockets() {
+fn vip_leaves_an_unreached_member() {
     for ipv6 in [false, true] {
-        vip_leaves_a_member_that_the_router_does_not_reach(ForwarderKind::Rawsock, ipv6);
-    }
-}
-
-#[test]
-fn vip_leaves_an_unreached_member_with_xdp() {
-    for ipv6 in [false, true] {
-        vip_leaves_a_member_that_the_router_does_not_reach(ForwarderKind::Xdp, ipv6);
+        vip_leaves_a_member_that_the_router_does_not_reach(ipv6);
     }
 }
 
 #[test]
 fn router_that_reaches_no_member_moves_nothing_and_is_critical() {
-    let lan = Lan::start(2, ForwarderKind::Rawsock, false);
+    let lan = Lan::start(2, false);
     let holder = lan.holder();
     let moves = lan.moves();
     lan.site.ids().for_each(|id| lan.isolate_from_router(id, true));
@@ -139,8 +131,8 @@ const FIRST_PINGS: Duration = Duration::from_secs(4);
 
 #[test]
 fn vip_leaves_a_member_that_only_arp_or_ndp_reaches() {
-    for (forwarder, ipv6) in [(ForwarderKind::Rawsock, true), (ForwarderKind::Xdp, false)] {
-        let lan = Lan::start(2, forwarder, ipv6);
+    for ipv6 in [true, false] {
+        let lan = Lan::start(2, ipv6);
         let holder = lan.holder();
         let other = 3 - holder;
         sleep(FIRST_PINGS);
@@ -162,7 +154,7 @@ fn vip_leaves_a_member_that_only_arp_or_ndp_reaches() {
 
 #[test]
 fn router_that_stops_answering_pings_but_forwards_is_no_problem() {
-    let lan = Lan::start(2, ForwarderKind::Rawsock, false);
+    let lan = Lan::start(2, false);
     let holder = lan.holder();
     sleep(FIRST_PINGS);
     let moves = lan.moves();
@@ -175,7 +167,7 @@ fn router_that_stops_answering_pings_but_forwards_is_no_problem() {
 #[test]
 fn holder_without_a_default_route_tests_the_router_of_its_peers() {
     for ipv6 in [false, true] {
-        let lan = Lan::start(2, ForwarderKind::Rawsock, ipv6);
+        let lan = Lan::start(2, ipv6);
         let holder = lan.holder();
         ip(&lan.site.host(holder).netns, if ipv6 { "-6 route del default" } else { "route del default" });
         // The members read their routes every 5 s.
@@ -186,8 +178,8 @@ fn holder_without_a_default_route_tests_the_router_of_its_peers() {
     }
 }
 
-fn wrong_entry_is_corrected_or_reported(forwarder: ForwarderKind, ipv6: bool) {
-    let lan = Lan::start(2, forwarder, ipv6);
+fn wrong_entry_is_corrected_or_reported(ipv6: bool) {
+    let lan = Lan::start(2, ipv6);
     let holder = lan.holder();
     let router = &lan.site.world.router;
     let entry = format!("{} dev {}", lan.site.file.service, lan.bridge().name);
@@ -216,20 +208,21 @@ fn wrong_entry_is_corrected_or_reported(forwarder: ForwarderKind, ipv6: bool) {
 }
 
 #[test]
-fn wrong_entry_is_corrected_or_reported_with_raw_sockets_and_ipv6() {
-    wrong_entry_is_corrected_or_reported(ForwarderKind::Rawsock, true);
+fn wrong_entry_is_corrected_or_reported_over_ipv6() {
+    wrong_entry_is_corrected_or_reported(true);
 }
 
 #[test]
-fn wrong_entry_is_corrected_or_reported_with_xdp() {
-    wrong_entry_is_corrected_or_reported(ForwarderKind::Xdp, false);
+fn wrong_entry_is_corrected_or_reported_over_ipv4() {
+    wrong_entry_is_corrected_or_reported(false);
 }
 
 /// At this rate, members suspect each other every second or two.
 const LOSS: LinkFault = LinkFault::Loss(12);
 
-fn member_with_a_lossy_link_is_named_and_gives_up_its_vip(forwarder: ForwarderKind) {
-    let lan = Lan::start(3, forwarder, false);
+#[test]
+fn member_with_a_lossy_link_is_named_and_gives_up_its_vip() {
+    let lan = Lan::start(3, false);
     let holder = lan.holder();
     let other = holder % 3 + 1;
     lan.set_fault(holder, &LOSS, true);
@@ -256,18 +249,8 @@ fn member_with_a_lossy_link_is_named_and_gives_up_its_vip(forwarder: ForwarderKi
 }
 
 #[test]
-fn lossy_member_gives_up_its_vip_with_raw_sockets() {
-    member_with_a_lossy_link_is_named_and_gives_up_its_vip(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn lossy_member_gives_up_its_vip_with_xdp() {
-    member_with_a_lossy_link_is_named_and_gives_up_its_vip(ForwarderKind::Xdp);
-}
-
-#[test]
 fn pair_reports_the_link_and_no_split_brain() {
-    let lan = Lan::start(2, ForwarderKind::Rawsock, false);
+    let lan = Lan::start(2, false);
     let holder = lan.holder();
     lan.set_fault(holder, &LOSS, true);
     within(2 * SOON, Duration::from_millis(200), "both members report the link", || {

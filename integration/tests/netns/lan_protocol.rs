@@ -7,7 +7,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, until};
 use phalanx_netlink::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind, Veth};
 
@@ -38,8 +37,8 @@ impl DerefMut for Lan {
 
 impl Lan {
     /// Starts both members, and waits until the client is served.
-    fn start(forwarder: ForwarderKind, ipv6: bool, interface: &'static str) -> Self {
-        let mut site = Site::builder(2).backends(1).forwarder(forwarder).ipv6(ipv6).on_link().build();
+    fn start(ipv6: bool, interface: &'static str) -> Self {
+        let mut site = Site::builder(2).backends(1).ipv6(ipv6).on_link().build();
         site.file.member_lines = "answer_arp = true".to_owned();
         if interface == FRONT {
             add_front_lan(&site.world, ipv6);
@@ -148,7 +147,7 @@ fn add_front_lan(world: &World, ipv6: bool) {
 #[test]
 fn vip_follows_carrier_address_and_mac() {
     for ipv6 in [false, true] {
-        let lan = Lan::start(ForwarderKind::Rawsock, ipv6, FRONT);
+        let lan = Lan::start(ipv6, FRONT);
         let (holder, standby) = lan.roles();
         let mut switch = lan.world.router.netlink().expect("netlink");
         let [holder_port, standby_port] =
@@ -170,7 +169,8 @@ fn vip_follows_carrier_address_and_mac() {
         switch.set_up(holder_port).expect("a carrier");
         lan.until_client_sends_to(holder);
 
-        let (mut host, index) = (netlink(lan.host(holder)), link(lan.host(holder), FRONT).index);
+        let mut host = netlink(lan.host(holder));
+        let index = link(lan.host(holder), FRONT).index;
         host.delete_address(&front_address(holder, ipv6, index)).expect("no address");
         lan.until_client_sends_to(standby);
         host.add_address(&front_address(holder, ipv6, index)).expect("an address");
@@ -193,7 +193,7 @@ fn ipv6_vip_leaves_a_member_that_is_not_heard() {
 }
 
 fn port_leaves_the_lan(ipv6: bool) {
-    let lan = Lan::start(ForwarderKind::Rawsock, ipv6, FRONT);
+    let lan = Lan::start(ipv6, FRONT);
     let (holder, standby) = lan.roles();
     let mut switch = lan.world.router.netlink().expect("netlink");
     let bridge = switch.link("front").expect("a bridge").index;
@@ -212,7 +212,7 @@ fn port_leaves_the_lan(ipv6: bool) {
 
 #[test]
 fn every_claim_in_the_same_vlan_is_reported_and_defended() {
-    let lan = Lan::start(ForwarderKind::Rawsock, false, INTERFACE);
+    let lan = Lan::start(false, INTERFACE);
     let (holder, _) = lan.roles();
     let backend = &lan.world.backends[0];
     let mac = link(backend, INTERFACE).mac.expect("a MAC address").to_string();
@@ -234,7 +234,7 @@ fn every_claim_in_the_same_vlan_is_reported_and_defended() {
 
 #[test]
 fn backend_that_asks_from_the_vip_is_named() {
-    let lan = Lan::start(ForwarderKind::Rawsock, false, INTERFACE);
+    let lan = Lan::start(false, INTERFACE);
     let backend = &lan.world.backends[0];
     assert!(!lan.warns(1, "arp_announce"), "the backend is set up correctly");
     backend.netns.sysctl(&[("net/ipv4/conf/all/arp_announce", "0")]).expect("a setting");
@@ -249,7 +249,7 @@ fn backend_that_asks_from_the_vip_is_named() {
 
 #[test]
 fn probe_finds_a_host_with_an_ipv6_vip() {
-    let mut lan = Lan::start(ForwarderKind::Rawsock, true, INTERFACE);
+    let mut lan = Lan::start(true, INTERFACE);
     let (holder, standby) = lan.roles();
     let Link { index, mac: Some(mac), .. } = link(lan.host(3), INTERFACE) else { panic!("no MAC address") };
     let claim = format!("{mac} claims");
@@ -265,7 +265,7 @@ fn probe_finds_a_host_with_an_ipv6_vip() {
 #[test]
 fn one_side_of_a_split_brain_has_the_vip_and_the_survivor_takes_the_client_back() {
     for ipv6 in [false, true] {
-        let mut lan = Lan::start(ForwarderKind::Rawsock, ipv6, FRONT);
+        let mut lan = Lan::start(ipv6, FRONT);
         lan.roles();
         assert!(!lan.warns(1, "partitioned") && !lan.warns(2, "partitioned"));
         for (from, to) in [(1, 2), (2, 1)] {
@@ -283,18 +283,12 @@ fn one_side_of_a_split_brain_has_the_vip_and_the_survivor_takes_the_client_back(
 
 #[test]
 fn holder_uses_its_own_vip() {
-    holder_is_a_client(ForwarderKind::Rawsock, false);
-    holder_is_a_client(ForwarderKind::Rawsock, true);
+    holder_is_a_client(false);
+    holder_is_a_client(true);
 }
 
-#[test]
-fn holder_uses_its_own_vip_with_xdp() {
-    holder_is_a_client(ForwarderKind::Xdp, false);
-    holder_is_a_client(ForwarderKind::Xdp, true);
-}
-
-fn holder_is_a_client(forwarder: ForwarderKind, ipv6: bool) {
-    let mut lan = Lan::start(forwarder, ipv6, INTERFACE);
+fn holder_is_a_client(ipv6: bool) {
+    let mut lan = Lan::start(ipv6, INTERFACE);
     let (holder, standby) = lan.roles();
     let has_route = |lan: &Lan, id| {
         let routes = netlink(lan.host(id)).routes(Family::of(lan.file.service)).expect("routes");

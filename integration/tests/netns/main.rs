@@ -16,6 +16,7 @@ mod each_change;
 mod environment;
 mod failover_report;
 mod floating_ip;
+mod forwarder;
 mod handshakes;
 mod health;
 mod hosts;

@@ -10,8 +10,8 @@ use phalanx_integration::{Site, ip, text, until};
 use serde_json::Value;
 
 /// Starts members that answer ARP, on one segment with a client and two serving backends.
-fn lan(members: u32, forwarder: ForwarderKind) -> Site {
-    let mut site = Site::builder(members).forwarder(forwarder).on_link().state_dirs().build();
+fn lan(members: u32) -> Site {
+    let mut site = Site::builder(members).on_link().state_dirs().build();
     site.file.member_lines = "answer_arp = true".to_owned();
     (0..2).for_each(|backend| site.serve(backend, SERVICE_PORT));
     site.start(&site.service("web", SERVICE_PORT, "health = { kind = \"tcp\" }"));
@@ -30,8 +30,9 @@ fn with_code(site: &Site, id: u32, list: &str, code: &str) -> Vec<Value> {
     response[list].as_array().into_iter().flatten().filter(|one| one["code"] == code).cloned().collect()
 }
 
-fn member_without_routes_stays_out_until_they_return(forwarder: ForwarderKind) {
-    let site = lan(3, forwarder);
+#[test]
+fn member_without_routes_stays_out_until_they_return() {
+    let site = lan(3);
     let holder = site.agreed_holder(Duration::from_secs(1));
     let other = holder % 3 + 1;
     let is_ready = || site.ask(holder, "/healthz")["ready"] == true;
@@ -63,16 +64,6 @@ fn member_without_routes_stays_out_until_they_return(forwarder: ForwarderKind) {
 }
 
 #[test]
-fn member_without_routes_stays_out_until_they_return_with_raw_sockets() {
-    member_without_routes_stays_out_until_they_return(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn member_without_routes_stays_out_until_they_return_with_xdp() {
-    member_without_routes_stays_out_until_they_return(ForwarderKind::Xdp);
-}
-
-#[test]
 fn service_without_a_backend_is_in_the_list_the_log_the_events_and_the_metric() {
     const CODE: &str = "service_has_no_backend";
     let mut site = Site::builder(1).backends(1).build();
@@ -93,8 +84,9 @@ fn service_without_a_backend_is_in_the_list_the_log_the_events_and_the_metric() 
     until("the problem ends", || traces() == [0, 0, 2, 2]);
 }
 
-fn member_with_a_hung_disk_puts_changes_in_force(forwarder: ForwarderKind) {
-    let mut site = Site::builder(2).forwarder(forwarder).state_dirs().build();
+#[test]
+fn member_with_a_hung_disk_puts_changes_in_force() {
+    let mut site = Site::builder(2).state_dirs().build();
     site.start("");
     apply(&site, &site.web());
     // Opening a FIFO blocks until it has a reader, as any call does on a hung disk.
@@ -119,16 +111,6 @@ fn member_with_a_hung_disk_puts_changes_in_force(forwarder: ForwarderKind) {
     until("it has the last change", || {
         site.ask(2, "/v1/services")["services"][0]["backends"][0]["weight"] == 90
     });
-}
-
-#[test]
-fn member_with_a_hung_disk_puts_changes_in_force_with_raw_sockets() {
-    member_with_a_hung_disk_puts_changes_in_force(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn member_with_a_hung_disk_puts_changes_in_force_with_xdp() {
-    member_with_a_hung_disk_puts_changes_in_force(ForwarderKind::Xdp);
 }
 
 fn apply(site: &Site, services: &str) {
@@ -239,8 +221,9 @@ fn rebuilt_member_does_not_record_old_services_as_added() {
     assert!(warning("wbe").contains("there is no service wbe") && warning("web").is_empty());
 }
 
-fn doctor_passes_right_after_a_new_vip(forwarder: ForwarderKind) {
-    let mut site = lan(2, forwarder);
+#[test]
+fn doctor_passes_right_after_a_new_vip() {
+    let mut site = lan(2);
     for last in 211..=214 {
         site.file.service = [10, 0, 1, last].into();
         let _servers = [0, 1].map(|backend| site.listen(backend, site.vip(SERVICE_PORT)));
@@ -250,16 +233,6 @@ fn doctor_passes_right_after_a_new_vip(forwarder: ForwarderKind) {
         let changes: usize = site.ids().map(|id| site.log(id).matches(&advertised).count()).sum();
         assert_eq!(changes, 1, "it had another holder first");
     }
-}
-
-#[test]
-fn doctor_passes_right_after_a_new_vip_with_raw_sockets() {
-    doctor_passes_right_after_a_new_vip(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn doctor_passes_right_after_a_new_vip_with_xdp() {
-    doctor_passes_right_after_a_new_vip(ForwarderKind::Xdp);
 }
 
 #[test]

@@ -12,7 +12,8 @@ use std::process::{Command, Output};
 use inventory::{JsonField, LogEvent, assert_kept, check_metric, columns, ensure, json_type};
 use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
-use phalanx_integration::{KillOnDrop, SOON, Site, http, output, program, until};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{KillOnDrop, SOON, Site, forwarder, http, output, program, until};
 use serde_json::Value;
 
 const HEALTH_CHECK: &str =
@@ -154,7 +155,11 @@ fn assert_documents(documents: &[(String, Value)]) {
         "/v1/members members[].state string = other",
     ];
     assert_kept("json", &controls, |entry| {
-        let field = JsonField::parse(entry);
+        let mut field = JsonField::parse(entry);
+        // Only a configuration that no release before 0.6 accepts gives a member this forwarder.
+        if (field.document, field.path) == ("/v1/status", "forwarder") && forwarder() == ForwarderKind::Tc {
+            field.values.push("tc");
+        }
         let received: Vec<_> = documents.iter().filter(|(name, _)| name == field.document).collect();
         ensure(!received.is_empty(), "the test did not request this document")?;
         received.iter().try_for_each(|(_, document)| {

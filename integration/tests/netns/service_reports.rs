@@ -2,7 +2,6 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{FLOWS, Site, answers, ip, until};
 use serde_json::Value;
 
@@ -33,8 +32,8 @@ fn accepted(listener: &TcpListener, kept: &mut Vec<std::net::TcpStream>) -> usiz
     kept.len() - before
 }
 
-fn nat_backends_are_named_by_address_and_port(forwarder: ForwarderKind, ipv6: bool) {
-    let mut site = Site::builder(2).forwarder(forwarder).ipv6(ipv6).build();
+fn nat_backends_are_named_by_address_and_port(ipv6: bool) {
+    let mut site = Site::builder(2).ipv6(ipv6).build();
     let gateway = site.host(1).address(ipv6).to_string();
     for host in &site.world.backends {
         ip(&host.netns, &format!("route replace default via {gateway}"));
@@ -45,14 +44,16 @@ fn nat_backends_are_named_by_address_and_port(forwarder: ForwarderKind, ipv6: bo
         (address, host.netns.listen(address, 128).expect("a listener"))
     });
     let [first, second, other] = servers.each_ref().map(|(address, _)| address.to_string());
-    let (shared, vip) = (servers[0].0.ip().to_string(), site.vip(PORT).to_string());
+    let shared = servers[0].0.ip().to_string();
+    let vip = site.vip(PORT).to_string();
     site.start("");
     site.run_ok(
         1,
         &["service", "add", "web", &vip, "--method", "nat", "--backend", &format!("{first},{other}")],
     );
     site.run_ok(1, &["backend", "add", "web", &second]);
-    let (mut clients, mut kept) = (Vec::new(), Vec::new());
+    let mut clients = Vec::new();
+    let mut kept = Vec::new();
     // Opens connections until exactly the servers with these indexes have received some, and fails if another one does.
     let mut reaches = |expected: &[usize]| {
         let mut counts = [0; 3];
@@ -112,13 +113,13 @@ fn nat_backends_are_named_by_address_and_port(forwarder: ForwarderKind, ipv6: bo
 }
 
 #[test]
-fn nat_backends_are_named_by_address_and_port_with_raw_sockets() {
-    nat_backends_are_named_by_address_and_port(ForwarderKind::Rawsock, false);
+fn nat_backends_are_named_by_address_and_port_over_ipv4() {
+    nat_backends_are_named_by_address_and_port(false);
 }
 
 #[test]
-fn nat_backends_are_named_by_address_and_port_with_xdp() {
-    nat_backends_are_named_by_address_and_port(ForwarderKind::Xdp, true);
+fn nat_backends_are_named_by_address_and_port_over_ipv6() {
+    nat_backends_are_named_by_address_and_port(true);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::{Lab, LabOptions, metrics};
-use phalanx_integration::{Site, output, program};
+use phalanx_integration::{Site, forwarder, output, program, start_members};
 
 /// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
@@ -84,7 +84,7 @@ fn ready_is_sent_when_the_member_is_ready() {
             let received = supervisor.receive_until("READY=1");
             (received, metrics::get(&netns, "/healthz").map(|(status, _)| status))
         });
-        lab.start_members().expect("start");
+        start_members(&mut lab);
         listener.join().expect("a listener")
     });
     assert_eq!(status.expect("an answer"), 200, "{received:?}");
@@ -116,17 +116,17 @@ fn startup_completes_although_the_member_is_not_ready() {
 fn watchdog_is_not_fed_while_a_loop_is_stalled() {
     let supervisor = Supervisor::new();
     let mut lab = site(&supervisor);
-    lab.start_members().expect("start");
+    start_members(&mut lab);
     let process = std::fs::read_to_string(supervisor.directory.path().join("pid")).expect("a process");
     let process = Path::new("/proc").join(process.trim());
     supervisor.receive_until("READY=1");
     // The control task runs on the main thread, which the kernel names after the program's file.
     let main_thread = std::fs::read_to_string(process.join("comm")).expect("a name");
-    for (thread, name) in [
-        (main_thread.trim(), "the control task"),
-        ("membership", "the membership thread"),
-        ("phalanx-rx-0", "the forwarder"),
-    ] {
+    let mut loops = vec![(main_thread.trim(), "the control task"), ("membership", "the membership thread")];
+    if !forwarder().is_in_kernel() {
+        loops.push(("phalanx-rx-0", "the forwarder"));
+    }
+    for (thread, name) in loops {
         let frozen = Frozen::thread(&process, thread);
         supervisor.receive_until(&format!("STATUS=Stalled: {name}"));
         let received = supervisor.receive(WATCHDOG);

@@ -7,7 +7,6 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use phalanx::lab::network::SERVICE_PORT;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site, text, until};
 use phalanx_netlink::Family;
 use serde_json::{Value, json};
@@ -34,8 +33,8 @@ impl DerefMut for Lan {
 
 impl Lan {
     /// Starts the members, each with its lines for `[member]`. The service `web` is on VIP 0.
-    fn start(forwarder: ForwarderKind, ipv6: bool, member_lines: [&str; 2]) -> Self {
-        let mut site = Self(Site::builder(2).backends(1).forwarder(forwarder).ipv6(ipv6).on_link().build());
+    fn start(ipv6: bool, member_lines: [&str; 2]) -> Self {
+        let mut site = Self(Site::builder(2).backends(1).ipv6(ipv6).on_link().build());
         site.file.service_lines = WITHDRAW.to_owned();
         for (id, lines) in (1..).zip(member_lines) {
             site.file.member_lines = lines.to_owned();
@@ -49,6 +48,7 @@ impl Lan {
                 is_active(0) && is_active(1) && site.status(id, 0)["answered_by"].is_u64()
             })
         });
+        site.assert_hooks();
         site
     }
 
@@ -110,16 +110,16 @@ impl Lan {
 #[test]
 fn new_vips_wait_for_every_member() {
     // More VIPs than gossip's list of exceptions can hold.
-    new_vips_wait(ForwarderKind::Rawsock, false, 30);
+    new_vips_wait(false, 30);
 }
 
 #[test]
-fn new_vips_wait_for_every_member_with_xdp_and_ipv6() {
-    new_vips_wait(ForwarderKind::Xdp, true, 4);
+fn new_vips_wait_for_every_member_over_ipv6() {
+    new_vips_wait(true, 4);
 }
 
-fn new_vips_wait(forwarder: ForwarderKind, ipv6: bool, count: u8) {
-    let site = Lan::start(forwarder, ipv6, [BOTH_METHODS; 2]);
+fn new_vips_wait(ipv6: bool, count: u8) {
+    let site = Lan::start(ipv6, [BOTH_METHODS; 2]);
     let _servers = [site.serve(0), site.serve(count)];
     let address = site.vip(81);
     let _silent = site.world.backends[0].netns.listen(address, 64).expect("a server that never replies");
@@ -158,16 +158,7 @@ fn new_vips_wait(forwarder: ForwarderKind, ipv6: bool, count: u8) {
 
 #[test]
 fn drained_service_is_withdrawn_after_its_last_connection() {
-    drained_service_is_withdrawn(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn drained_service_is_withdrawn_after_its_last_connection_with_xdp() {
-    drained_service_is_withdrawn(ForwarderKind::Xdp);
-}
-
-fn drained_service_is_withdrawn(forwarder: ForwarderKind) {
-    let site = Lan::start(forwarder, false, [BOTH_METHODS; 2]);
+    let site = Lan::start(false, [BOTH_METHODS; 2]);
     let listener = site.serve(0);
     site.until_settled();
     // Member 2 holds no flows, so only its peer can tell it that a connection is open.
@@ -193,16 +184,7 @@ fn drained_service_is_withdrawn(forwarder: ForwarderKind) {
 
 #[test]
 fn cluster_starts_from_one_file_without_services() {
-    starts_without_services(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn cluster_starts_from_one_file_without_services_with_xdp() {
-    starts_without_services(ForwarderKind::Xdp);
-}
-
-fn starts_without_services(forwarder: ForwarderKind) {
-    let mut site = Lan::start(forwarder, false, [BOTH_METHODS; 2]);
+    let mut site = Lan::start(false, [BOTH_METHODS; 2]);
     let listener = site.serve(1);
     let is_shared = |line: &&str| !["id ", "address ", "interfaces "].iter().any(|key| line.starts_with(key));
     let configure = |site: &Site, id, services: &str| {
@@ -258,7 +240,7 @@ fn last_member_with_a_route_refuses_to_leave() {
 }
 
 fn last_advertiser_refuses_to_leave(second_member: &str) {
-    let site = Lan::start(ForwarderKind::Rawsock, false, [BOTH_METHODS, second_member]);
+    let site = Lan::start(false, [BOTH_METHODS, second_member]);
     let risk = "no other member can advertise VIP 10.0.1.200";
     until("member 2 is safe to lose, and member 1 is not", || {
         site.ask(2, "/healthz")["safe_to_lose"] == true && site.ask(1, "/healthz")["reasons"] == json!([risk])
@@ -274,7 +256,7 @@ fn last_advertiser_refuses_to_leave(second_member: &str) {
 
 #[test]
 fn drained_member_answers_only_as_the_last_resort() {
-    let mut site = Lan::start(ForwarderKind::Rawsock, false, ["answer_arp = true"; 2]);
+    let mut site = Lan::start(false, ["answer_arp = true"; 2]);
     site.until_settled();
     let first = site.status(1, 0)["answered_by"].as_u64().expect("a member") as u32;
     let other = 3 - first;
@@ -289,7 +271,7 @@ fn drained_member_answers_only_as_the_last_resort() {
 /// Negative control of the refusals: a member with a successor leaves.
 #[test]
 fn member_leaves_if_another_can_advertise_its_vips() {
-    let site = Lan::start(ForwarderKind::Rawsock, false, [BOTH_METHODS; 2]);
+    let site = Lan::start(false, [BOTH_METHODS; 2]);
     site.until_routes(0, true);
     site.until_settled();
     site.run_ok(1, &["leave", "--wait"]);

@@ -12,7 +12,7 @@ use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, open_directory,
-    output, poll_until, program, site, without_replication,
+    output, poll_until, program, site, start_members, without_pins, without_replication,
 };
 
 const CONNECTIONS: u32 = 300;
@@ -24,14 +24,8 @@ fn xdp(events: &[Event], keep: &Path) -> LabOptions {
         forwarder: ForwarderKind::Xdp,
         keep: Some(keep.to_owned()),
         // The default `max_flows` would allocate hundreds of megabytes.
-        forwarder_lines: "max_flows = 65536".to_owned(),
         ..site(CONNECTIONS, events)
     }
-}
-
-/// Negative control: without pins, the programs are detached when the process exits.
-fn without_pins(options: LabOptions) -> LabOptions {
-    LabOptions { forwarder_lines: format!("{}\npin_dir = \"\"", options.forwarder_lines), ..options }
 }
 
 /// A single member whose daemon is down for three seconds, while the router keeps sending to it.
@@ -185,7 +179,7 @@ fn detach_is_refused_while_the_daemon_runs_and_cleans_up_afterwards() {
         ..xdp(&[], keep.path())
     })
     .expect("a lab");
-    lab.start_members().expect("start");
+    start_members(&mut lab);
     let pins: PathBuf = keep.path().join("bpf/member1");
     let is_pinned = |name: &str| pins.join(name).exists();
     assert!(is_pinned("link-eth0") && is_pinned("stages"), "{pins:?}");

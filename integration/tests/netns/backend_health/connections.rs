@@ -5,20 +5,17 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
 use phalanx_integration::{Connection, SOON, Site, answers, stdout_of, udp_answers, until, within};
 use phalanx_lab::netns::Netns;
 use socket2::{Domain, Socket, Type};
 
 const PORT: u16 = 80;
-/// Each forwarder, and each address family.
-const VARIANTS: [(ForwarderKind, bool); 2] = [(Rawsock, true), (Xdp, false)];
 /// The time within which both ends must learn of a reset.
 const NOTIFIED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Returns a running site with the service `web`, whose backends pass their check until [`fail_check`].
-fn site((forwarder, ipv6): (ForwarderKind, bool), lines: &str, check_lines: &str) -> Site {
-    let mut site = Site::builder(2).forwarder(forwarder).ipv6(ipv6).build();
+fn site(ipv6: bool, lines: &str, check_lines: &str) -> Site {
+    let mut site = Site::builder(2).ipv6(ipv6).build();
     let test = format!("test ! -e {}/failed-$PHALANX_BACKEND", site.directory.path().display());
     let check = format!(
         "[service.health]\nkind = \"script\"\ncommand = [\"/bin/sh\", \"-c\", \"{test}\"]\n\
@@ -102,8 +99,8 @@ fn finish_connect(socket: Socket) -> TcpStream {
 
 #[test]
 fn retransmitted_syn_and_reused_port_leave_a_failed_backend() {
-    for variant in VARIANTS {
-        let site = site(variant, "", "");
+    for ipv6 in [true, false] {
+        let site = site(ipv6, "", "");
         (0..2).for_each(|backend| site.serve(backend, PORT));
         let mut open = site.connect(PORT);
         let mut backends = answers(&open).into_iter();
@@ -130,18 +127,18 @@ fn retransmitted_syn_and_reused_port_leave_a_failed_backend() {
         );
         fail_check(&site);
         let connected: Vec<TcpStream> = connecting.into_iter().map(finish_connect).collect();
-        assert!(answers(&connected).iter().all(|backend| *backend == Some(1)), "{variant:?}");
+        assert!(answers(&connected).iter().all(|backend| *backend == Some(1)), "IPv6: {ipv6}");
     }
 }
 
 #[test]
 fn reset_reaches_silent_clients_behind_nat_and_their_servers() {
-    for variant in VARIANTS {
-        let site = site(variant, "", "on_failure = \"reset\"");
+    for ipv6 in [true, false] {
+        let site = site(ipv6, "", "on_failure = \"reset\"");
         masquerade(&site);
         let (failing, mut healthy) = open_on_both(&site);
         fail_check(&site);
-        assert_eq!(resets(&failing, Instant::now() + NOTIFIED_WITHIN), [failing.len(); 2], "{variant:?}");
+        assert_eq!(resets(&failing, Instant::now() + NOTIFIED_WITHIN), [failing.len(); 2], "IPv6: {ipv6}");
         healthy.iter_mut().for_each(Connection::assert_works);
         until("the probes are counted", || {
             total(&site, "phalanx_reset_probes_total", "sent") >= failing.len()
@@ -151,7 +148,7 @@ fn reset_reaches_silent_clients_behind_nat_and_their_servers() {
 
 #[test]
 fn failed_backend_keeps_its_connections_by_default() {
-    let site = site(VARIANTS[0], "", "");
+    let site = site(true, "", "");
     let (mut failing, _) = open_on_both(&site);
     fail_check(&site);
     assert_eq!(resets(&failing, Instant::now() + NOTIFIED_WITHIN), [0; 2]);
@@ -160,17 +157,17 @@ fn failed_backend_keeps_its_connections_by_default() {
 
 #[test]
 fn drain_with_a_deadline_returns_once_both_ends_know() {
-    for variant in VARIANTS {
-        let site = site(variant, "", "");
+    for ipv6 in [true, false] {
+        let site = site(ipv6, "", "");
         let (drained, _) = open_on_both(&site);
         let output = site.run_ok(1, &["drain", &site.backend_address(1), "--deadline", "1s", "--wait"]);
-        assert_eq!(resets(&drained, Instant::now()), [drained.len(); 2], "{variant:?}: {output}");
+        assert_eq!(resets(&drained, Instant::now()), [drained.len(); 2], "IPv6: {ipv6}: {output}");
     }
 }
 
 #[test]
 fn drain_with_a_deadline_returns_although_no_client_answers() {
-    let site = site(VARIANTS[0], "", "");
+    let site = site(true, "", "");
     let (drained, _) = open_on_both(&site);
     cut_power(site.client());
     let output = site.run_ok(1, &["drain", &site.backend_address(1), "--deadline", "1s", "--wait"]);
@@ -180,7 +177,7 @@ fn drain_with_a_deadline_returns_although_no_client_answers() {
 
 #[test]
 fn drain_waits_for_dormant_connections_only_with_a_deadline() {
-    let site = site(VARIANTS[0], "idle_timeout = \"2s\"\nlinger = \"1s\"", "");
+    let site = site(true, "idle_timeout = \"2s\"\nlinger = \"1s\"", "");
     let (drained, _) = open_on_both(&site);
     within(3 * SOON, SOON / 50, "the connections are dormant", || {
         site.backend_status(1, 0, 0)["usage"]["dormant"] == drained.len()
@@ -195,8 +192,8 @@ fn drain_waits_for_dormant_connections_only_with_a_deadline() {
 
 #[test]
 fn connection_outlasts_its_idle_timeout_a_change_of_backends_and_a_crash() {
-    for variant in VARIANTS {
-        let mut site = site(variant, "idle_timeout = \"2s\"\nlinger = \"1s\"", "");
+    for ipv6 in [true, false] {
+        let mut site = site(ipv6, "idle_timeout = \"2s\"\nlinger = \"1s\"", "");
         let second = site.backend_address(2);
         site.run_ok(1, &["drain", &second]);
         until("all members have the drain", || {

@@ -5,16 +5,14 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{FLOWS, SOON, Site, answers, udp_answers, until};
 
 const PORT: u16 = 5432;
-const FORWARDERS: [ForwarderKind; 2] = [ForwarderKind::Rawsock, ForwarderKind::Xdp];
 const QUICK: &str = "interval = \"200ms\"\nrise = 1\nfall = 1";
 
 /// Returns a site whose first backend is the primary.
-fn site(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Site {
-    let site = Site::builder(members).forwarder(forwarder).ipv6(ipv6).build();
+fn site(members: u32, ipv6: bool) -> Site {
+    let site = Site::builder(members).ipv6(ipv6).build();
     (0..2).for_each(|backend| site.serve(backend, PORT));
     set_primary(&site, 0, true);
     site
@@ -71,22 +69,21 @@ fn warnings(site: &Site) -> String {
 
 #[test]
 fn service_without_a_primary_refuses_clients_and_ends_their_connections() {
-    for (forwarder, ipv6) in
-        FORWARDERS.into_iter().flat_map(|forwarder| [(forwarder, false), (forwarder, true)])
-    {
-        let mut site = site(2, forwarder, ipv6);
+    for ipv6 in [false, true] {
+        let mut site = site(2, ipv6);
         site.start(&services(
             &site,
             "all_down = \"refuse\"",
             "",
             &format!("{QUICK}\non_failure = \"reset\""),
         ));
-        let (connections, datagrams) = (site.connect(PORT), site.udp_flows(PORT));
+        let connections = site.connect(PORT);
+        let datagrams = site.udp_flows(PORT);
         assert_eq!((answers(&connections), udp_answers(&datagrams)), (vec![Some(0); FLOWS], vec![0; FLOWS]));
 
         set_primary(&site, 0, false);
         until_all(&site, "refuses", true);
-        assert!((0..FLOWS).all(|_| is_refused(&site)), "{forwarder:?}");
+        assert!((0..FLOWS).all(|_| is_refused(&site)), "IPv6: {ipv6}");
         for socket in datagrams.iter().chain(&site.udp_flows(PORT)) {
             until("a datagram is answered with an ICMP error", || {
                 let result = socket.send(&[0]).and_then(|_| socket.recv(&mut [0]));
@@ -110,7 +107,7 @@ fn service_without_a_primary_refuses_clients_and_ends_their_connections() {
 /// The negative control of the test above.
 #[test]
 fn service_that_fails_open_keeps_its_connections_and_reaches_the_replica() {
-    let mut site = site(2, ForwarderKind::Rawsock, false);
+    let mut site = site(2, false);
     site.start(&services(&site, "", "", &format!("{QUICK}\non_failure = \"reset\"")));
     let connections = site.connect(PORT);
     set_primary(&site, 0, false);
@@ -122,7 +119,7 @@ fn service_that_fails_open_keeps_its_connections_and_reaches_the_replica() {
 #[test]
 fn returning_primary_stays_drained_until_it_is_undrained() {
     for (on_recovery, stays_drained) in [("manual", true), ("auto", false)] {
-        let mut site = site(2, ForwarderKind::Rawsock, false);
+        let mut site = site(2, false);
         site.start("");
         let document = site.directory.path().join("services.toml");
         let check = format!("{QUICK}\non_recovery = \"{on_recovery}\"");
@@ -166,7 +163,7 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
 
 #[test]
 fn failure_that_only_one_member_sees_drains_nothing() {
-    let mut site = site(2, ForwarderKind::Rawsock, false);
+    let mut site = site(2, false);
     let check = format!("{QUICK}\non_recovery = \"manual\"");
     site.start(&services(&site, "", "", &check));
     site.reload(1, &services(&site, "", "false &&", &check));
@@ -178,7 +175,7 @@ fn failure_that_only_one_member_sees_drains_nothing() {
 
 #[test]
 fn member_that_misses_its_peer_drains_only_a_backend_that_a_sibling_outlives() {
-    let mut site = site(2, ForwarderKind::Rawsock, false);
+    let mut site = site(2, false);
     site.start(&services(&site, "", "", &format!("{QUICK}\non_recovery = \"manual\"")));
     site.kill(2);
     let is_drained = || site.backend_status(1, 0, 0)["drain"] == true;
@@ -197,24 +194,21 @@ fn member_that_misses_its_peer_drains_only_a_backend_that_a_sibling_outlives() {
 
 #[test]
 fn starting_member_never_picks_the_replica() {
-    for forwarder in FORWARDERS {
-        let mut site = site(1, forwarder, false);
-        // The replica's check has no result when the member becomes ready, and the next round is far away.
-        let replica = site.world.backends[1].v4;
-        let script = format!("sleep 1; [ $PHALANX_BACKEND != {replica} ] || sleep 15;");
-        site.start(&services(&site, "", &script, "interval = \"5m\""));
-        let connect = |_| {
-            site.world.client.connect(site.vip(PORT), Duration::from_millis(900)).expect("no SYN is dropped")
-        };
-        assert_eq!(answers(&(0..FLOWS).map(connect).collect::<Vec<_>>()), [Some(0); FLOWS]);
-        let replica = site.backend_status(1, 0, 1);
-        assert_eq!((&replica["health"], &replica["awaits_check"]), (&"unchecked".into(), &true.into()));
-    }
+    let mut site = site(1, false);
+    // The replica's check has no result when the member becomes ready, and the next round is far away.
+    let replica = site.world.backends[1].v4;
+    let script = format!("sleep 1; [ $PHALANX_BACKEND != {replica} ] || sleep 15;");
+    site.start(&services(&site, "", &script, "interval = \"5m\""));
+    let connect =
+        |_| site.world.client.connect(site.vip(PORT), Duration::from_millis(900)).expect("no SYN is dropped");
+    assert_eq!(answers(&(0..FLOWS).map(connect).collect::<Vec<_>>()), [Some(0); FLOWS]);
+    let replica = site.backend_status(1, 0, 1);
+    assert_eq!((&replica["health"], &replica["awaits_check"]), (&"unchecked".into(), &true.into()));
 }
 
 #[test]
 fn joining_member_takes_the_results_of_its_peer() {
-    let mut site = site(2, ForwarderKind::Rawsock, false);
+    let mut site = site(2, false);
     site.start(&services(&site, "", "", QUICK));
     until_health(&site, ["healthy", "unhealthy"]);
     site.kill(2);

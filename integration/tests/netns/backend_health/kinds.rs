@@ -5,7 +5,6 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 
 use phalanx::lab::netns::Netns;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, stdout_of};
 
 /// The MD5 digest of a million times `a`, which is a published test vector.
@@ -53,8 +52,8 @@ fn serve_dns(netns: &Netns, address: SocketAddr, code: u8) {
 }
 
 /// In each service the first backend passes, and the second one fails. Services from the file come first.
-fn each_kind_tells_good_from_bad(forwarder: ForwarderKind, ipv6: bool) {
-    let mut site = Site::builder(1).forwarder(forwarder).ipv6(ipv6).build();
+fn each_kind_tells_good_from_bad(ipv6: bool) {
+    let mut site = Site::builder(1).ipv6(ipv6).build();
     let [good, bad] = [0, 1].map(|index| &site.world.backends[index]);
     for (backend, letter, code) in [(good, "a", NOERROR), (bad, "b", REFUSED)] {
         serve_tcp(&backend.netns, site.vip(80), move |stream| send_page(stream, letter));
@@ -131,15 +130,8 @@ fn each_kind_tells_good_from_bad(forwarder: ForwarderKind, ipv6: bool) {
 }
 
 #[test]
-fn each_kind_works_with_raw_sockets() {
+fn each_kind_works() {
     for ipv6 in [false, true] {
-        each_kind_tells_good_from_bad(ForwarderKind::Rawsock, ipv6);
-    }
-}
-
-#[test]
-fn each_kind_works_with_xdp() {
-    for ipv6 in [false, true] {
-        each_kind_tells_good_from_bad(ForwarderKind::Xdp, ipv6);
+        each_kind_tells_good_from_bad(ipv6);
     }
 }

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::postgresql::{PORT, Server};
 use phalanx_integration::{KillOnDrop, SOON, Site, open_directory, until};
 use phalanx_lab::netns::Netns;
@@ -109,47 +108,42 @@ fn start_haproxy(netns: &Netns, directory: &Path, server: SocketAddr) -> KillOnD
 
 #[test]
 fn clients_of_a_failed_primary_learn_of_it_as_soon_as_behind_haproxy() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        let mut site = Site::builder(2).forwarder(forwarder).build();
-        let lines = format!(
-            "all_down = \"refuse\"\n[service.health]\nkind = \"http\"\nport = {CHECK_PORT}\npath = \"/primary\"\n\
-             target = \"backend\"\ninterval = \"500ms\"\ntimeout = \"500ms\"\nfall = 3\nrise = 1\non_failure = \"reset\""
-        );
-        site.start(&site.service_on(0..1, "primary", PORT, &lines));
-        let [database, proxy] = [0, 1].map(|index| &site.world.backends[index]);
-        let directory = open_directory();
-        let direct = SocketAddr::new(database.address(false), PORT);
-        let _server = Server::start(&database.netns, directory.path());
-        let is_primary = serve_role(&database.netns, SocketAddr::new(direct.ip(), CHECK_PORT));
-        let _haproxy = start_haproxy(&proxy.netns, directory.path(), direct);
-        let run = |query: &str| Session::open(site.client(), direct)?.run(query);
-        until("the table exists", || {
-            run("CREATE TABLE accounts AS SELECT generate_series(1, 2) AS id").is_ok()
-        });
-        let is_locked =
-            |row: u32| run(&format!("SELECT FROM accounts WHERE id = {row} FOR UPDATE NOWAIT")).is_err();
+    let mut site = Site::builder(2).build();
+    let lines = format!(
+        "all_down = \"refuse\"\n[service.health]\nkind = \"http\"\nport = {CHECK_PORT}\npath = \"/primary\"\n\
+         target = \"backend\"\ninterval = \"500ms\"\ntimeout = \"500ms\"\nfall = 3\nrise = 1\non_failure = \"reset\""
+    );
+    site.start(&site.service_on(0..1, "primary", PORT, &lines));
+    let [database, proxy] = [0, 1].map(|index| &site.world.backends[index]);
+    let directory = open_directory();
+    let direct = SocketAddr::new(database.address(false), PORT);
+    let _server = Server::start(&database.netns, directory.path());
+    let is_primary = serve_role(&database.netns, SocketAddr::new(direct.ip(), CHECK_PORT));
+    let _haproxy = start_haproxy(&proxy.netns, directory.path(), direct);
+    let run = |query: &str| Session::open(site.client(), direct)?.run(query);
+    until("the table exists", || run("CREATE TABLE accounts AS SELECT generate_series(1, 2) AS id").is_ok());
+    let is_locked =
+        |row: u32| run(&format!("SELECT FROM accounts WHERE id = {row} FOR UPDATE NOWAIT")).is_err();
 
-        let compare = |failure: &str, fail: &dyn Fn()| {
-            until("all members use the primary", || {
-                site.ids().all(|member| site.backend_status(member, 0, 0)["health"] == "healthy")
-            });
-            let behind_phalanx = silent_clients(site.client(), site.vip(PORT), 1);
-            let behind_haproxy =
-                silent_clients(site.client(), SocketAddr::new(proxy.address(false), PORT), 2);
-            assert!(is_locked(1) && is_locked(2), "negative control");
-            let failed_at = Instant::now();
-            fail();
-            let learned = |client: JoinHandle<Option<Instant>>| {
-                client.join().expect("a client").expect("the client learns of the failure") - failed_at
-            };
-            let phalanx = behind_phalanx.map(learned);
-            let haproxy = behind_haproxy.map(learned);
-            println!("{forwarder:?}, {failure}: {phalanx:.2?} behind Phalanx, {haproxy:.2?} behind HAProxy");
-            assert!(phalanx.iter().zip(haproxy).all(|(phalanx, haproxy)| *phalanx <= haproxy + SLACK));
+    let compare = |failure: &str, fail: &dyn Fn()| {
+        until("all members use the primary", || {
+            site.ids().all(|member| site.backend_status(member, 0, 0)["health"] == "healthy")
+        });
+        let behind_phalanx = silent_clients(site.client(), site.vip(PORT), 1);
+        let behind_haproxy = silent_clients(site.client(), SocketAddr::new(proxy.address(false), PORT), 2);
+        assert!(is_locked(1) && is_locked(2), "negative control");
+        let failed_at = Instant::now();
+        fail();
+        let learned = |client: JoinHandle<Option<Instant>>| {
+            client.join().expect("a client").expect("the client learns of the failure") - failed_at
         };
-        compare("failed check", &|| is_primary.store(false, Ordering::Relaxed));
-        until("no lock is left", || !is_locked(1) && !is_locked(2));
-        is_primary.store(true, Ordering::Relaxed);
-        compare("power cut", &|| cut_power(&database.netns));
-    }
+        let phalanx = behind_phalanx.map(learned);
+        let haproxy = behind_haproxy.map(learned);
+        println!("{failure}: {phalanx:.2?} behind Phalanx, {haproxy:.2?} behind HAProxy");
+        assert!(phalanx.iter().zip(haproxy).all(|(phalanx, haproxy)| *phalanx <= haproxy + SLACK));
+    };
+    compare("failed check", &|| is_primary.store(false, Ordering::Relaxed));
+    until("no lock is left", || !is_locked(1) && !is_locked(2));
+    is_primary.store(true, Ordering::Relaxed);
+    compare("power cut", &|| cut_power(&database.netns));
 }

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use phalanx::lab::network::Host;
-use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
 use phalanx_integration::{KillOnDrop, Site, program, stdout_of, until};
 
 /// A service, and the reason why its second backend fails. The first one passes.
@@ -133,8 +132,8 @@ fn until_verdict(site: &Site, name: &str, reason: Option<&str>) {
     });
 }
 
-fn checks_tell_good_from_bad(forwarder: ForwarderKind, method: &str, ipv6: bool) {
-    let mut site = Site::builder(1).forwarder(forwarder).ipv6(ipv6).build();
+fn checks_tell_good_from_bad(method: &str, ipv6: bool) {
+    let mut site = Site::builder(1).ipv6(ipv6).build();
     let mut openssl = Command::new("openssl");
     openssl.args("req -x509 -nodes -subj /CN=test -newkey rsa:2048 -keyout tls.key -out tls.crt".split(' '));
     stdout_of(site.client(), openssl.current_dir(site.directory.path()));
@@ -166,23 +165,23 @@ fn checks_tell_good_from_bad(forwarder: ForwarderKind, method: &str, ipv6: bool)
 }
 
 macro_rules! tests {
-    ($($name:ident($forwarder:ident, $method:literal, $ipv6:literal);)+) => {$(
+    ($($name:ident($method:literal, $ipv6:literal);)+) => {$(
         #[test]
         fn $name() {
-            checks_tell_good_from_bad($forwarder, $method, $ipv6);
+            checks_tell_good_from_bad($method, $ipv6);
         }
     )+};
 }
 
 tests! {
-    checks_work_with_l2_over_ipv4(Rawsock, "l2", false);
-    checks_work_with_l2_over_ipv6(Xdp, "l2", true);
-    checks_work_with_ipip_over_ipv4(Xdp, "ipip", false);
-    checks_work_with_ipip_over_ipv6(Rawsock, "ipip", true);
-    checks_work_with_gue_over_ipv4(Rawsock, "gue", false);
-    checks_work_with_gue_over_ipv6(Xdp, "gue", true);
-    checks_work_with_nat_over_ipv4(Xdp, "nat", false);
-    checks_work_with_nat_over_ipv6(Rawsock, "nat", true);
+    checks_work_with_l2_over_ipv4("l2", false);
+    checks_work_with_l2_over_ipv6("l2", true);
+    checks_work_with_ipip_over_ipv4("ipip", false);
+    checks_work_with_ipip_over_ipv6("ipip", true);
+    checks_work_with_gue_over_ipv4("gue", false);
+    checks_work_with_gue_over_ipv6("gue", true);
+    checks_work_with_nat_over_ipv4("nat", false);
+    checks_work_with_nat_over_ipv6("nat", true);
 }
 
 #[test]

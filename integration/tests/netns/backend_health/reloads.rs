@@ -3,7 +3,6 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{FLOWS, Site, answers, udp_answers, until};
 
 /// Both backends serve this port.
@@ -15,8 +14,8 @@ const FIRST_ONLY: u16 = 81;
 /// No backend serves this port.
 const CLOSED: u16 = 82;
 
-fn site(forwarder: ForwarderKind, ipv6: bool) -> Site {
-    let site = Site::builder(2).forwarder(forwarder).ipv6(ipv6).build();
+fn site(ipv6: bool) -> Site {
+    let site = Site::builder(2).ipv6(ipv6).build();
     for (backend, port) in [(0, PORT), (1, PORT), (0, FIRST_ONLY)] {
         site.serve(backend, port);
     }
@@ -33,10 +32,11 @@ fn services(site: &Site, name: &str, check_port: Option<u16>) -> String {
         + &site.service(&format!("{name}-udp"), PORT, &format!("protocol = \"udp\"\n{check}"))
 }
 
-fn only_agreed_failure_ends_flows(forwarder: ForwarderKind, ipv6: bool) {
-    let mut site = site(forwarder, ipv6);
+fn only_agreed_failure_ends_flows(ipv6: bool) {
+    let mut site = site(ipv6);
     site.start(&services(&site, "web", None));
-    let (tcp, udp) = (site.connect(PORT), site.udp_flows(PORT));
+    let tcp = site.connect(PORT);
+    let udp = site.udp_flows(PORT);
     let before = (answers(&tcp), udp_answers(&udp));
     assert!(
         before.0.contains(&Some(0)) && before.0.contains(&Some(1)) && before.1.contains(&1),
@@ -69,18 +69,18 @@ fn only_agreed_failure_ends_flows(forwarder: ForwarderKind, ipv6: bool) {
 }
 
 #[test]
-fn only_agreed_failure_ends_flows_with_raw_sockets() {
-    only_agreed_failure_ends_flows(ForwarderKind::Rawsock, false);
+fn only_agreed_failure_ends_flows_over_ipv4() {
+    only_agreed_failure_ends_flows(false);
 }
 
 #[test]
-fn only_agreed_failure_ends_flows_with_xdp_and_ipv6() {
-    only_agreed_failure_ends_flows(ForwarderKind::Xdp, true);
+fn only_agreed_failure_ends_flows_over_ipv6() {
+    only_agreed_failure_ends_flows(true);
 }
 
 #[test]
 fn check_that_fails_on_all_backends_resets_nothing() {
-    let mut site = site(ForwarderKind::Rawsock, false);
+    let mut site = site(false);
     site.start(&services(&site, "web", Some(PORT)));
     let tcp = site.connect(PORT);
     let before = answers(&tcp);
@@ -93,7 +93,7 @@ fn check_that_fails_on_all_backends_resets_nothing() {
 
 #[test]
 fn drain_survives_swapped_names_and_a_restart() {
-    let mut site = site(ForwarderKind::Rawsock, false);
+    let mut site = site(false);
     let named = |site: &Site, [first, second]: [&str; 2]| {
         site.service(first, PORT, "") + &site.service(second, FIRST_ONLY, "")
     };

@@ -3,15 +3,14 @@
 use std::net::TcpStream;
 use std::path::PathBuf;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{FLOWS, Site, answers, udp_answers, until};
 
 const PORT: u16 = 80;
 const REGULAR: u8 = 0;
 const SPARE: u8 = 1;
 
-fn site(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Site {
-    let site = Site::builder(members).forwarder(forwarder).ipv6(ipv6).build();
+fn site(members: u32, ipv6: bool) -> Site {
+    let site = Site::builder(members).ipv6(ipv6).build();
     (0..2).for_each(|backend| site.serve(backend, PORT));
     site
 }
@@ -49,11 +48,12 @@ fn connect_to(site: &Site, backend: u8) -> Vec<TcpStream> {
     connections
 }
 
-fn spare_stands_in(forwarder: ForwarderKind, ipv6: bool) {
-    let mut site = site(2, forwarder, ipv6);
+fn spare_stands_in(ipv6: bool) {
+    let mut site = site(2, ipv6);
     let (services, flag) = services(&site, "down");
     site.start(&services);
-    let (early_tcp, early_udp) = (connect_to(&site, REGULAR), site.udp_flows(PORT));
+    let early_tcp = connect_to(&site, REGULAR);
+    let early_udp = site.udp_flows(PORT);
     assert_eq!(udp_answers(&early_udp), [REGULAR; FLOWS]);
 
     std::fs::write(&flag, "").expect("write");
@@ -81,22 +81,15 @@ fn spare_stands_in(forwarder: ForwarderKind, ipv6: bool) {
 }
 
 #[test]
-fn spare_stands_in_with_raw_sockets() {
+fn spare_stands_in_for_a_failed_backend() {
     for ipv6 in [false, true] {
-        spare_stands_in(ForwarderKind::Rawsock, ipv6);
-    }
-}
-
-#[test]
-fn spare_stands_in_with_xdp() {
-    for ipv6 in [false, true] {
-        spare_stands_in(ForwarderKind::Xdp, ipv6);
+        spare_stands_in(ipv6);
     }
 }
 
 #[test]
 fn applied_spare_takes_over_from_a_drained_backend() {
-    let mut site = site(1, ForwarderKind::Rawsock, false);
+    let mut site = site(1, false);
     site.start("");
     let [regular, spare] = [0, 1].map(|index| site.world.backends[index].v4.to_string());
     site.run_ok(
@@ -145,7 +138,7 @@ fn only_the_first_usable_spare_stands_in_if_configured() {
 
 #[test]
 fn member_that_reaches_only_the_spare_yields() {
-    let mut site = site(2, ForwarderKind::Rawsock, false);
+    let mut site = site(2, false);
     let [(common, _), (own, flag)] = ["never", "down"].map(|flag| services(&site, flag));
     site.start(&common);
     site.reload(1, &own);

@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx_integration::bgp_router::{BgpRouter, Implementation, Neighbour};
-use phalanx_integration::{Site, text, until};
+use phalanx_integration::{Site, forwarder, text, until};
 
 use super::{GATEWAY, VIP, learned, peering, problem, site, until_problem, until_withdrawn};
 use crate::supervisor::Frozen;
@@ -36,14 +36,18 @@ fn bfd_withdraws_a_member_that_cannot_forward(implementation: Implementation, ip
     );
     assert_eq!(peering(&site, 1)["drops"], 0);
 
-    let process = PathBuf::from(format!("/proc/{}", site.pid(1).expect("a process")));
-    let (frozen, start) = (Frozen::thread(&process, "phalanx-rx-0"), Instant::now());
-    until_withdrawn(&router, VIP);
-    assert!(start.elapsed() < WITHDRAWN_WITHIN, "the forwarder stopped {:?} ago", start.elapsed());
-    assert_eq!(peering(&site, 1)["bfd"], false);
-    drop(frozen);
+    // Only raw sockets have a thread that forwards.
+    if !forwarder().is_in_kernel() {
+        let process = PathBuf::from(format!("/proc/{}", site.pid(1).expect("a process")));
+        let frozen = Frozen::thread(&process, "phalanx-rx-0");
+        let start = Instant::now();
+        until_withdrawn(&router, VIP);
+        assert!(start.elapsed() < WITHDRAWN_WITHIN, "the forwarder stopped {:?} ago", start.elapsed());
+        assert_eq!(peering(&site, 1)["bfd"], false);
+        drop(frozen);
+        until_bfd_is_up(&site, &router);
+    }
 
-    until_bfd_is_up(&site, &router);
     site.member_mut(1).pause().expect("SIGSTOP");
     let start = Instant::now();
     until_withdrawn(&router, VIP);

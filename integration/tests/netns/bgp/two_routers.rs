@@ -5,7 +5,6 @@ use std::os::fd::AsFd as _;
 use std::process::Command;
 
 use phalanx::lab::netns::Netns;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::bgp_router::BgpRouter;
 use phalanx_integration::{Site, ip, stdout_of, until};
 use phalanx_netlink::{Veth, prepare_xdp_peer};
@@ -29,8 +28,8 @@ struct Rack {
 
 impl Rack {
     /// Starts the routers with the manual's configuration. Without `is_numbered`, the uplinks have no IPv4 addresses.
-    fn new(forwarder: ForwarderKind, is_numbered: bool) -> Self {
-        let mut site = Site::builder(1).backends(1).forwarder(forwarder).build();
+    fn new(is_numbered: bool) -> Self {
+        let mut site = Site::builder(1).backends(1).build();
         site.file.interfaces = &["eth0", "up1", "up2"];
         let member = &site.host(1).netns;
         ip(member, "route del default");
@@ -72,8 +71,8 @@ impl Rack {
         Self { routers: vec![start(1), start(2)], site }
     }
 
-    fn start_by_the_recipe(forwarder: ForwarderKind, is_numbered: bool) -> Self {
-        let mut rack = Self::new(forwarder, is_numbered);
+    fn start_by_the_recipe(is_numbered: bool) -> Self {
+        let mut rack = Self::new(is_numbered);
         let file = recipe("two-routers.md", "## The members", "toml");
         rack.site.spawn_all(&format!("{SERVICE}{}", &file[file.find("[bgp]").expect("[bgp]")..]));
         for (_, router) in &rack.routers {
@@ -137,8 +136,8 @@ fn nft(netns: &Netns, command: &str) -> String {
     stdout_of(netns, Command::new("nft").arg(command))
 }
 
-fn member_uses_the_routers_that_work(forwarder: ForwarderKind, is_numbered: bool) {
-    let mut rack = Rack::start_by_the_recipe(forwarder, is_numbered);
+fn member_uses_the_routers_that_work(is_numbered: bool) {
+    let mut rack = Rack::start_by_the_recipe(is_numbered);
     rack.until_all_use([true, true]);
     assert!(rack.site.run_ok(1, &["status"]).contains("65102"));
 
@@ -176,18 +175,18 @@ fn member_uses_the_routers_that_work(forwarder: ForwarderKind, is_numbered: bool
 }
 
 #[test]
-fn member_uses_the_routers_that_work_with_rawsock() {
-    member_uses_the_routers_that_work(ForwarderKind::Rawsock, true);
+fn member_uses_the_routers_that_work_with_numbered_links() {
+    member_uses_the_routers_that_work(true);
 }
 
 #[test]
-fn member_uses_the_routers_that_work_with_xdp_and_unnumbered_links() {
-    member_uses_the_routers_that_work(ForwarderKind::Xdp, false);
+fn member_uses_the_routers_that_work_with_unnumbered_links() {
+    member_uses_the_routers_that_work(false);
 }
 
 #[test]
 fn gateway_peers_with_each_router_and_a_static_route_avoids_the_hung_one() {
-    let mut rack = Rack::new(ForwarderKind::Rawsock, true);
+    let mut rack = Rack::new(true);
     ip(rack.member(), "route add default nexthop via 10.1.1.0 nexthop via 10.2.1.0");
     let bgp = "[bgp]\nasn = 65001\n[[bgp.peer]]\naddress = \"gateway\"\nasn = \"external\"\nbfd = true\n";
     rack.site.spawn_all(&format!("{SERVICE}{bgp}"));
@@ -204,7 +203,7 @@ fn gateway_peers_with_each_router_and_a_static_route_avoids_the_hung_one() {
 
 #[test]
 fn installed_default_route_replaces_no_other_and_says_when_it_loses() {
-    let rack = Rack::start_by_the_recipe(ForwarderKind::Rawsock, true);
+    let rack = Rack::start_by_the_recipe(true);
     rack.until_all_use([true, true]);
     ip(rack.member(), "route add default via 10.0.1.1");
     until_problem(&rack.site, "bgp_default_route_unused", "metric 0");

@@ -4,28 +4,16 @@ use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 use phalanx::lab::{Action, LabOptions};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Connection, Site, at, backends, lossless_with_a_third_deviating, site, until};
 
 use super::{assert_reports, document, with_catalog};
 
-fn random_changes_break_nothing(forwarder: ForwarderKind) {
+#[test]
+fn random_changes_break_nothing() {
     lossless_with_a_third_deviating(LabOptions {
-        forwarder,
-        forwarder_lines: "max_flows = 65536".to_owned(),
         duration: Some(Duration::from_secs(1)),
         ..site(200, &[at(0.2, Action::ChangeCatalog(30))])
     });
-}
-
-#[test]
-fn random_changes_break_nothing_with_raw_sockets() {
-    random_changes_break_nothing(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn random_changes_break_nothing_with_xdp() {
-    random_changes_break_nothing(ForwarderKind::Xdp);
 }
 
 #[test]

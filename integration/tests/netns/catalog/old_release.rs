@@ -4,9 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Connection, Site, output, program, until};
 
 use super::{assert_reports, document, exported};
+
+/// Release 0.2 has no tc forwarder.
+const OLD_FORWARDER: ForwarderKind = ForwarderKind::Rawsock;
 
 fn old_program() -> PathBuf {
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/upgrade");
@@ -16,7 +20,7 @@ fn old_program() -> PathBuf {
 
 #[test]
 fn apply_is_refused_until_the_old_member_is_upgraded_and_everything_else_works() {
-    let mut site = Site::builder(3).state_dirs().build();
+    let mut site = Site::builder(3).forwarder(OLD_FORWARDER).state_dirs().build();
     site.member_mut(3).set_program(&old_program());
     site.start(&site.web());
     let mut old = site.open_many();
@@ -52,7 +56,7 @@ fn apply_is_refused_until_the_old_member_is_upgraded_and_everything_else_works()
 
 #[test]
 fn new_setting_is_refused_while_an_old_member_is_present_and_then_keeps_it_out() {
-    let mut site = Site::builder(3).build();
+    let mut site = Site::builder(3).forwarder(OLD_FORWARDER).build();
     let plain = site.web();
     let sticky = plain.replacen("[[service]]\n", "[[service]]\naffinity = \"client\"\n", 1);
     site.member_mut(3).set_program(&old_program());
@@ -77,7 +81,7 @@ fn new_setting_is_refused_while_an_old_member_is_present_and_then_keeps_it_out()
 
 #[test]
 fn old_member_is_named_by_a_block_and_gets_it_once_upgraded() {
-    let mut site = Site::builder(2).state_dirs().build();
+    let mut site = Site::builder(2).forwarder(OLD_FORWARDER).state_dirs().build();
     site.member_mut(2).set_program(&old_program());
     site.start(&site.web());
     let reply = site.phalanx(1, &["block", "198.51.100.77", "--service", "web"]);

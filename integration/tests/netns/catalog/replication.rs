@@ -8,7 +8,7 @@ use super::{LAGGING, assert_reports, document, exported, with_catalog};
 
 #[test]
 fn paused_member_is_named_and_a_returning_one_catches_up_before_it_is_ready() {
-    let mut site = with_catalog(Site::builder(3));
+    let mut site = with_catalog(Site::builder(3).api_only());
     site.member_mut(3).pause().expect("SIGSTOP");
     assert_reports(&site.phalanx(1, &["apply", &document(&site, &[2])]), LAGGING, "member 3");
     site.member_mut(3).resume().expect("SIGCONT");
@@ -29,7 +29,7 @@ fn paused_member_is_named_and_a_returning_one_catches_up_before_it_is_ready() {
 
 #[test]
 fn partition_with_changes_on_both_sides_ends_with_the_later_side_and_reports_the_other() {
-    let mut site = with_catalog(Site::builder(3));
+    let mut site = with_catalog(Site::builder(3).api_only());
     let split = LinkFault::Split(v4_addresses(site.world.members[..2].iter().map(|host| host.v4)));
     let (mut router, port) = (site.world.router.netlink().expect("netlink"), site.host(3).port);
     split.begin(&mut router, port).expect("a partition");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use phalanx::lab::admin_socket::Edit;
 use phalanx::lab::bpffs::enter_private_mount_namespace;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{Connection, Site, backends, until};
+use phalanx_integration::{Connection, Site, SiteBuilder, backends, until};
 use serde_json::{Value, json};
 
 use super::{LAGGING, assert_reports, document, exported, with_catalog};
@@ -18,15 +18,15 @@ use super::{LAGGING, assert_reports, document, exported, with_catalog};
 const FILES: [&str; 2] = ["catalog", "overrides"];
 
 /// Starts members with the applied service, and drains its first backend.
-fn drained(members: u32) -> Site {
-    let site = with_catalog(Site::builder(members));
+fn drained(builder: SiteBuilder) -> Site {
+    let site = with_catalog(builder);
     site.run_ok(1, &["drain", &site.backend_address(1)]);
     site
 }
 
 #[test]
 fn services_and_drains_survive_the_loss_of_all_members() {
-    let mut site = drained(3);
+    let mut site = drained(Site::builder(3));
     let before = exported(&site, 1);
     site.kill_all();
     // The member that accepted the changes stays down, and member 3 has lost its disk.
@@ -44,12 +44,28 @@ fn services_and_drains_survive_the_loss_of_all_members() {
 /// Negative control.
 #[test]
 fn without_a_state_directory_apply_warns_and_a_restart_loses_the_services() {
-    let mut site = Site::builder(1).build();
+    let mut site = Site::builder(1).api_only().build();
     site.start("");
     assert_reports(&site.phalanx(1, &["apply", &document(&site, &[1])]), 0, "state_dir");
     assert_eq!(site.backends_in_use(), [1].into());
     site.restart_all();
     assert_eq!(site.ask(1, "/v1/services")["services"], json!([]));
+}
+
+/// A daemon of 0.6 wrote the catalog and its export, so neither may be regenerated. That release added the order of spares
+/// to the stored records.
+#[test]
+fn catalog_of_release_0_6_is_read() {
+    const CATALOG: &[u8] = include_bytes!("../../../../crates/services/tests/fixtures/release-0.6/catalog");
+    const EXPORT: &str = include_str!("../../../../crates/services/tests/fixtures/release-0.6/services.toml");
+    let mut site = Site::builder(1).api_only().state_dirs().build();
+    let state_dir = site.member(1).state_dir();
+    fs::create_dir(&state_dir).expect("a state directory");
+    fs::write(state_dir.join("catalog"), CATALOG).expect("write");
+    site.spawn_all("");
+    until("the member has the services", || exported(&site, 1)[1].is_object());
+    let services = |text: &str| text.parse::<toml::Table>().expect("TOML");
+    assert_eq!(services(&site.run_ok(1, &["export"])), services(EXPORT));
 }
 
 #[test]
@@ -67,7 +83,7 @@ fn xdp_member_resumes_its_pinned_tables_with_the_applied_services() {
 #[test]
 fn kills_during_writes_lose_nothing_that_was_acknowledged() {
     const KILLS: u64 = 12;
-    let mut site = with_catalog(Site::builder(1));
+    let mut site = with_catalog(Site::builder(1).api_only());
     let (socket, backend) = (site.member(1).socket(), site.backend_address(1));
     // Each write raises the weight by one.
     let write = |weight: u64| Edit::put_backend("web", &backend, format!("weight = {weight}")).send(&socket);
@@ -91,7 +107,7 @@ fn kills_during_writes_lose_nothing_that_was_acknowledged() {
 
 #[test]
 fn damaged_file_is_replaced_by_its_copy() {
-    let mut site = drained(1);
+    let mut site = drained(Site::builder(1).api_only());
     let (before, state_dir) = (exported(&site, 1), site.member(1).state_dir());
     type Damage = fn(&mut Vec<u8>);
     let damages: [(&str, Damage); 4] = [
@@ -125,7 +141,7 @@ fn damaged_file_is_replaced_by_its_copy() {
 
 #[test]
 fn member_whose_files_are_all_damaged_refills_them_from_its_peer() {
-    let mut site = drained(2);
+    let mut site = drained(Site::builder(2).api_only());
     let (before, state_dir) = (exported(&site, 1), site.member(2).state_dir());
     site.kill(2);
     let files = FILES.iter().flat_map(|name| [state_dir.join(name), state_dir.join(format!("{name}.copy"))]);
@@ -147,7 +163,7 @@ fn member_whose_files_are_all_damaged_refills_them_from_its_peer() {
 
 #[test]
 fn full_disk_is_reported_and_keeps_what_was_stored() {
-    let mut site = Site::builder(1).state_dirs().build();
+    let mut site = Site::builder(1).api_only().state_dirs().build();
     let state_dir = site.member(1).state_dir();
     let _disk = SmallDisk::mount(&state_dir);
     site.start("");

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use phalanx::lab::LabOptions;
-use phalanx_integration::{lossless, site};
+use phalanx_integration::{lossless, run, site};
 
 const RUN: Duration = Duration::from_secs(60);
 
@@ -46,7 +46,7 @@ fn clients_are_refused_without_retries() {
     let mut options = LabOptions { short_rate: 40, duration: Some(Duration::from_secs(35)), ..drawn(57) };
     assert_eq!(options.describe_draw(), "arp, one site, tc, IPv4, services in files");
     options.drawn.iter_mut().for_each(|service| service.retries = 0);
-    let report = phalanx::lab::run(options).unwrap();
+    let report = run(options);
     let broken = report.drawn_services.iter().filter(|service| service.broken > 0);
     assert!(broken.map(|service| &service.name).eq(["tcp-snat"]), "{:?}", report.drawn_services);
 }
@@ -61,6 +61,6 @@ fn problem_without_a_cause_fails_the_run() {
         duration: Some(Duration::from_secs(20)),
         ..options
     };
-    let report = phalanx::lab::run(options).unwrap();
+    let report = run(options);
     assert!(report.problems.iter().any(|it| it.starts_with("path_mtu_too_small")), "{:?}", report.problems);
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use phalanx::lab::{Action, Event, LabOptions, Report, Topology};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, deviating, lossless, run, site};
 
 /// Longer than a client may wait.
@@ -16,7 +15,6 @@ fn fabric(then: &[Event]) -> LabOptions {
         topology: Topology::Fabric,
         advertisement_interval: ADVERTISEMENT_INTERVAL,
         short_rate: 10,
-        forwarder_lines: "max_flows = 65536".to_owned(),
         duration: options.duration.map(|duration| duration + FAULT),
         ..options
     }
@@ -44,13 +42,8 @@ fn longest_stall(report: &Report, what: &str) -> f64 {
 }
 
 #[test]
-fn traffic_avoids_a_failed_router_or_uplink_with_raw_sockets() {
+fn traffic_avoids_a_failed_router_or_uplink() {
     survives_three_faults(three_faults());
-}
-
-#[test]
-fn traffic_avoids_a_failed_router_or_uplink_with_xdp() {
-    survives_three_faults(LabOptions { forwarder: ForwarderKind::Xdp, ..three_faults() });
 }
 
 #[test]

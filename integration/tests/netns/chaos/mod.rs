@@ -1,6 +1,5 @@
-//! Short runs of `phalanx lab --chaos` that check what the runs in `drawn` do not: XDP over routed links, affinity, source NAT
+//! Short runs of `phalanx lab --chaos` that check what the runs in `drawn` do not: routed links, affinity, source NAT
 //! under more load, and a run with its negative control.
-//! XDP needs real root.
 
 mod drawn;
 mod fabric;
@@ -20,9 +19,8 @@ const RUN: Duration = Duration::from_secs(40);
 const STEPS: u64 = 4;
 const CONNECTIONS: u32 = 400;
 
-fn chaos(forwarder: ForwarderKind, topology: Topology) -> LabOptions {
-    LabOptions { forwarder, topology, members: 4, duration: Some(RUN), ..site(CONNECTIONS, &[]) }
-        .with_chaos(SEED)
+fn chaos(topology: Topology) -> LabOptions {
+    LabOptions { topology, members: 4, duration: Some(RUN), ..site(CONNECTIONS, &[]) }.with_chaos(SEED)
 }
 
 fn breaks_nothing(options: LabOptions) {
@@ -37,43 +35,39 @@ fn breaks_nothing(options: LabOptions) {
 }
 
 #[test]
-fn chaos_with_raw_sockets_on_a_lan_breaks_nothing() {
-    breaks_nothing(chaos(ForwarderKind::Rawsock, Topology::Lan));
+fn chaos_on_a_lan_breaks_nothing() {
+    breaks_nothing(chaos(Topology::Lan));
 }
 
 #[test]
-fn chaos_with_xdp_over_routed_links_breaks_nothing() {
-    breaks_nothing(chaos(ForwarderKind::Xdp, Topology::Routed));
+fn chaos_over_routed_links_breaks_nothing() {
+    breaks_nothing(chaos(Topology::Routed));
 }
 
 /// The replies return through a router, which spreads them over the members.
 #[test]
-fn chaos_with_xdp_and_routed_source_nat_breaks_nothing() {
-    breaks_nothing(LabOptions { method: Some(Method::Snat), ..chaos(ForwarderKind::Xdp, Topology::Bgp) });
+fn chaos_with_routed_source_nat_breaks_nothing() {
+    breaks_nothing(LabOptions { method: Some(Method::Snat), ..chaos(Topology::Bgp) });
 }
 
 #[test]
 fn chaos_with_both_forwarders_source_nat_and_least_connections_breaks_nothing() {
     breaks_nothing(LabOptions {
         method: Some(Method::Snat),
+        forwarder: ForwarderKind::Xdp,
         mixed_forwarders: true,
         ipv6: true,
         service_lines: "balance = \"least_connections\"\n".to_owned(),
-        ..chaos(ForwarderKind::Xdp, Topology::Lan)
+        ..chaos(Topology::Lan)
     });
 }
 
 #[test]
-fn chaos_with_raw_sockets_and_affinity_breaks_nothing() {
-    breaks_nothing(LabOptions { affinity: true, ..chaos(ForwarderKind::Rawsock, Topology::Lan) });
-}
-
-#[test]
-fn chaos_with_xdp_and_affinity_breaks_nothing() {
-    breaks_nothing(LabOptions { affinity: true, ..chaos(ForwarderKind::Xdp, Topology::Lan) });
+fn chaos_with_affinity_breaks_nothing() {
+    breaks_nothing(LabOptions { affinity: true, ..chaos(Topology::Lan) });
 }
 
 #[test]
 fn chaos_breaks_connections_without_replication() {
-    lossy(without_replication(chaos(ForwarderKind::Rawsock, Topology::Lan)));
+    lossy(without_replication(chaos(Topology::Lan)));
 }

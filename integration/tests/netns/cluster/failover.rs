@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use phalanx::lab::{Action, LabOptions, Topology};
 use phalanx_flow::Method;
-use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
+use phalanx_integration::{
+    at, deviating, lossless_with_a_third_deviating, lossy, site, without_pins, without_replication,
+};
 
 /// The lab's default number of long-lived connections.
 const CONNECTIONS: u32 = 2000;
@@ -146,10 +148,10 @@ fn one_restarted_at_once() -> LabOptions {
 
 #[test]
 fn immediate_restart_breaks_nothing() {
-    lossless_with_a_third_deviating(one_restarted_at_once());
+    lossless_with_a_third_deviating(without_pins(one_restarted_at_once()));
 }
 
 #[test]
 fn immediate_restart_breaks_connections_without_replication() {
-    lossy(without_replication(one_restarted_at_once()));
+    lossy(without_replication(without_pins(one_restarted_at_once())));
 }

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::{Action, Lab, LabOptions, Topology, metrics};
-use phalanx_integration::{at, configuration, poll_until, site};
+use phalanx_integration::{at, configuration, poll_until, site, start_members};
 use serde_json::Value;
 
 /// Starts `members` members simultaneously, without traffic and with one spare host.
@@ -22,7 +22,7 @@ fn start(members: u32, topology: Topology) -> (Lab, tempfile::TempDir) {
         ..site(0, &[at(3600.0, Action::Join(None))])
     };
     let mut lab = Lab::new(options).expect("a site");
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
     poll_until(&mut lab, Duration::from_secs(5), "one view", |lab| agree(lab, members as usize));
     (lab, keep)
 }

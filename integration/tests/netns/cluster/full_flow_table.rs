@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use phalanx::lab::{Action, LabOptions};
-use phalanx_integration::{at, deviating, lossless, run, site};
+use phalanx_integration::{SMALL_TABLE, at, deviating, lossless, run, site};
 
 const CONNECTIONS: u32 = 2200;
 /// The minimum allowed value. It is less than the two thirds of the connections that each member holds.
@@ -39,5 +39,5 @@ fn full_flow_table_evicts_no_established_flow() {
     assert!(full.broken > 0, "connections beyond the table that deviate break");
     assert!(share > 0.1, "those in the table deviate and live: {full}");
     // Negative control: no connection breaks if the flow table has room for all flows.
-    lossless(few_requests(""));
+    lossless(few_requests(SMALL_TABLE));
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
 use phalanx::lab::{Action, Lab, LabOptions};
-use phalanx_integration::{KillOnDrop, at, site};
+use phalanx_integration::{KillOnDrop, at, site, start_members};
 use serde_json::Value;
 
 /// The size of the file that wrk fetches: more than one TCP window.
@@ -137,7 +137,8 @@ fn run(options: LabOptions) -> Outcome {
     let directory = tempfile::tempdir().expect("a directory");
     let www = directory.path().join("www");
     fs::create_dir(&www).expect("a directory");
-    let (small, large) = (www.join("small.bin"), www.join("large.bin"));
+    let small = www.join("small.bin");
+    let large = www.join("large.bin");
     fs::write(&small, body(SMALL_BYTES)).expect("write");
     fs::write(&large, body(LARGE_BYTES)).expect("write");
     let script = directory.path().join("compare.lua");
@@ -151,7 +152,7 @@ fn run(options: LabOptions) -> Outcome {
         .iter()
         .map(|host| start_nginx(&host.netns, host.number, directory.path(), target))
         .collect();
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
 
     let mut command = Command::new("wrk");
     command

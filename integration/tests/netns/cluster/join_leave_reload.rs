@@ -3,7 +3,7 @@
 use phalanx::lab::{Action, LabOptions, Topology};
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site,
-    without_replication,
+    without_pins, without_replication,
 };
 
 const CONNECTIONS: u32 = 600;
@@ -77,7 +77,7 @@ fn rolling_upgrade_breaks_nothing() {
 
 #[test]
 fn rolling_upgrade_breaks_connections_without_replication() {
-    lossy(without_replication(upgrade()));
+    lossy(without_replication(without_pins(upgrade())));
 }
 
 #[test]

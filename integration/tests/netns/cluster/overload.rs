@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use phalanx_bench::{
     BacklogReports, Broken, Cluster, ClusterOptions, Generator, Load, OpenConnections, Script,
 };
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, program};
+use phalanx_integration::{SOON, forwarder, program};
 
 /// The connections that are open before the burst.
 const EARLIER: u32 = 500;
@@ -16,20 +15,10 @@ const BURST: u32 = 4000;
 /// The packets with which a connection opens.
 const HANDSHAKE: u16 = 2;
 
-#[test]
-fn backlog_is_reported_and_ends_by_itself_with_raw_sockets() {
-    backlog_is_reported_and_ends_by_itself(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn backlog_is_reported_and_ends_by_itself_with_xdp() {
-    backlog_is_reported_and_ends_by_itself(ForwarderKind::Xdp);
-}
-
-/// The negative control of the last check of the other tests.
+/// The negative control of the last check of the test below.
 #[test]
 fn crash_moves_connections_without_replication() {
-    let (mut cluster, mut generator) = start(ForwarderKind::Rawsock, "cluster.replication=false");
+    let (mut cluster, mut generator) = start("cluster.replication=false");
     let mut open = OpenConnections::among(&generator, 0..EARLIER, HANDSHAKE);
     cluster.drain_half_of_the_backends().expect("a reload");
     assert_eq!(open.probe(&mut generator).expect("traffic"), Broken::default());
@@ -37,9 +26,10 @@ fn crash_moves_connections_without_replication() {
     assert!(open.probe(&mut generator).expect("traffic").moved > 0);
 }
 
-fn backlog_is_reported_and_ends_by_itself(forwarder: ForwarderKind) {
+#[test]
+fn backlog_is_reported_and_ends_by_itself() {
     // With this profile a member can be paused for seconds without being confirmed down.
-    let (mut cluster, mut generator) = start(forwarder, "cluster.profile=wan");
+    let (mut cluster, mut generator) = start("cluster.profile=wan");
     wait_until_protected(&mut cluster, Duration::ZERO);
 
     cluster.first_member().pause().expect("SIGSTOP");
@@ -67,9 +57,9 @@ fn backlog_is_reported_and_ends_by_itself(forwarder: ForwarderKind) {
 }
 
 /// Starts three members, and opens the earlier connections.
-fn start(forwarder: ForwarderKind, setting: &str) -> (Cluster, Generator) {
+fn start(setting: &str) -> (Cluster, Generator) {
     let settings = ["forwarder.max_flows=65536", setting].map(|text| text.parse().expect("a setting")).into();
-    let options = ClusterOptions { program: program(), forwarder, members: 3, settings };
+    let options = ClusterOptions { program: program(), forwarder: forwarder(), members: 3, settings };
     let (cluster, mut generator) = Cluster::start(&options).expect("a cluster: these tests need root");
     generator.run(&handshakes(0, EARLIER)).expect("traffic");
     (cluster, generator)

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use phalanx::lab::network::CLIENT_INTERFACE;
 use phalanx::lab::{Action, Lab, LabOptions, Mistake, Topology, metrics};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{PrintLogsOnPanic, SOON, configuration, ip, poll_until, site};
+use phalanx_integration::{PrintLogsOnPanic, SOON, configuration, ip, poll_until, site, start_members};
 use tempfile::TempDir;
 
 /// How long a mistake lasts: three times `cluster.bootstrap_wait`. The lab then checks that the member is not ready.
@@ -22,14 +21,12 @@ struct Pair {
 }
 
 impl Pair {
-    fn start(topology: Topology, ipv6: bool, forwarder: ForwarderKind) -> Self {
+    fn start(topology: Topology, ipv6: bool) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let keep = Some(directory.path().to_owned());
-        let forwarder_lines = "max_flows = 65536".to_owned();
-        let options =
-            LabOptions { members: 2, topology, ipv6, forwarder, forwarder_lines, keep, ..site(0, &[]) };
+        let options = LabOptions { members: 2, topology, ipv6, keep, ..site(0, &[]) };
         let mut lab = Lab::new(options).expect("a site");
-        lab.start_members().expect("a cluster");
+        start_members(&mut lab);
         Self { lab, _logs: PrintLogsOnPanic(directory.path().to_owned()), directory }
     }
 
@@ -65,24 +62,29 @@ impl Pair {
 }
 
 #[test]
-fn member_with_a_wrong_key_or_behind_a_firewall_stays_out() {
-    for (topology, ipv6, forwarder) in [
-        (Topology::Arp, false, ForwarderKind::Rawsock),
-        (Topology::Arp, true, ForwarderKind::Xdp),
-        (Topology::Bgp, false, ForwarderKind::Xdp),
-        (Topology::Routed, true, ForwarderKind::Rawsock),
-    ] {
-        let mut pair = Pair::start(topology, ipv6, forwarder);
-        pair.assert_stays_out(Mistake::WrongKey, "different cluster key");
-        pair.assert_stays_out(Mistake::Firewall, "another member serves the VIP");
-    }
+fn member_with_a_wrong_key_or_behind_a_firewall_stays_out_with_arp_and_static_routes() {
+    each_mistake_keeps_the_member_out(Topology::Arp, false);
+    each_mistake_keeps_the_member_out(Topology::Routed, true);
+}
+
+#[test]
+fn member_with_a_wrong_key_or_behind_a_firewall_stays_out_with_ndp_and_bgp() {
+    each_mistake_keeps_the_member_out(Topology::Arp, true);
+    each_mistake_keeps_the_member_out(Topology::Bgp, false);
+}
+
+fn each_mistake_keeps_the_member_out(topology: Topology, ipv6: bool) {
+    let mut pair = Pair::start(topology, ipv6);
+    pair.assert_stays_out(Mistake::WrongKey, "different cluster key");
+    pair.assert_stays_out(Mistake::Firewall, "another member serves the VIP");
 }
 
 #[test]
 fn member_that_has_the_vip_as_a_backend_stays_out() {
     for (topology, ipv6) in [(Topology::Arp, false), (Topology::Lan, true)] {
-        let mut pair = Pair::start(topology, ipv6, ForwarderKind::Rawsock);
-        let (host, vip) = (&pair.lab.world().members[1].netns, pair.lab.world().service());
+        let mut pair = Pair::start(topology, ipv6);
+        let host = &pair.lab.world().members[1].netns;
+        let vip = pair.lab.world().service();
         host.sysctl(&[("net/ipv4/conf/all/arp_ignore", "1")]).expect("sysctl");
         ip(host, &format!("address add {vip} dev lo"));
         pair.assert_stays_out(Mistake::Firewall, "another member serves the VIP");
@@ -92,7 +94,7 @@ fn member_that_has_the_vip_as_a_backend_stays_out() {
 /// A member that does not advertise pings no VIP, so only the hellos are left.
 #[test]
 fn hellos_of_a_seed_keep_a_member_out() {
-    let mut pair = Pair::start(Topology::Arp, false, ForwarderKind::Rawsock);
+    let mut pair = Pair::start(Topology::Arp, false);
     configuration(pair.directory.path(), 2, "seeds = [\"", "advertise = false\nseeds = [\"1@");
     pair.assert_stays_out(Mistake::Firewall, "member 1 is running on the LAN");
 }
@@ -100,7 +102,7 @@ fn hellos_of_a_seed_keep_a_member_out() {
 #[test]
 fn member_starts_alone_although_a_kernel_answers_for_the_vip() {
     for ipv6 in [false, true] {
-        Pair::start(Topology::Arp, ipv6, ForwarderKind::Rawsock).assert_starts_alone(|lab| {
+        Pair::start(Topology::Arp, ipv6).assert_starts_alone(|lab| {
             let vip = lab.world().service();
             ip(&lab.world().members[0].netns, &format!("address add {vip} dev {CLIENT_INTERFACE} nodad"));
         });
@@ -109,10 +111,8 @@ fn member_starts_alone_although_a_kernel_answers_for_the_vip() {
 
 #[test]
 fn member_starts_alone_although_the_router_returns_its_pings() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        Pair::start(Topology::Lan, false, forwarder).assert_starts_alone(|lab| {
-            let world = lab.world();
-            ip(&world.router, &format!("route replace {} via {}", world.service(), world.members[1].v4));
-        });
-    }
+    Pair::start(Topology::Lan, false).assert_starts_alone(|lab| {
+        let world = lab.world();
+        ip(&world.router, &format!("route replace {} via {}", world.service(), world.members[1].v4));
+    });
 }

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_flow::Method;
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{at, site, without_replication};
+use phalanx_integration::{at, site, start_members, without_replication};
 
 const CLIENTS: usize = 300;
 /// The time between a client's datagrams. [`ROUNDS`] of them are sent before and after each event.
@@ -88,7 +87,7 @@ fn run(vary: impl FnOnce(LabOptions) -> LabOptions) -> Outcome {
     .expect("a site");
     let stop = Arc::new(AtomicBool::new(false));
     let servers = serve(&lab, &stop);
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
     let target = lab.world().target();
     let mut clients: Vec<Client> =
         lab.world().client.enter(|| (0..CLIENTS).map(|_| Client::new(target)).collect()).expect("enter");
@@ -134,8 +133,8 @@ fn udp_flows_keep_their_backend_across_backend_changes_and_a_kill() {
 
 #[test]
 fn udp_flows_through_nat_outlive_the_member_with_the_gateway() {
-    for (forwarder, ipv6) in [(ForwarderKind::Rawsock, true), (ForwarderKind::Xdp, false)] {
-        let outcome = run(|options| LabOptions { method: Some(Method::Nat), forwarder, ipv6, ..options });
+    for ipv6 in [true, false] {
+        let outcome = run(|options| LabOptions { method: Some(Method::Nat), ipv6, ..options });
         assert_flows_keep_their_backend(&outcome);
     }
 }

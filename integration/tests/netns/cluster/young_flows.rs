@@ -3,14 +3,14 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, answers, until};
 
 const WEB: u16 = 80;
 
 /// Connections are young for longer than the test takes until the crash, so only their owners have them.
-fn young_connections_are_listed_and_survive_a_crash_and_a_drain(forwarder: ForwarderKind) {
-    let mut site = Site::builder(3).backends(2).forwarder(forwarder).build();
+#[test]
+fn young_connections_are_listed_and_survive_a_crash_and_a_drain() {
+    let mut site = Site::builder(3).backends(2).build();
     (0..2).for_each(|backend| site.serve(backend, WEB));
     for id in site.ids() {
         let young = |text: String| text.replace("[cluster]\n", "[cluster]\nreplicate_after = \"10s\"\n");
@@ -47,14 +47,4 @@ fn young_connections_are_listed_and_survive_a_crash_and_a_drain(forwarder: Forwa
     sleep(Duration::from_secs(12));
     assert!(backends.contains(&Some(0)));
     assert_eq!(answers(&connections), backends);
-}
-
-#[test]
-fn raw_sockets() {
-    young_connections_are_listed_and_survive_a_crash_and_a_drain(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp() {
-    young_connections_are_listed_and_survive_a_crash_and_a_drain(ForwarderKind::Xdp);
 }

@@ -39,8 +39,8 @@ fn reached_closed_port(pair: &Pair) -> usize {
     attempts.into_iter().map(|attempt| usize::from(attempt.join().unwrap().unwrap())).sum()
 }
 
-fn rules_for_the_interface_apply(forwarder: ForwarderKind, method: &str) {
-    let mut pair = Pair::new(forwarder);
+fn rules_for_the_interface_apply(method: &str) {
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     let any = SocketAddr::from(([0_u16; 8], CLOSED_PORT));
     let _databases = MEMBERS.map(|id| pair.host(id).listen(any, 1024).unwrap());
@@ -60,48 +60,34 @@ fn rules_for_the_interface_apply(forwarder: ForwarderKind, method: &str) {
 }
 
 #[test]
-fn rules_for_the_interface_apply_with_raw_sockets() {
-    ["l2", "gue"]
-        .into_iter()
-        .for_each(|method| rules_for_the_interface_apply(ForwarderKind::Rawsock, method));
-}
-
-#[test]
-fn rules_for_the_interface_apply_with_xdp() {
-    ["l2", "gue"].into_iter().for_each(|method| rules_for_the_interface_apply(ForwarderKind::Xdp, method));
-}
-
-#[test]
-fn rules_for_the_interface_apply_with_tc() {
-    ["l2", "gue"].into_iter().for_each(|method| rules_for_the_interface_apply(ForwarderKind::Tc, method));
+fn rules_for_the_interface_apply_with_l2_and_gue() {
+    ["l2", "gue"].into_iter().for_each(rules_for_the_interface_apply);
 }
 
 #[test]
 fn rules_for_the_named_interface_apply_to_a_vip_in_no_subnet() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        let mut pair = Pair::new(forwarder);
-        pair.forwarder_lines = "interfaces = [\"eth0\", \"eth1\"]";
-        let _servers = pair.servers();
-        let mut sections = services("interface = \"eth1\"");
-        let foreign = FAMILIES.map(|family| family.address(9, 100));
-        for (family, vip) in FAMILIES.into_iter().zip(foreign) {
-            sections = sections.replace(&family.vip().to_string(), &vip.to_string());
-            ip(&pair.network.near, &format!("route add {vip} dev eth0"));
-        }
-        for id in MEMBERS {
-            let chain = format!("type filter hook input priority 0; iifname != eth1 tcp dport {PORT} drop;");
-            nft(pair.host(id), &format!("table inet host {{ chain input {{ {chain} }}; }}"));
-        }
-        pair.start(&sections);
-        for vip in foreign {
-            until_reaches(&pair.network.near, SocketAddr::new(vip, PORT), &MEMBERS);
-        }
-        let mut check = Command::new(program());
-        check.args(["check", "--config"]).arg(pair.config_path(1));
-        let output = pair.host(1).enter(|| check.output()).unwrap().unwrap();
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success() && !said.contains("cannot be advertised"), "{said}");
+    let mut pair = Pair::new();
+    pair.forwarder_lines = "interfaces = [\"eth0\", \"eth1\"]";
+    let _servers = pair.servers();
+    let mut sections = services("interface = \"eth1\"");
+    let foreign = FAMILIES.map(|family| family.address(9, 100));
+    for (family, vip) in FAMILIES.into_iter().zip(foreign) {
+        sections = sections.replace(&family.vip().to_string(), &vip.to_string());
+        ip(&pair.network.near, &format!("route add {vip} dev eth0"));
     }
+    for id in MEMBERS {
+        let chain = format!("type filter hook input priority 0; iifname != eth1 tcp dport {PORT} drop;");
+        nft(pair.host(id), &format!("table inet host {{ chain input {{ {chain} }}; }}"));
+    }
+    pair.start(&sections);
+    for vip in foreign {
+        until_reaches(&pair.network.near, SocketAddr::new(vip, PORT), &MEMBERS);
+    }
+    let mut check = Command::new(program());
+    check.args(["check", "--config"]).arg(pair.config_path(1));
+    let output = pair.host(1).enter(|| check.output()).unwrap().unwrap();
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && !said.contains("cannot be advertised"), "{said}");
 }
 
 /// Returns a container on `host`, behind masquerading.
@@ -133,27 +119,25 @@ fn container_on(host: &Netns) -> Netns {
 
 #[test]
 fn containers_reach_only_the_active_server() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        let mut pair = Pair::new(forwarder);
-        let _servers = pair.servers();
-        let containers = MEMBERS.map(|id| container_on(pair.host(id)));
-        pair.start(&services("active = \"one\"\npriority = { lb1 = 150, lb2 = 100 }"));
-        pair.until_held_by(1);
-        containers.iter().for_each(|container| until_served_by(container, &[1]));
+    let mut pair = Pair::new();
+    let _servers = pair.servers();
+    let containers = MEMBERS.map(|id| container_on(pair.host(id)));
+    pair.start(&services("active = \"one\"\npriority = { lb1 = 150, lb2 = 100 }"));
+    pair.until_held_by(1);
+    containers.iter().for_each(|container| until_served_by(container, &[1]));
 
-        pair.run_ok(1, &["drain", "--member", "lb1"]);
-        pair.until_held_by(2);
-        containers.iter().for_each(|container| until_served_by(container, &[2]));
+    pair.run_ok(1, &["drain", "--member", "lb1"]);
+    pair.until_held_by(2);
+    containers.iter().for_each(|container| until_served_by(container, &[2]));
 
-        pair.stop(1);
-        assert!(!ip(pair.host(1), "rule").contains("proto 80"));
-    }
+    pair.stop(1);
+    assert!(!ip(pair.host(1), "rule").contains("proto 80"));
 }
 
 #[test]
 fn published_port_leads_only_to_the_active_machines_container() {
     const PUBLISHED: u16 = 8081;
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let has_table = |pair: &Pair, id| {
         stdout_of(pair.host(id), Command::new("nft").arg("list tables")).contains("phalanx")
     };

@@ -113,8 +113,8 @@ fn haproxy(pair: &Pair, id: u32) -> KillOnDrop {
     process
 }
 
-fn maintain_with_phalanx(forwarder: ForwarderKind, lines: &str) {
-    let mut pair = Pair::new(forwarder);
+fn maintain_with_phalanx(lines: &str) {
+    let mut pair = Pair::new();
     let _application = application(&pair);
     let mut proxies = MEMBERS.map(|id| Some(haproxy(&pair, id)));
     pair.start(&services(&format!("{lines}\n{TCP_CHECK}")));
@@ -140,17 +140,12 @@ fn maintain_with_phalanx(forwarder: ForwarderKind, lines: &str) {
 
 #[test]
 fn maintenance_breaks_no_connection() {
-    maintain_with_phalanx(ForwarderKind::Rawsock, "");
-}
-
-#[test]
-fn maintenance_breaks_no_connection_with_xdp() {
-    maintain_with_phalanx(ForwarderKind::Xdp, "");
+    maintain_with_phalanx("");
 }
 
 #[test]
 fn maintenance_breaks_no_connection_with_one_active_member() {
-    maintain_with_phalanx(ForwarderKind::Rawsock, "active = \"one\"\ngroup = \"pair\"\npreempt = false");
+    maintain_with_phalanx("active = \"one\"\ngroup = \"pair\"\npreempt = false");
 }
 
 /// Starts keepalived with `nopreempt`, so that it moves the VIPs as seldom as it can.
@@ -189,7 +184,7 @@ pub(crate) fn keepalived_on(
 /// The comparison in the README. It also shows that the clients notice broken connections.
 #[test]
 fn same_maintenance_with_keepalived_breaks_all_open_connections_twice() {
-    let pair = Pair::new(ForwarderKind::Rawsock);
+    let pair = Pair::new();
     let _application = application(&pair);
     let mut proxies = MEMBERS.map(|id| Some(haproxy(&pair, id)));
     let first = keepalived(&pair, 1);

@@ -23,9 +23,10 @@ fn journal(pair: &Pair, id: u32) -> Vec<String> {
 
 #[test]
 fn hooks_run_in_order_with_their_reasons_and_never_delay_a_failover() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let mut servers = pair.servers();
-    let (journals, repaired) = (path(&pair, "hooks-"), path(&pair, "repaired"));
+    let journals = path(&pair, "hooks-");
+    let repaired = path(&pair, "repaired");
     let record = format!(
         "echo $PHALANX_EVENT $PHALANX_REASON $PHALANX_VIP >> {}$PHALANX_MEMBER_ADDRESS",
         journals.display()
@@ -74,7 +75,7 @@ fn hooks_run_in_order_with_their_reasons_and_never_delay_a_failover() {
 
 #[test]
 fn drain_waits_for_the_hooks_of_both_members() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     let journals = path(&pair, "hooks-");
     // The take is the slower one in the first drain, and the release in the second.
@@ -100,7 +101,7 @@ fn drain_waits_for_the_hooks_of_both_members() {
 
 #[test]
 fn hook_alone_moves_a_routed_address_and_a_leaving_member_waits_for_it() {
-    let mut pair = Pair::new(ForwarderKind::Xdp);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     // The router stands in for a cloud, whose API takes longer than a leave does.
     let router = format!("/proc/{}/fd/{}", std::process::id(), pair.network.router.as_fd().as_raw_fd());

@@ -13,10 +13,10 @@ use super::*;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Daemon {
     Keepalived,
-    Phalanx(ForwarderKind),
+    Phalanx,
 }
 
-/// Runs a scenario with keepalived, and with each forwarder and address family.
+/// Runs a scenario with keepalived, and with Phalanx in each address family.
 macro_rules! scenarios {
     ($($name:ident),+) => {$(
         mod $name {
@@ -28,13 +28,13 @@ macro_rules! scenarios {
             }
 
             #[test]
-            fn with_raw_sockets() {
-                $name(Machines::new(Daemon::Phalanx(ForwarderKind::Rawsock), Family::V4));
+            fn over_ipv4() {
+                $name(Machines::new(Daemon::Phalanx, Family::V4));
             }
 
             #[test]
-            fn with_xdp_and_ipv6() {
-                $name(Machines::new(Daemon::Phalanx(ForwarderKind::Xdp), Family::V6));
+            fn over_ipv6() {
+                $name(Machines::new(Daemon::Phalanx, Family::V6));
             }
         }
     )+};
@@ -61,11 +61,7 @@ struct Machines {
 
 impl Machines {
     fn new(daemon: Daemon, family: Family) -> Self {
-        let pair = Pair::new(if let Daemon::Phalanx(forwarder) = daemon {
-            forwarder
-        } else {
-            ForwarderKind::Rawsock
-        });
+        let pair = Pair::new();
         let vip = SocketAddr::new(family.vip(), PORT);
         Self { keepalived: Vec::new(), _servers: pair.servers(), pair, daemon, family, vip }
     }

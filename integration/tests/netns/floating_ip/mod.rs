@@ -20,8 +20,7 @@ use std::time::Duration;
 use phalanx::lab::member::HASH_SEED;
 use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{Daemons, SiteDirectory, ip, program, until};
+use phalanx_integration::{Daemons, SiteDirectory, forwarder, ip, program, until};
 
 use crate::nat::network::{FAMILIES, Family, Network};
 
@@ -38,7 +37,6 @@ const TCP_CHECK: &str = "health = { kind = \"tcp\", port = 80, interval = \"300m
 
 struct Pair {
     daemons: Daemons,
-    forwarder: ForwarderKind,
     /// Further lines of `[forwarder]`.
     forwarder_lines: &'static str,
     network: Network,
@@ -60,11 +58,11 @@ impl DerefMut for Pair {
 
 impl Pair {
     /// Builds the site, without starting the members.
-    fn new(forwarder: ForwarderKind) -> Self {
-        let network = Network::build(MEMBERS.len() as u32, forwarder);
+    fn new() -> Self {
+        let network = Network::build(MEMBERS.len() as u32);
         let daemons =
             Daemons::new(network.members.clone(), &program(), SiteDirectory::temporary().with_pins());
-        Self { daemons, forwarder, forwarder_lines: "", network }
+        Self { daemons, forwarder_lines: "", network }
     }
 
     fn host(&self, id: u32) -> &Netns {
@@ -78,7 +76,7 @@ impl Pair {
             "[member]\nname = \"lb{id}\"\nseeds = [\"1@{one}\", \"2@{two}\"]\nanswer_arp = true\n\
              [cluster]\nname = \"pair\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
              [forwarder]\nkind = \"{}\"\nmax_flows = 16384\npin_dir = \"{}\"\n{}\n[admin]\nlisten = \"{}\"\n{sections}",
-            self.forwarder.as_str(),
+            forwarder().as_str(),
             self.directory.pin_dir(id).display(),
             self.forwarder_lines,
             metrics::ADMIN,

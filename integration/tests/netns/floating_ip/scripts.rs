@@ -37,7 +37,7 @@ fn first_line(directory: &Path, kind: &str) -> Option<String> {
 
 #[test]
 fn scripts_run_as_their_user_without_capabilities() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let open = configure(&pair);
     pair.spawn(1);
     for (kind, group) in KINDS.into_iter().zip([65534, 7, 65534]) {
@@ -48,7 +48,7 @@ fn scripts_run_as_their_user_without_capabilities() {
 
 #[test]
 fn scripts_do_not_run_if_the_user_cannot_be_changed() {
-    let pair = Pair::new(ForwarderKind::Rawsock);
+    let pair = Pair::new();
     let open = configure(&pair);
     let log = open.join("log");
     let mut command = Command::new("setpriv");
@@ -67,7 +67,7 @@ fn scripts_do_not_run_if_the_user_cannot_be_changed() {
 
 #[test]
 fn pair_whose_check_passes_only_on_the_primary_has_no_problem_and_can_be_restarted() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _primary = pair.server(1);
     let promoted = pair.directory.path().join("promoted-");
     let sections = |primary_only: bool| {
@@ -99,7 +99,7 @@ fn pair_whose_check_passes_only_on_the_primary_has_no_problem_and_can_be_restart
 
 #[test]
 fn vip_of_a_killed_member_expires_only_for_the_static_pod() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     for id in MEMBERS {
         pair.configure(id, &services(""));
     }

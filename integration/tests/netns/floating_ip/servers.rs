@@ -11,8 +11,8 @@ use crate::backend_health::connections::StaggeredCheck;
 
 const ONE_ACTIVE: &str = "active = \"one\"\ngroup = \"pair\"\npriority = { lb1 = 150, lb2 = 100 }";
 
-fn dead_machine(forwarder: ForwarderKind, lines: &str) {
-    let mut pair = Pair::new(forwarder);
+fn dead_machine(lines: &str) {
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     // The check is too slow to matter.
     pair.start(&services(&format!(
@@ -49,7 +49,7 @@ fn dead_machine(forwarder: ForwarderKind, lines: &str) {
 
 #[test]
 fn suspended_machine_loses_only_the_connections_whose_clients_send() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     pair.start(&services(TCP_CHECK));
     until_served_by(&pair.network.client, &[1, 2]);
@@ -70,16 +70,16 @@ fn suspended_machine_loses_only_the_connections_whose_clients_send() {
 
 #[test]
 fn new_connections_work_within_a_second_of_a_machines_death() {
-    dead_machine(ForwarderKind::Rawsock, "");
+    dead_machine("");
 }
 
 #[test]
-fn standby_serves_within_a_second_of_a_machines_death_with_xdp() {
-    dead_machine(ForwarderKind::Xdp, "active = \"one\"");
+fn standby_serves_within_a_second_of_a_machines_death() {
+    dead_machine("active = \"one\"");
 }
 
-fn own_programs(forwarder: ForwarderKind, method: &str) {
-    let mut pair = Pair::new(forwarder);
+fn own_programs(method: &str) {
+    let mut pair = Pair::new();
     let mut servers = pair.servers();
     let state = |pair: &Pair| {
         let read = |name| std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/eth0/{name}")).unwrap();
@@ -113,25 +113,21 @@ fn own_programs(forwarder: ForwarderKind, method: &str) {
 
 #[test]
 fn programs_on_a_member_reach_the_vip_while_its_server_is_down() {
-    own_programs(ForwarderKind::Rawsock, "l2");
-}
-
-#[test]
-fn programs_on_a_member_reach_the_vip_with_xdp() {
-    own_programs(ForwarderKind::Xdp, "l2");
+    own_programs("l2");
 }
 
 #[test]
 fn programs_on_a_member_reach_the_vip_with_gue() {
-    own_programs(ForwarderKind::Rawsock, "gue");
+    own_programs("gue");
 }
 
 #[test]
 fn programs_on_a_member_bypass_its_listed_server_once_that_is_drained() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     let service = |family: Family| {
-        let (vip, [one, two]) = (family.vip(), MEMBERS.map(|id| family.member(id)));
+        let vip = family.vip();
+        let [one, two] = MEMBERS.map(|id| family.member(id));
         for id in MEMBERS {
             pair.host(id)
                 .sysctl(&[("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")])
@@ -158,7 +154,7 @@ fn programs_on_a_member_bypass_its_listed_server_once_that_is_drained() {
 
 #[test]
 fn one_member_is_active_by_priority_and_connections_stay_when_the_vip_moves() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let mut servers = pair.servers();
     pair.start(&services(&format!("{ONE_ACTIVE}\n{TCP_CHECK}")));
     let client = &pair.network.client;
@@ -188,34 +184,32 @@ fn one_member_is_active_by_priority_and_connections_stay_when_the_vip_moves() {
 
 #[test]
 fn restarted_daemon_breaks_no_connection_of_its_server_and_does_not_preempt() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        let mut pair = Pair::new(forwarder);
-        let _servers = pair.servers();
-        let sections = services(&format!("{ONE_ACTIVE}\npreempt = false\n{TCP_CHECK}"));
-        for id in MEMBERS {
-            pair.configure(id, &sections);
-            pair.spawn(id);
-            pair.until_settled();
-        }
-        until_served_by(&pair.network.client, &[1]);
-        let on_first = open(&pair.network.client);
-        pair.stop(1);
-        until_served_by(&pair.network.client, &[2]);
-        assert_unbroken(&on_first);
-        let taken = pair.log(1).matches("VIP advertised").count();
-        pair.spawn(1);
+    let mut pair = Pair::new();
+    let _servers = pair.servers();
+    let sections = services(&format!("{ONE_ACTIVE}\npreempt = false\n{TCP_CHECK}"));
+    for id in MEMBERS {
+        pair.configure(id, &sections);
+        pair.spawn(id);
         pair.until_settled();
-        pair.until_health(2, 0, ["healthy", "healthy"]);
-        pair.until_held_by(2);
-        until_served_by(&pair.network.client, &[2]);
-        assert_unbroken(&on_first);
-        assert_eq!(pair.log(1).matches("VIP advertised").count(), taken, "the VIP returned for a moment");
     }
+    until_served_by(&pair.network.client, &[1]);
+    let on_first = open(&pair.network.client);
+    pair.stop(1);
+    until_served_by(&pair.network.client, &[2]);
+    assert_unbroken(&on_first);
+    let taken = pair.log(1).matches("VIP advertised").count();
+    pair.spawn(1);
+    pair.until_settled();
+    pair.until_health(2, 0, ["healthy", "healthy"]);
+    pair.until_held_by(2);
+    until_served_by(&pair.network.client, &[2]);
+    assert_unbroken(&on_first);
+    assert_eq!(pair.log(1).matches("VIP advertised").count(), taken, "the VIP returned for a moment");
 }
 
 #[test]
 fn applied_service_gains_the_member_that_joins_and_refuses_without_a_server() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let mut servers = pair.servers();
     MEMBERS.into_iter().for_each(|id| pair.configure(id, ""));
     pair.spawn(1);
@@ -248,7 +242,7 @@ fn applied_service_gains_the_member_that_joins_and_refuses_without_a_server() {
 
 #[test]
 fn script_judges_its_own_member() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     // The script sees the network of the member that runs it.
     let check = "health = { kind = \"script\", command = [\"/bin/sh\", \"-c\", \"! ip link show broken\"], timeout = \"5s\", fall = 1 }";
@@ -261,7 +255,7 @@ fn script_judges_its_own_member() {
 
 #[test]
 fn server_whose_script_is_missing_has_failed() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     let scripts = MEMBERS.map(|id| pair.directory.path().join(format!("check-{id}")));
     for (id, script) in MEMBERS.into_iter().zip(&scripts) {
@@ -287,7 +281,7 @@ fn server_whose_script_is_missing_has_failed() {
 
 #[test]
 fn vip_that_remains_on_an_interface_is_a_problem() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     pair.start(&services(ONE_ACTIVE));
     for address in ["10.0.1.100/24", "fd00:1::64/64 nodad"] {
@@ -300,7 +294,7 @@ fn vip_that_remains_on_an_interface_is_a_problem() {
 
 #[test]
 fn programs_never_reach_a_standby_whose_daemon_is_down() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     let routing = |pair: &Pair| {
         ["rule", "-6 rule", "route show table all type unreachable"].map(|words| ip(pair.host(1), words))
@@ -330,7 +324,7 @@ fn programs_never_reach_a_standby_whose_daemon_is_down() {
 
 #[test]
 fn removed_service_leaves_no_route_for_an_address_that_the_operator_has_added() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     ip(pair.host(1), "address add 10.0.1.100/32 dev lo");
     pair.start(&services(ONE_ACTIVE));
@@ -344,7 +338,7 @@ fn removed_service_leaves_no_route_for_an_address_that_the_operator_has_added() 
 
 #[test]
 fn servers_that_fail_and_recover_together_keep_their_connections() {
-    let mut pair = Pair::new(ForwarderKind::Rawsock);
+    let mut pair = Pair::new();
     let _servers = pair.servers();
     let check =
         StaggeredCheck::new(pair.directory.path(), MEMBERS.map(|id| Family::V4.member(id).to_string()));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use phalanx::lab::{Action, Lab, LabOptions, metrics};
-use phalanx_integration::{at, configuration, poll_until, site};
+use phalanx_integration::{at, configuration, poll_until, site, start_members};
 use serde_json::Value;
 
 /// A generous timeout, because the machine may be busy.
@@ -21,7 +21,7 @@ fn cluster(members: u32) -> (Lab, tempfile::TempDir) {
         ..site(0, &[at(3600.0, Action::Join(None))])
     };
     let mut lab = Lab::new(options).expect("a site");
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
     poll_until(&mut lab, SOON, "active members", |lab| active(lab, 1) == members as usize);
     (lab, keep)
 }

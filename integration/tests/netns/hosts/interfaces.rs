@@ -7,14 +7,14 @@ use std::time::Duration;
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::{INNER_MTU, INTERFACE};
 use phalanx::lab::{Lab, LabOptions, metrics};
-use phalanx_integration::{poll_until, site, small_site};
+use phalanx_integration::{SMALL_TABLE, poll_until, site, small_site};
 use phalanx_netlink::{Mac, Veth};
 
 /// A generous timeout, because the machine may be busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn start(forwarder_lines: &str) -> (Lab, TcpListener) {
-    let options = LabOptions { forwarder_lines: forwarder_lines.to_owned(), ..site(0, &[]) };
+    let options = LabOptions { forwarder_lines: format!("{SMALL_TABLE}\n{forwarder_lines}"), ..site(0, &[]) };
     let (mut lab, server) = small_site(options, |_| ());
     until_it_serves(&mut lab);
     (lab, server)

@@ -11,8 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::{Lab, LabOptions, metrics};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{program, site, stdout_of, until};
+use phalanx_integration::{SMALL_TABLE, program, site, start_members, stdout_of, until};
 use phalanx_testkit::conformance::frames::frame;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -42,7 +41,7 @@ fn quiet_site(options: LabOptions) -> Lab {
     for (_, listener) in lab.world().listeners().expect("servers") {
         echo(listener);
     }
-    lab.start_members().expect("start");
+    start_members(&mut lab);
     lab
 }
 
@@ -96,7 +95,7 @@ fn open_connections_survive_a_udp_flood_on_a_new_cluster() {
     let backends: String =
         (101..=103).map(|host| format!("[[service.backend]]\naddress = \"10.0.1.{host}\"\n")).collect();
     let datagrams = format!(
-        "\n[[service]]\nname = \"dns\"\naddress = \"192.0.2.1\"\nport = 53\nprotocol = \"udp\"\nmethod = \"l2\"\n{backends}"
+        "{SMALL_TABLE}\n[[service]]\nname = \"dns\"\naddress = \"192.0.2.1\"\nport = 53\nprotocol = \"udp\"\nmethod = \"l2\"\n{backends}"
     );
     let lab = quiet_site(LabOptions { forwarder_lines: datagrams, ..site(0, &[]) });
     let mut streams: Vec<TcpStream> = (0..10).map(|_| connect(&lab)).collect();
@@ -116,16 +115,7 @@ fn open_connections_survive_a_udp_flood_on_a_new_cluster() {
 }
 
 #[test]
-fn connections_survive_a_reported_syn_flood_with_rawsock() {
-    connections_survive_a_reported_syn_flood(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn connections_survive_a_reported_syn_flood_with_xdp() {
-    connections_survive_a_reported_syn_flood(ForwarderKind::Xdp);
-}
-
-fn connections_survive_a_reported_syn_flood(forwarder: ForwarderKind) {
+fn connections_survive_a_reported_syn_flood() {
     const MEMBERS: u32 = 3;
     const RATE: &str = "syn_flood_rate = 50";
     /// The SYNs of one burst. Each member owns several times as many of them as its rate allows.
@@ -133,7 +123,6 @@ fn connections_survive_a_reported_syn_flood(forwarder: ForwarderKind) {
     let directory = tempfile::tempdir().expect("a directory");
     let lab = quiet_site(LabOptions {
         members: MEMBERS,
-        forwarder,
         forwarder_lines: format!("{RATE}\nmax_flows = 4096"),
         // The handover after the start lasts for the linger time, and SYNs are recorded until it ends.
         service_lines: "linger = \"1s\"\n".to_owned(),

@@ -1,4 +1,4 @@
-//! Two members that are each other's backends, with every forwarder and method, and a client behind a router.
+//! Two members that are each other's backends, with every method, and a client behind a router.
 
 use std::collections::BTreeSet;
 use std::io::IoSlice;
@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use phalanx::lab::network::{Host, INTERFACE};
-use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
 use phalanx_integration::{KillOnDrop, Site, backend_line, program, stdout_of, until};
 use phalanx_netlink::Address;
 use socket2::{MaybeUninitSlice, MsgHdr, MsgHdrMut, SockAddr, Socket};
@@ -30,8 +29,8 @@ struct Servers {
 }
 
 /// Starts the servers and the members on their hosts. `rp_filter` has the values for `all` and `default`.
-fn start(forwarder: ForwarderKind, method: &str, ipv6: bool, rp_filter: [&str; 2]) -> (Site, Servers) {
-    let mut site = Site::builder(3).backends(0).forwarder(forwarder).ipv6(ipv6).build();
+fn start(method: &str, ipv6: bool, rp_filter: [&str; 2]) -> (Site, Servers) {
+    let mut site = Site::builder(3).backends(0).ipv6(ipv6).build();
     let hosts = &site.world.members[..2];
     site.file.seeds.truncate(2);
     site.file.backends = hosts.iter().map(|host| backend_line(host, ipv6)).collect();
@@ -154,8 +153,8 @@ fn reply_by_receiving_interface(socket: &Socket, ipv4: bool, number: u8) {
     }
 }
 
-fn both_servers_work(forwarder: ForwarderKind, method: &str, ipv6: bool, rp_filter: [&str; 2]) {
-    let (site, servers) = start(forwarder, method, ipv6, rp_filter);
+fn both_servers_work(method: &str, ipv6: bool, rp_filter: [&str; 2]) {
+    let (site, servers) = start(method, ipv6, rp_filter);
     for (server, member) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
         until_checked(&site, &servers, server, member);
     }
@@ -179,47 +178,47 @@ fn both_servers_work(forwarder: ForwarderKind, method: &str, ipv6: bool, rp_filt
 }
 
 #[test]
-fn rawsock_l2_with_strict_filter() {
-    both_servers_work(Rawsock, "l2", false, ["1", "0"]);
+fn l2_with_strict_filter() {
+    both_servers_work("l2", false, ["1", "0"]);
 }
 
 #[test]
-fn rawsock_gue_with_loose_filter() {
-    both_servers_work(Rawsock, "gue", false, ["2", "0"]);
+fn gue_with_loose_filter() {
+    both_servers_work("gue", false, ["2", "0"]);
 }
 
 #[test]
-fn rawsock_ipip_over_ipv6() {
-    both_servers_work(Rawsock, "ipip", true, ["0", "0"]);
+fn ipip_over_ipv6() {
+    both_servers_work("ipip", true, ["0", "0"]);
 }
 
 #[test]
-fn xdp_l2_without_filter() {
-    both_servers_work(Xdp, "l2", false, ["0", "0"]);
+fn l2_without_filter() {
+    both_servers_work("l2", false, ["0", "0"]);
 }
 
 #[test]
-fn xdp_l2_over_ipv6() {
-    both_servers_work(Xdp, "l2", true, ["2", "2"]);
+fn l2_over_ipv6_with_loose_filter() {
+    both_servers_work("l2", true, ["2", "2"]);
 }
 
 #[test]
-fn xdp_ipip_with_strict_default_filter() {
-    both_servers_work(Xdp, "ipip", false, ["0", "1"]);
+fn ipip_with_strict_default_filter() {
+    both_servers_work("ipip", false, ["0", "1"]);
 }
 
 #[test]
-fn tc_l2_over_ipv6() {
-    both_servers_work(ForwarderKind::Tc, "l2", true, ["0", "0"]);
+fn l2_over_ipv6_without_filter() {
+    both_servers_work("l2", true, ["0", "0"]);
 }
 
 #[test]
-fn tc_gue_with_strict_filter() {
-    both_servers_work(ForwarderKind::Tc, "gue", false, ["1", "1"]);
+fn gue_with_strict_filter() {
+    both_servers_work("gue", false, ["1", "1"]);
 }
 
-fn new_member_reaches_a_host_that_has_left(forwarder: ForwarderKind, ipv6: bool) {
-    let (mut site, servers) = start(forwarder, "l2", ipv6, ["0", "0"]);
+fn new_member_reaches_a_host_that_has_left(ipv6: bool) {
+    let (mut site, servers) = start("l2", ipv6, ["0", "0"]);
     until_both_servers_reply(&site);
     site.member_mut(1).leave().expect("leave");
     until("member 1 has left", || site.has_left(1));
@@ -242,11 +241,11 @@ fn new_member_reaches_a_host_that_has_left(forwarder: ForwarderKind, ipv6: bool)
 }
 
 #[test]
-fn new_rawsock_member_reaches_a_host_that_has_left() {
-    new_member_reaches_a_host_that_has_left(Rawsock, true);
+fn new_member_reaches_a_host_that_has_left_over_ipv6() {
+    new_member_reaches_a_host_that_has_left(true);
 }
 
 #[test]
-fn new_xdp_member_reaches_a_host_that_has_left() {
-    new_member_reaches_a_host_that_has_left(Xdp, false);
+fn new_member_reaches_a_host_that_has_left_over_ipv4() {
+    new_member_reaches_a_host_that_has_left(false);
 }

@@ -6,8 +6,7 @@ use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
 use phalanx::lab::{Lab, LabOptions, metrics};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{open_directory, poll_until, site};
+use phalanx_integration::{open_directory, poll_until, site, start_members};
 use phalanx_netlink::Address;
 
 /// The chance that this many connections miss one of three backends is below one in two million.
@@ -33,7 +32,7 @@ fn serve(number: u8, listener: TcpListener) {
 }
 
 /// Starts members that each have the VIP and a server, plus one separate backend, on one segment.
-fn machines(members: u32, forwarder: ForwarderKind, keep: &std::path::Path, health: &str) -> Lab {
+fn machines(members: u32, keep: &std::path::Path, health: &str) -> Lab {
     let own: String = ["10.0.1.11", "10.0.1.12"][..members as usize]
         .iter()
         .map(|own| format!("[[service.backend]]\naddress = \"{own}\"\n"))
@@ -41,8 +40,6 @@ fn machines(members: u32, forwarder: ForwarderKind, keep: &std::path::Path, heal
     let options = site(0, &[]);
     let mut lab = Lab::new(LabOptions {
         members,
-        forwarder,
-        forwarder_lines: "max_flows = 65536".to_owned(),
         backends: 1,
         traffic: false,
         service_lines: format!("{health}{own}"),
@@ -66,7 +63,7 @@ fn machines(members: u32, forwarder: ForwarderKind, keep: &std::path::Path, heal
         serve(host.number as u8, host.netns.listen(target, 128).expect("a server"));
     }
     serve(3, lab.world().backends[0].netns.listen(target, 128).expect("a server"));
-    lab.start_members().expect("start");
+    start_members(&mut lab);
     lab
 }
 
@@ -100,7 +97,7 @@ fn healthy(lab: &Lab) -> usize {
 fn members_are_backends_of_each_other_and_of_themselves() {
     let keep = open_directory();
     let health = "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"\n";
-    let mut lab = machines(2, ForwarderKind::Rawsock, keep.path(), health);
+    let mut lab = machines(2, keep.path(), health);
     poll_until(&mut lab, TIMEOUT, "every member finds every backend healthy", |lab| healthy(lab) == 6);
     assert_eq!(served(&lab), BTreeSet::from([1, 2, 3]));
     // Backends start out healthy, so wait long enough for three checks in a row to fail.
@@ -116,8 +113,8 @@ fn members_are_backends_of_each_other_and_of_themselves() {
 }
 
 #[test]
-fn xdp_member_is_its_own_backend() {
+fn member_is_its_own_backend() {
     let keep = open_directory();
-    let lab = machines(1, ForwarderKind::Xdp, keep.path(), "");
+    let lab = machines(1, keep.path(), "");
     assert_eq!(served(&lab), BTreeSet::from([1, 3]));
 }

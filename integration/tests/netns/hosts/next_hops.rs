@@ -82,7 +82,8 @@ fn l2_backend_behind_a_router_is_skipped_and_reported() {
     assert!(!connects(&lab));
     // Expect one SYN and some background traffic. A looping SYN would arrive 60 times.
     assert!(received(member(&lab)) - before < 30, "{} packets came in", received(member(&lab)) - before);
-    assert!(dropped_without_next_hop(&lab) > dropped);
+    // tc and XDP pass the packet to the daemon, which counts it later.
+    poll_until(&mut lab, TIMEOUT, "the drop is counted", |lab| dropped_without_next_hop(lab) > dropped);
     ip(member(&lab), &format!("route del {address}"));
     until_connected(&mut lab);
     assert_eq!(health(&lab).0, 200);

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx::lab::network::{Host, filter_icmp};
 use phalanx::lab::{Action, Lab, LabOptions, Topology};
 use phalanx_flow::Method;
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{configuration, poll_until, site};
+use phalanx_integration::{configuration, poll_until, site, start_members};
 use tempfile::TempDir;
 
 /// The members' MTU, which leaves room for any tunnel.
@@ -23,12 +22,9 @@ pub(super) const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// An upload that takes longer than this counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub(super) fn options(forwarder: ForwarderKind, method: Method, ipv6: bool) -> LabOptions {
-    let small = if forwarder == ForwarderKind::Xdp { "max_flows = 65536" } else { "" };
+pub(super) fn options(method: Method, ipv6: bool) -> LabOptions {
     LabOptions {
         topology: Topology::Routed,
-        forwarder,
-        forwarder_lines: small.to_owned(),
         method: Some(method),
         mtu: MEMBER_MTU,
         ipv6,
@@ -95,7 +91,7 @@ pub(super) fn start(options: LabOptions) -> (Lab, TcpListener) {
     let mut lab = Lab::new(options).expect("a lab");
     let server = lab.world().backends[0].netns.listen(lab.world().target(), 128).expect("a server");
     server.set_nonblocking(false).expect("blocking");
-    lab.start_members().expect("start");
+    start_members(&mut lab);
     (lab, server)
 }
 
@@ -123,20 +119,18 @@ fn start_over_v6(options: LabOptions) -> (Lab, TcpListener, TempDir) {
 
 #[test]
 fn uploads_pass_a_small_mtu_behind_the_router() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        for method in [Method::IpIp, Method::Gue] {
-            println!("{forwarder:?} {method:?}");
-            let (mut lab, server) = start(options(forwarder, method, false));
-            set_link_mtu(&lab, &lab.world().backends[0], 1400);
-            assert!(uploads(&mut lab, &server, TIMEOUT), "{forwarder:?} {method:?}: it hangs");
-        }
+    for method in [Method::IpIp, Method::Gue] {
+        println!("{method:?}");
+        let (mut lab, server) = start(options(method, false));
+        set_link_mtu(&lab, &lab.world().backends[0], 1400);
+        assert!(uploads(&mut lab, &server, TIMEOUT), "{method:?}: it hangs");
     }
 }
 
 /// Negative control: the member never receives the router's ICMP errors.
 #[test]
 fn uploads_stall_when_icmp_to_the_member_is_filtered() {
-    let (mut lab, server) = start(options(ForwarderKind::Rawsock, Method::IpIp, false));
+    let (mut lab, server) = start(options(Method::IpIp, false));
     filter_icmp(&lab.world().members[0].netns).expect("a filter");
     set_link_mtu(&lab, &lab.world().backends[0], 1400);
     assert!(
@@ -149,31 +143,27 @@ fn uploads_stall_when_icmp_to_the_member_is_filtered() {
 /// member fragments them.
 #[test]
 fn uploads_pass_tunnels_below_the_ipv6_minimum_mtu() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        for method in [Method::IpIp, Method::Gue] {
-            println!("{forwarder:?} {method:?}");
-            let (mut lab, server, _directory) = start_over_v6(options(forwarder, method, true));
-            set_link_mtu(&lab, &lab.world().backends[0], 1300);
-            assert!(uploads(&mut lab, &server, TIMEOUT), "{forwarder:?} {method:?}: it hangs");
-        }
+    for method in [Method::IpIp, Method::Gue] {
+        println!("{method:?}");
+        let (mut lab, server, _directory) = start_over_v6(options(method, true));
+        set_link_mtu(&lab, &lab.world().backends[0], 1300);
+        assert!(uploads(&mut lab, &server, TIMEOUT), "{method:?}: it hangs");
     }
 }
 
 /// All packets enter at member 1, so about half of the connections are handed off over the link with the small MTU.
 #[test]
 fn uploads_are_handed_off_over_a_small_mtu() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        let (mut lab, server) = start(LabOptions {
-            members: 2,
-            // With a cache, the entry member would soon stop handing packets off.
-            cache: "off".to_owned(),
-            ..options(forwarder, Method::IpIp, false)
-        });
-        set_link_mtu(&lab, &lab.world().members[1], 1400);
-        lab.carry_out(Action::Enter(Some(1))).expect("enter");
-        for _ in 0..6 {
-            assert!(uploads(&mut lab, &server, TIMEOUT), "{forwarder:?}: it hangs");
-        }
+    let (mut lab, server) = start(LabOptions {
+        members: 2,
+        // With a cache, the entry member would soon stop handing packets off.
+        cache: "off".to_owned(),
+        ..options(Method::IpIp, false)
+    });
+    set_link_mtu(&lab, &lab.world().members[1], 1400);
+    lab.carry_out(Action::Enter(Some(1))).expect("enter");
+    for _ in 0..6 {
+        assert!(uploads(&mut lab, &server, TIMEOUT), "it hangs");
     }
 }
 
@@ -192,60 +182,57 @@ fn answer(host: &Host, target: SocketAddr) {
 
 #[test]
 fn udp_flows_leave_a_removed_backend_but_not_a_drained_one() {
-    for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
-        let directory = tempfile::tempdir().expect("a directory");
-        let mut lab = Lab::new(LabOptions {
-            members: 2,
-            backends: 2,
-            udp: true,
-            keep: Some(directory.path().to_owned()),
-            ..options(forwarder, Method::IpIp, false)
-        })
-        .expect("a lab");
-        let target = lab.world().target();
-        lab.world().backends.iter().for_each(|host| answer(host, target));
-        lab.start_members().expect("start");
-        let client = |_| {
-            let socket = UdpSocket::bind("0.0.0.0:0").expect("bind");
-            socket.connect(target).expect("connect");
-            socket.set_read_timeout(Some(Duration::from_millis(200))).expect("timeout");
-            socket
-        };
-        let clients: Vec<UdpSocket> =
-            lab.world().client.enter(|| (0..40).map(client).collect()).expect("enter");
-        // Returns the backend that replied to each client, or 0 if none did.
-        let ask = || -> Vec<u8> {
-            let answers = clients.iter().map(|client| {
-                let mut buffer = [0; 8];
-                // Retry lost datagrams.
-                let mut asked = (0..5).map(|_| {
-                    let _ = client.send(b"who?");
-                    client.recv(&mut buffer).map_or(0, |_| buffer[0])
-                });
-                asked.find(|number| *number != 0).unwrap_or(0)
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut lab = Lab::new(LabOptions {
+        members: 2,
+        backends: 2,
+        udp: true,
+        keep: Some(directory.path().to_owned()),
+        ..options(Method::IpIp, false)
+    })
+    .expect("a lab");
+    let target = lab.world().target();
+    lab.world().backends.iter().for_each(|host| answer(host, target));
+    start_members(&mut lab);
+    let client = |_| {
+        let socket = UdpSocket::bind("0.0.0.0:0").expect("bind");
+        socket.connect(target).expect("connect");
+        socket.set_read_timeout(Some(Duration::from_millis(200))).expect("timeout");
+        socket
+    };
+    let clients: Vec<UdpSocket> = lab.world().client.enter(|| (0..40).map(client).collect()).expect("enter");
+    // Returns the backend that replied to each client, or 0 if none did.
+    let ask = || -> Vec<u8> {
+        let answers = clients.iter().map(|client| {
+            let mut buffer = [0; 8];
+            // Retry lost datagrams.
+            let mut asked = (0..5).map(|_| {
+                let _ = client.send(b"who?");
+                client.recv(&mut buffer).map_or(0, |_| buffer[0])
             });
-            answers.collect()
-        };
-        let before = ask();
-        let on_first = before.iter().filter(|number| **number == 1).count();
-        assert!(on_first > 5 && on_first < 35, "{before:?}");
-        assert!(!before.contains(&0), "{before:?}");
-        lab.carry_out(Action::DrainBackend(1)).expect("drain");
-        std::thread::sleep(Duration::from_secs(1));
-        assert_eq!(ask(), before, "{forwarder:?}: a backend that drains keeps what it has");
-        for member in [1, 2] {
-            let address = lab.world().backends[0].v4;
-            let file = std::fs::read_to_string(directory.path().join(format!("member{member}.toml")));
-            let text = file.expect("the configuration");
-            let section = text.split("\n[[").find(|section| {
-                section.contains(&format!("\"{address}\"")) && section.starts_with("service.backend")
-            });
-            let section = format!("\n[[{}", section.expect("the backend"));
-            configuration(directory.path(), member, &section, "\n");
-        }
-        lab.carry_out(Action::Reload(None)).expect("reload");
-        poll_until(&mut lab, TIMEOUT, "datagrams leave the backend that was removed", |_| {
-            ask().iter().all(|number| *number == 2)
+            asked.find(|number| *number != 0).unwrap_or(0)
         });
+        answers.collect()
+    };
+    let before = ask();
+    let on_first = before.iter().filter(|number| **number == 1).count();
+    assert!(on_first > 5 && on_first < 35, "{before:?}");
+    assert!(!before.contains(&0), "{before:?}");
+    lab.carry_out(Action::DrainBackend(1)).expect("drain");
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(ask(), before, "a backend that drains keeps what it has");
+    for member in [1, 2] {
+        let address = lab.world().backends[0].v4;
+        let file = std::fs::read_to_string(directory.path().join(format!("member{member}.toml")));
+        let text = file.expect("the configuration");
+        let section = text.split("\n[[").find(|section| {
+            section.contains(&format!("\"{address}\"")) && section.starts_with("service.backend")
+        });
+        let section = format!("\n[[{}", section.expect("the backend"));
+        configuration(directory.path(), member, &section, "\n");
     }
+    lab.carry_out(Action::Reload(None)).expect("reload");
+    poll_until(&mut lab, TIMEOUT, "datagrams leave the backend that was removed", |_| {
+        ask().iter().all(|number| *number == 2)
+    });
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use phalanx::lab::{Action, Lab, LabOptions, metrics};
-use phalanx_integration::{configuration, poll_until, site};
+use phalanx_integration::{configuration, poll_until, site, start_members};
 use phalanx_netlink::{Mac, Route, RouteKind};
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ const CHECKED: &str = "\n[service.health]\nkind = \"tcp\"\ninterval = \"300ms\"\
 /// Starts members and two listening backends on one segment.
 fn start(members: u32, keep: &Path, service_lines: &str) -> (Lab, Vec<(u32, TcpListener)>) {
     let (mut lab, servers) = build(members, keep, service_lines);
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
     (lab, servers)
 }
 
@@ -164,7 +164,7 @@ fn dead_backend_does_not_affect_safe_to_lose() {
     let (mut lab, _servers) = build(2, keep.path(), "");
     let dead = lab.world().backends[1].v4;
     lab.carry_out(Action::CrashBackend(2)).expect("cut off");
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
     let has_checkpoint = |lab: &Lab, number| {
         response(lab, number, "/healthz").is_some_and(|(_, health)| {
             health["safe_to_lose"] == true && health["notes"].to_string().contains(&dead.to_string())

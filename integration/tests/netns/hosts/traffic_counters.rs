@@ -5,8 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use phalanx::lab::{Lab, LabOptions, metrics};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, poll_until, site};
+use phalanx_integration::{SOON, poll_until, site, start_members};
 use serde_json::Value;
 
 /// The port of a second service, which has the same backends.
@@ -60,7 +59,8 @@ fn counted(lab: &Lab, service: &str) -> [[u64; 3]; 3] {
     sums
 }
 
-fn services_that_share_backends_are_counted_apart(forwarder: ForwarderKind) {
+#[test]
+fn services_that_share_backends_are_counted_apart() {
     // The lab appends its backends at the end of the file, so they belong to the service added here.
     let web = [101, 102].map(|host| format!("[[service.backend]]\naddress = \"10.0.1.{host}\"\n")).concat();
     let other =
@@ -70,13 +70,11 @@ fn services_that_share_backends_are_counted_apart(forwarder: ForwarderKind) {
         backends: 2,
         traffic: false,
         udp: true,
-        forwarder,
-        forwarder_lines: "max_flows = 65536".to_owned(),
         service_lines: format!("{web}{other}port = {OTHER}"),
         ..site(0, &[])
     })
     .expect("a site");
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
     poll_until(&mut lab, SOON, "all serve", |lab| {
         let ready = |netns| metrics::get(netns, "/healthz").is_ok_and(|(status, _)| status == 200);
         lab.world().members.iter().all(|member| ready(&member.netns))
@@ -89,14 +87,4 @@ fn services_that_share_backends_are_counted_apart(forwarder: ForwarderKind) {
     });
     assert_eq!(counted(&lab, "web"), [web; 3]);
     assert_eq!(counted(&lab, "other"), [other; 3]);
-}
-
-#[test]
-fn rawsock_counts_traffic_per_service() {
-    services_that_share_backends_are_counted_apart(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_counts_traffic_per_service() {
-    services_that_share_backends_are_counted_apart(ForwarderKind::Xdp);
 }

@@ -6,7 +6,6 @@ use std::process::Command;
 
 use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_flow::Method;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{PrintLogsOnPanic, configuration, output, poll_until, program, text};
 use phalanx_netlink::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -33,14 +32,16 @@ fn sibling(address: IpAddr) -> IpAddr {
     }
 }
 
-fn source_follows_the_route(forwarder: ForwarderKind, method: Method, backend_is_ipv6: bool) {
+fn source_follows_the_route(method: Method, backend_is_ipv6: bool) {
     let directory = tempfile::tempdir().expect("a directory");
     let _logs = PrintLogsOnPanic(directory.path().to_owned());
     let keep = Some(directory.path().to_owned());
-    let (mut lab, server) = start(LabOptions { keep, ..options(forwarder, method, false) });
+    let (mut lab, server) = start(LabOptions { keep, ..options(method, false) });
     let log = || std::fs::read_to_string(directory.path().join("member1.log")).unwrap_or_default();
-    let (member, backend) = (&lab.world().members[0], &lab.world().backends[0]);
-    let (first, gateway) = (member.address(backend_is_ipv6), member.gateway(backend_is_ipv6));
+    let member = &lab.world().members[0];
+    let backend = &lab.world().backends[0];
+    let first = member.address(backend_is_ipv6);
+    let gateway = member.gateway(backend_is_ipv6);
     let backend_address = backend.address(backend_is_ipv6);
     let mut netlink = member.netns.netlink().expect("netlink");
     let changed = if backend_is_ipv6 { backend } else { member };
@@ -91,13 +92,13 @@ fn source_follows_the_route(forwarder: ForwarderKind, method: Method, backend_is
 }
 
 #[test]
-fn rawsock_tunnel_source_follows_the_route() {
-    source_follows_the_route(ForwarderKind::Rawsock, Method::IpIp, true);
-    source_follows_the_route(ForwarderKind::Rawsock, Method::Gue, false);
+fn source_follows_the_route_with_ipip_over_ipv6_and_gue_over_ipv4() {
+    source_follows_the_route(Method::IpIp, true);
+    source_follows_the_route(Method::Gue, false);
 }
 
 #[test]
-fn xdp_tunnel_source_follows_the_route() {
-    source_follows_the_route(ForwarderKind::Xdp, Method::Gue, true);
-    source_follows_the_route(ForwarderKind::Xdp, Method::IpIp, false);
+fn source_follows_the_route_with_gue_over_ipv6_and_ipip_over_ipv4() {
+    source_follows_the_route(Method::Gue, true);
+    source_follows_the_route(Method::IpIp, false);
 }

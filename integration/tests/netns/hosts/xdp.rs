@@ -16,8 +16,7 @@ use phalanx_netlink::{NextHop, Route, Veth, merge_received};
 use super::interfaces::{TIMEOUT, recreate_interface, remove, until_it_serves, until_not_ready_because};
 
 fn xdp(options: LabOptions) -> LabOptions {
-    let forwarder_lines = format!("max_flows = 65536\n{}", options.forwarder_lines);
-    LabOptions { forwarder: ForwarderKind::Xdp, forwarder_lines, ..options }
+    LabOptions { forwarder: ForwarderKind::Xdp, ..options }
 }
 
 /// Starts one member and one listening backend. `prepare` runs before the member starts.
@@ -26,6 +25,7 @@ fn start(options: LabOptions, prepare: impl Fn(&Lab)) -> (Lab, TcpListener) {
         Lab::new(LabOptions { members: 1, backends: 1, traffic: false, ..xdp(options) }).expect("a lab");
     prepare(&lab);
     let server = lab.world().backends[0].netns.listen(lab.world().target(), 128).expect("a server");
+    // Some of these tests make the member fall back to tc, so its hook is not asserted here.
     lab.start_members().expect("start");
     until_it_serves(&mut lab);
     (lab, server)

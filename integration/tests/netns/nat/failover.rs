@@ -7,7 +7,6 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{program, stdout_of, until};
 
 use super::echo::Connection;
@@ -18,17 +17,8 @@ use super::{MEMBERS, NatSite, other, web, web_backends, web_services};
 const CONNECTIONS: usize = 6;
 
 #[test]
-fn rawsock_connections_survive_the_gateway_and_their_backend() {
-    connections_survive(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_connections_survive_the_gateway_and_their_backend() {
-    connections_survive(ForwarderKind::Xdp);
-}
-
-fn connections_survive(forwarder: ForwarderKind) {
-    let mut site = NatSite::new(forwarder);
+fn connections_survive_the_gateway_and_their_backend() {
+    let mut site = NatSite::new();
     site.start("", &web_services(0..3));
     let mut connections = Vec::new();
     for family in FAMILIES {

@@ -1,6 +1,5 @@
 //! The gateway leaves a member that cannot reach the clients. The members talk on the backends' LAN, so gossip goes on.
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::until;
 
 use super::echo::Connection;
@@ -8,22 +7,17 @@ use super::network::{FAMILIES, ip};
 use super::{NatSite, other, web, web_backends, web_services};
 
 #[test]
-fn rawsock_gateway_follows_its_vip_on_a_lan() {
-    gateway_leaves_a_member_without_clients(ForwarderKind::Rawsock, true);
-}
-
-#[test]
-fn xdp_gateway_follows_its_vip_on_a_lan() {
-    gateway_leaves_a_member_without_clients(ForwarderKind::Xdp, true);
+fn gateway_follows_its_vip_on_a_lan() {
+    gateway_leaves_a_member_without_clients(true);
 }
 
 #[test]
 fn gateway_of_a_routed_vip_needs_the_uplink() {
-    gateway_leaves_a_member_without_clients(ForwarderKind::Rawsock, false);
+    gateway_leaves_a_member_without_clients(false);
 }
 
-fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp: bool) {
-    let mut site = NatSite::new(forwarder);
+fn gateway_leaves_a_member_without_clients(answer_arp: bool) {
+    let mut site = NatSite::new();
     site.cluster_subnet = 2;
     site.start(&format!("answer_arp = {answer_arp}"), &web_services(0..3));
     let network = &site.network;
@@ -53,7 +47,7 @@ fn gateway_leaves_a_member_without_clients(forwarder: ForwarderKind, answer_arp:
 
 #[test]
 fn gateway_leaves_a_member_that_has_lost_its_default_route() {
-    let mut site = NatSite::new(ForwarderKind::Rawsock);
+    let mut site = NatSite::new();
     site.start("answer_arp = true", &web_services(0..3));
     for family in FAMILIES {
         let holder = site.holder(family);

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::until;
 
 use super::echo::Connection;
@@ -14,8 +13,9 @@ const ON: &str = "answer_arp = true\nroute_table = 100";
 
 #[test]
 fn nothing_is_advertised_until_a_reload_switches_it_on() {
-    let (mut site, services, off) =
-        (NatSite::new(ForwarderKind::Rawsock), web_services(0..3), format!("{ON}\nadvertise = false"));
+    let mut site = NatSite::new();
+    let services = web_services(0..3);
+    let off = format!("{ON}\nadvertise = false");
     site.start(&off, &services);
     site.until_healthy(6);
     let exported = |id: u32| {
@@ -57,7 +57,7 @@ fn nothing_is_advertised_until_a_reload_switches_it_on() {
 
 #[test]
 fn operator_is_told_what_nat_lacks() {
-    let mut site = NatSite::new(ForwarderKind::Rawsock);
+    let mut site = NatSite::new();
     site.start("", "");
     let family = Family::V4;
     let host = &site.network.members[0];
@@ -65,7 +65,8 @@ fn operator_is_told_what_nat_lacks() {
     host.sysctl(&[("net/ipv4/conf/eth1/forwarding", "0")]).unwrap();
     let backends = [family.near(), family.address(2, 11)].map(|address| SocketAddr::new(address, 8080));
     site.reload(1, "", &service(family, 80, "", &backends));
-    let (forwarding, own) = ("set net.ipv4.conf.eth1.forwarding = 1", "a server on a member's own host");
+    let forwarding = "set net.ipv4.conf.eth1.forwarding = 1";
+    let own = "a server on a member's own host";
     until("the member warns", || warns(forwarding) && warns(own));
 
     until("the member holds the gateway", || site.elected(1, family) == Some(1));

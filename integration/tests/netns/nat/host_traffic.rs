@@ -5,7 +5,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use phalanx::lab::netns::Netns;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, until};
 
 use super::echo::{Connection, Server, pattern};
@@ -20,33 +19,9 @@ const FRAGMENTED: usize = 4000;
 /// The time after which a connection that must fail has failed.
 const REFUSAL: Duration = Duration::from_millis(500);
 
-macro_rules! with_each_forwarder {
-    ($($test:ident),*) => {$(
-        mod $test {
-            #[test]
-            fn rawsock() {
-                super::$test(super::ForwarderKind::Rawsock);
-            }
-
-            #[test]
-            fn xdp() {
-                super::$test(super::ForwarderKind::Xdp);
-            }
-        }
-    )*};
-}
-
-with_each_forwarder!(
-    replies_are_not_masqueraded,
-    members_are_clients,
-    backends_go_out_with_the_vip,
-    direct_clients_reach_the_backends_own_ports,
-    programs_keep_the_other_ports_of_a_vip
-);
-
 /// Starts a site whose members answer ARP and NDP for the VIPs.
-fn on_a_lan(forwarder: ForwarderKind) -> NatSite {
-    let mut site = NatSite::new(forwarder);
+fn on_a_lan() -> NatSite {
+    let mut site = NatSite::new();
     site.start("answer_arp = true", &web_services(0..3));
     until("the members share the VIPs with their hosts", || MEMBERS.iter().all(|id| rules(&site, *id) == 4));
     site
@@ -85,8 +60,9 @@ const fn nft_family(family: Family) -> &'static str {
     if matches!(family, Family::V4) { "ip" } else { "ip6" }
 }
 
-fn replies_are_not_masqueraded(forwarder: ForwarderKind) {
-    let site = on_a_lan(forwarder);
+#[test]
+fn replies_are_not_masqueraded() {
+    let site = on_a_lan();
     nft(&site, "nat hook postrouting", "oifname eth0 masquerade");
     for family in FAMILIES {
         let holder = site.holder(family);
@@ -98,8 +74,9 @@ fn replies_are_not_masqueraded(forwarder: ForwarderKind) {
     }
 }
 
-fn members_are_clients(forwarder: ForwarderKind) {
-    let mut site = on_a_lan(forwarder);
+#[test]
+fn members_are_clients() {
+    let mut site = on_a_lan();
     let connect = |host: &Netns| {
         for family in FAMILIES {
             for backend in web_backends(family) {
@@ -119,11 +96,13 @@ fn members_are_clients(forwarder: ForwarderKind) {
     connect(host);
 }
 
-fn backends_go_out_with_the_vip(forwarder: ForwarderKind) {
-    let site = on_a_lan(forwarder);
+#[test]
+fn backends_go_out_with_the_vip() {
+    let site = on_a_lan();
     for family in FAMILIES {
         site.holder(family);
-        let (name, vip) = (nft_family(family), family.vip());
+        let name = nft_family(family);
+        let vip = family.vip();
         nft(
             &site,
             "nat hook postrouting",
@@ -138,8 +117,9 @@ fn backends_go_out_with_the_vip(forwarder: ForwarderKind) {
     }
 }
 
-fn direct_clients_reach_the_backends_own_ports(forwarder: ForwarderKind) {
-    let mut site = NatSite::new(forwarder);
+#[test]
+fn direct_clients_reach_the_backends_own_ports() {
+    let mut site = NatSite::new();
     // Two services of one VIP, of which only the first lists the client's subnet.
     let services = FAMILIES.map(|family| {
         let [listed, unlisted, _] = web_backends(family);
@@ -148,7 +128,8 @@ fn direct_clients_reach_the_backends_own_ports(forwarder: ForwarderKind) {
     });
     site.start("", &services.concat());
     for family in FAMILIES {
-        let (client, [listed, unlisted, _]) = (&site.network.client, web_backends(family));
+        let client = &site.network.client;
+        let [listed, unlisted, _] = web_backends(family);
         site.split_directions(family);
         // With XDP this caches a route from the VIP to the client, which the first service must not use.
         let through_vip = Connection::open(client, (family.vip(), 81).into());
@@ -162,11 +143,14 @@ fn direct_clients_reach_the_backends_own_ports(forwarder: ForwarderKind) {
     }
 }
 
-fn programs_keep_the_other_ports_of_a_vip(forwarder: ForwarderKind) {
-    let mut site = on_a_lan(forwarder);
+#[test]
+fn programs_keep_the_other_ports_of_a_vip() {
+    let mut site = on_a_lan();
     for family in FAMILIES {
-        let (holder, client) = (site.holder(family), &site.network.client);
-        let (host, program) = (&site.network.members[holder as usize - 1], SocketAddr::new(family.vip(), 22));
+        let holder = site.holder(family);
+        let client = &site.network.client;
+        let host = &site.network.members[holder as usize - 1];
+        let program = SocketAddr::new(family.vip(), 22);
         // Without the rules, the members would pass this datagram back and forth until its TTL expires.
         nft(&site, "filter hook forward", &format!("{} daddr {} counter", nft_family(family), family.vip()));
         udp_socket(client, family.client(), 0).send_to(b"stray", program).unwrap();

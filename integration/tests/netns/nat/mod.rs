@@ -17,8 +17,7 @@ use std::ops::{Deref, DerefMut};
 
 use phalanx::lab::member::HASH_SEED;
 use phalanx::lab::metrics;
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{Daemons, SiteDirectory, program, until};
+use phalanx_integration::{Daemons, SiteDirectory, forwarder, program, until};
 
 use self::echo::Server;
 use self::network::{FAMILIES, Family, Network};
@@ -26,7 +25,6 @@ use self::network::{FAMILIES, Family, Network};
 /// Two members and the servers of [`web_backends`].
 struct NatSite {
     daemons: Daemons,
-    forwarder: ForwarderKind,
     /// The subnet on which the members talk to each other.
     cluster_subnet: u8,
     _servers: Vec<Server>,
@@ -52,8 +50,8 @@ const MEMBERS: [u32; 2] = [1, 2];
 
 impl NatSite {
     /// Builds the site, without starting the members.
-    fn new(forwarder: ForwarderKind) -> Self {
-        let network = Network::build(MEMBERS.len() as u32, forwarder);
+    fn new() -> Self {
+        let network = Network::build(MEMBERS.len() as u32);
         let hosts = [&network.near, &network.near, &network.far];
         let backends = FAMILIES.into_iter().flat_map(|family| hosts.into_iter().zip(web_backends(family)));
         Self {
@@ -62,7 +60,6 @@ impl NatSite {
                 &program(),
                 SiteDirectory::temporary().with_pins(),
             ),
-            forwarder,
             cluster_subnet: 1,
             _servers: backends.map(|(netns, address)| Server::start(netns, address)).collect(),
             network,
@@ -77,7 +74,7 @@ impl NatSite {
              [cluster]\nname = \"nat\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
              [forwarder]\nkind = \"{}\"\ninterfaces = [\"eth0\", \"eth1\"]\nmax_flows = 4096\npin_dir = \"{}\"\n\
              [admin]\nlisten = \"{}\"\n{services}",
-            self.forwarder.as_str(),
+            forwarder().as_str(),
             self.directory.pin_dir(id).display(),
             metrics::ADMIN,
         );

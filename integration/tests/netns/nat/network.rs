@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::forwarder;
 pub(crate) use phalanx_integration::ip;
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer, switch_offloads_off};
 
@@ -88,7 +89,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn build(members: u32, forwarder: ForwarderKind) -> Self {
+    pub(crate) fn build(members: u32) -> Self {
         let [client, near, far, switch] = ["client", "near", "far", "switch"].map(|name| host(name, false));
         let [router, inner_router] = ["router", "inner"].map(|name| host(name, true));
         let members: Vec<_> = (1..=members).map(|id| Arc::new(host(&format!("member{id}"), true))).collect();
@@ -100,7 +101,7 @@ impl Network {
             cable((&switch, &port), (netns, interface), if subnet == 1 { FRONT_MTU } else { MTU });
             ip(&switch, &format!("link set {port} master subnet{subnet}"));
             add_addresses(netns, interface, subnet, number);
-            if forwarder == ForwarderKind::Xdp {
+            if forwarder() == ForwarderKind::Xdp {
                 let index = switch.netlink().unwrap().link(&port).unwrap().index;
                 switch.enter(|| prepare_xdp_peer(&port)).unwrap().unwrap();
                 netns.enter(|| prepare_xdp_peer(interface)).unwrap().unwrap();

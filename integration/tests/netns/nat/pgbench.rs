@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::postgresql::{Server, create_pgbench_tables, pgbench};
 use phalanx_integration::{KillOnDrop, open_directory, text, until};
 use tempfile::TempDir;
@@ -56,8 +55,11 @@ fn aborted_clients(site: &mut NatSite, holder: u32, stop: impl FnOnce(&mut NatSi
     aborted
 }
 
-fn no_client_aborts(forwarder: ForwarderKind) {
-    let (mut site, vip, [near, far]) = (NatSite::new(forwarder), Family::V4.vip(), backends());
+#[test]
+fn no_client_aborts() {
+    let mut site = NatSite::new();
+    let vip = Family::V4.vip();
+    let [near, far] = backends();
     let _servers = start_servers(&site);
     let service = format!(
         "[[service]]\nname = \"db\"\naddress = \"{vip}\"\nport = 5432\nmethod = \"snat\"\nsource = \"10.0.2.224/28\"\n\
@@ -69,20 +71,12 @@ fn no_client_aborts(forwarder: ForwarderKind) {
     assert_eq!(aborted_clients(&mut site, holder, |site| site.kill(holder)), 0);
 }
 
-#[test]
-fn no_client_aborts_with_raw_sockets() {
-    no_client_aborts(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn no_client_aborts_with_xdp() {
-    no_client_aborts(ForwarderKind::Xdp);
-}
-
 /// The comparison in the README. It also shows that aborted clients are counted.
 #[test]
 fn all_clients_abort_with_haproxy_and_keepalived() {
-    let (mut site, vip, [near, far]) = (NatSite::new(ForwarderKind::Rawsock), Family::V4.vip(), backends());
+    let mut site = NatSite::new();
+    let vip = Family::V4.vip();
+    let [near, far] = backends();
     let _servers = start_servers(&site);
     let file = site.directory.path().join("haproxy.cfg");
     let proxy = format!(
@@ -91,7 +85,8 @@ fn all_clients_abort_with_haproxy_and_keepalived() {
     );
     std::fs::write(&file, proxy).unwrap();
     let mut machines = MEMBERS.map(|id| {
-        let (host, priority) = (&site.network.members[id as usize - 1], 200 - 50 * id);
+        let host = &site.network.members[id as usize - 1];
+let priority = 200 - 50 * id;
         let vrrp = format!(
             "vrrp_instance db {{\n interface eth0\n virtual_router_id 51\n priority {priority}\n virtual_ipaddress {{\n  {vip}\n }}\n}}\n"
         );

@@ -8,7 +8,6 @@ use phalanx_flow::FlowKey;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_integration::{SOON, until};
 use phalanx_netlink::RoutedSender;
@@ -24,22 +23,8 @@ const STOPPED: (u16, &[u16]) = (81, &[9001, 9002]);
 const RESETTING: (u16, &[u16]) = (82, &[9003]);
 
 #[test]
-fn rawsock_follows_the_servers() {
-    follows_the_servers(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_follows_the_servers() {
-    follows_the_servers(ForwarderKind::Xdp);
-}
-
-#[test]
-fn tc_follows_the_servers() {
-    follows_the_servers(ForwarderKind::Tc);
-}
-
-fn follows_the_servers(forwarder: ForwarderKind) {
-    let mut site = NatSite::new(forwarder);
+fn members_follow_the_servers() {
+    let mut site = NatSite::new();
     let services =
         FAMILIES.map(|family| [RESTARTING, STOPPED, RESETTING].map(|ports| service(family, ports)));
     site.start(ANSWER_ARP, &services.concat().concat());

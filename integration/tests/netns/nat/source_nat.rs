@@ -9,7 +9,6 @@ use phalanx_flow::FlowKey;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_integration::{SOON, text, until};
 use phalanx_netlink::RoutedSender;
@@ -72,22 +71,8 @@ fn assert_alive(connections: &[Connection], what: &str) {
 }
 
 #[test]
-fn rawsock_serves_unchanged_backends() {
-    serves_unchanged_backends(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_serves_unchanged_backends() {
-    serves_unchanged_backends(ForwarderKind::Xdp);
-}
-
-#[test]
-fn tc_serves_unchanged_backends() {
-    serves_unchanged_backends(ForwarderKind::Tc);
-}
-
-fn serves_unchanged_backends(forwarder: ForwarderKind) {
-    let mut site = NatSite::new(forwarder);
+fn serves_unchanged_backends() {
+    let mut site = NatSite::new();
     site.start(ANSWER_ARP, "");
     let file = site.directory.path().join("services.toml");
     std::fs::write(&file, source_nat_alone()).unwrap();
@@ -209,24 +194,10 @@ fn passes_icmp_errors_of_syns_on(site: &NatSite) {
     ip(&site.network.inner_router, &format!("rule del {rule}"));
 }
 
+/// With tc and XDP, the restarted daemon adopts the source index.
 #[test]
-fn rawsock_connections_survive_each_member() {
-    connections_survive_each_member(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_connections_survive_each_member() {
-    connections_survive_each_member(ForwarderKind::Xdp);
-}
-
-#[test]
-fn tc_connections_survive_each_member() {
-    connections_survive_each_member(ForwarderKind::Tc);
-}
-
-/// With XDP, the restarted daemon adopts the source index.
-fn connections_survive_each_member(forwarder: ForwarderKind) {
-    let mut site = NatSite::new(forwarder);
+fn connections_survive_each_member() {
+    let mut site = NatSite::new();
     site.start(ANSWER_ARP, &source_nat_alone());
     let mut connections = open_to_all(&site, 6);
     for id in MEMBERS {
@@ -249,17 +220,8 @@ fn connections_survive_each_member(forwarder: ForwarderKind) {
 }
 
 #[test]
-fn rawsock_connections_survive_a_change_of_method() {
-    connections_survive_a_change_of_method(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_connections_survive_a_change_of_method() {
-    connections_survive_a_change_of_method(ForwarderKind::Xdp);
-}
-
-fn connections_survive_a_change_of_method(forwarder: ForwarderKind) {
-    let mut site = NatSite::new(forwarder);
+fn connections_survive_a_change_of_method() {
+    let mut site = NatSite::new();
     site.start(ANSWER_ARP, &web_services(0..3));
     let mut connections = Vec::new();
     for method in ["nat", "snat", "nat"] {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{received_packets, until};
+use phalanx_integration::{forwarder, received_packets, until};
 
 use super::echo::{Connection, Server, pattern};
 use super::network::{FAMILIES, Family, Network, ip};
@@ -21,22 +21,8 @@ const CLOSED: (u16, u16) = (54, 5454);
 const FLOWS: usize = 8;
 
 #[test]
-fn rawsock_translates_an_applied_service() {
-    translates_an_applied_service(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_translates_an_applied_service() {
-    translates_an_applied_service(ForwarderKind::Xdp);
-}
-
-#[test]
-fn tc_translates_an_applied_service() {
-    translates_an_applied_service(ForwarderKind::Tc);
-}
-
-fn translates_an_applied_service(forwarder: ForwarderKind) {
-    let mut site = NatSite::new(forwarder);
+fn translates_an_applied_service() {
+    let mut site = NatSite::new();
     // The members answer for no address until a service brings a gateway.
     site.start("", "");
     let udp = |family: Family| {
@@ -50,7 +36,8 @@ fn translates_an_applied_service(forwarder: ForwarderKind) {
     site.until_healthy(6);
     site.until_settled();
     for family in FAMILIES {
-        let (holder, network) = (site.split_directions(family), &site.network);
+        let holder = site.split_directions(family);
+        let network = &site.network;
         for backend in web_backends(family) {
             Connection::open_to(&network.client, web(family), backend).assert_echoes(BULK, "full MTU");
         }
@@ -58,7 +45,7 @@ fn translates_an_applied_service(forwarder: ForwarderKind) {
         if family == Family::V6 {
             assert!(ip(&network.near, &format!("neighbour show {}", family.gateway())).contains("router"));
         }
-        if forwarder == ForwarderKind::Rawsock {
+        if forwarder() == ForwarderKind::Rawsock {
             keeps_replies_merged(network, family);
         }
         routes_other_traffic(network, family);

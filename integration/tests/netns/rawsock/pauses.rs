@@ -4,6 +4,7 @@ use std::net::UdpSocket;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, hosts, ip, until};
 use phalanx_lab::network::{INTERFACE, World, WorldOptions};
 
@@ -33,12 +34,12 @@ struct Outcome {
 
 impl Flow {
     fn start() -> Self {
-        let world = World::build(WorldOptions { mtu: MTU, ..hosts(1, 1) }).expect("a network");
+        let world = World::build(WorldOptions { mtu: MTU, xdp: false, ..hosts(1, 1) }).expect("a network");
         let backend = &*world.backends[0].netns;
         for (netns, interface) in [(backend, INTERFACE), (&world.router, backend.name())] {
             ip(netns, &format!("link set {interface} mtu {MTU}"));
         }
-        let mut site = Site::builder(1).build_on(world);
+        let mut site = Site::builder(1).forwarder(ForwarderKind::Rawsock).build_on(world);
         site.route(&[1]);
         site.start(&site.service("datagrams", PORT, "protocol = \"udp\""));
         let vip = site.vip(PORT);

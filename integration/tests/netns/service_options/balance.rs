@@ -11,8 +11,7 @@ use phalanx_integration::{Site, answers, udp_answers, until};
 use super::{SILENCE, Source, UDP, Variant, backends_of, kill_third_member};
 
 const PORT: u16 = 80;
-pub(super) const PLAIN: Variant =
-    Variant { forwarder: ForwarderKind::Rawsock, ipv6: false, source: Source::Applied };
+pub(super) const PLAIN: Variant = Variant { ipv6: false, source: Source::Applied };
 const LEAST: &str = "balance = \"least_connections\"";
 const STICKY: &str = "affinity = \"client\"\naffinity_timeout = \"10m\"";
 
@@ -28,7 +27,7 @@ mod affinity_timeout {
 
 mod dead_backend {
     use super::dead_backend_costs_about_its_share;
-    test_variants!(dead_backend_costs_about_its_share: raw_sockets(Rawsock, false, Files), xdp(Xdp, true, Applied));
+    test_variants!(dead_backend_costs_about_its_share: ipv4_from_files(false, Files), ipv6_applied(true, Applied));
 }
 
 fn counts(backends: &[u8]) -> [usize; 4] {
@@ -91,7 +90,7 @@ fn load_is_even_and_survives_a_crash(variant: Variant) {
 }
 
 fn dead_backend_costs_about_its_share(variant: Variant) {
-    let mut site = Site::builder(3).backends(4).forwarder(variant.forwarder).ipv6(variant.ipv6).build();
+    let mut site = Site::builder(3).backends(4).ipv6(variant.ipv6).build();
     (0..3).for_each(|backend| site.serve(backend, PORT));
     // With this profile, members rarely suspect each other on a busy machine, which would leave the choice to the hash.
     site.file.profile = "wan";

@@ -4,7 +4,6 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpStream};
 
 use phalanx::lab::network::client_address;
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site, until};
 
 use super::{Flows, SILENCE, UDP, Variant, backends_of, is_answered};
@@ -147,25 +146,23 @@ fn mistakes_are_refused() {
 
 #[test]
 fn block_survives_restarts_and_reaches_a_later_member() {
-    for builder in [Site::builder(2), Site::builder(2).forwarder(ForwarderKind::Xdp).pinned()] {
-        let mut site = builder.backends(1).state_dirs().build();
-        site.serve(0, OTHER);
-        site.start(&site.service("other", OTHER, ""));
-        let clients = site.add_clients(1, 2);
-        let assert_in_force = |site: &Site| {
-            until("the other client is served", || site.try_connect_from(clients[1], OTHER, SILENCE).is_ok());
-            assert_refused(site, clients[0], OTHER);
-        };
-        site.kill(2);
-        site.run_ok(1, &["block", &clients[0].to_string()]);
-        site.spawn(2);
-        site.route(&[2]);
-        until("the later member has the block", || blocks(&site, 2) == Some(1));
-        assert_in_force(&site);
-        site.route(&[1, 2]);
-        site.restart_all();
-        assert_in_force(&site);
-        site.run_ok(2, &["unblock", &clients[0].to_string()]);
-        assert_eq!(backends_of(&site.connect_from(&[clients[0]; 8], OTHER)), [0; 8]);
-    }
+    let mut site = Site::builder(2).pinned().backends(1).state_dirs().build();
+    site.serve(0, OTHER);
+    site.start(&site.service("other", OTHER, ""));
+    let clients = site.add_clients(1, 2);
+    let assert_in_force = |site: &Site| {
+        until("the other client is served", || site.try_connect_from(clients[1], OTHER, SILENCE).is_ok());
+        assert_refused(site, clients[0], OTHER);
+    };
+    site.kill(2);
+    site.run_ok(1, &["block", &clients[0].to_string()]);
+    site.spawn(2);
+    site.route(&[2]);
+    until("the later member has the block", || blocks(&site, 2) == Some(1));
+    assert_in_force(&site);
+    site.route(&[1, 2]);
+    site.restart_all();
+    assert_in_force(&site);
+    site.run_ok(2, &["unblock", &clients[0].to_string()]);
+    assert_eq!(backends_of(&site.connect_from(&[clients[0]; 8], OTHER)), [0; 8]);
 }

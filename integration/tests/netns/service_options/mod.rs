@@ -1,21 +1,20 @@
 //! The options that select a service's packets and backends: affinity, port ranges, allowed and denied sources, and takeover.
 
-/// Runs `$test` with each forwarder, address family and source of services. Each pair of those occurs once.
+/// Runs `$test` with each address family and each source of services.
 macro_rules! test_variants {
     ($test:ident) => {
         test_variants! {
             $test:
-            raw_sockets_ipv4_from_files(Rawsock, false, Files),
-            raw_sockets_ipv6_applied(Rawsock, true, Applied),
-            xdp_ipv4_applied(Xdp, false, Applied),
-            xdp_ipv6_from_files(Xdp, true, Files)
+            ipv4_from_files(false, Files),
+            ipv6_applied(true, Applied),
+            ipv4_applied(false, Applied),
+            ipv6_from_files(true, Files)
         }
     };
-    ($test:ident: $($name:ident($forwarder:ident, $ipv6:literal, $source:ident)),+) => {$(
+    ($test:ident: $($name:ident($ipv6:literal, $source:ident)),+) => {$(
         #[test]
         fn $name() {
-            let forwarder = phalanx_forwarder::ForwarderKind::$forwarder;
-            $test(super::Variant { forwarder, ipv6: $ipv6, source: super::Source::$source });
+            $test(super::Variant { ipv6: $ipv6, source: super::Source::$source });
         }
     )+};
 }
@@ -34,7 +33,6 @@ mod tftp;
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, answers, udp_answers, until};
 
 /// How long a test waits for a reply that must not come.
@@ -44,7 +42,6 @@ const UDP: &str = "protocol = \"udp\"\nidle_timeout = \"15m\"";
 
 #[derive(Clone, Copy, Debug)]
 struct Variant {
-    forwarder: ForwarderKind,
     ipv6: bool,
     source: Source,
 }
@@ -59,8 +56,7 @@ enum Source {
 impl Variant {
     /// Builds a site whose backends all serve these ports, and starts its members without services.
     fn site(self, members: u32, backends: u32, ports: &[u16]) -> Site {
-        let mut site =
-            Site::builder(members).backends(backends).forwarder(self.forwarder).ipv6(self.ipv6).build();
+        let mut site = Site::builder(members).backends(backends).ipv6(self.ipv6).build();
         for backend in 0..backends as usize {
             ports.iter().for_each(|port| site.serve(backend, *port));
         }

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use phalanx::lab::{Action, LabOptions, Report, Topology, scenario};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, lossless};
 
 fn announced(count: u32, then: &[phalanx::lab::Event]) -> LabOptions {
-    let forwarder_lines = "max_flows = 65536".to_owned();
-    LabOptions { topology: Topology::Bgp, forwarder_lines, ..super::sites(count, then) }
+    LabOptions { topology: Topology::Bgp, ..super::sites(count, then) }
 }
 
 #[test]
@@ -36,25 +34,16 @@ fn withdrawn_ms(report: &Report, what: &str) -> Option<f64> {
     report.events.iter().find(|event| event.what.starts_with(what)).expect("the event").withdrawn_ms
 }
 
-fn five_faults(forwarder: ForwarderKind) {
+#[test]
+fn five_faults_break_nothing() {
     let events = scenario::anycast_scenario(3);
-    let report = lossless(LabOptions { forwarder, events, duration: None, ..announced(3, &[]) });
+    let report = lossless(LabOptions { events, duration: None, ..announced(3, &[]) });
     for what in ["kill", "pause", "drain site", "crash site"] {
         assert!(withdrawn_ms(&report, what).is_some(), "the router kept its route after {what}");
     }
 }
 
-#[test]
-fn five_faults_break_nothing_with_rawsock() {
-    five_faults(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn five_faults_break_nothing_with_xdp() {
-    five_faults(ForwarderKind::Xdp);
-}
-
-/// BIRD on a hung member's host keeps BFD up, which is the negative control of the tests above.
+/// BIRD on a hung member's host keeps BFD up, which is the negative control of the test above.
 #[test]
 fn route_table_follows_a_site_drain_but_not_a_hung_member() {
     let length = Duration::from_secs(3);

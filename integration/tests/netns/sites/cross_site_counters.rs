@@ -3,8 +3,7 @@
 use std::net::UdpSocket;
 
 use phalanx::lab::{Action, Lab, LabOptions, metrics};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, poll_until, until};
+use phalanx_integration::{SOON, poll_until, start_members, until};
 use serde_json::Value;
 
 const SOCKETS: u64 = 40;
@@ -22,10 +21,11 @@ fn counted(lab: &Lab) -> [u64; 2] {
 }
 
 /// Drains the only backend at the clients' site, so that all traffic goes to the other site.
-fn crossings_are_counted(forwarder: ForwarderKind) {
-    let options = LabOptions { traffic: false, udp: true, backends: 2, forwarder, ..super::sites(2, &[]) };
+#[test]
+fn crossings_are_counted() {
+    let options = LabOptions { traffic: false, udp: true, backends: 2, ..super::sites(2, &[]) };
     let mut lab = Lab::new(options).expect("a lab");
-    lab.start_members().expect("a cluster");
+    start_members(&mut lab);
     lab.carry_out(Action::DrainBackend(1)).expect("a reload");
     poll_until(&mut lab, SOON, "all members know of the drain", |lab| {
         lab.world().members.iter().all(|host| {
@@ -58,14 +58,4 @@ fn crossings_are_counted(forwarder: ForwarderKind) {
         // Every packet must cross, either to a backend or to a member that then forwards it.
         crossed >= packets && to_backends > 0 && to_members + to_backends == crossed
     });
-}
-
-#[test]
-fn rawsock_counts_cross_site_packets() {
-    crossings_are_counted(ForwarderKind::Rawsock);
-}
-
-#[test]
-fn xdp_counts_cross_site_packets() {
-    crossings_are_counted(ForwarderKind::Xdp);
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use phalanx::lab::{Action, Event, LabOptions, Topology};
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, lossless, lossy, site, without_replication};
 
 mod bgp;
@@ -98,13 +97,9 @@ fn wan_loss_stalls_rerouted_connections_but_breaks_none() {
 }
 
 #[test]
-fn site_crash_breaks_nothing_with_xdp() {
+fn site_crash_breaks_nothing() {
     let options = sites(2, &[at(2.0, Action::CrashSite(2))]);
-    lossless(LabOptions {
-        forwarder: ForwarderKind::Xdp,
-        duration: Some(Duration::from_secs(10)),
-        ..options
-    });
+    lossless(LabOptions { duration: Some(Duration::from_secs(10)), ..options });
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::World;
 use phalanx::lab::{Lab, LabOptions};
-use phalanx_integration::{assert_lossless, stdout_of, until};
+use phalanx_integration::{assert_lossless, run_lab, stdout_of, until};
 use phalanx_netlink::{NextHop, Route};
 
 const PAGE: &str = include_str!("../../../../docs/set-up/sites.md");
@@ -109,7 +109,7 @@ fn wireguard_carries_all_cross_site_traffic_and_breaks_nothing() {
     let _tunnels = Tunnels::start(lab.world());
     let vip = lab.world().service();
     let counters: Vec<_> = lab.world().routers().map(|router| Counters::install(router, vip)).collect();
-    let report = lab.run().expect("a run");
+    let report = run_lab(lab);
     println!("{report}");
     assert_lossless(&report, 420);
     assert!(report.handed_off > 0);

@@ -9,7 +9,8 @@ use phalanx_integration::{Site, hosts};
 
 /// Builds a site of tc members whose hosts have the kernel's default settings.
 fn untuned(options: WorldOptions) -> Site {
-    let world = World::build(WorldOptions { client_offloads: true, ..options }).expect("a network");
+    let world =
+        World::build(WorldOptions { client_offloads: true, xdp: false, ..options }).expect("a network");
     Site::builder(options.members).ipv6(options.ipv6).forwarder(ForwarderKind::Tc).pinned().build_on(world)
 }
 

@@ -15,7 +15,7 @@ const CONNECTIONS: u32 = 50;
 
 /// Starts a site with continuous traffic. `admin_lines` returns further `[admin]` settings for the last member.
 pub(super) fn start(admin_lines: impl Fn(&Site) -> String) -> (Site, Traffic) {
-    let mut site = Site::builder(COUNT).backends(COUNT).build();
+    let mut site = Site::builder(COUNT).api_only().backends(COUNT).build();
     site.file.service_lines = "[service.health]\nkind = \"http\"\npath = \"/\"\ninterval = \"1s\"".to_owned();
     let mut traffic = Traffic::new(site.world.listeners().expect("servers")).expect("traffic");
     for id in site.ids() {

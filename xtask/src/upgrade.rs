@@ -30,7 +30,7 @@ pub(crate) struct Options {
 }
 
 /// The releases that the current version can share a cluster with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Release {
     #[value(name = "0.1")]
     V0_1,
@@ -42,6 +42,8 @@ enum Release {
     V0_4,
     #[value(name = "0.5")]
     V0_5,
+    #[value(name = "0.6")]
+    V0_6,
 }
 
 impl Release {
@@ -52,15 +54,26 @@ impl Release {
             Self::V0_3 => "842021d0",
             Self::V0_4 => "e44e9ec5",
             Self::V0_5 => "d82f4eb9",
+            Self::V0_6 => "2b3d0fc7",
         }
+    }
+
+    /// The options of `phalanx lab` for each cluster that is upgraded from this release.
+    fn clusters(self) -> Vec<&'static str> {
+        let mut clusters = vec!["--forwarder rawsock", "--forwarder xdp"];
+        if self >= Self::V0_6 {
+            // The README's recipe.
+            clusters.push("--forwarder tc --members 2 --topology arp --method snat");
+        }
+        clusters
     }
 }
 
-/// Runs the lab's upgrade scenario from each chosen release, with each forwarder.
+/// Runs the lab's upgrade scenario from each chosen release, with each forwarder that it has.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
-    let old_programs = Release::value_variants()
+    let releases = options.from.as_ref().map_or(Release::value_variants(), std::slice::from_ref);
+    let old_programs = releases
         .iter()
-        .filter(|release| options.from.is_none_or(|from| from == **release))
         .map(|release| options.old.clone().map_or_else(|| build(root, *release), Ok))
         .collect::<Result<Vec<_>>>()?;
     if options.build_only {
@@ -73,10 +86,10 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
             target(root).join("release/phalanx")
         }
     };
-    for old in &old_programs {
-        for forwarder in ["rawsock", "xdp"] {
+    for (release, old) in releases.iter().zip(&old_programs) {
+        for cluster in release.clusters() {
             let mut lab = Command::new(&program);
-            lab.args(["lab", "--forwarder", forwarder, "--upgrade-from"]).arg(old);
+            lab.arg("lab").args(cluster.split(' ')).arg("--upgrade-from").arg(old);
             execute(lab.args(&options.arguments))?;
         }
     }

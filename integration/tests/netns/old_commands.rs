@@ -8,7 +8,7 @@ use phalanx_integration::{Site, stdout_of, until};
 use serde_json::json;
 
 /// Each release's commit, and the commands that it added.
-const RELEASES: [(&str, &[&str]); 5] = [
+const RELEASES: [(&str, &[&str]); 6] = [
     ("c412739", &["members", "services", "explain CLIENT VIP"]),
     ("c7b7256", &["drain web BACKEND --socket SOCKET", "undrain web BACKEND --socket SOCKET"]),
     ("842021d0", &["status", "connections", "export --socket SOCKET", "reload --socket SOCKET"]),
@@ -25,6 +25,7 @@ const RELEASES: [(&str, &[&str]); 5] = [
             "wait --peered",
         ],
     ),
+    ("2b3d0fc7", &["rebalance sticky --release-pins --dry-run --socket SOCKET"]),
 ];
 
 /// The first release with `phalanx forget`. That command needs a member that has failed, so it has a test of its own.
@@ -41,11 +42,12 @@ fn commands_of_every_release_read_backends_in_every_state() {
         site.service("web", 80, check),
         site.service("plain", 81, ""),
         site.service("refusing", 82, &format!("all_down = \"refuse\"\n{check}on_recovery = \"manual\"")),
+        site.service("sticky", 83, "affinity = \"client\"\naffinity_timeout = \"1m\""),
     ];
     site.start(&settled.concat());
-    site.reload(1, &(settled.concat() + &site.service("undecided", 83, undecided)));
+    site.reload(1, &(settled.concat() + &site.service("undecided", 84, undecided)));
     until("a service refuses", || site.ask(1, "/v1/services")["services"][2]["refuses"] == true);
-    assert_eq!(site.backend_status(1, 3, 0)["awaits_check"], true);
+    assert_eq!(site.backend_status(1, 4, 0)["awaits_check"], true);
 
     let connections = site.connect(80);
     let values = [

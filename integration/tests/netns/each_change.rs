@@ -8,7 +8,7 @@ use std::time::Duration;
 use phalanx::lab::{Action, Event, Lab, LabOptions, Mistake, Topology, metrics};
 use phalanx_flow::Method;
 use phalanx_integration::{
-    SOON, assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy,
+    SOON, assert_every_member_was_upgraded, at, deviating, forwarder, lossless_with_a_third_deviating, lossy,
     poll_until, site, start_members, without_pins, without_replication,
 };
 
@@ -19,6 +19,8 @@ const SETTLED: f64 = 4.5;
 /// Longer than the 2 s after which the other members confirm that a member is down, and after which a starting member
 /// would form a cluster.
 const OUTAGE: Duration = Duration::from_secs(3);
+/// The time in which the kernel verifies the programs of a starting member with tc or XDP.
+const VERIFICATION: Duration = Duration::from_secs(2);
 /// Long enough for suspicion, but not for confirmation: after that both sides own all rows, and connections may break.
 const BRIEF_PARTITION: Duration = Duration::from_millis(800);
 
@@ -54,6 +56,14 @@ fn outage_breaks_nothing(shape: Shape, action: Action) {
     lossless_with_a_third_deviating(LabOptions { duration, ..options });
 }
 
+/// The mistake lasts for [`OUTAGE`] after the member has loaded its forwarder.
+fn mistake_breaks_nothing(shape: Shape, mistake: Mistake, member: u32) {
+    let length = if forwarder().is_in_kernel() { OUTAGE + VERIFICATION } else { OUTAGE };
+    let options = options(shape, &[at(SETTLED, Action::RestartWith(mistake, member, length))]);
+    let duration = options.duration.map(|duration| duration + length);
+    lossless_with_a_third_deviating(LabOptions { duration, ..options });
+}
+
 fn breaks_nothing(shape: Shape, events: &[Event]) {
     lossless_with_a_third_deviating(options(shape, events));
 }
@@ -85,12 +95,12 @@ macro_rules! each_change_in {
 
         #[test]
         fn restart_with_a_wrong_key_breaks_nothing() {
-            outage_breaks_nothing($shape, Action::RestartWith(Mistake::WrongKey, SUBJECT, OUTAGE));
+            mistake_breaks_nothing($shape, Mistake::WrongKey, SUBJECT);
         }
 
         #[test]
         fn restart_behind_a_firewall_breaks_nothing() {
-            outage_breaks_nothing($shape, Action::RestartWith(Mistake::Firewall, SUBJECT, OUTAGE));
+            mistake_breaks_nothing($shape, Mistake::Firewall, SUBJECT);
         }
 
         #[test]

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::{Action, Lab, LabOptions, Topology, metrics};
-use phalanx_integration::{at, configuration, poll_until, site, start_members};
+use phalanx_integration::{SOON, at, configuration, poll_until, site, start_members};
 use serde_json::Value;
 
 /// Starts `members` members simultaneously, without traffic and with one spare host.
@@ -97,7 +97,7 @@ fn refused(from: &str, to: &str) -> String {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, from, to);
     lab.carry_out(Action::Join(Some(4))).expect("start");
-    poll_until(&mut lab, Duration::from_secs(10), "a refusal", |lab| !lab.problems().is_empty());
+    poll_until(&mut lab, SOON, "a refusal", |lab| !lab.problems().is_empty());
     let response = lab.problems()[0].clone();
     println!("{response}");
     assert!(response.contains("member 4 exited with exit status 2"), "{response}");
@@ -129,7 +129,7 @@ fn joiner_with_different_backends_is_admitted_with_a_warning() {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, "10.0.1.103", "10.0.1.104");
     lab.carry_out(Action::Join(Some(4))).expect("start");
-    poll_until(&mut lab, Duration::from_secs(10), "four members", |lab| agree(lab, 4));
+    poll_until(&mut lab, SOON, "four members", |lab| agree(lab, 4));
     let warns = |lab: &Lab| {
         let response = members_response(lab, 1).expect("an answer");
         response["warnings"]
@@ -149,7 +149,7 @@ fn joiner_with_different_key_is_ignored_and_counted() {
     phalanx_config::keys::generate(&key).expect("a key");
     configuration(keep.path(), 4, "cluster.key", "other.key");
     lab.carry_out(Action::Join(Some(4))).expect("start");
-    poll_until(&mut lab, Duration::from_secs(10), "foreign datagrams", |lab| {
+    poll_until(&mut lab, SOON, "foreign datagrams", |lab| {
         sample(lab, 1, "phalanx_gossip_dropped_total{reason=\"foreign\"}") > before
     });
     sleep(Duration::from_secs(1));

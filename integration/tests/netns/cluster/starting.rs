@@ -4,11 +4,16 @@ use std::time::Duration;
 
 use phalanx::lab::network::CLIENT_INTERFACE;
 use phalanx::lab::{Action, Lab, LabOptions, Mistake, Topology, metrics};
-use phalanx_integration::{PrintLogsOnPanic, SOON, configuration, ip, poll_until, site, start_members};
+use phalanx_integration::{
+    PrintLogsOnPanic, SOON, configuration, forwarder, ip, poll_until, site, start_members,
+};
 use tempfile::TempDir;
 
 /// How long a mistake lasts: three times `cluster.bootstrap_wait`. The lab then checks that the member is not ready.
 const UNCORRECTED: Duration = Duration::from_secs(6);
+
+/// The time in which a busy kernel verifies the programs of a starting member with tc or XDP.
+const VERIFICATION: Duration = Duration::from_secs(5);
 
 /// One machine of two must be serving this long after a power failure.
 const STARTS_ALONE: Duration = Duration::from_secs(10);
@@ -40,8 +45,9 @@ impl Pair {
 
     /// Restarts member 2 with a mistake. It must name the cause, and join once the mistake is corrected.
     fn assert_stays_out(&mut self, mistake: Mistake, cause: &str) {
-        self.lab.carry_out(Action::RestartWith(mistake, 2, UNCORRECTED)).expect("a restart");
-        self.await_health(UNCORRECTED, 503, cause);
+        let length = if forwarder().is_in_kernel() { UNCORRECTED + VERIFICATION } else { UNCORRECTED };
+        self.lab.carry_out(Action::RestartWith(mistake, 2, length)).expect("a restart");
+        self.await_health(length, 503, cause);
         self.await_health(SOON, 200, "");
         assert_eq!(self.lab.problems(), [""; 0]);
     }

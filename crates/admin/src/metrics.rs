@@ -139,7 +139,7 @@ metrics! {
     /// With [source NAT](../set-up/source-nat.md#retries): the backend refused it, or had another socket at its source.
     SYN_RETRIES = Counter "phalanx_syn_retries" ["cause"] "SYNs that were tried again, by cause (refused, occupied)";
     SERVER_PROBES = Counter "phalanx_server_probes" [] "Probes that ask a backend with source NAT whether it still has a connection";
-    SERVER_PROBES_ENDED = Counter "phalanx_server_probes_ended" [] "Connections whose backend answered a probe with a RST";
+    SERVER_PROBES_ENDED = Counter "phalanx_server_probes_ended" [] "Connections that a probe has shown to have ended on their backend";
     REPLICATION_PENDING = Gauge "phalanx_replication_pending_records" [] "Flow records waiting to be sent or acknowledged";
     TRANSFER_RECORDS = Counter "phalanx_transfer_records" ["direction"] "Flow records in transfer tables, sent (out) and applied (in)";
     /// It shows the progress of a membership change.

@@ -143,6 +143,17 @@ impl Advertisements {
         self.ceded.get(&address).copied().or_else(|| self.elected(address))
     }
 
+    /// Returns true if no reply with source NAT can pass this member: it has ceded addresses to the other side of a
+    /// partition, reaches no backend, or has lost the link or the router of every source address.
+    pub fn is_cut_off(&self) -> bool {
+        let sources = || self.vips.values().filter(|vip| vip.source_prefix.is_some());
+        let is_unreachable = |vip: &Advertisement| {
+            vip.silent_router.is_some() || matches!(vip.l2, Some(Err(Reason::LinkDown(_))))
+        };
+        sources().next().is_some()
+            && (!self.ceded.is_empty() || self.lacks_backends || sources().all(is_unreachable))
+    }
+
     /// Returns the member that is elected to answer ARP or NDP for `address`.
     pub fn elected(&self, address: IpAddr) -> Option<MemberId> {
         self.vips.get(&address)?.elected

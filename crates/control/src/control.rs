@@ -43,13 +43,12 @@ mod reset_probes;
 mod row_summary;
 mod row_table_switch;
 mod scans;
-mod server_probes;
 mod settled_handover;
 mod slot_tables;
+mod source_nat;
 mod source_usage;
 mod stale_records;
 mod stalled_handshakes;
-mod syn_retries;
 mod terminated_backends;
 mod timers;
 mod young_flows;
@@ -72,12 +71,12 @@ pub use reset_probes::ProbeCounters;
 use row_summary::version_of;
 pub use scans::SCAN_SLICE;
 use scans::Scans;
-pub use server_probes::ServerProbeCounters;
-use server_probes::ServerProbes;
+use source_nat::SourceNat;
+pub use source_nat::held_sources::{ABSENCE_LIMIT, SavedHolds};
+pub use source_nat::server_probes::ServerProbeCounters;
+pub use source_nat::syn_retries::RetryCounters;
 pub use source_usage::SourceUsage;
 pub use stale_records::mark_all_stale;
-pub use syn_retries::RetryCounters;
-use syn_retries::SynRetries;
 pub use young_flows::HALF_OPEN_PER_YOUNG_FLOW;
 use young_flows::YoungFlows;
 
@@ -112,6 +111,8 @@ pub struct Settings {
     pub max_young: usize,
     /// The number of records that a background scan reads in one turn, normally [`SCAN_SLICE`].
     pub scan_slice: usize,
+    /// A member that was absent for longer discards its records with source NAT. Normally [`ABSENCE_LIMIT`].
+    pub absence_limit: Duration,
 }
 
 /// A notification from [`Control::poll_event`], which the caller acts on or logs.
@@ -207,8 +208,7 @@ pub struct Control {
     young: YoungFlows,
     guesses: LastingGuesses,
     completed: CompletedHandshakes,
-    retries: SynRetries,
-    server_probes: ServerProbes,
+    source_nat: SourceNat,
     /// Flows that their backups have acknowledged. They are marked in the flow table in one batch.
     acknowledged: Vec<FlowVersion>,
     retransmit_timer: Interval,
@@ -264,8 +264,7 @@ impl Control {
             young: YoungFlows::default(),
             guesses: LastingGuesses::default(),
             completed: CompletedHandshakes::default(),
-            retries: SynRetries::default(),
-            server_probes: ServerProbes::default(),
+            source_nat: SourceNat::default(),
             acknowledged: Vec::new(),
             retransmit_timer: Interval::default(),
             refused_at_retransmission: None,
@@ -286,6 +285,17 @@ impl Control {
         self.scans.dormant.has_unseen = true;
         self.adopt_nat_replies();
         self
+    }
+
+    /// Takes over the sources that the earlier process held, by the state that it saved `age` ago. This also discards the
+    /// records that its absence has outdated, so call it before the first view.
+    pub fn restore_holds(&mut self, now: Instant, saved: &SavedHolds, age: Duration) {
+        self.with_context(now, |_, source_nat, context| source_nat.held.restore(context, saved, age));
+    }
+
+    /// The state for a successor's [`Self::restore_holds`].
+    pub fn saved_holds(&self) -> SavedHolds {
+        self.source_nat.held.save(self.settings.local, &self.view)
     }
 
     /// The current membership view.
@@ -340,12 +350,12 @@ impl Control {
 
     /// The counters of the SYNs that were tried again.
     pub const fn retry_counters(&self) -> RetryCounters {
-        self.retries.counters
+        self.source_nat.retries.counters
     }
 
     /// The counters of the probes to servers.
     pub const fn server_probe_counters(&self) -> ServerProbeCounters {
-        self.server_probes.counters
+        self.source_nat.probes.counters
     }
 
     /// When each backend last recovered from a failed check.
@@ -382,6 +392,7 @@ impl Control {
         let planned_before = self.planner.rows.pending();
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         self.scans.load.picks.note_end_of(now, &before);
+        self.with_context(now, |_, source_nat, context| source_nat.held.handle_view(context, &before));
         self.restart_idle_timers_if_unranked(&before);
         self.scans.removed.handle_view(now, &before, &view);
         // An older member would undo or contradict dormant records, picks and pins.
@@ -534,6 +545,7 @@ impl Control {
             .replace(now)
             .map(|last_run| now.saturating_duration_since(last_run))
             .unwrap_or_default();
+        self.with_context(now, |_, source_nat, context| source_nat.held.handle_timeout(context, still));
         if still >= PAUSE_THRESHOLD {
             self.handle_pause(still);
         }
@@ -678,7 +690,11 @@ impl Control {
     /// Notes the services in which a backend's health is in doubt. Other members may have decided already, and would then
     /// hash a connection to another backend. These services therefore replicate at the SYN for [`REMAPPED`] from `now`.
     pub fn note_health_in_doubt(&mut self, now: Instant, services: impl IntoIterator<Item = ServiceKey>) {
-        if services.into_iter().filter(|service| self.planner.remap_all(service, now)).count() > 0 {
+        let mut changed = false;
+        for service in services {
+            changed |= self.planner.remap_all(&service, now);
+        }
+        if changed {
             self.expedite(now);
             self.install();
         }
@@ -693,6 +709,12 @@ impl Control {
         if changes.count() > 0 {
             self.install();
         }
+    }
+
+    /// Sets whether no reply with source NAT can reach this member, because it has ceded its addresses to the other side of
+    /// a partition, or has lost its links or backends. While peers are missing, that counts as its own absence.
+    pub const fn set_cut_off(&mut self, is_cut_off: bool) {
+        self.source_nat.held.is_cut_off = is_cut_off;
     }
 
     /// Sets the blocked clients, which must be sorted.

@@ -10,6 +10,7 @@ use phalanx_flow::key::TCP;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
+use phalanx_flow::source_nat::secret_hash;
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowSeed, MemberId, Method, Record, flow_hash};
 use phalanx_forwarder::plan::Rankings;
 use phalanx_forwarder::{Block, Draft, Handoff, NatReply, Plan, ServiceKey, SlotSet};
@@ -303,8 +304,7 @@ impl Planner {
 
     /// A hash of a connection that depends on the cluster key, so that outsiders cannot predict it.
     pub(crate) fn secret_hash(&self, record: &Record) -> u64 {
-        let [first, second] = self.fixed.seed.0;
-        flow_hash(FlowSeed([first ^ self.fixed.handoff.cookie, second ^ record.created_at]), &record.key)
+        secret_hash(self.fixed.seed, self.fixed.handoff.cookie, &record.key, record.created_at)
     }
 
     /// Sets whether a service refuses new flows while it has no backend. Returns whether the forwarding plan changed.

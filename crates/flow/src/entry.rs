@@ -1,7 +1,7 @@
 //! The flow table's entry, and the state machine of a flow.
 
 use crate::packet::{Packet, PacketKind, tcp_flags};
-use crate::source_nat::{is_answered, number_of};
+use crate::source_nat::{awaits_answer, number_of};
 use crate::{BackendIndex, MemberId};
 
 /// The state of a flow.
@@ -183,7 +183,7 @@ impl FlowEntry {
     /// In a service with source NAT, whether the flow has a source on which its backend has not answered yet.
     #[inline(always)]
     pub const fn awaits_answer(&self) -> bool {
-        number_of(self.created_at) != 0 && !is_answered(self.flow_state(), self.update)
+        number_of(self.created_at) != 0 && awaits_answer(self.flow_state(), self.update)
     }
 
     /// Whether the connection ended while it was [young](FlowFlags::YOUNG), so that no other member has its record.

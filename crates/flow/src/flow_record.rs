@@ -3,7 +3,7 @@
 use core::cmp::Ordering;
 
 use crate::key::TCP;
-use crate::{BackendId, FlowEntry, FlowFlags, FlowKey, FlowState};
+use crate::{BackendId, FlowEntry, FlowFlags, FlowKey, FlowState, Handshake, Method};
 
 /// A flow as members replicate it. Unlike a [`FlowEntry`], it has a backend id instead of an index, and an idle time
 /// instead of clock readings.
@@ -46,6 +46,11 @@ impl Record {
     /// Whether the flow is established and not dormant.
     pub const fn is_active(&self) -> bool {
         matches!(self.state, FlowState::Established) && !self.is_dormant()
+    }
+
+    /// How far the connection's handshake has come.
+    pub const fn handshake(&self) -> Handshake {
+        Handshake::of(self.state, self.update, self.backend.uses(Method::Snat))
     }
 
     /// Whether this record is replaced by `incoming`, a record of the same flow.

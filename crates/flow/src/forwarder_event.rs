@@ -50,19 +50,23 @@ pub enum FlowEventKind {
     Moved = 7,
     /// A [young](crate::FlowFlags::YOUNG) flow has moved to the main flow table, and must be replicated.
     Released = 8,
-    /// With source NAT, the backend has refused the SYN with this sequence number. The client has not been notified.
+    /// With source NAT, the backend has refused the SYN with this sequence number, by a RST or an ICMP error. The client has
+    /// not been notified.
     Refused = 9,
     /// With source NAT, the SYN with this sequence number has met another connection's socket.
     Occupied = 10,
     /// With source NAT, a RST with this sequence number has passed to the client. It may have been forged.
     ServerReset = 11,
+    /// With source NAT, the server's answer to a probe shows that it has no socket for the connection.
+    ServerGone = 12,
 }
 
 impl FlowEventKind {
-    /// Whether the event reports a server's reply, and no change of the record. Only the acting owner raises these.
+    /// Whether the event reports a server's reply, and no change of the record. Only the acting owner raises these,
+    /// except for [`Self::ServerGone`].
     #[inline(always)]
     pub const fn is_about_reply(self) -> bool {
-        matches!(self, Self::Refused | Self::Occupied | Self::ServerReset)
+        matches!(self, Self::Refused | Self::Occupied | Self::ServerReset | Self::ServerGone)
     }
 
     /// Whether the forwarder queues the event for the daemon. A new flow that need not be replicated yet requires no

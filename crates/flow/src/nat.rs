@@ -14,7 +14,7 @@ mod tests;
 use crate::checksum::fold;
 use crate::encap::{EncapError, LinkHeader, check_mtu_and_ttl, forward_l2, hand_off_overhead, written};
 use crate::key::{FlowKey, TCP, mapped, unmapped};
-use crate::packet::{Frame, Packet, PacketKind, quoted_ports_offset};
+use crate::packet::{Frame, Packet, PacketKind, quoted_ports_offset, tcp_flags};
 
 /// The offsets of the checksum fields in their headers.
 const IPV4_CHECKSUM: usize = 10;
@@ -142,13 +142,13 @@ pub fn translate<F: Frame>(
     written(frame.update_checksum(at, change, checksum))
 }
 
-/// Lowers the MSS of a SYN, so that the server's segments can be handed off over a path with this `mtu`. Only an MSS in
-/// the first option is changed, which is where the common TCP stacks put it.
+/// Lowers the MSS of a SYN or SYN-ACK, so that its receiver's segments can be handed off over a path with this `mtu`. Only
+/// an MSS in the first option is changed, which is where the common TCP stacks put it.
 #[inline(always)]
 pub fn clamp_mss<F: Frame>(frame: &mut F, packet: &Packet, mtu: u16, checksum: Checksum) {
     const MSS_OPTION: [u8; 2] = [2, 4];
     const TCP_HEADER: u16 = 20;
-    if !matches!(packet.kind, PacketKind::TcpSyn)
+    if packet.tcp_flags() & tcp_flags::SYN == 0
         || packet.l4_length.wrapping_sub(packet.payload_length) <= TCP_HEADER
     {
         return;

@@ -95,7 +95,7 @@ pub struct Packet {
     pub kind: PacketKind,
     /// The part of the IP datagram that the packet carries.
     pub fragment: Fragment,
-    /// The TCP sequence number, or 0 for other protocols.
+    /// The TCP sequence number, or that of the quoted segment if [`Self::is_rejection`]. Otherwise 0.
     pub tcp_sequence: u32,
     /// The TCP acknowledgment number, or 0 for other protocols. Valid only with [`tcp_flags::ACK`].
     pub tcp_acknowledgment: u32,
@@ -116,6 +116,9 @@ pub struct Packet {
     pub tos: u8,
     /// The DF bit of IPv4. Always true for IPv6, whose routers never fragment.
     pub dont_fragment: bool,
+    /// The packet is an ICMP error that declares the destination of a TCP segment unreachable or prohibited, and quotes its
+    /// sequence number.
+    pub is_rejection: bool,
 }
 
 impl Packet {
@@ -135,6 +138,7 @@ impl Packet {
             ttl: 64,
             tos: 0,
             dont_fragment: true,
+            is_rejection: false,
         }
     }
 

@@ -6,7 +6,7 @@
 use crate::entry::{FlowEntry, FlowState, NO_ENTRY, SITES, site_of};
 use crate::nat::{Endpoint, Side};
 use crate::packet::{Packet, tcp_flags};
-use crate::{FlowKey, MemberId, Record};
+use crate::{FlowKey, FlowSeed, Handshake, MemberId, Record, flow_hash};
 
 /// The ports below this one are privileged, and some servers trust them.
 const FIRST_PORT: u16 = 1 << 10;
@@ -109,11 +109,23 @@ pub const fn number_of(created_at: u64) -> u8 {
     site_of(created_at)
 }
 
-/// Whether a backend has answered the SYN of a record with this state and update counter. Until it has, the socket at the
-/// record's source may be an earlier connection's.
+/// Whether a record with this state and update counter waits for the backend to answer its SYN. Until it has, the socket at
+/// the record's source may be an earlier connection's.
 #[inline(always)]
-pub const fn is_answered(state: FlowState, update: u32) -> bool {
-    !matches!(state, FlowState::HalfOpen) || update != 0
+pub(crate) const fn awaits_answer(state: FlowState, update: u32) -> bool {
+    matches!(state, FlowState::HalfOpen) && !Handshake::of(state, update, true).is_answered()
+}
+
+/// A hash of a connection that outsiders cannot predict, because the hand-off `cookie` derives from the cluster key.
+#[inline(always)]
+pub fn secret_hash(FlowSeed([first, second]): FlowSeed, cookie: u64, key: &FlowKey, created_at: u64) -> u64 {
+    flow_hash(FlowSeed([first ^ cookie, second ^ created_at]), key)
+}
+
+/// The sequence number of the SYN that probes the server of a connection with this [`secret_hash`].
+#[inline(always)]
+pub const fn probe_sequence(secret_hash: u64) -> u32 {
+    (secret_hash >> u32::BITS) as u32
 }
 
 /// The sequence numbers that a member notes in its own entry of a flow. They are not replicated.
@@ -182,12 +194,12 @@ impl Precedence {
     /// The precedence of a flow table entry.
     #[inline(always)]
     pub const fn of_entry(entry: &FlowEntry) -> Self {
-        Self(is_answered(entry.flow_state(), entry.update), entry.created_at)
+        Self(!awaits_answer(entry.flow_state(), entry.update), entry.created_at)
     }
 
     /// The precedence of a record.
     pub const fn of_record(record: &Record) -> Self {
-        Self(is_answered(record.state, record.update), record.created_at)
+        Self(!awaits_answer(record.state, record.update), record.created_at)
     }
 }
 

@@ -77,6 +77,7 @@ pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
         FlowEventKind::Refused,
         FlowEventKind::Occupied,
         FlowEventKind::ServerReset,
+        FlowEventKind::ServerGone,
     ]
     .into_iter()
     .find(|kind| *kind as u8 == number)

@@ -226,8 +226,8 @@ impl Forwarder for XdpForwarder {
         lock(&self.to_clients).send(&rewrite::bare_packet(segment))
     }
 
-    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError> {
-        let frame = rewrite::server_probe_frame(&self.engine.batch(), flow, acknowledgment)?;
+    fn probe_server(&self, flow: &Record, sequence: u32) -> Result<(), SendError> {
+        let frame = rewrite::server_probe_frame(&self.engine.batch(), flow, sequence)?;
         Ok(self.frames.send(frame.interface, &frame.bytes)?)
     }
 

@@ -193,7 +193,7 @@ pub trait Forwarder: FlowTable {
     fn send_to_client(&self, segment: &BareSegment) -> std::io::Result<()>;
 
     /// Sends the server of a flow with source NAT a [probe](rewrite::server_probe_frame) from the flow's source.
-    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError>;
+    fn probe_server(&self, flow: &Record, sequence: u32) -> Result<(), SendError>;
 
     /// Decides on the flow's SYN again, as if the client had retransmitted it. Returns false if the forwarder has no
     /// [copy](phalanx_flow::Decision::needs_syn_copy) of a SYN with this sequence number.

@@ -377,7 +377,7 @@ impl<S: Sink> Processor<'_, '_, S> {
                     Encapsulation::Member { outer, header: &header, fragment: plan.handoff.fragment };
                 self.send(frame, packet, encapsulation, &next_hop, offload);
             }
-            Target::Client => self.send_reply(frame, packet, &decision.key.reversed(), offload),
+            Target::Client => self.send_source_nat_reply(frame, packet, &decision.key.reversed(), offload),
             Target::EchoReply => {
                 self.reply(frame, packet, link, offload, |frame| encap::echo_reply(frame, packet, None));
             }

@@ -318,7 +318,10 @@ impl Replicator {
                 self.expire(flows, record, event.urgent);
             }
             // These change no record.
-            FlowEventKind::Refused | FlowEventKind::Occupied | FlowEventKind::ServerReset => {}
+            FlowEventKind::Refused
+            | FlowEventKind::Occupied
+            | FlowEventKind::ServerReset
+            | FlowEventKind::ServerGone => {}
         }
     }
 

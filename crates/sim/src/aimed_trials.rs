@@ -12,9 +12,9 @@ use phalanx_forwarder::engine::TableLimits;
 use rand::RngExt as _;
 
 use crate::schedule::Change::{
-    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, Burst, ChecksFail, Crash,
-    CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, Rehash, ServersReset, StallDaemon,
-    StraySyns, Unplug,
+    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, BackendRejects, Burst,
+    ChecksFail, Crash, CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, ListenersCome,
+    ListenersGo, Rehash, ServersReset, StallDaemon, StraySyns, Unplug,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -107,7 +107,24 @@ const RESTART: Duration = Duration::from_millis(500);
 const FORGED: &str = "forged";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 9] = [
+pub const SOURCE_NAT_TRIALS: [Trial; 13] = [
+    Trial {
+        name: "backends-restart",
+        changes: |_| (0..6).map(|backend| (0, BackendRefuses(backend, RESTART))).collect(),
+    },
+    Trial { name: "backend-rejects", changes: |_| vec![(0, BackendRejects(1, 4 * RESTART))] },
+    Trial {
+        name: "unplug,turnover,heal",
+        changes: |draw| turnover().chain([(3_000, Unplug(draw.first)), (30_000, Heal)]).collect(),
+    },
+    Trial {
+        name: "stop,turnover,crash,restart",
+        changes: |draw| {
+            let faults =
+                [(3_000, CrashDaemon(draw.first)), (30_000, Crash(draw.second)), (31_000, Adopt(draw.first))];
+            turnover().chain(faults).collect()
+        },
+    },
     Trial {
         name: "backends-refuse",
         changes: |_| vec![(0, BackendRefuses(1, RESTART)), (250, BackendRefuses(3, RESTART))],
@@ -200,4 +217,9 @@ fn arrivals(length: Duration) -> Change {
 /// A backend refuses a burst of SYNs that begins 100 ms into the incident.
 fn refused_syns() -> impl Iterator<Item = (u64, Change)> {
     [(0, BackendRefuses(1, RESTART)), (100, Burst(200))].into_iter()
+}
+
+/// Listening clients come at the start of the incident, and go. Others come once those records would have expired.
+fn turnover() -> impl Iterator<Item = (u64, Change)> {
+    [(0, ListenersCome(200)), (10_000, ListenersGo), (25_000, ListenersCome(200))].into_iter()
 }

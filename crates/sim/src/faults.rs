@@ -110,6 +110,12 @@ pub enum Fault {
     SynCopyLost,
     /// With source NAT, members reset unknown connections during a handover without asking suspected members.
     SettledAtOnce,
+    /// With source NAT, ended records expire although a missing member knows their sources.
+    SourcesNotHeld,
+    /// With source NAT, a client gets the last refusal at once.
+    RefusalNotWithheld,
+    /// With source NAT, an ICMP error is no refusal.
+    RejectionIgnored,
     /// Members claim version 0.5, so that none follows the servers. It is the negative control of those rules.
     OlderMember,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
@@ -244,6 +250,9 @@ impl Fault {
             Self::FinNotCompared => "fin-not-compared",
             Self::SynCopyLost => "syn-copy-lost",
             Self::SettledAtOnce => "settled-at-once",
+            Self::SourcesNotHeld => "sources-not-held",
+            Self::RefusalNotWithheld => "refusal-not-withheld",
+            Self::RejectionIgnored => "rejection-ignored",
             Self::OlderMember => "older-member",
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
@@ -278,6 +287,9 @@ impl Fault {
                 Self::FinNotCompared,
                 Self::SynCopyLost,
                 Self::SettledAtOnce,
+                Self::SourcesNotHeld,
+                Self::RefusalNotWithheld,
+                Self::RejectionIgnored,
                 Self::OlderMember,
             ])
             .find(|fault| fault.name() == name)

@@ -42,7 +42,7 @@ pub struct SimForwarder {
 pub(crate) enum Sent {
     /// A segment from a VIP.
     ToClient(BareSegment),
-    /// A probe with this acknowledgment number.
+    /// A probe with this sequence number.
     ToServer(Record, u32),
     /// The flow's SYN with this sequence number, again.
     Syn(FlowKey, u32),
@@ -418,6 +418,13 @@ impl Forwarder for SimForwarder {
                 *event = FlowEvent::new(FlowEventKind::Changed, reset);
             }
         }
+        if self.fault == Some(Fault::SourcesNotHeld) {
+            let has_ended =
+                |event: &mut FlowEvent| event.kind == FlowEventKind::Expired && !event.record.state.is_live();
+            for FlowEvent { record, .. } in events.extract_if(.., has_ended) {
+                self.engine.remove(&record.key, record.created_at, Duration::ZERO);
+            }
+        }
         if self.fault == Some(Fault::SpreadFlowCached) {
             for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::CacheFill) {
                 event.urgent = false;
@@ -445,8 +452,8 @@ impl Forwarder for SimForwarder {
         Ok(())
     }
 
-    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError> {
-        lock(&self.sent).push(Sent::ToServer(*flow, acknowledgment));
+    fn probe_server(&self, flow: &Record, sequence: u32) -> Result<(), SendError> {
+        lock(&self.sent).push(Sent::ToServer(*flow, sequence));
         Ok(())
     }
 

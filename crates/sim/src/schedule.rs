@@ -71,6 +71,12 @@ pub enum Change {
     Flood(Duration),
     /// With source NAT, a backend refuses all SYNs for this long, which its health checks miss.
     BackendRefuses(usize, Duration),
+    /// With source NAT, a backend's firewall rejects all SYNs by ICMP for this long, which its health checks miss.
+    BackendRejects(usize, Duration),
+    /// With source NAT, this many clients connect within a second, and only receive what their servers push.
+    ListenersCome(usize),
+    /// All those clients close their connections.
+    ListenersGo,
     /// With source NAT, the servers end every other open connection with a RST.
     ServersReset,
     /// With source NAT, every socket's source gets a forged RST, FIN and ACK. For a second, so does that of each new SYN.
@@ -119,10 +125,11 @@ impl Change {
             Self::ChecksFail(_) => "checks failed",
             Self::BackendBack(_) => "backend back",
             Self::Rehash => "router rehash",
-            Self::Burst(_) | Self::Arrivals(..) => "burst",
+            Self::Burst(_) | Self::Arrivals(..) | Self::ListenersCome(_) => "burst",
+            Self::ListenersGo => "listeners go",
             Self::StraySyns => "stray SYNs",
             Self::Flood(_) => "SYN flood",
-            Self::BackendRefuses(..) => "backend refuses",
+            Self::BackendRefuses(..) | Self::BackendRejects(..) => "backend refuses",
             Self::ServersReset => "servers reset",
             Self::ForgedReplies | Self::ForgedRequests => "forged segments",
             Self::Catalog(_) => "catalog",
@@ -170,6 +177,9 @@ impl fmt::Display for Change {
             Self::StraySyns => write!(f, "every connection gets another SYN"),
             Self::Flood(time) => write!(f, "a SYN flood evicts half-open records for {time:?}"),
             Self::BackendRefuses(backend, time) => write!(f, "b{backend} refuses SYNs for {time:?}"),
+            Self::BackendRejects(backend, time) => write!(f, "b{backend} rejects SYNs by ICMP for {time:?}"),
+            Self::ListenersCome(flows) => write!(f, "{flows} clients connect, and only listen"),
+            Self::ListenersGo => write!(f, "the listening clients close"),
             Self::ServersReset => write!(f, "the servers reset every other connection"),
             Self::ForgedReplies => write!(f, "every source gets forged segments"),
             Self::ForgedRequests => write!(f, "every connection gets forged segments from its client"),

@@ -164,8 +164,8 @@ impl Forwarder for MemoryForwarder {
         Ok(())
     }
 
-    fn probe_server(&self, flow: &Record, acknowledgment: u32) -> Result<(), SendError> {
-        self.send(rewrite::server_probe_frame(&self.engine.batch(), flow, acknowledgment)?);
+    fn probe_server(&self, flow: &Record, sequence: u32) -> Result<(), SendError> {
+        self.send(rewrite::server_probe_frame(&self.engine.batch(), flow, sequence)?);
         Ok(())
     }
 

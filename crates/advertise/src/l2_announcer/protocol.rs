@@ -174,7 +174,7 @@ impl Speaker {
         }
     }
 
-    /// Replaces the set of members that are neither suspected nor dead.
+    /// Replaces the set of members on this side of any partition.
     pub(super) fn set_members(&mut self, now: Instant, members: &BTreeSet<MemberId>) {
         // The lost peer may be running, and cedes only the addresses that it hears announced from now on.
         if self.split.set_members(members) {

@@ -4,7 +4,7 @@
 //!             a lost peer announces it, and that peer's side ranks first
 //!   Held ──────────────────────────────────────────────────────────────────► Ceded
 //!        ◄──────────────────────────────────────────────────────────────────
-//!             its probes go unanswered, or the peer is alive again
+//!             its probes go unanswered, or the two sides have merged
 //! ```
 //! With source NAT, requests and replies must enter at the same side. A side's rank is the lowest ID among its members
 //! that hold an address, because that is all that the other side can observe.
@@ -15,6 +15,8 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_membership::View;
 
 /// A holder refreshes its announcements at least once per minute.
 const ANNOUNCEMENT_KEPT: Duration = Duration::from_secs(70);
@@ -32,10 +34,21 @@ const MAX_MISSES: u8 = 3;
 /// A peer that has not probed for this long has stopped.
 const PROBER_EXPIRY: Duration = Duration::from_secs(2);
 
+/// Returns the members of this side.
+///
+/// A suspected peer is not among them, as in the election: one whose hand-offs are blocked is never confirmed down. Nor is a
+/// peer of the other side until the merge is complete, because this member would translate replies by outdated records.
+pub(super) fn present_members(view: &View) -> BTreeSet<MemberId> {
+    let members = view.members.iter();
+    let present =
+        members.filter(|member| member.liveness == Liveness::Alive && member.known && member.admitted);
+    present.map(|member| member.id).collect()
+}
+
 /// The state machine in the module's diagram, for all addresses.
 #[derive(Debug, Default)]
 pub(super) struct Split {
-    /// The peers that have been alive in the view, and those of them that no longer are.
+    /// The peers that have been present, and those of them that no longer are.
     met: BTreeSet<MemberId>,
     lost: BTreeSet<MemberId>,
     /// The rank of this side. It is `None` while none of its members holds an address.
@@ -89,7 +102,7 @@ impl Split {
         self.needs_decision
     }
 
-    /// Takes the members that are alive, and returns true if that loses a peer. A member of another cluster is never
+    /// Takes the [`present_members`], and returns true if that loses a peer. A member of another cluster is never
     /// lost, even if the cluster has the same name.
     pub(super) fn set_members(&mut self, present: &BTreeSet<MemberId>) -> bool {
         self.met.extend(present);
@@ -188,6 +201,8 @@ impl Split {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_membership::{Digest, MemberState, MemberView};
+
     use super::*;
 
     fn address(number: u8) -> IpAddr {
@@ -228,6 +243,36 @@ mod tests {
                 "{situation}"
             );
         }
+    }
+
+    #[test]
+    fn peer_of_the_other_side_is_present_only_once_it_is_admitted() {
+        let member = |id: u32| MemberView {
+            id: MemberId(id),
+            address: (address(id as u8), 7946).into(),
+            boot: 1,
+            generation: 0,
+            state: MemberState::Active,
+            metadata: Default::default(),
+            serial: 1,
+            change_request: None,
+            admitted: true,
+            done: Digest(0),
+            known: true,
+            view_digest: Digest(0),
+            liveness: Liveness::Alive,
+            suspected: false,
+            echo_failing: false,
+            is_lossy: false,
+        };
+        let members = vec![
+            member(1),
+            MemberView { liveness: Liveness::Suspect, ..member(2) },
+            MemberView { known: false, state: MemberState::Joining, ..member(3) },
+            MemberView { admitted: false, ..member(4) },
+            MemberView { state: MemberState::Joining, ..member(5) },
+        ];
+        assert_eq!(present_members(&View { members, ..View::default() }), [1, 5].map(MemberId).into());
     }
 
     #[test]

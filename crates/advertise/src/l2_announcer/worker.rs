@@ -11,19 +11,18 @@ use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
-use phalanx_flow::member::Liveness;
 use phalanx_host::Hairpin;
 use phalanx_membership::{MemberState, View};
 use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
 use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition, named};
 
-use super::hello_frame;
 use super::host_settings_check::{off_link_warning, on_interface_warning};
 use super::protocol::{Elections, Speaker};
 use super::reply_paths::ReplyPaths;
 use super::router_check::RouterCheck;
 use super::vip_interfaces::{self, Segment};
 use super::warnings::{self, Warnings};
+use super::{hello_frame, split};
 use crate::address_events::AddressEvents;
 use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
@@ -317,9 +316,7 @@ impl Worker {
         let peers = view.members.iter().filter(|member| member.id != self.local);
         let peers = peers.filter(|member| hello_frame::is_sent_by(&member.metadata.version));
         self.speaker.set_peers(now, peers.map(|member| member.id).collect());
-        // A suspected peer counts as lost, as in the election. A peer whose hand-offs are blocked is never confirmed down.
-        let present = view.members.iter().filter(|member| member.liveness == Liveness::Alive);
-        self.speaker.set_members(now, &present.map(|member| member.id).collect());
+        self.speaker.set_members(now, &split::present_members(&view));
         self.speaker.set_starting(view.get(self.local).is_none_or(|own| own.state == MemberState::Joining));
         self.warnings.handle_view(&view);
         self.view = view;

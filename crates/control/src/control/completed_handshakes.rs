@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use phalanx_flow::key::TCP;
-use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowState, Method, Record};
+use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowState, Handshake};
 use phalanx_forwarder::ServiceKey;
 
 use crate::Planner;
@@ -51,10 +51,11 @@ fn lock(counts: &Mutex<Counts>) -> MutexGuard<'_, Counts> {
 /// Whether the event reports the first segment after a SYN, other than a RST. An urgent change only stores another
 /// member's record, and a recovered flow has had no SYN here.
 pub(super) fn completes_handshake(event: &FlowEvent) -> bool {
-    let Record { key, update, state, flags, backend, .. } = event.record;
-    // With source NAT, the backend's answer is the first update.
-    let first = 1 + u32::from(backend.uses(Method::Snat));
-    (event.kind, event.urgent, key.protocol, update) == (FlowEventKind::Changed, false, TCP, first)
-        && matches!(state, FlowState::Established | FlowState::Closing)
-        && !flags.has(FlowFlags::RECOVERED)
+    let record = &event.record;
+    event.kind == FlowEventKind::Changed
+        && !event.urgent
+        && record.key.protocol == TCP
+        && record.state != FlowState::Reset
+        && record.handshake() == Handshake::JustCompleted
+        && !record.flags.has(FlowFlags::RECOVERED)
 }

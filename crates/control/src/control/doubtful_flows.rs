@@ -31,7 +31,10 @@ pub(super) struct DoubtfulFlows {
     pub(super) recoveries: Arc<Recoveries>,
     /// There may be new doubtful records.
     is_outdated: bool,
-    next: Option<Instant>,
+    /// The last scan has found doubtful records.
+    has_doubtful: bool,
+    /// The end of the pause after the last scan. Not even a backend's next recovery shortens it.
+    paused_until: Option<Instant>,
     scan: Option<Progress>,
 }
 
@@ -65,7 +68,8 @@ impl Scan for DoubtfulFlows {
         if self.scan.is_some() {
             return Step::Continue;
         }
-        if !self.is_outdated && self.next.is_none_or(|next| context.now < next) {
+        let is_paused = self.paused_until.is_some_and(|until| context.now < until);
+        if is_paused || !self.is_outdated && !self.has_doubtful {
             return Step::Wait;
         }
         self.scan = Some(Progress { is_first: std::mem::take(&mut self.is_outdated), ..Progress::default() });
@@ -92,9 +96,10 @@ impl Scan for DoubtfulFlows {
     }
 
     fn handle_end(&mut self, context: &mut Context<'_>) {
-        self.next = self.scan.take().filter(|scan| scan.queries > 0).map(|scan| {
-            context.now + SCAN_EVERY.max(PAUSE_PER_QUERY * scan.queries).max(PAUSE_PER_RECORD * scan.records)
-        });
+        let Some(scan) = self.scan.take() else { return };
+        let pause = SCAN_EVERY.max(PAUSE_PER_QUERY * scan.queries).max(PAUSE_PER_RECORD * scan.records);
+        self.has_doubtful = scan.queries > 0;
+        self.paused_until = Some(context.now + pause);
     }
 
     /// The scan has a pace of its own.

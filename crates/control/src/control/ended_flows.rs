@@ -23,6 +23,9 @@ const LAST_PACKETS: Duration = Duration::from_millis(500);
 /// retransmit its FIN, which must reach the same backend.
 const MIN_SILENCE: Duration = Duration::from_millis(500);
 
+/// A flow that holds its source for a missing member is looked at again after this many slots.
+const HELD_SLOTS: u64 = 10;
+
 /// The most flows that are removed in one turn, which takes about 10 ms.
 const REMOVAL_BATCH: usize = 16_384;
 
@@ -140,9 +143,20 @@ impl Control {
     /// Removes the flows whose linger time is over.
     pub(super) fn expire_ended_flows(&mut self, now: Instant) {
         let current = self.ended.slot_of(now, Duration::ZERO);
-        let mut due = self.ended.needed.take(current, REMOVAL_BATCH);
-        due.append(&mut self.ended.evictable.take(current, REMOVAL_BATCH - due.len()));
-        self.ended.is_late = due.len() == REMOVAL_BATCH;
+        let is_held = |(_, flow): &mut (u64, Ended)| {
+            flow.backend.uses(Method::Snat) && self.source_nat.held.holds_version(&flow.key, flow.created_at)
+        };
+        let mut due = Vec::new();
+        let mut budget = REMOVAL_BATCH;
+        for queue in [&mut self.ended.needed, &mut self.ended.evictable] {
+            let mut taken = queue.take(current, budget);
+            budget -= taken.len();
+            for (_, flow) in taken.extract_if(.., is_held) {
+                queue.insert(current + HELD_SLOTS, flow);
+            }
+            due.append(&mut taken);
+        }
+        self.ended.is_late = budget == 0;
         self.remove_ended(now, current, &due);
     }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowState, Record};
 use phalanx_forwarder::RowSet;
 use phalanx_membership::MemberView;
-use phalanx_replication::{Event as ReplicationEvent, TransferPlan};
+use phalanx_replication::{Event as ReplicationEvent, Flows as _, TransferPlan};
 
 use super::{COUNTERS_EVERY, Control, EVENT_BATCH, Event};
 
@@ -24,6 +24,7 @@ impl Control {
             // Before the first view there is no peer to send an idle query to. The flow will expire again.
             events.retain(|event| event.kind != FlowEventKind::Expired);
         }
+        self.keep_held_records(now, &mut events);
         if events.is_empty() {
             return;
         }
@@ -55,18 +56,35 @@ impl Control {
             if matches!(event.kind, FlowEventKind::Changed | FlowEventKind::Released) {
                 let is_replicated = event.urgent || self.replicator.needs_replication(&event.record);
                 self.ended.schedule(now, &self.planner, &event.record, is_replicated);
-                self.watch_closing_flow(now, &event.record);
+                self.source_nat.handle_record(&event.record);
+                if self.planner.follows_servers {
+                    self.source_nat.probes.watch_if_closing(now, &event.record);
+                }
             }
             self.handle_flow_event(now, event);
         }
         for event in &replies {
-            match event.kind {
-                FlowEventKind::Refused => self.handle_refusal(now, event),
-                FlowEventKind::Occupied => self.handle_occupied_source(now, event),
-                _ => self.handle_server_reset(now, event),
-            }
+            self.with_context(now, |_, source_nat, context| source_nat.handle_reply(context, event));
         }
         self.make_room(now);
+    }
+
+    /// Takes out the expiries of the records that hold a source for a missing member. An active one becomes dormant as usual.
+    fn keep_held_records(&mut self, now: Instant, events: &mut Vec<FlowEvent>) {
+        let is_held = |event: &mut FlowEvent| {
+            event.kind == FlowEventKind::Expired
+                && !event.record.is_active()
+                && self.source_nat.held.holds(&event.record)
+        };
+        let expired = events.extract_if(.., is_held).map(|event| event.record);
+        // A half-open record would count as a connection. Its update counter stays, so that a peer's established record wins.
+        let abandoned: Vec<Record> = expired
+            .filter(|record| record.state == FlowState::HalfOpen)
+            .map(|record| Record { state: FlowState::Reset, ..record })
+            .collect();
+        if !abandoned.is_empty() {
+            self.with_flows(now).1.upsert(&abandoned);
+        }
     }
 
     /// Passes a flow event to the replicator, which notifies the members concerned.

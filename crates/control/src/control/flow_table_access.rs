@@ -15,6 +15,7 @@ use super::dormant_flows::DormantFlows;
 use super::ended_flows::EndedFlows;
 use super::handover::HandoverTimers;
 use super::row_summary::version_of;
+use super::source_nat::SourceNat;
 use super::{Control, Event};
 use crate::planner::Planner;
 
@@ -31,6 +32,7 @@ pub(super) struct OwnFlows<'a> {
     last_activity: &'a mut Option<Instant>,
     ended: &'a mut EndedFlows,
     dormant: &'a mut DormantFlows,
+    source_nat: &'a mut SourceNat,
     acknowledged: &'a mut Vec<FlowVersion>,
 }
 
@@ -48,6 +50,7 @@ impl Control {
             last_activity: &mut self.last_activity,
             ended: &mut self.ended,
             dormant: &mut self.scans.dormant,
+            source_nat: &mut self.source_nat,
             acknowledged: &mut self.acknowledged,
         };
         (&mut self.replicator, flows)
@@ -183,6 +186,7 @@ impl Flows for OwnFlows<'_> {
         for (record, _) in records.iter().zip(&answers).filter(|(_, answer)| **answer == Upserted::Applied) {
             self.ended.schedule(self.now, self.planner, record, true);
             self.dormant.has_unseen |= record.is_dormant();
+            self.source_nat.handle_record(record);
         }
         answers
     }

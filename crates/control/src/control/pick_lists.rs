@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::member::Liveness;
-use phalanx_flow::source_nat::is_answered;
 use phalanx_flow::{
     BackendId, FlowEvent, FlowFlags, FlowState, MemberId, Method, RankedBackend, Record, Upserted,
 };
@@ -256,7 +255,7 @@ impl Control {
         }
         let is_carried = |record: &Record| {
             if record.backend.uses(Method::Snat) {
-                return is_answered(record.state, record.update);
+                return record.handshake().is_answered();
             }
             self.planner.has_picks(&record.key)
                 || self.planner.service_of(&record.key).is_some_and(|service| service.source.is_some())

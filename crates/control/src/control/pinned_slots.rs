@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::key::TCP;
-use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, MemberId, Record};
+use phalanx_flow::{BackendId, FlowFlags, FlowKey, MemberId, Record};
 use phalanx_forwarder::{Forwarder, ServiceKey};
 use phalanx_membership::{Release, View};
 use phalanx_replication::Replicator;
@@ -176,10 +176,5 @@ impl PinnedSlots {
 
 /// Whether the flow is a UDP flow, or a connection whose handshake has completed.
 fn pins_its_slot(record: &Record) -> bool {
-    let was_established = match record.state {
-        FlowState::HalfOpen => false,
-        FlowState::Reset => record.update > 1,
-        FlowState::Established | FlowState::Closing => true,
-    };
-    record.key.protocol != TCP || was_established && !record.flags.has(FlowFlags::RECOVERED)
+    record.key.protocol != TCP || record.handshake().is_complete() && !record.flags.has(FlowFlags::RECOVERED)
 }

@@ -13,8 +13,8 @@
 use std::ops::{Deref, DerefMut};
 use std::time::Instant;
 
-use phalanx_flow::{FlowFlags, FlowState, Record, Upserted};
-use phalanx_forwarder::{Forwarder, ScanCursor};
+use phalanx_flow::{BackendId, FlowFlags, FlowState, Record, Upserted};
+use phalanx_forwarder::{Forwarder, STALE_AFTER, ScanCursor, ServiceKey};
 use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Replicator, TransferPlan};
 
@@ -26,6 +26,7 @@ use super::load_scan::LoadScan;
 use super::nat_retention::NatRetention;
 use super::removed_backends::RemovedBackends;
 use super::reset_probes::ResetProbes;
+use super::source_nat::SourceNat;
 use super::terminated_backends::TerminatedBackends;
 use super::{Control, Event, Settings};
 use crate::planner::Planner;
@@ -87,6 +88,8 @@ pub(super) struct Activity {
     pub(super) have_all_switched: bool,
     /// Records may be missing because of a recent membership change.
     pub(super) is_changing: bool,
+    /// The process was paused, and has not yet marked its records as stale.
+    pub(super) was_paused: bool,
     /// When a flow last changed.
     pub(super) last_flow_change: Option<Instant>,
 }
@@ -108,6 +111,13 @@ pub(super) enum Action {
     EvictDormant(Record),
     /// Ask the server of this flow with source NAT whether it still has the connection.
     AskServer(Record),
+    /// Reset this version of a record, as a RST of its client would.
+    End(Record),
+    /// Store a record that has another backend, and decide on its SYN with this sequence number again. The record is not
+    /// replicated, because the SYN replaces it on both holders.
+    MoveSyn { moved: Record, sequence: u32 },
+    /// Count a backend's refusal of a SYN, and have the backend checked.
+    ReportRefusal(ServiceKey, BackendId),
     /// Send these records to other members.
     Transfer(TransferPlan),
     /// Bring the next comparison of digests forward.
@@ -174,6 +184,15 @@ impl Control {
 
     /// Gives one scan a turn, and carries out its actions. Returns whether it has read a slice.
     pub(super) fn run_scan(&mut self, now: Instant, select: Select) -> bool {
+        self.with_context(now, |scans, _, context| select(scans).take_turn(context))
+    }
+
+    /// Lets a scan or a concern of source NAT work, and carries out its actions.
+    pub(super) fn with_context<R>(
+        &mut self,
+        now: Instant,
+        work: impl FnOnce(&mut Scans, &mut SourceNat, &mut Context<'_>) -> R,
+    ) -> R {
         let mut context = Context {
             activity: Activity {
                 has_backlog: self.has_backlog(),
@@ -181,6 +200,7 @@ impl Control {
                 is_transferring: self.transferring,
                 have_all_switched: self.all_switched(),
                 is_changing: self.handover.in_handover() || self.handover.in_stale_period() || self.leaving(),
+                was_paused: self.last_run.is_some_and(|at| now >= at + STALE_AFTER),
                 last_flow_change: self.last_activity,
             },
             now,
@@ -191,11 +211,11 @@ impl Control {
             replicator: &mut self.replicator,
             actions: Vec::new(),
         };
-        let has_read = select(&mut self.scans).take_turn(&mut context);
+        let result = work(&mut self.scans, &mut self.source_nat, &mut context);
         for action in context.actions {
             self.carry_out(now, action);
         }
-        has_read
+        result
     }
 
     /// Stores new versions of records, and replicates those that are still the newest.
@@ -206,13 +226,6 @@ impl Control {
                 self.replay(now, record);
             }
         }
-    }
-
-    /// Resets this version of a record, as a RST of its client would.
-    pub(super) fn end_flow(&mut self, now: Instant, current: &Record) {
-        let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
-        let update = current.update.wrapping_add(1);
-        self.update_records(now, vec![Record { state: FlowState::Reset, update, flags, ..*current }]);
     }
 
     fn carry_out(&mut self, now: Instant, action: Action) {
@@ -235,7 +248,20 @@ impl Control {
                 }
             }
             Action::EvictDormant(record) => _ = self.evict_dormant(now, &record),
-            Action::AskServer(record) => self.server_probes.ask_once(now, &record),
+            Action::AskServer(record) => self.source_nat.probes.ask_once(now, &record),
+            Action::End(current) => {
+                let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
+                let update = current.update.wrapping_add(1);
+                self.update_records(now, vec![Record { state: FlowState::Reset, update, flags, ..current }]);
+            }
+            Action::MoveSyn { moved, sequence } => {
+                self.with_flows(now).1.upsert(&[moved]);
+                self.forwarder.repeat_syn(&moved.key, sequence);
+            }
+            Action::ReportRefusal(service, backend) => {
+                self.completed.count_refusal(service, backend);
+                self.events.push_back(Event::HandshakesStalled(service, backend));
+            }
             Action::Transfer(transfer) => self.send(now, transfer),
             Action::CompareSoon => self.scans.repair.compare_soon(now),
             Action::Report(event) => self.events.push_back(event),

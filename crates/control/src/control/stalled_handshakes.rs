@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use phalanx_flow::entry::TIMESTAMP_MS_BITS;
-use phalanx_flow::source_nat::is_answered;
-use phalanx_flow::{BackendId, FlowFlags, FlowState, Method, Record};
+use phalanx_flow::{BackendId, FlowFlags, FlowState, Record};
 
 /// A handshake is overdue if it takes this much longer than usual.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
@@ -85,11 +84,5 @@ impl Handshakes {
 
 /// Whether the record shows that the backend has accepted its SYN.
 fn has_answer(record: &Record) -> bool {
-    let has_answer = match record.state {
-        FlowState::HalfOpen => record.backend.uses(Method::Snat) && is_answered(record.state, record.update),
-        // The first update is the client's RST.
-        FlowState::Reset => record.update > 1,
-        FlowState::Established | FlowState::Closing => true,
-    };
-    has_answer && !record.flags.has(FlowFlags::RECOVERED)
+    record.handshake().is_answered() && !record.flags.has(FlowFlags::RECOVERED)
 }

@@ -32,6 +32,7 @@ mod clock_skew;
 mod dormant_flows;
 mod failed_backends;
 mod handover;
+mod held_sources;
 mod missing_member;
 mod nat_retention;
 mod overload;
@@ -86,6 +87,7 @@ fn service() -> Service {
         interface: None,
         has_one_active: false,
         retries: 2,
+        fails_fast: false,
         affinity_timeout: None,
         backends: vec![backend()],
     }
@@ -177,6 +179,7 @@ impl Cluster {
                 replicate_after: Duration::ZERO,
                 max_young: 1_024,
                 scan_slice: SCAN_SLICE,
+                absence_limit: ABSENCE_LIMIT,
             };
             let control = Control::new(settings, planner, replicator, forwarder.clone());
             cluster.members.insert(id, (control, forwarder));

@@ -28,6 +28,8 @@ pub struct Service {
     pub affinity_timeout: Option<Duration>,
     /// With source NAT, the number of further backends that a refused SYN may try.
     pub retries: u32,
+    /// With source NAT, a client gets the last of those refusals at once, even if a backend may only be restarting.
+    pub fails_fast: bool,
 }
 
 impl Deref for Service {

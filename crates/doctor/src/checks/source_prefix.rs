@@ -14,7 +14,7 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::entry::SITES;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
-use phalanx_flow::{FlowFlags, FlowKey, FlowState, Method, Record, flow_hash, source_nat};
+use phalanx_flow::{FlowFlags, FlowKey, FlowState, Method, Record, flow_hash};
 use phalanx_forwarder::Forwarder;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_netlink::{Lookup, RoutedSender};
@@ -155,9 +155,7 @@ impl Probes for Syns<'_> {
 
     fn receive(&mut self) {
         let is_answered = |(sent, _): &(Record, FlowKey)| {
-            self.forwarder
-                .get(&sent.key)
-                .is_some_and(|record| source_nat::is_answered(record.state, record.update))
+            self.forwarder.get(&sent.key).is_some_and(|record| record.handshake().is_answered())
         };
         for target in self.targets.iter_mut().filter(|target| !target.is_answered) {
             target.is_answered = target.sent.iter().any(is_answered);

@@ -25,6 +25,9 @@ const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
 const DESTINATION_OPTIONS: u8 = 60;
 
+/// The only code of ICMP's "destination unreachable" after which a smaller packet would arrive (RFC 1191 §4).
+const FRAGMENTATION_NEEDED: u8 = 4;
+
 macro_rules! reasons {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
         /// The reason why a frame cannot be parsed. Each reason has its own counter.
@@ -236,6 +239,7 @@ fn ipv4<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Pac
         ttl: h[8],
         tos: h[1],
         dont_fragment: fragment_field & 0x4000 != 0,
+        is_rejection: false,
     };
     if PLAIN == ANY {
         packet.fragment =
@@ -326,6 +330,7 @@ fn ipv6<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Pac
         ttl: h[7],
         tos: h[0] << 4 | h[1] >> 4,
         dont_fragment: true,
+        is_rejection: false,
     };
     // RFC 8200 §4.5 limits the payload length of the reassembled packet, which excludes the IPv6 header.
     let before = chain.before_fragment;
@@ -511,18 +516,19 @@ fn icmp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason
         (4, 8) | (6, 128) if code == 0 => packet.kind = PacketKind::EchoRequest,
         // RFC 792: unreachable, time exceeded, parameter problem. Source quench is deprecated (RFC 6633), and redirects
         // concern only the link.
-        (4, 3 | 11 | 12) => return quote(frame, packet),
+        (4, 3 | 11 | 12) => return quote(frame, packet, kind == 3 && code != FRAGMENTATION_NEEDED),
         // RFC 4443: unreachable, too big, time exceeded, parameter problem.
-        (6, 1..=4) => return quote(frame, packet),
+        (6, 1..=4) => return quote(frame, packet, kind == 1),
         (6, 133..=137) => packet.kind = PacketKind::NeighbourDiscovery,
         _ => {}
     }
     Ok(())
 }
 
-/// Parses the packet that an ICMP error quotes, which went from the service to the client.
+/// Parses the packet that an ICMP error quotes, which went from the service to the client. `is_unreachable` is true if
+/// the error says that no packet reaches that destination.
 #[inline(always)]
-fn quote<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason> {
+fn quote<R: Reader + ?Sized>(frame: &R, packet: &mut Packet, is_unreachable: bool) -> Result<(), Reason> {
     let start = usize::from(packet.l4_offset).wrapping_add(8);
     let end = usize::from(packet.l3_offset).wrapping_add(usize::from(packet.l3_length));
     let (client, protocol, ports_at) = if packet.key.family == 4 {
@@ -580,6 +586,14 @@ fn quote<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reaso
     packet.key.destination_port = [s0, s1];
     packet.key.protocol = protocol;
     packet.kind = PacketKind::IcmpError;
+    if is_unreachable
+        && protocol == TCP
+        && ports_at.wrapping_add(8) <= end
+        && let Some(sequence) = frame.read(ports_at.wrapping_add(4))
+    {
+        packet.tcp_sequence = u32::from_be_bytes(sequence);
+        packet.is_rejection = true;
+    }
     Ok(())
 }
 

@@ -58,6 +58,7 @@ fn tcp_segment_is_parsed_after_any_link_header() {
                     ttl: 63,
                     tos: 0,
                     dont_fragment: true,
+                    is_rejection: false,
                 }
             );
             assert_eq!(packet.payload_offset(), l3 + header + 32);
@@ -343,6 +344,34 @@ fn an_icmp_error_has_the_key_of_its_flow() {
     assert_eq!(reason(&test_packets::icmp(4, 3, 4, [0; 4], &later)), Reason::QuoteUnsupported);
     let error = parse(test_packets::icmp(4, 3, 4, [0; 4], &later).as_slice(), Link::Ip).unwrap_err();
     assert_eq!(error.destination, mapped(SERVICE4));
+}
+
+#[test]
+fn only_an_unreachable_destination_of_a_segment_is_a_rejection() {
+    // The type and code, the quoted protocol and bytes of its header, and whether that is a rejection.
+    for (family, kind, code, protocol, bytes, expected) in [
+        (4, 3, 1, TCP, 8, true),
+        (4, 3, 3, TCP, 20, true),
+        (4, 3, 13, TCP, 8, true),
+        (4, 3, 4, TCP, 8, false),
+        (4, 11, 0, TCP, 8, false),
+        (4, 3, 3, UDP, 8, false),
+        (4, 3, 3, TCP, 7, false),
+        (6, 1, 1, TCP, 8, true),
+        (6, 1, 4, TCP, 20, true),
+        (6, 2, 0, TCP, 8, false),
+        (6, 3, 0, TCP, 8, false),
+    ] {
+        let length = if family == 4 { 20 + bytes } else { 40 + bytes };
+        let quoted = &test_packets::reply(family, protocol, b"")[..length];
+        let packet = ip(&test_packets::icmp(family, kind, code, [0; 4], quoted));
+        let sequence = if expected { 77 } else { 0 };
+        assert_eq!(
+            (packet.is_rejection, packet.tcp_sequence),
+            (expected, sequence),
+            "{family} {kind} {code}"
+        );
+    }
 }
 
 #[test]

@@ -4,10 +4,10 @@ use super::apply_rule::Resolution;
 use super::packet_context::PacketContext;
 use super::record_lookup::Source;
 use super::select_rule::Step;
-use crate::FlowState;
 use crate::decide::{Action, Arrival, Decision, DropReason, SourceTables, Verdict};
 use crate::packet::{Packet, PacketKind};
 use crate::source_nat::{Claim, MAX_POOL_SIZE, OCCUPIED, Precedence, SourceKey, number_of};
+use crate::{FlowEntry, FlowState};
 
 /// Whether [`claim_source`] must complete this decision before it is recorded.
 #[inline(always)]
@@ -42,15 +42,19 @@ pub fn claim_source<T: SourceTables>(
     claim.source = SourceKey::new(backend, env.row_number(0) as u16, decision.source);
     if context.step == Step::Begin {
         if !allocate(context, claim, decision, tables) {
-            return withdraw(decision, DropReason::NoBackend);
+            drop_syn(decision, DropReason::NoBackend);
+            return false;
         }
         resolution.complete_hand_off(decision);
     } else if claim.look_up(tables) {
         if claim.key == decision.key {
             // The answer may have overtaken a retransmitted SYN.
             decision.entry.update = decision.entry.update.max(u32::from(!claim.entry.awaits_answer()));
-        } else if Precedence::of_entry(&claim.entry) >= Precedence::of_entry(&decision.entry) {
-            return env.is_syn() && withdraw(decision, DropReason::NotJoined);
+        } else if keeps_source(&claim.entry, &decision.entry, env.is_syn()) {
+            if env.is_syn() {
+                drop_syn(decision, DropReason::NotJoined);
+            }
+            return false;
         }
     }
     // A reused tuple counts as answered, but its backend may still refuse the SYN.
@@ -61,12 +65,21 @@ pub fn claim_source<T: SourceTables>(
     true
 }
 
+/// Whether the `holder` of a source keeps it against a `rival`.
+///
+/// The SYN of the acting owner displaces a reset record, which the owner has evidently removed a moment earlier.
+#[inline(always)]
+fn keeps_source(holder: &FlowEntry, rival: &FlowEntry, is_syn: bool) -> bool {
+    let is_displaced = is_syn && holder.flow_state() == FlowState::Reset;
+    !is_displaced && Precedence::of_entry(holder) >= Precedence::of_entry(rival)
+}
+
 /// Drops the SYN, and records nothing.
 #[inline(always)]
-const fn withdraw(decision: &mut Decision, reason: DropReason) -> bool {
-    (decision.action, decision.event) = (Action::Keep, None);
+const fn drop_syn(decision: &mut Decision, reason: DropReason) {
+    decision.action = Action::Keep;
+    decision.event = None;
     decision.refuse(reason);
-    false
 }
 
 /// Chooses the source number of the record that a SYN has created. Returns false if all are taken.

@@ -1,7 +1,7 @@
 //! Rule 15: decides on a backend's reply to a source address.
 //!
 //! The reply takes the route of rule 2 to a member whose record is current. It never changes an answered record, because
-//! its tuple is easy to guess. The acting owner sees each FIN and RST, and notes or reports it.
+//! its tuple is easy to guess. The acting owner sees each FIN, RST and ICMP rejection, and notes or reports it.
 
 use core::hint::black_box;
 
@@ -14,8 +14,8 @@ use crate::decide::{Action, Arrival, Decision, DropReason, Outcome, ServiceMatch
 use crate::key::TCP;
 use crate::nat::Side;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
-use crate::source_nat::{Claim, OCCUPIED, SourceKey};
-use crate::{FlowEntry, FlowEventKind, FlowState, MemberId, MemberSlot, flow_hash};
+use crate::source_nat::{Claim, OCCUPIED, SourceKey, probe_sequence, secret_hash};
+use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowSeed, FlowState, MemberId, MemberSlot, flow_hash};
 
 /// The most data in a SYN that its answer may acknowledge (TCP Fast Open, RFC 7413).
 const MAX_SYN_DATA: u32 = 1 << 14;
@@ -36,7 +36,7 @@ pub const fn may_be_reply(packet: &Packet, decision: &Decision) -> bool {
 }
 
 /// Finds the record and the holders for a packet that [may be a reply](may_be_reply). Takes the arguments that the
-/// decision was made with. Returns whether it is a reply, and [`resolve_reply`] must follow.
+/// decision was made with. Returns whether [`resolve_reply`] must follow. If not, `decision` is complete.
 #[inline(always)]
 pub fn gather_reply<T: SourceTables>(
     context: &mut PacketContext,
@@ -54,6 +54,10 @@ pub fn gather_reply<T: SourceTables>(
     (records.newest.source, records.backend_unknown) = (Source::None, false);
     if claim.look_up(tables) && has_destination(claim, packet, tables) {
         decision.key = claim.key;
+        if answers_probe(claim, packet, input.local.seed, tables) {
+            report_probe_answer(&claim.entry, packet, decision);
+            return false;
+        }
         if admits(&claim.entry, packet) {
             records.newest = Candidate { entry: claim.entry, source: Source::FlowTable, idle_time_ms: 0 };
         } else if claim.entry.awaits_answer()
@@ -82,6 +86,27 @@ fn has_destination<T: SourceTables>(claim: &Claim, packet: &Packet, tables: &T) 
     source == Some(Side::Destination.of(&packet.key))
 }
 
+/// Whether the reply is a SYN-ACK or RST that acknowledges a member's probe. The server has no socket for the record's
+/// connection then, because a socket answers a SYN with a bare ACK (RFC 5961 §4.2).
+#[inline(always)]
+fn answers_probe<T: SourceTables>(claim: &Claim, packet: &Packet, seed: FlowSeed, tables: &T) -> bool {
+    let flags = packet.tcp_flags();
+    flags & tcp_flags::ACK != 0
+        && flags & (tcp_flags::SYN | tcp_flags::RST) != 0
+        && packet.tcp_acknowledgment.wrapping_sub(1)
+            == probe_sequence(secret_hash(seed, tables.cookie(), &claim.key, claim.entry.created_at))
+}
+
+/// Keeps the answer from the client, and resets the socket that the probe has opened, if any.
+#[inline(always)]
+const fn report_probe_answer(entry: &FlowEntry, packet: &Packet, decision: &mut Decision) {
+    decision.entry = *entry;
+    decision.event = Some(FlowEventKind::ServerGone);
+    let has_opened = packet.tcp_flags() & tcp_flags::SYN != 0;
+    let verdict = if has_opened { Verdict::Reset(BackendIndex::NONE) } else { Verdict::Withhold };
+    decision.end(verdict, Outcome::NatReply);
+}
+
 /// Whether the reply can belong to the record's connection. An unanswered record takes only the answer to its own SYN,
 /// and ICMP errors, which quote a packet that has just been forwarded.
 #[inline(always)]
@@ -96,13 +121,24 @@ const fn admits(entry: &FlowEntry, packet: &Packet) -> bool {
         && acknowledged <= MAX_SYN_DATA
 }
 
-/// Whether the reply refuses the entry's SYN. The refusal of a SYN with data acknowledges the data too
-/// (RFC 9293 §3.10.7.1), so it does not count, and passes to the client.
+/// Whether the reply refuses the entry's SYN: a RST that acknowledges it, or an ICMP error that quotes it. The RST for a
+/// SYN with data acknowledges the data too (RFC 9293 §3.10.7.1), so it does not count, and passes to the client.
 #[inline(always)]
 const fn is_refusal(entry: &FlowEntry, packet: &Packet) -> bool {
+    if !entry.has_syn_sequence() {
+        return false;
+    }
+    if packet.is_rejection {
+        return packet.tcp_sequence == entry.sequence();
+    }
     packet.tcp_flags() & (SYN_ACK | tcp_flags::RST) == tcp_flags::ACK | tcp_flags::RST
-        && entry.has_syn_sequence()
         && packet.tcp_acknowledgment == entry.sequence().wrapping_add(1)
+}
+
+/// Whether the reply may end the connection or refuse it, so that the acting owner must see it.
+#[inline(always)]
+const fn may_end_connection(packet: &Packet) -> bool {
+    packet.is_rejection || packet.tcp_flags() & (tcp_flags::FIN | tcp_flags::RST) != 0
 }
 
 /// Whether [`gather_reply`] has found that this member's unanswered SYN has met a socket.
@@ -150,15 +186,18 @@ impl<T: SourceTables> Resolution<'_, T> {
             }
             return;
         }
-        if !env.is_fin_or_rst() {
+        if !may_end_connection(env.packet) {
             return;
         }
         decision.entry = newest.entry;
         if is_refusal(&newest.entry, env.packet) {
             decision.event = Some(FlowEventKind::Refused);
             decision.end(Verdict::Withhold, Outcome::NatReply);
-        } else if newest.awaits_answer() || newest.entry.flow_state() == FlowState::Reset {
-            // There is no connection to end.
+        } else if env.packet.is_rejection
+            || newest.awaits_answer()
+            || newest.entry.flow_state() == FlowState::Reset
+        {
+            // An ICMP error ends no open connection (RFC 5927 §5.2), and the other records have none.
         } else if env.packet.tcp_flags() & tcp_flags::RST != 0 {
             decision.entry.set_sequence(env.packet.tcp_sequence);
             decision.event = Some(FlowEventKind::ServerReset);
@@ -194,7 +233,7 @@ impl<T: SourceTables> Resolution<'_, T> {
         if is_outdated {
             return decision.refuse(DropReason::NoService);
         }
-        let goes_on = is_answer || is_for_owner && env.is_fin_or_rst();
+        let goes_on = is_answer || is_for_owner && may_end_connection(env.packet);
         let is_current = holders.is_holder && self.route.has_authority && !newest.is_stale() && !goes_on;
         let is_last = !self.route.next.is_some() || env.is_local(fallback);
         if newest.is_some() && (is_current || is_last) {

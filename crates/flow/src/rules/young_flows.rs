@@ -15,7 +15,7 @@
 use super::packet_context::PacketContext;
 use crate::decide::{Action, Began, Decision, Tables, Verdict};
 use crate::entry::{FlowFlags, FlowState, TIMESTAMP_MS_BITS};
-use crate::{FlowEventKind, key};
+use crate::{FlowEventKind, Handshake, key};
 
 /// Sets or clears [`FlowFlags::YOUNG`] in the entry that the decision updates.
 #[inline(always)]
@@ -37,7 +37,7 @@ pub(super) fn mark<T: Tables>(context: &PacketContext, decision: &mut Decision, 
         }
     } else if has_changed
         && is_established
-        && entry.update == 1
+        && Handshake::of(FlowState::Established, entry.update, false) == Handshake::JustCompleted
         && is_within_youth(context, decision, tables)
         && needs_no_backup(context, decision, tables)
     {

@@ -201,6 +201,7 @@ impl Work {
         kept.ttl = packet.ttl;
         kept.tos = packet.tos;
         kept.dont_fragment = packet.dont_fragment;
+        kept.is_rejection = packet.is_rejection;
     }
 }
 

@@ -275,6 +275,10 @@ impl SourceTables for View<'_, '_> {
         self.plan().plan.follows_servers
     }
 
+    fn cookie(&self) -> u64 {
+        self.plan().plan.handoff.cookie
+    }
+
     fn source_pool(&self, service: u32) -> SourcePool {
         self.plan().source_pool(service)
     }

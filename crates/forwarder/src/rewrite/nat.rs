@@ -12,13 +12,13 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use phalanx_flow::decide::Outcome;
-use phalanx_flow::encap::{IcmpError, Outer, decrement_ttl};
+use phalanx_flow::encap::{BareSegment, IcmpError, Outer, decrement_ttl};
 use phalanx_flow::key::octets;
 use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
-use phalanx_flow::packet::{Fragment, FrameBuf, Link, Packet, PacketKind, parse};
+use phalanx_flow::packet::{Fragment, FrameBuf, Link, Packet, PacketKind, parse, tcp_flags};
 use phalanx_flow::{Arrival, FlowKey, Method, segmentation_offload};
 
-use super::{Encapsulation, Offload, Processor, Punted, Scratch, Sink, finish, ip_packet};
+use super::{Encapsulation, Offload, Processor, Punted, Scratch, Sink, bare_packet, finish, ip_packet};
 use crate::engine::Batch;
 use crate::{Drop, NextHop, ServiceKey};
 
@@ -156,14 +156,34 @@ impl<S: Sink> Processor<'_, '_, S> {
         self.send_reply(frame, packet, &to, offload);
     }
 
-    /// Gives a reply the tuple `to`, and routes it to the client.
-    pub(super) fn send_reply(
+    /// Like [`Self::send_reply`], but also lowers the MSS of a SYN-ACK. A client with jumbo frames would otherwise send
+    /// segments that this member's NIC drops without an ICMP error.
+    pub(super) fn send_source_nat_reply(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
         to: &FlowKey,
-        mut offload: Offload,
+        offload: Offload,
     ) {
+        if packet.tcp_flags() & tcp_flags::SYN != 0
+            && let Some(mtu) = self.mtu_towards_client(to)
+        {
+            nat::clamp_mss(frame, packet, mtu, checksum_of(packet, offload));
+        }
+        self.send_reply(frame, packet, to, offload);
+    }
+
+    /// The MTU of the route for packets with the tuple `to`, or `None` if there is no route.
+    fn mtu_towards_client(&mut self, to: &FlowKey) -> Option<u16> {
+        if let Some(next_hop) = self.sink.client_hop(to.source_address(), to.destination_address()) {
+            return Some(next_hop.mtu);
+        }
+        let segment = BareSegment { key: *to, sequence: 0, acknowledgment: 0, flags: tcp_flags::ACK };
+        self.sink.path_mtu(&bare_packet(&segment)).ok()
+    }
+
+    /// Gives a reply the tuple `to`, and routes it to the client.
+    fn send_reply(&mut self, frame: &mut FrameBuf<'_>, packet: &Packet, to: &FlowKey, mut offload: Offload) {
         if packet.ttl <= 1 {
             return self.refuse(frame, packet, IcmpError::TimeExceeded);
         }

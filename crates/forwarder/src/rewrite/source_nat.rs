@@ -14,15 +14,12 @@ use super::{
 use crate::SendError;
 use crate::engine::Batch;
 
-/// Builds a bare ACK from the flow's source to its server.
+/// Builds a SYN from the flow's source to its server.
 ///
-/// A server without that socket answers with a RST whose sequence number is `acknowledgment` (RFC 9293 §3.10.7.1). For
-/// any socket the segment is unacceptable, so it changes nothing, and draws at most an ACK.
-pub fn server_probe_frame(
-    batch: &Batch<'_>,
-    flow: &Record,
-    acknowledgment: u32,
-) -> Result<LocalFrame, SendError> {
+/// A socket answers it with an ACK, and does not change (RFC 5961 §4.2). Without one, the server answers with a SYN-ACK or
+/// a RST that acknowledges `sequence`. A bare ACK would not do: connection tracking takes it for invalid and does not
+/// translate it, so the host of a container answers with a RST although the container has the socket.
+pub fn server_probe_frame(batch: &Batch<'_>, flow: &Record, sequence: u32) -> Result<LocalFrame, SendError> {
     let plan = batch.plan();
     let index = plan.backend_index(&flow.backend).ok_or(SendError::Unknown)?;
     let source = plan.source_socket(flow).ok_or(SendError::Unknown)?;
@@ -36,7 +33,7 @@ pub fn server_probe_frame(
         destination_port: flow.backend.port,
         ..flow.key
     };
-    let probe = BareSegment { key, sequence: !acknowledgment, acknowledgment, flags: tcp_flags::ACK };
+    let probe = BareSegment { key, sequence, acknowledgment: 0, flags: tcp_flags::SYN };
     let outer = Outer::new(Method::L2, key.family, key.source, key.destination, 0, 0);
     let mut sent = Err(SendError::TooBig);
     with_headroom(&mut packet_with_headroom(&probe), |frame| {

@@ -297,6 +297,7 @@ impl ControlDriver {
         self.backends.handle_timeout(now);
         self.core.set_failing(self.backends.failing(&self.state.effective().services));
         self.core.note_health_in_doubt(now, self.backends.services_in_doubt());
+        self.core.set_cut_off(self.shared.advertiser.current().is_cut_off());
         self.query_peers(now);
         self.update_reachability(now);
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);
@@ -312,6 +313,7 @@ impl ControlDriver {
         for id in self.log.forget_lost(now, self.core.view()) {
             self.handle_forgotten(id);
         }
+        self.store_checkpoint();
 
         let file = self.state.file();
         let services = &self.state.effective().services;
@@ -378,12 +380,7 @@ impl ControlDriver {
             match event {
                 ControlEvent::Installed(destinations) => {
                     self.next_hops.set_destinations(destinations);
-                    self.checkpoint.store(
-                        self.state.file(),
-                        &self.state.effective().services,
-                        &self.core,
-                        &*self.forwarder,
-                    );
+                    self.store_checkpoint();
                 }
                 ControlEvent::Slots(slots) => self.membership.command(Command::Slots(slots)),
                 ControlEvent::Preallocated => self.membership.command(Command::Preallocated),
@@ -397,6 +394,11 @@ impl ControlDriver {
                 _ => {}
             }
         }
+    }
+
+    fn store_checkpoint(&mut self) {
+        let services = &self.state.effective().services;
+        self.checkpoint.store(self.state.file(), services, &self.core, &*self.forwarder);
     }
 
     fn publish_status(&mut self, now: Instant) {

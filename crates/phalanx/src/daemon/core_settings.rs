@@ -29,6 +29,7 @@ pub(super) fn control(config: &Config) -> phalanx_control::Settings {
         replicate_after: config.cluster.replicate_after,
         max_young: config.forwarder.max_half_open as usize / phalanx_control::HALF_OPEN_PER_YOUNG_FLOW,
         scan_slice: phalanx_control::SCAN_SLICE,
+        absence_limit: phalanx_control::ABSENCE_LIMIT,
     }
 }
 
@@ -74,7 +75,7 @@ pub(super) fn planner(config: &Config, keys: &KeyRing) -> PlannerSettings {
     }
 }
 
-pub(super) fn membership(desired: &Desired, resumed: Option<Resumed>) -> MembershipConfig {
+pub(super) fn membership(desired: &Desired, resumed: Option<&Resumed>) -> MembershipConfig {
     let configuration = desired.configuration();
     let config = configuration.file();
     let now_us =

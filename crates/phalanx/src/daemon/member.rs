@@ -233,7 +233,7 @@ impl Member {
             ForwarderKind::Rawsock => Duration::MAX,
         };
         MembershipDriver::start(
-            core_settings::membership(self.state.desired(), self.resumed),
+            core_settings::membership(self.state.desired(), self.resumed.as_ref()),
             ClusterProbe::start(&self.file, &self.state.effective().services, Arc::clone(&self.forwarder))?,
             Arc::clone(&self.forwarder),
             longest_lease,
@@ -251,10 +251,12 @@ impl Member {
             replicator,
             Arc::clone(&self.forwarder),
         );
-        match self.resumed {
-            Some(Resumed { boot, .. }) => core.resumed(boot),
-            None => core,
+        let Some(resumed) = &self.resumed else { return core };
+        let mut core = core.resumed(resumed.boot);
+        if let Some(holds) = &resumed.holds {
+            core.restore_holds(Instant::now(), &holds.saved, holds.age());
         }
+        core
     }
 
     fn shared_state(

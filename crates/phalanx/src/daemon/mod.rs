@@ -158,7 +158,7 @@ async fn run_forwarder(
         }
         resumed.ok()
     });
-    if let Some(Resumed { boot, .. }) = resumed {
+    if let Some(Resumed { boot, .. }) = &resumed {
         tracing::info!(boot, "resuming from pinned maps");
         phalanx_control::mark_all_stale(&*started.forwarder);
     }

@@ -2,18 +2,20 @@
 
 use std::collections::HashSet;
 use std::hash::Hasher as _;
+use std::time::Duration;
 
 use phalanx_config::{Config, OwnerSite, ServiceSpec};
-use phalanx_control::{Control, Planner, Snapshot};
+use phalanx_control::{Control, Planner, SavedHolds, Snapshot};
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::{Forwarder, NatReply};
+use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 
 /// The format version of [`Checkpoint`]. Tables with another version are not resumed.
 const VERSION: u8 = 1;
 
-/// The room for a [`Checkpoint`] and the NAT reply entries that follow it. XDP stores a little less than 64 KiB.
+/// The room for a [`Checkpoint`] and the NAT reply entries and [`Holds`] that follow it. XDP stores a little less than 64 KiB.
 const MAX_BYTES: usize = 65_000;
 
 /// The longest encoding of a [`NatReply`]: two IPv6 addresses with their tags, two ports and the protocol.
@@ -37,13 +39,30 @@ struct Checkpoint {
     snapshot: Snapshot,
 }
 
+/// The sources that source NAT holds for missing members, and the process's last sign of life.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holds {
+    /// The [`uptime`] when they were saved. Pinned maps end with the host's boot.
+    saved_at: Duration,
+    pub(super) saved: SavedHolds,
+}
+
+impl Holds {
+    /// The time since they were saved.
+    pub(super) fn age(&self) -> Duration {
+        uptime().saturating_sub(self.saved_at)
+    }
+}
+
 /// A start that resumes with the tables of an earlier process.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Resumed {
     /// The boot of the member that the adopted flow tables belong to.
     pub(super) boot: u64,
     /// The tables rank no other member, so there is none to wait for.
     pub(super) alone: bool,
+    /// `None` if the process had no source NAT, or ran a release before 0.7.
+    pub(super) holds: Option<Holds>,
 }
 
 /// Stores the checkpoint that a restart needs in order to adopt the pinned tables.
@@ -53,7 +72,8 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Stores the current checkpoint with the forwarder's flow table, if it has changed.
+    /// Stores the current checkpoint with the forwarder's flow table, if it has changed. With source NAT it changes every
+    /// second, which tells the next process for how long the member was down.
     pub(super) fn store(
         &mut self,
         config: &Config,
@@ -62,7 +82,9 @@ impl Writer {
         forwarder: &dyn Forwarder,
     ) {
         let own = core.view().get(config.member.id);
-        let checkpoint = own.and_then(|own| checkpoint(config, services, core.planner(), own.boot));
+        let has_sources = services.iter().any(|service| service.source.is_some());
+        let holds = has_sources.then(|| Holds { saved_at: uptime(), saved: core.saved_holds() });
+        let checkpoint = own.and_then(|own| checkpoint(config, services, core.planner(), own.boot, holds));
         if let Some(checkpoint) = checkpoint.filter(|checkpoint| *checkpoint != self.stored) {
             forwarder.save_checkpoint(&checkpoint);
             self.stored = checkpoint;
@@ -71,7 +93,13 @@ impl Writer {
 }
 
 /// Encodes the current checkpoint. Returns `None` while there is no row table to resume from.
-fn checkpoint(config: &Config, services: &[ServiceSpec], planner: &Planner, boot: u64) -> Option<Vec<u8>> {
+fn checkpoint(
+    config: &Config,
+    services: &[ServiceSpec],
+    planner: &Planner,
+    boot: u64,
+    holds: Option<Holds>,
+) -> Option<Vec<u8>> {
     let checkpoint = Checkpoint {
         version: VERSION,
         local: config.member.id.0,
@@ -80,9 +108,16 @@ fn checkpoint(config: &Config, services: &[ServiceSpec], planner: &Planner, boot
         snapshot: planner.rows.snapshot()?,
     };
     let bytes = postcard::to_stdvec(&checkpoint).ok()?;
-    let room = MAX_BYTES.saturating_sub(bytes.len()) / NAT_REPLY_BYTES;
-    // Earlier releases ignore the bytes that follow the checkpoint.
-    postcard::to_extend(&nat_replies(services, planner, room), bytes).ok()
+    let holds = postcard::to_stdvec(&holds).ok()?;
+    let room = MAX_BYTES.saturating_sub(bytes.len() + holds.len()) / NAT_REPLY_BYTES;
+    // Earlier releases ignore the bytes that follow the parts that they know.
+    let bytes = postcard::to_extend(&nat_replies(services, planner, room), bytes).ok()?;
+    Some([bytes, holds].concat())
+}
+
+/// The whole seconds since the host's boot, including any time in which it was suspended.
+fn uptime() -> Duration {
+    Duration::from_secs(clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs())
 }
 
 /// The NAT reply entries that the next process needs before it has its peers' lists. If there are more than
@@ -122,9 +157,11 @@ pub(super) fn resume(config: &Config, planner: &mut Planner, adopted: &Adopted) 
     for backend in &adopted.backends {
         planner.register(*backend);
     }
-    planner.retain_nat_replies(postcard::from_bytes::<Vec<NatReply>>(rest).unwrap_or_default());
+    let (nat_replies, rest) = postcard::take_from_bytes::<Vec<NatReply>>(rest).unwrap_or_default();
+    planner.retain_nat_replies(nat_replies);
+    let holds = postcard::from_bytes(rest).unwrap_or_default();
     let alone = checkpoint.snapshot.ranked.iter().all(|(id, ..)| *id == checkpoint.local);
-    Ok(Resumed { boot: checkpoint.boot, alone })
+    Ok(Resumed { boot: checkpoint.boot, alone, holds })
 }
 
 fn settings_digest(config: &Config) -> u64 {
@@ -160,7 +197,7 @@ mod tests {
     use crate::daemon::core_settings;
 
     #[test]
-    fn nat_reply_table_survives_a_restart_as_far_as_it_fits() {
+    fn holds_and_as_many_nat_replies_as_fit_survive_a_restart() {
         let config = phalanx_testkit::config::small("");
         let new_planner = || {
             let keys = KeyRing::new(vec![[7; 32]]).unwrap();
@@ -182,13 +219,22 @@ mod tests {
             .collect();
 
         planner.set_peer_nat_replies(entries[..2].to_vec());
-        let bytes = checkpoint(&config, &config.services, &planner, 1).unwrap();
+        let bytes = checkpoint(&config, &config.services, &planner, 1, None).unwrap();
         assert_eq!(restored(bytes.clone()), entries[..2]);
         let as_in_earlier_releases: Checkpoint = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(restored(postcard::to_stdvec(&as_in_earlier_releases).unwrap()), []);
 
+        let holds = Some(Holds { saved_at: uptime(), saved: SavedHolds::default() });
+        let holds_in = |checkpoint: Vec<u8>| {
+            resume(&config, &mut new_planner(), &Adopted { checkpoint, backends: Vec::new() }).unwrap().holds
+        };
+        let with_holds = checkpoint(&config, &config.services, &planner, 1, holds.clone()).unwrap();
+        assert_eq!(restored(with_holds.clone()), entries[..2]);
+        assert_eq!(holds_in(with_holds), holds);
+        assert_eq!(holds_in(bytes[..bytes.len() - 1].to_vec()), None, "as in release 0.6");
+
         planner.set_peer_nat_replies(entries);
-        let bytes = checkpoint(&config, &config.services, &planner, 1).unwrap();
+        let bytes = checkpoint(&config, &config.services, &planner, 1, None).unwrap();
         assert!(bytes.len() <= MAX_BYTES + 2 && restored(bytes).len() > 1_500);
     }
 }

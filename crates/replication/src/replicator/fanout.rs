@@ -115,7 +115,7 @@ impl Replicator {
     }
 
     /// Whether the flow needs to be replicated. A half-open flow does not, unless it is flagged as recovered or
-    /// deviating, or the policy is [`Policy::Syn`]. Nor does one that was reset while half-open, because the spoofed
+    /// deviating, or the policy is [`Policy::Syn`]. Nor does one that was reset before any answer, because the spoofed
     /// addresses of a SYN flood may answer with RSTs.
     pub fn needs_replication(&self, record: &Record) -> bool {
         if self.view.as_ref().is_some_and(|view| view.policy == Policy::Syn)
@@ -126,8 +126,7 @@ impl Replicator {
         }
         match record.state {
             FlowState::HalfOpen => false,
-            // Update 1 is the RST itself, so the flow was never established.
-            FlowState::Reset => record.update > 1 || record.flags.has(FlowFlags::PROTECTED),
+            FlowState::Reset => record.handshake().is_answered() || record.flags.has(FlowFlags::PROTECTED),
             FlowState::Established | FlowState::Closing => true,
         }
     }

@@ -33,7 +33,7 @@ pub(crate) fn corrupt_packet(fault: Option<Fault>, engine: &Engine, packet: &Pac
     {
         return Packet { tcp_acknowledgment: entry.sequence(), ..*packet };
     }
-    *packet
+    Packet { is_rejection: packet.is_rejection && fault != Some(Fault::RejectionIgnored), ..*packet }
 }
 
 /// Decides on a packet with `rule`, and applies a fault to the result.

@@ -6,7 +6,7 @@ use phalanx_forwarder::{Forwarder as _, STALE_AFTER};
 use rand::RngExt as _;
 
 use super::World;
-use super::event::Event;
+use super::event::{Event, Reply};
 use crate::faults::Fault;
 use crate::schedule::Change;
 use crate::settings::{Balancer, stream};
@@ -152,8 +152,13 @@ impl World {
             Change::StraySyns => self.send_stray_syns(),
             Change::Flood(length) => self.flood_until = self.now + length,
             Change::BackendRefuses(backend, length) => {
-                self.backends[backend].refuses_until = self.now + length
+                self.backends[backend].refusal = Some((Reply::Refusal, self.now + length));
             }
+            Change::BackendRejects(backend, length) => {
+                self.backends[backend].refusal = Some((Reply::Rejection, self.now + length));
+            }
+            Change::ListenersCome(count) => self.open_listeners(count),
+            Change::ListenersGo => self.close_listeners(),
             Change::ServersReset => self.reset_at_servers(),
             Change::ForgedReplies => self.forge_replies(),
             Change::ForgedRequests => self.forge_requests(),
@@ -238,6 +243,7 @@ impl World {
         let (now, entry) = (self.now, &mut self.nodes[node]);
         if let Some(process) = entry.process.take() {
             entry.checkpoint = process.control.planner().rows.snapshot();
+            entry.saved_holds = Some((process.control.saved_holds(), now));
         }
         entry.stalled = None;
         entry.stalls += 1;

@@ -397,6 +397,7 @@ impl World {
         }
         process.tick = None;
         process.control.set_site_delay(self.settings.site_delay);
+        process.control.set_cut_off(entry.is_unplugged);
         process.control.handle_timeout(clock);
         if process.slow_start.poll_timeout().is_some_and(|due| due <= clock) {
             self.select_backends(at, false);

@@ -54,6 +54,8 @@ pub(crate) enum Reply {
     Reset,
     /// With source NAT: the RST that refuses a SYN.
     Refusal,
+    /// With source NAT: the ICMP error that refuses a SYN.
+    Rejection,
     /// With source NAT: the server's FIN, which also acknowledges the client's.
     Fin,
 }

@@ -174,6 +174,7 @@ impl World {
             lacks: 0..0,
             leaving: false,
             checkpoint: None,
+            saved_holds: None,
             steady_since: Duration::ZERO,
             silent_since: Some(Duration::ZERO),
             last_run: Duration::ZERO,

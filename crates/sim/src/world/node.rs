@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
-    Control, FailedBackends, Planner, PlannerSettings, Service, Settings as ControlSettings, SharedTables,
-    Snapshot,
+    Control, FailedBackends, Planner, PlannerSettings, SavedHolds, Service, Settings as ControlSettings,
+    SharedTables, Snapshot,
 };
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
@@ -28,6 +28,9 @@ use crate::settings::Settings;
 
 /// Far fewer records than the daemon reads in one turn, so that scans of the simulator's small tables take several.
 const SCAN_SLICE: usize = 24;
+
+/// Longer than any absence in a schedule, and short enough that held sources expire within a run.
+const ABSENCE_LIMIT: Duration = Duration::from_secs(60);
 
 /// The IPv4 VIP of the TCP and UDP services.
 pub const VIP_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
@@ -121,6 +124,8 @@ pub struct Node {
     pub(super) leaving: bool,
     /// The checkpoint that the last daemon saved with its pinned flow tables.
     pub(super) checkpoint: Option<Snapshot>,
+    /// The holds that the same daemon saved, and when.
+    pub(super) saved_holds: Option<(SavedHolds, Duration)>,
     /// The time of the last start, or the end of the last pause.
     pub steady_since: Duration,
     /// The time at which it stopped forwarding, if it is dead or paused.
@@ -295,6 +300,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             interface: None,
             has_one_active: false,
             retries: 2,
+            fails_fast: settings.fault == Some(crate::faults::Fault::RefusalNotWithheld),
             affinity_timeout: settings
                 .balance
                 .affinity_timeout
@@ -477,14 +483,18 @@ pub(super) fn start(
         replicate_after: settings.replicate_after,
         max_young: settings.limits.half_open / phalanx_control::HALF_OPEN_PER_YOUNG_FLOW,
         scan_slice: SCAN_SLICE,
+        absence_limit: ABSENCE_LIMIT,
     };
-    let control = Control::new(control_settings, planner, replicator, forwarder);
+    let mut control = Control::new(control_settings, planner, replicator, forwarder);
+    if let Some(boot) = resumed {
+        control = control.resumed(boot);
+        if let Some((saved, at)) = &node.saved_holds {
+            control.restore_holds(clock, saved, now - *at);
+        }
+    }
     Ok(Process {
         membership,
-        control: match resumed {
-            Some(boot) => control.resumed(boot),
-            None => control,
-        },
+        control,
         last_view: Arc::default(),
         slow_start: Default::default(),
         slots: BTreeMap::new(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_flow::packet::tcp_flags::{ACK, FIN, RST};
+use phalanx_flow::packet::tcp_flags::{ACK, FIN, RST, SYN};
 use phalanx_flow::{FlowState, Record};
 use phalanx_forwarder::FlowTable as _;
 use rand::RngExt as _;
@@ -19,6 +19,9 @@ pub(super) const SERVER_FIN: u32 = 0x5000_0000;
 /// The sequence numbers that mark a client's packet as the ACK of the server's FIN, and as a forgery.
 pub(super) const LAST_ACK: u32 = u32::MAX;
 pub(super) const FORGED: u32 = u32::MAX - 1;
+
+/// The flags with which a server that has no socket answers a probe.
+pub(super) const PROBE_ANSWER: u8 = SYN | ACK;
 
 /// The time in which members learn that a server has closed its socket, and in which a client gets an answer.
 const PROMPTLY: Duration = Duration::from_secs(4);
@@ -41,18 +44,16 @@ pub struct SourceCounts {
 }
 
 impl World {
-    /// Delivers a member's probe. Only an open socket, or one in TIME_WAIT, answers with an ACK.
-    pub(super) fn answer_probe(&mut self, node: usize, record: &Record, number: u32) {
+    /// Delivers a member's probe. A socket in any state answers with an ACK.
+    pub(super) fn answer_probe(&mut self, node: usize, record: &Record, sequence: u32) {
         let source = self.nodes[node].forwarder.as_ref().and_then(|one| one.plan().source_socket(record));
         let backend = backend_number(&record.backend);
         let Some(source) = source.filter(|_| self.backends[backend].alive) else { return };
         let to = (phalanx_flow::key::octets(source.ip()).0, source.port().to_be_bytes());
-        let has_socket = self.backends[backend].sockets.get(&to).is_some_and(|socket| {
-            let flow = &self.flows[socket.flow];
-            let is_in_syn_recv = flow.life == socket.life && flow.established.is_none();
-            socket.until.is_none_or(|until| self.now < until && !is_in_syn_recv)
-        });
-        self.send_stray(backend, to, self.by_key[&record.key], if has_socket { ACK } else { RST }, number);
+        let socket = self.backends[backend].sockets.get(&to);
+        let has_socket = socket.is_some_and(|socket| socket.until.is_none_or(|until| self.now < until));
+        let flags = if has_socket { ACK } else { PROBE_ANSWER };
+        self.send_stray(backend, to, self.by_key[&record.key], flags, sequence);
     }
 
     /// Ends every other established connection at its server. The RST passes the members.

@@ -16,11 +16,14 @@ use super::World;
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::backend_id;
 use super::router::mix;
-use super::server_behaviour::SERVER_FIN;
+use super::server_behaviour::{PROBE_ANSWER, SERVER_FIN};
 use super::traffic::Profile;
 
 /// The interval at which a server sends on an open connection without being asked.
 const PUSH_EVERY: Duration = Duration::from_secs(4);
+
+/// The same for a [listening](Profile::Listening) client.
+const PUSH_TO_LISTENER_EVERY: Duration = Duration::from_millis(250);
 
 /// A source's address and port, in a form that can be sorted.
 pub type Source = ([u8; 16], [u8; 2]);
@@ -48,7 +51,7 @@ pub struct Segment {
     pub(super) sequence: u32,
     /// `None` for data and challenge ACKs, which answer nothing.
     pub(super) reply: Option<Reply>,
-    /// The flags of a segment that has no client's bytes, and that clients ignore: a forgery, or the RST to a probe.
+    /// The flags of a segment that has no client's bytes, and that clients ignore: a forgery, or the answer to a probe.
     pub(super) stray: Option<u8>,
 }
 
@@ -67,7 +70,8 @@ impl World {
         if packet.kind == Kind::Syn && now < self.forged_until {
             self.forge_replies_to(backend, source, flow);
         }
-        let refuses = now < self.backends[backend].refuses_until;
+        let refusal =
+            self.backends[backend].refusal.filter(|(_, until)| now < *until).map(|(reply, _)| reply);
         let sockets = &mut self.backends[backend].sockets;
         let socket =
             sockets.get(&source).copied().filter(|socket| socket.until.is_none_or(|until| now < until));
@@ -86,9 +90,16 @@ impl World {
                 });
                 return false;
             }
-            (Kind::Syn, _) if refuses && !is_own => {
-                let reply = Some(Reply::Refusal);
-                self.send_segment(Segment { flow, life, backend, to: source, sequence, reply, stray: None });
+            (Kind::Syn, _) if refusal.is_some() && !is_own => {
+                self.send_segment(Segment {
+                    flow,
+                    life,
+                    backend,
+                    to: source,
+                    sequence,
+                    reply: refusal,
+                    stray: None,
+                });
                 return false;
             }
             (Kind::Syn, _) if is_current && !is_own => {
@@ -111,7 +122,7 @@ impl World {
             }
             _ if is_current && self.flows[flow].established.is_none() => {
                 sockets.insert(source, Socket { flow, life, until: None });
-                self.push_in(PUSH_EVERY, Event::ServerSends { backend, source, flow, life });
+                self.schedule_push(backend, source, flow, life);
             }
             _ => {}
         }
@@ -123,7 +134,8 @@ impl World {
         self.backends[backend].sockets.get(&source).is_some_and(|one| (one.flow, one.life) == (flow, life))
     }
 
-    /// Moves a closed connection's socket to TIME_WAIT, which outlasts its record.
+    /// Moves a closed connection's socket to TIME_WAIT, which outlasts its record. A listener has closed first, so its
+    /// server keeps none.
     pub(super) fn close_socket(&mut self, flow: usize) {
         let entry = &mut self.flows[flow];
         let Some((backend, source)) = entry.backend.zip(entry.source) else { return };
@@ -131,8 +143,10 @@ impl World {
         if !matches!(entry.profile, Profile::Vanishing(_)) {
             entry.closed_at = Some(self.now);
         }
+        let time_wait =
+            if entry.profile == Profile::Listening { Duration::ZERO } else { self.settings.linger * 2 };
         if let Some(socket) = self.backends[backend].sockets.get_mut(&source).filter(|one| one.flow == flow) {
-            socket.until = Some(self.now + self.settings.linger * 2);
+            socket.until = Some(self.now + time_wait);
         }
     }
 
@@ -150,8 +164,14 @@ impl World {
                 reply: None,
                 stray: None,
             });
-            self.push_in(PUSH_EVERY, Event::ServerSends { backend, source, flow, life });
+            self.schedule_push(backend, source, flow, life);
         }
+    }
+
+    fn schedule_push(&mut self, backend: usize, source: Source, flow: usize, life: u32) {
+        let is_listener = self.flows[flow].profile == Profile::Listening;
+        let pause = if is_listener { PUSH_TO_LISTENER_EVERY } else { PUSH_EVERY };
+        self.push_in(pause, Event::ServerSends { backend, source, flow, life });
     }
 
     /// Routes a backend's segment to an arbitrary member.
@@ -234,17 +254,26 @@ impl World {
             protocol: TCP,
             ..client
         };
+        let initial = self.initial_sequence(segment.flow, segment.life);
         let (flags, payload_length) = match segment.reply {
+            Some(Reply::Rejection) => {
+                let error = phalanx_flow::packet::Packet::bare(key, PacketKind::IcmpError);
+                return phalanx_flow::packet::Packet { tcp_sequence: initial, is_rejection: true, ..error };
+            }
             Some(Reply::SynAck) => (tcp_flags::SYN | tcp_flags::ACK, 0),
             Some(Reply::Reset) => (tcp_flags::RST, 0),
             Some(Reply::Refusal) => (tcp_flags::RST | tcp_flags::ACK, 0),
             Some(Reply::Fin) => (tcp_flags::FIN | tcp_flags::ACK, 0),
             Some(Reply::Ack) | None => segment.stray.map_or((tcp_flags::ACK, 100), |flags| (flags, 0)),
         };
-        let answered = self.initial_sequence(segment.flow, segment.life).wrapping_add(1);
+        let tcp_acknowledgment = match segment.stray {
+            None => initial.wrapping_add(1),
+            Some(PROBE_ANSWER) => segment.sequence.wrapping_add(1),
+            Some(_) => !initial.wrapping_add(1),
+        };
         phalanx_flow::packet::Packet {
             tcp_sequence: if segment.reply == Some(Reply::Fin) { SERVER_FIN } else { segment.sequence },
-            tcp_acknowledgment: if segment.stray.is_some() { !answered } else { answered },
+            tcp_acknowledgment,
             payload_length,
             ..phalanx_flow::packet::Packet::bare(key, PacketKind::Tcp { flags })
         }

@@ -63,6 +63,8 @@ pub enum Profile {
     Vanishing(u32),
     /// Goes idle soon after the handshake, so that its record expires.
     Silent,
+    /// Sends nothing after the handshake, while its server pushes data, as to a subscriber.
+    Listening,
     /// Sends UDP datagrams at this interval.
     Datagrams(Duration),
 }
@@ -171,8 +173,8 @@ pub struct Backend {
     pub usable: bool,
     /// The `life` of its open connection on each tuple.
     pub(super) connections: BTreeMap<FlowKey, u32>,
-    /// With source NAT, it refuses SYNs until this time.
-    pub(super) refuses_until: Duration,
+    /// With source NAT, the reply with which it refuses SYNs, and until when.
+    pub(super) refusal: Option<(Reply, Duration)>,
     /// With source NAT, its sockets by their peer.
     pub(super) sockets: BTreeMap<Source, Socket>,
 }
@@ -243,6 +245,25 @@ impl World {
             self.flows.push(flow);
             let late = self.traffic.random_range(Duration::ZERO..=spread);
             self.client_timer(number as usize, late);
+        }
+    }
+
+    /// Opens `count` connections of clients that only listen.
+    pub(super) fn open_listeners(&mut self, count: usize) {
+        let first = self.flows.len();
+        self.open(count, Duration::from_secs(1));
+        for flow in &mut self.flows[first..] {
+            flow.profile = Profile::Listening;
+        }
+    }
+
+    pub(super) fn close_listeners(&mut self) {
+        for number in 0..self.flows.len() {
+            let flow = &mut self.flows[number];
+            if flow.profile == Profile::Listening && flow.is_live() {
+                flow.phase = Phase::Closing;
+                self.send_new(number, Kind::Fin);
+            }
         }
     }
 
@@ -333,6 +354,7 @@ impl World {
             (Phase::Open, Profile::Waiting(_)) if entry.sent >= 1 => self.half_close(flow),
             (Phase::Open, Profile::Vanishing(count)) if entry.sent > count => self.close(flow),
             (Phase::Open, Profile::Silent) if entry.sent > 2 => entry.phase = Phase::Over,
+            (Phase::Open, Profile::Listening) => {}
             (Phase::Open, _) => self.send_new(flow, Kind::Data),
             (Phase::HalfClosed, _) if self.ending => entry.phase = Phase::Over,
             (Phase::HalfClosed, Profile::Brief(_)) => {
@@ -403,7 +425,7 @@ impl World {
         for sent in sent.into_iter().flatten() {
             match sent {
                 Sent::ToClient(segment) => self.receive_from_daemon(&segment),
-                Sent::ToServer(record, number) => self.answer_probe(node, &record, number),
+                Sent::ToServer(record, sequence) => self.answer_probe(node, &record, sequence),
                 Sent::Syn(key, sequence) => self.repeat_syn(node, &key, sequence),
             }
         }
@@ -705,7 +727,7 @@ impl World {
                 let pause = self.pause(flow);
                 self.client_timer(flow, pause);
             }
-            Reply::Refusal => self.refuse_client(flow),
+            Reply::Refusal | Reply::Rejection => self.refuse_client(flow),
             Reply::Fin => {
                 if entry.unanswered.is_some_and(|(_, waiting)| waiting == sequence) {
                     entry.stop_waiting();

@@ -48,7 +48,7 @@ pub fn frame(line: &str) -> Vec<u8> {
     let packet = ip(&mut words);
     bytes.extend(if packet[0] >> 4 == 4 { [0x08, 0x00] } else { [0x86, 0xdd] });
     bytes.extend(&packet);
-    debug_assert_eq!(bytes.len(), start + packet.len());
+    assert_eq!(bytes.len(), start + packet.len());
     while let Some((name, value)) = words.option(&["cut", "pad", "poke"]) {
         match name {
             "cut" => bytes.truncate(number(value) as usize),

@@ -142,6 +142,21 @@ fn connections_of_a_recovered_backend_count_once_their_clients_send_through_any_
     }
 }
 
+#[test]
+fn flapping_backend_does_not_hasten_the_queries_about_its_connections() {
+    let mut cluster = Cluster::of_three(&[least(2)]);
+    cluster.connect(0..60);
+    let mut has_asked = Vec::new();
+    // A round takes 0.6 s, and the pause between two scans is a second.
+    for _ in 0..4 {
+        let before = cluster.control(1).replicator().counters().items_sent;
+        cluster.use_only(&[1], &[2]);
+        cluster.use_only(&[1, 2], &[]);
+        has_asked.push(cluster.control(1).replicator().counters().items_sent > before);
+    }
+    assert_eq!(has_asked, [true, false, true, false]);
+}
+
 /// Clients connect every 40 ms, and the fourth backend refuses them unless `is_alive`. Returns how many it has got.
 fn arrive(cluster: &mut Cluster, flows: std::ops::Range<u16>, is_alive: bool) -> usize {
     let mut count = 0;

@@ -1,34 +1,39 @@
 //! Tests of what the owner does with a server's refusals, FINs and RSTs, with real frames.
 
-use phalanx_flow::encap::BareSegment;
+use phalanx_flow::encap::{BareSegment, IcmpError, icmp_error};
 use phalanx_flow::packet::tcp_flags::{ACK, FIN, RST, SYN};
-use phalanx_flow::packet::{Link, Packet, parse};
+use phalanx_flow::packet::{FrameBuf, HEADROOM, Link, Packet, parse};
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};
 use phalanx_testkit::in_memory::Output;
 
 use super::*;
 use crate::control::flush_pacing::RETRY_WITHIN;
-use crate::control::server_probes::MIN_AGE;
 use crate::control::settled_handover::CALM_FOR;
+use crate::control::source_nat::server_probes::{MIN_AGE, PER_SECOND};
+use crate::control::source_nat::withheld_refusals::WITHHELD_FOR;
 
 /// The initial sequence numbers.
-const CLIENT: u32 = 1_000;
-const SERVER: u32 = 5_000;
+pub(super) const CLIENT: u32 = 1_000;
+pub(super) const SERVER: u32 = 5_000;
 
 const POLL: Duration = Duration::from_millis(2);
 
-fn snat(backends: u8, retries: u32) -> Cluster {
+fn snat_service(backends: u8, retries: u32) -> Service {
     let backends = (1..=backends).map(|n| BackendId::new([10, 0, 1, n].into(), Method::Snat, 80)).collect();
     let settings = ServiceSettings { source: "10.0.3.16/29".parse().ok(), ..service().settings };
-    Cluster::of_three(&[Service { settings, backends, retries, ..service() }])
+    Service { settings, backends, retries, ..service() }
+}
+
+pub(super) fn snat(backends: u8, retries: u32) -> Cluster {
+    Cluster::of_three(&[snat_service(backends, retries)])
 }
 
 /// A packet that has left the cluster.
 #[derive(Debug, Default)]
-struct Left {
-    to_server: Option<Packet>,
-    to_client: Option<Packet>,
+pub(super) struct Left {
+    pub(super) to_server: Option<Packet>,
+    pub(super) to_client: Option<Packet>,
 }
 
 impl Cluster {
@@ -48,7 +53,10 @@ impl Cluster {
             [Output::ToClient(bytes)] => {
                 Left { to_client: parse(&bytes[..], Link::Ip).ok(), to_server: None }
             }
-            [Output::Frame { bytes, .. }] if self.members.contains_key(&bytes[5].into()) => {
+            // An answer from `OUR_MAC` returns to the router, which has the MAC address of member 2.
+            [Output::Frame { bytes, .. }]
+                if bytes[6..12] != OUR_MAC && self.members.contains_key(&bytes[5].into()) =>
+            {
                 self.follow(&self.forwarder(bytes[5].into()).inject(bytes, Link::Ethernet, 1))
             }
             [Output::Frame { bytes, .. }] => {
@@ -68,9 +76,36 @@ impl Cluster {
         }
     }
 
-    fn segment(&self, member: u32, key: FlowKey, flags: u8, sequence: u32, acknowledgment: u32) -> Left {
-        let packet = bare_packet(&BareSegment { key, sequence, acknowledgment, flags });
-        let frame = [&OUR_MAC[..], &ROUTER_MAC, &[8, 0], &packet].concat();
+    pub(super) fn segment(
+        &self,
+        member: u32,
+        key: FlowKey,
+        flags: u8,
+        sequence: u32,
+        acknowledgment: u32,
+    ) -> Left {
+        self.packet(member, &bare_packet(&BareSegment { key, sequence, acknowledgment, flags }))
+    }
+
+    /// Sends "port unreachable" about a SYN with this tuple and sequence number.
+    fn reject(&self, member: u32, key: FlowKey, sequence: u32) -> Left {
+        let syn = bare_packet(&BareSegment { key, sequence, acknowledgment: 0, flags: SYN });
+        let packet = parse(&syn[..], Link::Ip).expect("a SYN");
+        let mut bytes = [&[0; HEADROOM], &syn[..]].concat();
+        let mut frame = FrameBuf::new(&mut bytes, HEADROOM, syn.len()).expect("a frame");
+        icmp_error(&mut frame, &packet, IcmpError::PortUnreachable, key.destination, None).expect("room");
+        self.packet(member, frame.bytes())
+    }
+
+    /// Has the only backend refuse a SYN of flow `n`, and returns what the owner then sends.
+    fn refuse(&mut self, n: u16) -> Left {
+        let syn = self.segment(1, key(n), SYN, CLIENT, 0).to_server.expect("a SYN");
+        self.segment(1, syn.key.reversed(), RST | ACK, 0, CLIENT + 1);
+        self.sent_after(POLL, n)
+    }
+
+    fn packet(&self, member: u32, packet: &[u8]) -> Left {
+        let frame = [&OUR_MAC[..], &ROUTER_MAC, &[8, 0], packet].concat();
         self.follow(&self.forwarder(member).inject(&frame, Link::Ethernet, 1))
     }
 
@@ -81,7 +116,7 @@ impl Cluster {
     }
 
     /// Opens flow `n` through `member`, and returns the tuple of the server's segments.
-    fn open_translated(&mut self, member: u32, n: u16) -> FlowKey {
+    pub(super) fn open_translated(&mut self, member: u32, n: u16) -> FlowKey {
         let reply = self.segment(member, key(n), SYN, CLIENT, 0).to_server.expect("a SYN").key.reversed();
         assert!(self.segment(member, reply, SYN | ACK, SERVER, CLIENT + 1).to_client.is_some());
         assert!(self.segment(member, key(n), ACK, CLIENT + 1, SERVER + 1).to_server.is_some());
@@ -98,7 +133,8 @@ impl Cluster {
 #[test]
 fn refused_syn_tries_other_backends_and_then_the_client_is_refused() {
     for (backends, retries, expected) in [(4, 2, 3), (2, 2, 2), (4, 0, 1)] {
-        let mut cluster = snat(backends, retries);
+        let mut cluster =
+            Cluster::of_three(&[Service { fails_fast: true, ..snat_service(backends, retries) }]);
         // The second round reuses the tuple, and the third its sequence number too.
         for (member, sequence) in [(1, CLIENT), (2, 7), (3, 7)] {
             let mut tried = BTreeSet::new();
@@ -119,6 +155,103 @@ fn refused_syn_tries_other_backends_and_then_the_client_is_refused() {
         assert_eq!(owner.retry_counters().refused, 3 * (expected as u64 - 1));
         assert_eq!(owner.completed_handshakes().take_refused().values().sum::<u64>(), 3 * expected as u64);
         assert!(cluster.emitted.iter().any(|(_, event)| matches!(event, Event::HandshakesStalled(..))));
+    }
+}
+
+#[test]
+fn last_refusal_is_withheld_only_at_the_start_of_an_outage() {
+    let mut cluster = snat(1, 2);
+    let flows: Vec<u16> = (0..FLOWS).filter(|n| cluster.holders(*n) == [1, 2]).collect();
+    assert!(cluster.refuse(flows[0]).to_client.is_none());
+    cluster.pass(2 * TICK);
+    assert!(cluster.refuse(flows[0]).to_client.is_none(), "the retransmission");
+    let refused: Vec<_> =
+        (1..10).filter(|_| cluster.sent_after(TICK, flows[0]).to_client.is_some()).collect();
+    assert_eq!(refused.iter().map(|ticks| TICK * (ticks + 2)).collect::<Vec<_>>(), [WITHHELD_FOR]);
+    assert_eq!(cluster.states(flows[0])[0], Some(FlowState::Reset));
+    assert!(cluster.refuse(flows[1]).to_client.is_some(), "the outage goes on");
+
+    // A handshake ends the outage, also one that another member owns.
+    let other = (0..FLOWS).find(|n| cluster.holders(*n) == [2, 1]).expect("such a flow");
+    cluster.step(TICK);
+    cluster.open_translated(2, other);
+    cluster.step(TICK);
+    assert!(cluster.refuse(flows[2]).to_client.is_none());
+    cluster.open_translated(1, flows[2]);
+    assert!(
+        (0..10).all(|_| cluster.sent_after(TICK, flows[2]).to_client.is_none()),
+        "the retransmission was accepted"
+    );
+    assert_eq!(cluster.states(flows[2]), [Some(FlowState::Established); 2]);
+}
+
+#[test]
+fn service_without_retries_or_that_fails_fast_withholds_no_refusal() {
+    for (retries, fails_fast, is_refused) in [(2, false, false), (0, false, true), (2, true, true)] {
+        let mut cluster = Cluster::of_three(&[Service { fails_fast, ..snat_service(1, retries) }]);
+        assert_eq!(cluster.refuse(0).to_client.is_some(), is_refused, "{retries} {fails_fast}");
+    }
+}
+
+#[test]
+fn icmp_error_is_a_refusal_only_if_it_quotes_the_pending_syn() {
+    let mut cluster = snat(2, 2);
+    for (member, n) in [(1, 0), (2, 1), (3, 2)] {
+        let syn = cluster.segment(member, key(n), SYN, CLIENT, 0).to_server.expect("a SYN");
+        assert!(cluster.reject(member, syn.key, CLIENT + 1).to_client.is_some());
+        assert!(cluster.sent_after(POLL, n).to_server.is_none());
+        assert!(cluster.reject(member, syn.key, CLIENT).to_client.is_none());
+        let again = cluster.sent_after(POLL, n).to_server.expect("the SYN again");
+        assert_ne!(again.key.destination, syn.key.destination);
+
+        let reply = cluster.open_translated(member, n);
+        assert!(cluster.reject(member, reply.reversed(), CLIENT).to_client.is_some());
+        assert!(cluster.sent_after(POLL, n).to_server.is_none());
+        assert_eq!(cluster.states(n), [Some(FlowState::Established); 2]);
+    }
+}
+
+#[test]
+fn owners_syn_displaces_only_a_reset_record_on_the_backup() {
+    for (is_reset, passes) in [(true, true), (false, false)] {
+        let mut cluster = snat(1, 0);
+        let [owner, backup] = cluster.holders(0);
+        let source = cluster.open_translated(owner, 0);
+        if is_reset {
+            cluster.segment(owner, key(0), RST, CLIENT + 1, 0);
+        }
+        cluster.step(TICK);
+        cluster.forwarder(owner).remove(&key(0), 0, Duration::ZERO);
+        // The owner gives a flow the first free source from one that its hash selects.
+        let plan = cluster.forwarder(owner).engine().plan();
+        let choice = |n: u16| {
+            let hash = phalanx_flow::flow_hash(plan.plan.seed, &key(n));
+            (plan.plan.row_function.row_of(&key(n), hash, 0), ((hash >> 40) & 7).max(1))
+        };
+        let rival = (1..).find(|n| choice(*n) == choice(0)).expect("such a flow");
+        let syn = cluster.segment(owner, key(rival), SYN, CLIENT, 0).to_server;
+        assert_eq!(syn.map(|syn| syn.key.reversed()), passes.then_some(source));
+        if passes {
+            let answer = cluster.segment(backup, source, SYN | ACK, SERVER, CLIENT + 1).to_client;
+            assert_eq!(answer.map(|answer| answer.key), Some(key(rival).reversed()));
+        }
+    }
+}
+
+#[test]
+fn only_a_completed_handshake_pins_its_client() {
+    for is_completed in [false, true] {
+        let mut sticky = Service { affinity_timeout: Some(LINGER), ..snat_service(2, 0) };
+        sticky.affinity = Some(32);
+        let mut cluster = Cluster::of_three(&[sticky]);
+        let syn = cluster.segment(1, key(0), SYN, CLIENT, 0).to_server.expect("a SYN");
+        cluster.segment(1, syn.key.reversed(), SYN | ACK, SERVER, CLIENT + 1);
+        if is_completed {
+            cluster.segment(1, key(0), ACK, CLIENT + 1, SERVER + 1);
+        }
+        cluster.segment(1, key(0), RST, CLIENT + 1, 0);
+        cluster.pass(4 * TICK);
+        assert_eq!(cluster.control(1).pin_of(&key(0)).is_some(), is_completed);
     }
 }
 
@@ -214,26 +347,65 @@ fn connection_that_stays_half_closed_is_probed_once() {
 }
 
 #[test]
+fn closed_connections_leave_the_budget_of_probes_to_others() {
+    let mut cluster = snat(1, 0);
+    cluster.open_translated(1, 0);
+    cluster.step(TICK);
+    let owner = cluster.holders(0)[0];
+    let open = cluster.forwarder(owner).get(&key(0)).expect("a record");
+    let now = cluster.now;
+    let probes = &mut cluster.control(owner).source_nat.probes;
+    for n in 1..=PER_SECOND as u16 {
+        probes.ask_once(now, &Record { key: key(n), ..open });
+    }
+    probes.ask_once(now + POLL, &open);
+    assert!((0..100).any(|_| cluster.sent_after(POLL, 0).to_server.is_some()));
+}
+
+#[test]
 fn only_the_answer_to_a_probe_ends_a_record() {
     let mut cluster = snat(1, 0);
-    for (member, n) in [(1, 0), (2, 1), (3, 2)] {
+    let cases = (1..=3).flat_map(|member| [(member, SYN | ACK), (member, RST | ACK)]);
+    for (n, (member, answer)) in (0..).zip(cases) {
         let reply = cluster.open_translated(member, n);
         assert!(cluster.segment(member, reply, RST, SERVER + 1, 0).to_client.is_some());
         assert!(cluster.sent_after(POLL, n).to_server.is_none(), "the connection is too young");
         let probe =
             (0..4).filter_map(|_| cluster.sent_after(MIN_AGE / 4, n).to_server).last().expect("a probe");
-        assert_eq!((probe.key, probe.tcp_flags()), (reply.reversed(), ACK));
+        assert_eq!((probe.key, probe.tcp_flags()), (reply.reversed(), SYN));
+        let acknowledgment = probe.tcp_sequence.wrapping_add(1);
 
-        cluster.segment(member, reply, RST, probe.tcp_acknowledgment + 1, 0);
+        for (flags, acknowledgment) in
+            [(answer, !acknowledgment), (RST, acknowledgment), (ACK, acknowledgment)]
+        {
+            assert!(
+                cluster.segment(member, reply, flags, acknowledgment, acknowledgment).to_client.is_some()
+            );
+        }
         let further = (0..60).map(|_| cluster.sent_after(TICK, n)).filter(|left| left.to_server.is_some());
         let to_client: Vec<_> = further.map(|left| left.to_client.map(|probe| probe.tcp_flags())).collect();
         assert_eq!(to_client, [None, None, Some(SYN | ACK)]);
         assert_eq!(cluster.states(n), [Some(FlowState::Established); 2]);
 
         cluster.segment(member, key(n), ACK, CLIENT + 1, SERVER + 1);
-        cluster.segment(member, reply, RST, probe.tcp_acknowledgment, 0);
+        // A RST to a packet that was handed off leaves by the host's routes, as one to a client does.
+        let left = cluster.segment(member, reply, answer, 7, acknowledgment);
+        let sent = left.to_server.or(left.to_client).map(|one| (one.key, one.tcp_flags(), one.tcp_sequence));
+        assert_eq!(sent, (answer & SYN != 0).then_some((probe.key, RST, acknowledgment)));
         assert_eq!(cluster.states(n), [Some(FlowState::Reset); 2]);
     }
+}
+
+/// A member can keep a half-open record of a row that it no longer holds, for example from before a partition healed.
+#[test]
+fn answer_to_a_syn_reaches_the_holders_past_a_member_with_a_leftover_record() {
+    let cluster = snat(1, 0);
+    let n = (0..).find(|n| cluster.holders(*n) == [1, 2]).expect("such a flow");
+    let syn = cluster.segment(1, key(n), SYN, CLIENT, 0).to_server.expect("a SYN");
+    let record = |member| cluster.forwarder(member).get(&key(n)).expect("a record");
+    cluster.forwarder(3).upsert(&[record(1)]);
+    assert!(cluster.segment(3, syn.key.reversed(), SYN | ACK, SERVER, CLIENT + 1).to_client.is_some());
+    assert_eq!([1, 2, 3].map(|member| record(member).handshake().is_answered()), [true, true, false]);
 }
 
 #[test]

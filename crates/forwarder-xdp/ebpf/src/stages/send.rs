@@ -6,7 +6,7 @@ use phalanx_flow::encap::{
     EncapError, HandOffHeader, LinkHeader, Outer, ecmp_bucket, encapsulate, hand_off, hand_off_overhead,
 };
 use phalanx_flow::key::TCP;
-use phalanx_flow::nat::{Checksum, Side, clamp_mss};
+use phalanx_flow::nat::Side;
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdict};
 
@@ -59,10 +59,7 @@ pub(super) fn forward_stage<H: Hook>(ctx: &H) -> u32 {
         if let Err(error) = source_nat::translate(ctx, &work.packet, Side::Source, &source, hop.mtu) {
             return sent(ctx, counters, work, &hop, Err(error));
         }
-        if matches!(work.packet.kind, PacketKind::TcpSyn) {
-            ctx.pull_all_headers();
-        }
-        clamp_mss(&mut ctx.frame(), &work.packet, hop.mtu, Checksum::Complete);
+        source_nat::clamp_mss(ctx, &work.packet, hop.mtu);
     }
     let port = u16::from_be_bytes(backend.port_be);
     let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);

@@ -5,7 +5,7 @@ use core::hint::black_box;
 use phalanx_flow::decide::{SourceTables, Tables as _};
 use phalanx_flow::encap::{EncapError, check_mtu_and_ttl};
 use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
-use phalanx_flow::packet::Packet;
+use phalanx_flow::packet::{Packet, tcp_flags};
 use phalanx_flow::rules::{claim_source, gather_reply, resolve_reply};
 use phalanx_flow::source_nat::{Claim, SYN_COPY_BYTES, SourcePool};
 use phalanx_flow::{BackendIndex, Method};
@@ -103,9 +103,11 @@ pub(super) fn to_client_stage<H: Hook>(ctx: &H) -> u32 {
         && let Some(route) = find_route(ctx, counters, header, work, ends, CACHE_SCOPE, true)
         && egress(ctx, route).is_some()
         && translate(ctx, packet, Side::Destination, &Side::Source.of(flow), route.mtu()).is_ok()
-        && let Some(action) = send(ctx, counters, packet, &Side::Destination.of(flow), route)
     {
-        return action;
+        clamp_mss(ctx, packet, route.mtu());
+        if let Some(action) = send(ctx, counters, packet, &Side::Destination.of(flow), route) {
+            return action;
+        }
     }
     punt(ctx, counters, work, punt::TO_CLIENT)
 }
@@ -123,6 +125,15 @@ pub(super) fn translate<H: Hook>(
     nat::translate(&mut ctx.frame(), packet, side, to, Checksum::Complete)
 }
 
+/// Lowers the MSS if the packet is a SYN or a SYN-ACK.
+#[inline(always)]
+pub(super) fn clamp_mss<H: Hook>(ctx: &H, packet: &Packet, mtu: u16) {
+    if packet.tcp_flags() & tcp_flags::SYN != 0 {
+        ctx.pull_all_headers();
+        nat::clamp_mss(&mut ctx.frame(), packet, mtu, Checksum::Complete);
+    }
+}
+
 /// Returns the source that the packet gets on its way to the backend.
 #[inline(always)]
 pub(super) fn source_of(header: &'static Header, work: &Work) -> Option<Endpoint> {
@@ -135,6 +146,11 @@ impl SourceTables for View<'_, false> {
     #[inline(always)]
     fn follows_servers(&self) -> bool {
         self.header.flags & FOLLOWS_SERVERS != 0
+    }
+
+    #[inline(always)]
+    fn cookie(&self) -> u64 {
+        self.header.cookies[0]
     }
 
     #[inline(always)]

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_config::{Active, Balance, Config, EffectiveServices, OwnerSite, ServiceSpec};
+use phalanx_config::{Active, AllDown, Balance, Config, EffectiveServices, OwnerSite, ServiceSpec};
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
@@ -56,6 +56,7 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
         has_one_active: service.on_members.as_ref().is_some_and(|own| own.active == Active::One),
         affinity_timeout: service.affinity_timeout,
         retries: service.retries_in_force(),
+        fails_fast: service.all_down == AllDown::Refuse,
     };
     services.iter().map(service).collect()
 }

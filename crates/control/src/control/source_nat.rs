@@ -1,0 +1,51 @@
+//! The daemon's part in source NAT (docs/contributing/design/source-nat.md).
+//!
+//! Like a scan, each concern is a type that owns its state. It sees the member through a [`Context`], and changes records
+//! only through [`Action`](super::scans::Action)s.
+
+use phalanx_flow::{FlowEvent, FlowEventKind, Method, Record};
+
+use super::scans::Context;
+
+pub(super) mod held_sources;
+pub(super) mod server_probes;
+pub(super) mod syn_retries;
+pub(super) mod withheld_refusals;
+
+use held_sources::HeldSources;
+use server_probes::ServerProbes;
+use syn_retries::SynRetries;
+
+/// All concerns of source NAT.
+#[derive(Debug, Default)]
+pub(super) struct SourceNat {
+    pub(super) retries: SynRetries,
+    pub(super) probes: ServerProbes,
+    pub(super) held: HeldSources,
+}
+
+impl SourceNat {
+    /// Handles an event [about a reply](FlowEventKind::is_about_reply).
+    pub(super) fn handle_reply(&mut self, context: &mut Context<'_>, event: &FlowEvent) {
+        match event.kind {
+            FlowEventKind::Refused => self.retries.handle_refusal(context, event),
+            FlowEventKind::Occupied => self.retries.handle_occupied_source(context, event),
+            FlowEventKind::ServerReset => self.probes.handle_server_reset(context, &event.record),
+            FlowEventKind::ServerGone => self.probes.handle_server_gone(context, &event.record),
+            _ => {}
+        }
+    }
+
+    /// Handles a new version of a record, from the packet path or from a peer.
+    pub(super) fn handle_record(&mut self, record: &Record) {
+        if record.backend.uses(Method::Snat) {
+            self.retries.withheld.handle_record(record);
+            self.probes.handle_record(record);
+        }
+    }
+
+    pub(super) fn handle_timeout(&mut self, context: &mut Context<'_>) {
+        self.retries.handle_timeout(context);
+        self.probes.handle_timeout(context);
+    }
+}

@@ -12,4 +12,4 @@ pub mod in_memory;
 mod seeds;
 
 pub use closed_port::ClosedPort;
-pub use seeds::seeds;
+pub use seeds::{sample, seeds};

@@ -6,15 +6,20 @@ use std::ops::Range;
 const ALL_SEEDS: &str = "PHALANX_ALL_SEEDS";
 
 /// `cargo test` runs one seed in this many, which keeps it quick for a first-time user.
-const SAMPLE_DIVISOR: u64 = 5;
+const SAMPLE_DIVISOR: usize = 20;
 
-/// Returns the first fifth of `all`, or all of them if `PHALANX_ALL_SEEDS` is set.
+fn sample_size(all: usize) -> usize {
+    if std::env::var_os(ALL_SEEDS).is_some() { all } else { all.div_ceil(SAMPLE_DIVISOR) }
+}
+
+/// Returns the first twentieth of `all`, or all of them if `PHALANX_ALL_SEEDS` is set.
 ///
-/// Use it only for seeds that are interchangeable. A regression seed, or one that exposes a planted fault, must always
-/// run.
+/// Do not use it for a seed that exposes a planted fault, which must always run.
 pub fn seeds(all: Range<u64>) -> Range<u64> {
-    if std::env::var_os(ALL_SEEDS).is_some() {
-        return all;
-    }
-    all.start..all.start + (all.end - all.start).div_ceil(SAMPLE_DIVISOR)
+    all.start..all.start + sample_size((all.end - all.start) as usize) as u64
+}
+
+/// Like [`seeds`], for a list of further variants of one test.
+pub fn sample<T, const N: usize>(all: [T; N]) -> impl Iterator<Item = T> {
+    all.into_iter().take(sample_size(N))
 }

@@ -6,8 +6,9 @@ use phalanx_sim::aimed_trials::{TRIALS, Trial};
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::settings::Balance;
+use phalanx_testkit::{sample, seeds};
 
-use crate::random_seeds::assert_no_violations;
+use crate::random_seeds::{assert_no_violations, exposing_seed};
 
 const NONE: Balance = Balance { least_connections: false, slow_start: None, affinity_timeout: None };
 const LEAST: Balance = Balance { least_connections: true, ..NONE };
@@ -28,7 +29,7 @@ fn each_setting_passes_all_checkers() {
 /// A flood evicts the half-open records on which picks depend.
 #[test]
 fn least_connections_breaks_no_connection_without_a_flood() {
-    for trial in TRIALS.into_iter().filter(|trial| !trial.name.contains("flood")) {
+    for trial in sample(TRIALS).filter(|trial| !trial.name.contains("flood")) {
         let report = runner::run(0, Options { trial: Some(trial), ..with(LEAST) });
         assert_eq!(report.broken_since(Duration::ZERO), 0, "{}", trial.name);
     }
@@ -41,9 +42,10 @@ fn crash_breaks_connections_if_a_picked_syn_skips_the_backup() {
         runner::run(seed, options).broken_since(Duration::ZERO) > 0
     };
     // In about one seed of twelve, the crash falls into a handshake that needs the backup.
-    let exposed =
-        (0..64).find(|seed| breaks(*seed, Some(Fault::SynNotPassedOn))).expect("a broken connection");
-    assert!((0..=exposed.max(3)).all(|seed| !breaks(seed, None)));
+    let exposed = exposing_seed("a picked SYN that skips the backup", 16, |seed| {
+        breaks(seed, Some(Fault::SynNotPassedOn))
+    });
+    assert!(seeds(exposed..exposed + 12).all(|seed| !breaks(seed, None)));
 }
 
 #[test]

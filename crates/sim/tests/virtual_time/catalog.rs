@@ -1,10 +1,9 @@
 //! Changes to the service catalog during crashes, partitions, lost disks and wrong clocks.
 
-use phalanx_sim::fault_detection;
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::Options;
 
-use crate::random_seeds::{assert_no_violations, mean};
+use crate::random_seeds::{assert_caught, assert_no_violations, mean};
 
 fn catalog() -> Options {
     Options { catalog: true, ..Options::default() }
@@ -12,7 +11,7 @@ fn catalog() -> Options {
 
 #[test]
 fn members_converge_and_keep_acknowledged_changes() {
-    let reports = assert_no_violations(0..16, catalog());
+    let reports = assert_no_violations(0..80, catalog());
     let acknowledged = mean(&reports, |report| report.catalog_writes.acknowledged);
     let overwritten = mean(&reports, |report| report.catalog_writes.overwritten);
     assert!(acknowledged > 9.4 && overwritten > 0.2, "per seed: {acknowledged} and {overwritten}");
@@ -30,7 +29,6 @@ fn every_planted_fault_is_caught() {
             Fault::TicketsHidden => ("serial", 1),
             _ => ("durable", 0),
         };
-        let shows = |seed| fault_detection::caught_in(seed, fault, catalog()).contains(checker);
-        assert!([promising].into_iter().chain(0..150).any(shows), "{} passes {checker}", fault.name());
+        assert_caught(fault, checker, catalog(), promising);
     }
 }

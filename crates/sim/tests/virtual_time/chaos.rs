@@ -12,7 +12,7 @@ fn chaos(sites: usize) -> Options {
 
 #[test]
 fn overlapping_handovers_break_no_connection() {
-    for sites in 1..=3 {
+    for sites in phalanx_testkit::sample([3, 2, 1]) {
         for report in assert_no_violations(0..2, chaos(sites)) {
             let (changes, opened) = (report.schedule.len(), report.opened);
             assert!(changes > 40 && opened > 2_000, "{changes} changes, {opened} connections");

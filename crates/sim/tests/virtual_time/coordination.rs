@@ -1,10 +1,9 @@
 //! Random seeds with overrides, reset votes, self-demotion and withdrawals before a leave.
 
-use phalanx_sim::fault_detection;
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::Options;
 
-use crate::random_seeds::assert_no_violations;
+use crate::random_seeds::{assert_caught, assert_no_violations};
 
 fn options() -> Options {
     Options { coordination: true, ..Options::default() }
@@ -18,7 +17,11 @@ fn members_decide_together_and_pass_all_checkers() {
 #[test]
 fn every_planted_fault_is_caught() {
     for fault in Fault::COORDINATION {
-        let shows = |seed| fault_detection::caught_in(seed, fault, options()).contains("coordinates");
-        assert!((0..20).any(shows), "{} is not caught", fault.name());
+        let promising = match fault {
+            Fault::VotesForged => 4,
+            Fault::ProbesLost => 1,
+            _ => 0,
+        };
+        assert_caught(fault, "coordinates", options(), promising);
     }
 }

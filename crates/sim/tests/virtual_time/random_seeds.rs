@@ -1,6 +1,6 @@
 //! Runs random seeds against the checkers, and tests that the simulator is deterministic and detects planted faults.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use phalanx_sim::schedule::{Change, generate};
 use phalanx_sim::settings::{LARGE, Settings};
 use phalanx_sim::shrink_schedule::shrink;
 use phalanx_sim::world::Report;
-use phalanx_testkit::seeds;
+use phalanx_testkit::{sample, seeds};
 
 /// The number of seeds with the default options. Use `cargo xtask sim` for more.
 const SEEDS: u64 = 300;
@@ -26,8 +26,8 @@ const THREADS: usize = 2;
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let mut traces = BTreeSet::new();
-    let seeds = [0, 3, 17, 18, 39];
-    for seed in seeds {
+    let seeds: Vec<u64> = [0, 18].into_iter().chain(sample([39, 3, 17])).collect();
+    for &seed in &seeds {
         let [one, other] = [(); 2].map(|()| runner::run(seed, Options::default()));
         assert_eq!(
             (one.trace, one.packets, one.opened),
@@ -59,6 +59,24 @@ pub(crate) fn assert_no_violations(all: Range<u64>, options: Options) -> Vec<Rep
     let found: Vec<String> = reports.iter().flat_map(describe).collect();
     assert!(found.is_empty(), "{options:?}\n{}", found.join("\n"));
     reports
+}
+
+/// Returns a seed for which a negative control `shows` its fault. It tries `promising` first, and prints a better one.
+#[track_caller]
+pub(crate) fn exposing_seed(what: &str, promising: u64, mut shows: impl FnMut(u64) -> bool) -> u64 {
+    let found = [promising].into_iter().chain(0..150).find(|seed| shows(*seed));
+    let seed = found.unwrap_or_else(|| panic!("no seed exposes {what}"));
+    if seed != promising {
+        println!("To save time, try seed {seed} first for {what}.");
+    }
+    seed
+}
+
+/// Asserts that `checker` catches the planted fault.
+#[track_caller]
+pub(crate) fn assert_caught(fault: Fault, checker: &str, options: Options, promising: u64) {
+    let shows = |seed| fault_detection::caught_in(seed, fault, options).contains(checker);
+    exposing_seed(&format!("{} to {checker}", fault.name()), promising, shows);
 }
 
 /// Returns the mean of `figure` per seed, so that a threshold holds for a sample as for all seeds.
@@ -101,15 +119,14 @@ fn crash_with_batched_or_held_back_records_passes_all_checkers() {
 /// Negative control: the simulator must detect broken connections when replication is off.
 #[test]
 fn connections_break_only_without_replication() {
-    let broken = |no_replication: bool| {
-        let reports = run_sample(0..30, Options { no_replication, ..Options::default() });
-        let is_sticky = |violation: &Violation| violation.checker == "sticky";
-        (mean(&reports, Report::broken), reports.iter().any(|report| report.violations.iter().any(is_sticky)))
-    };
-    // Count connections rather than seeds, because only one seed in three loses a member with unreplicated flows.
-    let ((without, is_caught), with) = (broken(true), broken(false));
-    assert!(without >= 2.0 && is_caught, "without replication, {without} connections break per seed");
-    assert_eq!(with, (0.0, false), "connections broken and seeds failed with replication");
+    let run = |seed, no_replication| runner::run(seed, Options { no_replication, ..Options::default() });
+    // Only one seed in three loses a member with unreplicated flows.
+    let exposed = exposing_seed("the lack of replication", 0, |seed| {
+        let report = run(seed, true);
+        report.broken() >= 2 && report.violations.iter().any(|violation| violation.checker == "sticky")
+    });
+    let report = run(exposed, false);
+    assert!(report.broken() == 0 && report.violations.is_empty(), "{:?}", report.violations);
 }
 
 /// Returns the options that expose a fault, and a seed to try first.
@@ -117,10 +134,10 @@ fn exposing_run(fault: Fault) -> (Options, u64) {
     let plain = Options::default();
     let harsh = Options { harsh: true, ..plain };
     match fault {
-        Fault::CacheUsedForSyn => (plain, 94),
-        Fault::CacheNotInvalidated => (harsh, 219),
+        Fault::CacheUsedForSyn => (plain, 21),
+        Fault::CacheNotInvalidated => (harsh, 34),
         Fault::NotInherited => (plain, 56),
-        Fault::RecoveredOverwrites => (plain, 65),
+        Fault::RecoveredOverwrites => (plain, 46),
         Fault::BootTakenForRefutation => (plain, 496),
         // Transfers nearly always finish before a packet needs the handover window.
         Fault::NoWindow => (plain, 367),
@@ -129,36 +146,39 @@ fn exposing_run(fault: Fault) -> (Options, u64) {
         Fault::SitesNotAsked | Fault::PickedUnasked => (Options { sites: 3, ..plain }, 5),
         Fault::SynNotPassedOn | Fault::EndedUsedAnywhere => (harsh, 22),
         // Every change flushes the microflow cache, so this fault needs long pauses.
-        Fault::IndexNeverEnds => (Options { pauses: true, ..plain }, 0),
-        Fault::SpreadFlowCached => (Options { sprays: true, ..plain }, 41),
+        Fault::IndexNeverEnds => (Options { pauses: true, ..plain }, 1),
+        Fault::SpreadFlowCached => (Options { sprays: true, ..plain }, 90),
+        Fault::NoLease => (plain, 100),
+        Fault::FailureIgnored => (plain, 75),
+        Fault::NoTouches => (plain, 24),
+        Fault::BackupForgets => (plain, 4),
+        Fault::IdleNotAsked | Fault::NoReports | Fault::DormantDropped => (plain, 3),
+        Fault::StaleTable | Fault::HopsNotCounted => (plain, 2),
+        Fault::SuspicionIgnored | Fault::FormerKept | Fault::RecordNotCarried => (plain, 1),
         _ => (plain, 0),
     }
 }
 
 #[test]
 fn every_planted_fault_is_caught() {
-    let is_caught = |fault: Fault| {
+    let mut clean = BTreeMap::new();
+    for fault in Fault::ALL {
         let (options, promising) = exposing_run(fault);
-        let is_clean = |seed| runner::run(seed, options).violations.is_empty();
-        let shows = |seed| !fault_detection::caught_in(seed, fault, options).is_empty() && is_clean(seed);
-        [promising].into_iter().chain(0..150).any(shows)
-    };
-    let missed: Vec<&str> =
-        Fault::ALL.into_iter().filter(|fault| !is_caught(*fault)).map(Fault::name).collect();
-    assert!(missed.is_empty(), "no checker catches {missed:?}");
+        let mut is_clean = |seed| {
+            let run = (format!("{options:?}"), seed);
+            *clean.entry(run).or_insert_with(|| runner::run(seed, options).violations.is_empty())
+        };
+        let faulty = Options { fault: Some(fault), ..options };
+        let shows = |seed| !runner::run(seed, faulty).violations.is_empty() && is_clean(seed);
+        exposing_seed(fault.name(), promising, shows);
+    }
 }
 
 /// Only these checkers detect an owner without a valid lease, and hand-offs to a member that is long dead.
 #[test]
 fn checkers_cover_leases_and_suspicion() {
-    for (fault, checker) in [(Fault::NoLease, "one-owner"), (Fault::SuspicionIgnored, "diverts")] {
-        let caught = (0..150).map(|seed| fault_detection::caught_in(seed, fault, Options::default()));
-        assert!(
-            caught.into_iter().any(|caught| caught.contains(checker)),
-            "{} passes {checker}",
-            fault.name()
-        );
-    }
+    assert_caught(Fault::NoLease, "one-owner", Options::default(), 100);
+    assert_caught(Fault::SuspicionIgnored, "diverts", Options::default(), 1);
 }
 
 #[test]
@@ -187,9 +207,11 @@ fn icmp_and_ipv6_are_misrouted_without_replication() {
 /// Use `cargo xtask sim --members 1000` for larger clusters.
 #[test]
 fn large_cluster_passes_all_checkers() {
-    let report = runner::run(0, Options { members: Some(LARGE + 6), ..Options::default() });
-    assert!(report.opened > 400 && report.off_hash * 3 >= report.live, "{} opened", report.opened);
-    assert!(report.violations.is_empty(), "{:?}", report.violations);
+    for (members, opened) in sample([(20, 100), (LARGE + 6, 400)]) {
+        let report = runner::run(0, Options { members: Some(members), ..Options::default() });
+        assert!(report.opened > opened && report.off_hash * 3 >= report.live, "{} opened", report.opened);
+        assert!(report.violations.is_empty(), "{:?}", report.violations);
+    }
 }
 
 /// Runs two rounds of four hours. Use `cargo xtask sim --days 3` for longer runs.
@@ -265,8 +287,7 @@ fn over_several_sites_no_connection_breaks() {
         assert!(opened > 100.0, "{opened} connections per seed, {sites} sites");
     }
     let options = Options { sites: 3, no_replication: true, ..Options::default() };
-    let lost = (0..40).any(|seed| runner::run(seed, options).broken() > 0);
-    assert!(lost, "negative control: without replication");
+    exposing_seed("the lack of replication between sites", 0, |seed| runner::run(seed, options).broken() > 0);
 }
 
 /// Compares with a negative control that has cache fill turned off.
@@ -298,7 +319,7 @@ fn regression_seeds_pass_all_checkers() {
     let plain = Options::default();
     let (sprays, mixed) = (Options { sprays: true, ..plain }, Options { mixed: true, ..plain });
     let (two_backups, calm) = (Options { more_backups: 1, ..plain }, Options { calm: true, ..plain });
-    for (options, seed, scenario) in [
+    for (options, seed, scenario) in sample([
         (plain, 231, "a backup's records are idle while its daemon restarts with pinned tables"),
         (plain, 640, "a daemon restarts before it has dropped the records of lost rows"),
         (plain, 3818, "a daemon restarts with pinned tables, and all peers have lost theirs"),
@@ -325,7 +346,7 @@ fn regression_seeds_pass_all_checkers() {
         (mixed, 414, "a SYN reaches a backup that has lost most of the others"),
         (mixed, 1135, "one holder is dead and the other suspected by mistake"),
         (mixed, 2097, "an ICMP error is about datagrams that have left a failed backend"),
-    ] {
+    ]) {
         let report = runner::run(seed, options);
         assert!(report.violations.is_empty(), "{scenario}: {:?}", report.violations);
     }

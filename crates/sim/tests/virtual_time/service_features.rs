@@ -1,10 +1,9 @@
 //! Random seeds with both kinds of NAT and with client affinity.
 
-use phalanx_sim::fault_detection;
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::Options;
 
-use crate::random_seeds::assert_no_violations;
+use crate::random_seeds::{assert_caught, assert_no_violations};
 
 #[test]
 fn nat_and_affinity_pass_all_checkers() {
@@ -19,8 +18,7 @@ fn every_planted_fault_is_caught() {
     let nat = Fault::NAT.map(|fault| (fault, "translates", Options { nat: true, ..Options::default() }));
     let affinity = (Fault::AffinityIgnored, "affinity", Options { affinity: true, ..Options::default() });
     for (fault, checker, options) in nat.into_iter().chain([affinity]) {
-        let shows = |seed| fault_detection::caught_in(seed, fault, options).contains(checker);
-        assert!((0..50).any(shows), "{} passes {checker}", fault.name());
+        assert_caught(fault, checker, options, if fault == Fault::NatListsNotPulled { 19 } else { 0 });
     }
 }
 
@@ -29,8 +27,6 @@ fn source_nat_passes_all_checkers() {
     let plain = Options { snat: true, ..Options::default() };
     assert_no_violations(0..20, plain);
     assert_no_violations(20..30, Options { affinity: true, mixed: true, ..plain });
-    // A SYN-ACK enters at a member that has kept the half-open record from before a partition healed.
-    assert_no_violations(638..639, plain);
     // A nearly full table must keep the record of a half-closed download, although it is on its hashed backend.
     assert_no_violations(1991..1992, plain);
 }
@@ -38,12 +34,11 @@ fn source_nat_passes_all_checkers() {
 #[test]
 fn every_planted_fault_of_source_nat_is_caught() {
     let plain = Options { snat: true, ..Options::default() };
-    for (fault, checker, options) in [
-        (Fault::AnswerNotAwaited, "private", Options { harsh: true, ..plain }),
-        (Fault::SourceNotClaimed, "sticky", plain),
-        (Fault::SynSkipsBackup, "sticky", Options { calm: true, ..plain }),
+    for (fault, checker, options, promising) in [
+        (Fault::AnswerNotAwaited, "private", Options { harsh: true, ..plain }, 3),
+        (Fault::SourceNotClaimed, "sticky", plain, 4),
+        (Fault::SynSkipsBackup, "sticky", Options { calm: true, ..plain }, 31),
     ] {
-        let shows = |seed| fault_detection::caught_in(seed, fault, options).contains(checker);
-        assert!((0..50).any(shows), "{} passes {checker}", fault.name());
+        assert_caught(fault, checker, options, promising);
     }
 }

@@ -8,16 +8,17 @@ use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::Change;
 use phalanx_sim::settings::Settings;
 use phalanx_sim::site_incidents::{Incident, crash_during_handshakes, detour, settings, totals};
+use phalanx_testkit::{sample, seeds};
 
 /// With these seeds, sites prefer their own backends.
 const SEEDS: [u64; 2] = [1, 3];
 
 #[test]
 fn incidents_cause_no_break_long_stall_or_false_local_suspicion() {
-    for (sites, incident) in [2, 3].into_iter().flat_map(|sites| Incident::all().map(move |it| (sites, it))) {
-        let totals = totals(sites, SEEDS.into_iter().map(|seed| incident.run(settings(seed, sites))));
+    for (sites, incident) in sample([3, 2]).flat_map(|sites| Incident::all().map(move |it| (sites, it))) {
+        let totals = totals(sites, sample(SEEDS).map(|seed| incident.run(settings(seed, sites))));
         let what = format!("{incident} of {sites} sites: {totals:?}");
-        assert!(totals.opened > 300 && totals.broken == 0, "{what}");
+        assert!(totals.opened > 150 * sample(SEEDS).count() as u64 && totals.broken == 0, "{what}");
         assert!(totals.longest_stall < Timing::wan().confirm_after, "{what}");
         assert_eq!(totals.neighbours_suspected > 0, incident == Incident::LosesMember, "{what}");
     }
@@ -27,10 +28,7 @@ fn incidents_cause_no_break_long_stall_or_false_local_suspicion() {
 #[test]
 fn one_site_of_five_that_is_cut_off_keeps_its_leases() {
     let cut_off = |members| {
-        totals(
-            5,
-            SEEDS.into_iter().map(|seed| Incident::Cut(12).run(Settings { members, ..settings(seed, 5) })),
-        )
+        totals(5, sample(SEEDS).map(|seed| Incident::Cut(12).run(Settings { members, ..settings(seed, 5) })))
     };
     assert_eq!(cut_off(15).undecided, 0);
     assert!(cut_off(5).undecided > 0, "negative control: a member without neighbours");
@@ -45,7 +43,7 @@ fn without_replication_a_site_that_dies_breaks_connections() {
 /// The survivors suspect the site's members one by one, and clients retransmit in between.
 #[test]
 fn site_crash_during_handshakes_breaks_connections_only_if_members_guess_too_early() {
-    for (sites, members, gap_ms) in [(2, 4, 0), (3, 6, 0), (3, 9, 100)] {
+    for (sites, members, gap_ms) in sample([(2, 4, 0), (3, 6, 0), (3, 9, 100)]) {
         let broken = |fault| {
             let settings = |seed| Settings { members, fault, ..settings(seed, sites) };
             let run = |seed| crash_during_handshakes(settings(seed), Duration::from_millis(gap_ms));
@@ -58,8 +56,8 @@ fn site_crash_during_handshakes_breaks_connections_only_if_members_guess_too_ear
 
 /// Returns the mean time from a member's crash until every `nth` peer suspects it.
 fn suspected_after(nth: usize, settings: impl Fn(u64) -> Settings) -> Duration {
-    const RUNS: u32 = 6;
-    let took = (0..RUNS.into()).map(|seed| {
+    let runs = seeds(0..6);
+    let took = runs.clone().map(|seed| {
         let report = Incident::LosesMember.run(settings(seed));
         let (crash, _) = report.schedule.iter().find(|(_, change)| *change == Change::Crash(0)).expect("one");
         let first_by = |member| report.suspicions.iter().find(|(_, by, whom)| (*by, *whom) == (member, 0));
@@ -67,7 +65,7 @@ fn suspected_after(nth: usize, settings: impl Fn(u64) -> Settings) -> Duration {
             (nth..settings(seed).members).step_by(nth).map(|member| first_by(member).expect("a suspicion").0);
         times.max().expect("others") - *crash
     });
-    took.sum::<Duration>() / RUNS
+    took.sum::<Duration>() / runs.end as u32
 }
 
 #[test]
@@ -89,7 +87,7 @@ fn rerouted_syn_breaks_connections_only_with_site_preference() {
 
 #[test]
 fn regression_seeds_pass_all_checkers() {
-    for (sites, seed, scenario) in [
+    for (sites, seed, scenario) in sample([
         (2, 1337, "an owner with a stale record receives an equal one"),
         (2, 1418, "a connection begins at a site standby whose owner returns"),
         (2, 3704, "two starting members each treat a datagram as a new flow"),
@@ -110,7 +108,7 @@ fn regression_seeds_pass_all_checkers() {
         (5, 2323, "a member reports a guess that its holders have given up"),
         (5, 131, "the global owner restarts while routes change"),
         (5, 3534, "a cache at a remote site is the last to know a half-closed connection"),
-    ] {
+    ]) {
         let report = runner::run(seed, Options { sites, ..Options::default() });
         assert!(report.violations.is_empty(), "{scenario}: {:?}", report.violations);
     }

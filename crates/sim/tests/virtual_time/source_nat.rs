@@ -7,6 +7,8 @@ use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::world::Report;
 
+use crate::random_seeds::exposing_seed;
+
 /// Just after the trials' checkpoint, in seconds.
 const CHECKPOINT: Option<f64> = Some(112.0);
 
@@ -71,7 +73,38 @@ fn lost_connections_are_reset_promptly_but_not_by_a_member_that_was_cut_off() {
         runner::run(seed, options).broken_since(Duration::ZERO) > 0
     };
     // In some seeds the router uses the returning member before that has heard from the others.
-    let exposed =
-        (0..16).find(|seed| breaks(*seed, Some(Fault::SettledAtOnce))).expect("a broken connection");
+    let exposed = exposing_seed("an early reset", 0, |seed| breaks(seed, Some(Fault::SettledAtOnce)));
     assert!(!breaks(exposed, None));
+}
+
+/// A missing member knows the sources of clients that have gone, and servers push data to those that came since.
+#[test]
+fn member_that_returns_with_old_records_gives_no_client_anothers_data() {
+    for name in ["unplug,turnover,heal", "stop,turnover,crash,restart"] {
+        let foreign = |seed, fault| {
+            let options = Options {
+                trial: Trial::named(name),
+                fault,
+                members: Some(2),
+                snat: true,
+                ..Options::default()
+            };
+            runner::run(seed, options).foreign_segments
+        };
+        let exposed = exposing_seed(name, 0, |seed| foreign(seed, Some(Fault::SourcesNotHeld)) > 0);
+        for seed in phalanx_testkit::seeds(exposed..exposed + 10) {
+            assert_eq!(foreign(seed, None), 0, "{name}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn no_client_is_refused_while_all_backends_restart_or_one_rejects_by_icmp() {
+    for (name, fault) in
+        [("backends-restart", Fault::RefusalNotWithheld), ("backend-rejects", Fault::RejectionIgnored)]
+    {
+        let report = run(name, None, None);
+        assert_eq!((report.sources.refused, report.broken_at.len()), (0, 0), "{name}");
+        assert!(run(name, Some(fault), None).sources.refused > 10, "{name}");
+    }
 }

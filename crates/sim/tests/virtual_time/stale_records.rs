@@ -10,7 +10,7 @@ use phalanx_sim::world::run_schedule;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns the number of connections that break in five runs, including excused ones.
+/// Returns the number of connections that break in a sample of five runs, including excused ones.
 fn broken(goes: &Change, away: Duration, comes: &Change, fault: Option<Fault>) -> u64 {
     let (gone, back) = (SECOND * 15, SECOND * 15 + away);
     let run = |seed| {
@@ -27,7 +27,7 @@ fn broken(goes: &Change, away: Duration, comes: &Change, fault: Option<Fault>) -
         let report = run_schedule(settings, schedule, false);
         report.broken() + report.lost()
     };
-    (0..5).map(run).sum()
+    phalanx_testkit::seeds(0..5).map(run).sum()
 }
 
 /// Rule 1.

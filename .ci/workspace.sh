@@ -16,6 +16,15 @@ readonly workspace=(--workspace --exclude phalanx-kubernetes)
 # cargo never deletes outdated artifacts. A complete target directory is a fraction of this.
 readonly MAX_TARGET_GIB=25
 
+# prepare_host SCRIPT
+prepare_host() {
+    if ((EUID != 0)); then
+        echo "$1 installs packages and creates network namespaces: run it as root" >&2
+        exit 2
+    fi
+    apt-get update -qq
+}
+
 # enter_cache SCRIPT ARGUMENT...: copies the checkout into the cache and continues there.
 #
 # cargo decides what to rebuild by modification times, and tests embed the workspace's path, so two clones cannot safely
@@ -24,11 +33,7 @@ readonly MAX_TARGET_GIB=25
 enter_cache() {
     local copy=$PHALANX_CACHE/checkout script status=0
     [[ $(pwd -P) != "$copy" ]] || return 0
-    if ((EUID != 0)); then
-        echo "$1 installs packages and creates network namespaces: run it as root" >&2
-        exit 2
-    fi
-    apt-get update -qq
+    prepare_host "$1"
     install_packages procps rsync
     mkdir -p "$copy/target"
     exec 9>"$copy.lock"

@@ -115,6 +115,14 @@ codes! {
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";
+    /// See [the clients' side](../reference/failures.md#a-member-cannot-reach-the-clients).
+    ClientsUnreachable = "clients_unreachable" Critical
+        "A member cannot deliver the replies of a service with source NAT to its clients"
+        "Check that member's routes and links to the clients";
+    /// See [other tc programs](../reference/forwarders.md#other-tc-programs).
+    ForwarderBypassed = "forwarder_bypassed" Critical
+        "Another tc program has attached in front of a member's, and has passed its packets to the host"
+        "Make that program return TC_ACT_UNSPEC for the packets that it does not handle, or attach it last";
     /// See [blocking clients](../operate/security.md#block-clients).
     BlocksIgnored = "blocks_ignored" Warning raise_after 5
         "A member runs a version without `phalanx block`, so blocked clients can still connect through it"

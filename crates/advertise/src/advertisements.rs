@@ -10,6 +10,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::named;
 
+use crate::client_link::ClientLink;
 use crate::handicap::{RouterPath, RouterState};
 use crate::member_servers::{self, ServerOffer};
 use crate::takeover_delay::Delayed;
@@ -63,6 +64,7 @@ pub(crate) struct Advertisement {
     pub(crate) bgp: Option<Result<(), Reason>>,
     /// This member answers for the VIP, although this router does not answer it.
     pub(crate) silent_router: Option<RouterPath>,
+    pub(crate) client_link: ClientLink,
     pub(crate) elected: Option<MemberId>,
     pub(crate) routed_by: Vec<MemberId>,
     /// This member advertises the VIP.
@@ -152,6 +154,11 @@ impl Advertisements {
         };
         sources().next().is_some()
             && (!self.ceded.is_empty() || self.lacks_backends || sources().all(is_unreachable))
+    }
+
+    /// Returns the state of this member's link to the clients of `vip`.
+    pub fn client_link(&self, vip: IpAddr) -> &ClientLink {
+        self.vips.get(&vip).map_or(&ClientLink::Unsure, |vip| &vip.client_link)
     }
 
     /// Returns the member that is elected to answer ARP or NDP for `address`.

@@ -14,6 +14,7 @@ use phalanx_membership::Digest;
 use crate::advertisements::{Advertisement, Advertisements};
 use crate::announcer_election::elect;
 use crate::backend_monitor::Backends;
+use crate::client_link::ClientLink;
 use crate::first_election::FirstElections;
 use crate::gateway_groups::Groups;
 use crate::handicap::{Handicaps, RouterPath};
@@ -418,6 +419,7 @@ impl Evaluator {
                 .path(address)
                 .filter(|path| answers && path.stops_clients(inputs.services.contains_key(&address)))
                 .cloned(),
+            client_link: ClientLink::of(inputs.links.get(&address), self.routers.path(address)),
             l2,
             route,
             bgp,

@@ -183,6 +183,8 @@ pub struct Control {
     calm_since: Option<Instant>,
     /// Our last seen generation. It increases when the other members have declared us down, or we them.
     generation: u32,
+    /// This member has lost its only peer, and has not marked its records as stale for that yet.
+    is_survivor: bool,
     transferring: bool,
     change: Phase,
     preallocation: Preallocation,
@@ -245,6 +247,7 @@ impl Control {
             handover: HandoverTimers::default(),
             calm_since: None,
             generation: 0,
+            is_survivor: false,
             transferring: false,
             change: Phase::Idle,
             preallocation: Preallocation::default(),
@@ -670,6 +673,15 @@ impl Control {
     /// service. See [`Planner::set_usable_by_site`].
     pub fn set_usable_by_site(&mut self, now: Instant, usable: &[Vec<Vec<RankedBackend>>]) {
         self.planner.set_usable_by_site(usable, now);
+    }
+
+    /// Stops evicting the flows of the backends that are not evicted in `failed`. Call this before such a backend becomes
+    /// usable, or its first new connections would be reset.
+    pub fn end_evictions(&mut self, failed: &[FailedBackends]) {
+        let ends = failed.iter().enumerate().filter(|(index, next)| self.planner.end_evictions(*index, next));
+        if ends.count() > 0 {
+            self.install();
+        }
     }
 
     /// Sets the failed backends of each service, in configuration order.

@@ -81,6 +81,8 @@ pub struct Destinations {
     pub backends: Vec<Destination>,
     /// The VIPs, which must not become the source address of a tunnel.
     pub vips: BTreeSet<IpAddr>,
+    /// Each VIP with the address of each of its backends.
+    pub vip_backends: Vec<(IpAddr, IpAddr)>,
     /// The interfaces that services name for their VIPs.
     pub vip_interfaces: BTreeMap<IpAddr, String>,
     /// The addresses of the services' previous load balancers, which are among `backends`.
@@ -270,6 +272,15 @@ impl Planner {
         plan.note_recoveries(failed, now);
         plan.failed.clone_from(failed);
         changes
+    }
+
+    /// Keeps only those of a service's evicted backends that are evicted in `next` too. Returns whether any were not.
+    pub(crate) fn end_evictions(&mut self, service: usize, next: &FailedBackends) -> bool {
+        let has_ended = |backend: &BackendId| !next.evicted.contains(backend);
+        if !self.services.get(service).is_some_and(|plan| plan.failed.evicted.iter().any(has_ended)) {
+            return false;
+        }
+        self.services.get_mut(service).map(|plan| plan.failed.evicted.retain(|id| !has_ended(id))).is_some()
     }
 
     /// Whether the record is of a TCP connection that is reset even if its client is silent, by itself or with all those of
@@ -537,6 +548,10 @@ impl Planner {
             members: self.rows.destinations(),
             backends: self.backends.destinations(|id| self.services.have(id)),
             vips: self.services().map(|service| service.address).collect(),
+            vip_backends: self
+                .services()
+                .flat_map(|service| service.destinations().map(|backend| (service.address, backend.ip())))
+                .collect(),
             vip_interfaces: self
                 .services()
                 .filter_map(|service| Some((service.address, service.interface.clone()?)))

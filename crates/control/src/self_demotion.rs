@@ -1,6 +1,6 @@
-//! Self-demotion: a member gives up its flows if another member reaches backends that it cannot.
+//! Self-demotion: a member gives up its flows if another member reaches backends or clients that it cannot.
 //!
-//! A member that has lost its path to the backends still answers gossip and echoes, so no failover would occur. It
+//! A member that has lost its path to the backends, or that of its replies to the clients, still answers gossip and echoes, so no failover would occur. It
 //! therefore asks its peers which services they reach. If one serves more, the member demotes itself by requesting
 //! weight 0, as a planned change. The others take over its flows, and it hands off the packets that still arrive.
 //!
@@ -120,7 +120,8 @@ impl SelfDemotion {
             let is_elsewhere = is_confined && member.metadata.site != own.metadata.site;
             // A suspected member keeps its rows until it is confirmed dead.
             has_others |= !is_elsewhere;
-            if member.liveness == Liveness::Alive {
+            // A member that is itself the cause of its lost echoes must ask the peers that it suspects for them.
+            if member.liveness == Liveness::Alive || self.outage.has_lost_echoes {
                 self.owners[usize::from(is_elsewhere)].push(member.id);
             }
         }
@@ -147,7 +148,8 @@ impl SelfDemotion {
         (self.replies, self.awaits_replies) = (replies, false);
     }
 
-    /// Returns the members to ask, and the services to ask them about, if a query is due.
+    /// Returns the members to ask, and the services to ask them about, if a query is due. For the services in
+    /// [`Outage::clients`], a peer must also affirm that it reaches those clients.
     pub fn poll_query(&mut self, now: Instant) -> Option<(Vec<MemberId>, Vec<ServiceKey>)> {
         let is_due = self.query.as_ref().is_none_or(|query| now.duration_since(query.at) >= QUERY_INTERVAL);
         if self.outage.is_empty() || self.owners.iter().all(Vec::is_empty) || self.awaits_replies || !is_due {
@@ -170,9 +172,14 @@ impl SelfDemotion {
 pub struct Outage {
     /// The member cannot forward any packets.
     pub blocked: bool,
-    /// The services with no reachable backend, and since when. A check that a peer passes after that time proves the
-    /// backend alive.
+    /// The cause also loses its echoes: another tc program takes the forwarder's packets, or its hand-offs reach no peer.
+    pub has_lost_echoes: bool,
+    /// The services that it cannot serve, and since when. A check that a peer passes after that time proves a backend
+    /// alive.
     pub services: BTreeMap<ServiceKey, Instant>,
+    /// Those of `services` whose replies do not reach the clients, each with a client to which the host has no route, if
+    /// that is the cause.
+    pub clients: BTreeMap<ServiceKey, Option<IpAddr>>,
     /// The member serves none of its services.
     pub all: bool,
 }
@@ -204,9 +211,9 @@ pub struct Serves {
     /// The peer cannot forward any packets.
     pub blocked: bool,
     /// For each queried service, the age of the latest check that one of its backends passed, from the check's start,
-    /// in milliseconds rounded up. `None` if the peer reaches no backend of the service.
+    /// in milliseconds rounded up. `None` if the peer cannot serve the service.
     pub answered_ms: Vec<Option<u64>>,
-    /// The services with no backend that the peer reaches, at most 64.
+    /// The services that the peer cannot serve, at most 64.
     pub lacks: Vec<ServiceKey>,
     /// The `lacks` list is truncated.
     pub lacks_more: bool,
@@ -241,8 +248,8 @@ fn better_vips(theirs: &Serves, outage: &Outage, query: &Query) -> BTreeSet<IpAd
     vips
 }
 
-/// Iterates over the services that a peer has served during this member's outage. An earlier check proves nothing, because
-/// the backend may have died since.
+/// Iterates over the services that a peer has served during this member's outage. If the backends are the cause, an earlier
+/// check proves nothing, because they may have died since.
 fn proven<'a>(
     theirs: &'a Serves,
     outage: &'a Outage,
@@ -250,7 +257,7 @@ fn proven<'a>(
 ) -> impl Iterator<Item = &'a ServiceKey> {
     query.services.iter().zip(&theirs.answered_ms).filter_map(|(key, answered)| {
         let age = query.at.saturating_duration_since(*outage.services.get(key)?);
-        (age > Duration::from_millis((*answered)?)).then_some(key)
+        (age > Duration::from_millis((*answered)?) || outage.clients.contains_key(key)).then_some(key)
     })
 }
 

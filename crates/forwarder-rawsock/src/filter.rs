@@ -61,6 +61,9 @@ const LAST_DISCOVERY: u32 = 137;
 /// test for NAT replies takes the place of half of the ranges.
 const SOCKET_RANGES: [usize; 2] = [32, 16];
 
+/// The most ranges that cover the VIPs with a backend on this host. Programs on other members cannot use a VIP between them.
+const LOCAL_RANGES: [usize; 2] = [4, 2];
+
 /// The most instructions of one classic tc filter, excluding those for peer MAC addresses and for the destinations that
 /// are exempt from NAT. The kernel describes a filter in a netlink message, for which it guarantees only a page (`NLMSG_GOODSIZE`).
 const PART_INSTRUCTIONS: usize = 400;
@@ -75,6 +78,8 @@ pub(crate) struct Selection {
     /// The sorted MAC addresses of the members that use this host as a backend. Their frames to VIPs are already
     /// balanced, and go to the kernel.
     pub(crate) peer_macs: Vec<[u8; 6]>,
+    /// The sorted VIPs without a backend on this host. Those members' frames to them are not balanced yet.
+    pub(crate) remote_vips: Vec<IpAddr>,
     /// The replies of NAT backends.
     pub(crate) nat_replies: NatReplies,
     /// The ports that the member handles on [shared VIPs](Plan::shared_vips), with their protocols, sorted. The kernel
@@ -91,6 +96,7 @@ impl Selection {
             services,
             hand_off,
             peer_macs: Vec::new(),
+            remote_vips: Vec::new(),
             nat_replies: NatReplies::default(),
             shared_ports: Vec::new(),
         }
@@ -113,12 +119,20 @@ impl Selection {
         self
     }
 
+    /// Sets the VIPs without a backend on this host.
+    pub(crate) fn with_remote_vips(mut self, mut remote_vips: Vec<IpAddr>) -> Self {
+        remote_vips.sort_unstable();
+        self.remote_vips = remote_vips;
+        self
+    }
+
     /// The frames that either selection includes.
     pub(crate) fn union(&self, other: &Self) -> Self {
         let peer_macs = self.peer_macs.iter().filter(|peer| other.peer_macs.contains(*peer)).copied();
         let both = Self::new(self.services.iter().chain(&other.services).copied(), other.hand_off);
         Self {
             nat_replies: self.nat_replies.union(&other.nat_replies),
+            remote_vips: other.remote_vips.clone(),
             ..both.with_peer_macs(peer_macs.collect())
         }
     }
@@ -126,7 +140,10 @@ impl Selection {
     /// The packet socket's program. It accepts at least what [`Self::drop_program`] drops.
     pub(crate) fn socket_program(&self) -> Vec<BpfInstruction> {
         let replies = (!self.nat_replies.backends.is_empty()).then(|| self.nat_replies.socket_test());
-        let ranges = SOCKET_RANGES.map(|ranges| if replies.is_some() { ranges / 2 } else { ranges });
+        let mut ranges = SOCKET_RANGES.map(|ranges| if replies.is_some() { ranges / 2 } else { ranges });
+        if !self.remote_vips.is_empty() {
+            ranges = [0, 1].map(|family| ranges[family] - 2 * LOCAL_RANGES[family]);
+        }
         self.program(
             &self.services,
             ranges,
@@ -152,7 +169,7 @@ impl Selection {
     /// [`Self::drop_program`] as a chain of classic filters, each of which drops some of the VIPs, of the ports of shared
     /// VIPs, or of the NAT replies. Any 32 VIPs fit one filter.
     pub(crate) fn drop_filters(&self) -> Vec<Vec<BpfInstruction>> {
-        let limit = PART_INSTRUCTIONS + self.peer_macs.len() * PEER_INSTRUCTIONS;
+        let limit = PART_INSTRUCTIONS + self.balanced_test(TC_NEXT).len();
         let mut filters = split(&self.whole_vips(), limit, |vips| self.drop_program_of(vips, &[], &[]));
         if !self.shared_ports.is_empty() {
             filters.extend(split(&self.shared_ports, limit, |ports| self.drop_program_of(&[], ports, &[])));
@@ -195,6 +212,19 @@ impl Selection {
         program.windows(test.len()).any(|window| window.iter().map(operation).eq(test.iter().map(operation)))
     }
 
+    /// Returns `verdict` for the frames that a member has balanced to this host. Others fall through.
+    fn balanced_test(&self, verdict: u32) -> Vec<BpfInstruction> {
+        if self.peer_macs.is_empty() || self.remote_vips.is_empty() {
+            return from_peer_macs(&self.peer_macs, verdict);
+        }
+        let mut local = self.services.clone();
+        local.retain(|vip| self.remote_vips.binary_search(vip).is_err());
+        let to_local = continuing(to_vips(&local, LOCAL_RANGES, Verdicts { hit: verdict, miss: CONTINUE }));
+        let mut from_peer = from_peer_macs(&self.peer_macs, CONTINUE);
+        from_peer.push(ins(JUMP, 0, 0, to_local.len() as u32));
+        [continuing(from_peer), to_local].concat()
+    }
+
     /// `tests` decide in turn on the packets to other addresses than `vips`. All but the last may [`CONTINUE`].
     fn program(
         &self,
@@ -213,7 +243,7 @@ impl Selection {
         // Besides hand-offs, the member's own address may receive NAT replies.
         let miss = if tests.is_empty() { verdicts.miss } else { CONTINUE };
         program.extend(continuing(own_address(self.hand_off, Verdicts { miss, ..verdicts })));
-        program.extend(from_peer_macs(&self.peer_macs, verdicts.miss));
+        program.extend(self.balanced_test(verdicts.miss));
         program.extend(continuing(to_vips(vips, ranges, Verdicts { miss, ..verdicts })));
         program.extend(tests.into_iter().flat_map(continuing));
         program

@@ -258,7 +258,8 @@ impl Forwarder for RawsockForwarder {
     fn install(&self, plan: Plan) -> Result<(), InstallError> {
         let mut reception = lock(&self.reception);
         let selection = select(&plan, &self.engine.next_hops(), self.data_address)?
-            .with_peer_macs(reception.selection.peer_macs.clone());
+            .with_peer_macs(reception.selection.peer_macs.clone())
+            .with_remote_vips(reception.selection.remote_vips.clone());
         if plan.handoff.port != reception.selection.hand_off.1 {
             return Err(InstallError::Inconsistent(
                 "changing the hand-off port requires a restart".to_owned(),
@@ -297,9 +298,13 @@ impl Forwarder for RawsockForwarder {
         interfaces.follow(ingress, selection)
     }
 
-    fn set_peer_macs(&self, peer_macs: &[[u8; 6]]) -> bool {
+    fn set_peer_macs(&self, peer_macs: &[[u8; 6]], remote_vips: &[IpAddr]) -> bool {
         let mut reception = lock(&self.reception);
-        let selection = reception.selection.clone().with_peer_macs(peer_macs.to_vec());
+        let selection = reception
+            .selection
+            .clone()
+            .with_peer_macs(peer_macs.to_vec())
+            .with_remote_vips(remote_vips.to_vec());
         match reception.select(selection) {
             Ok(()) => true,
             Err(error) => {

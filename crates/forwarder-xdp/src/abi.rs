@@ -77,6 +77,8 @@ pub const SETTLED: u8 = 128;
 pub type SynCopy = [u64; phalanx_flow::source_nat::SYN_COPY_BYTES / 8];
 /// The most MAC addresses in `PEER_MACS`.
 pub const MAX_PEER_MACS: u32 = 4 * MAX_MEMBERS;
+/// The most addresses in `REMOTE_VIPS`. While the VIPs change, it has the old and the new ones.
+pub const MAX_REMOTE_VIPS: u32 = 4096;
 /// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other
 /// bits hold the backend's index, or are all set if the slot has none.
 pub const REMAPPED: u32 = 1 << 31;
@@ -201,6 +203,8 @@ pub const fn ecmp_key(plan: u32, group: u8) -> u32 {
 pub const BY_DAEMON: u32 = 1 << 31;
 /// A bit of the interface in a cached route: the kernel finds the next hop on it. Only the tc hook can send that way.
 pub const BY_KERNEL: u32 = 1 << 30;
+/// A bit of the interface in a route to a client: the client is a program on this host. Only the tc hook can deliver to it.
+pub const TO_HOST: u32 = 1 << 29;
 /// The ingress interface of frames that the daemon reinjects (`LOOPBACK_IFINDEX`, include/net/flow.h). The program
 /// decides these frames and the daemon sends them.
 pub const LOOPBACK: u32 = 1;

@@ -4,6 +4,8 @@
 //! interface with the old name and no program, so attachments are tracked by name. An operator may also detach the
 //! program or remove its pin.
 
+mod order;
+
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -40,6 +42,8 @@ struct Attachment {
     hook: Hook,
     /// `None` while the program is not attached.
     holder: Option<Holder>,
+    /// The tc programs that were in front of it when it last moved there itself.
+    displaced: Vec<String>,
 }
 
 /// What keeps a program attached.
@@ -138,12 +142,16 @@ impl Attachments {
 
     /// Detaches all programs at once.
     pub(crate) fn detach(&mut self) {
-        for attachment in &mut self.all {
-            match attachment.holder.take() {
-                Some(Holder::Link(link)) => drop(link.detach()),
-                Some(Holder::Filter(_)) => self.filters.remove_from(&mut self.netlink, attachment.index),
-                None => {}
-            }
+        for mut attachment in std::mem::take(&mut self.all) {
+            self.detach_one(&mut attachment);
+        }
+    }
+
+    fn detach_one(&mut self, attachment: &mut Attachment) {
+        match attachment.holder.take() {
+            Some(Holder::Link(link)) => drop(link.detach()),
+            Some(Holder::Filter(_)) => self.filters.remove_from(&mut self.netlink, attachment.index),
+            None => {}
         }
     }
 
@@ -238,7 +246,13 @@ impl Attachments {
             let (fd, path) = holder.pin(pins, name);
             pins::replace(fd, &path).map_err(|source| StartError::Pin { path, source })?;
         }
-        Ok(Attachment { name: name.clone(), index: interface.index, hook, holder: Some(holder) })
+        Ok(Attachment {
+            name: name.clone(),
+            index: interface.index,
+            hook,
+            holder: Some(holder),
+            displaced: Vec::new(),
+        })
     }
 
     /// The inner error is the reason why the interface cannot use native XDP.

@@ -80,6 +80,13 @@ impl Link {
         &self.0
     }
 
+    /// Returns the kernel's id of the attached program.
+    pub(crate) fn program_id(&self) -> Option<u32> {
+        let mut info = [0_u32; 6];
+        read_info(&self.0, &mut info).ok()?;
+        Some(info[2])
+    }
+
     /// Returns the link's hook if it is attached to the interface with this index.
     pub(crate) fn hook_on(&self, interface: u32) -> Option<Hook> {
         let mut info = [0_u32; 6];

@@ -2,6 +2,7 @@
 //!
 //! `bpf_fib_lookup` fails on such a host. `bpf_redirect_neigh` routes a packet as if the host had sent it, but must be
 //! given the interface, and checks no MTU. `CLIENT_ROUTES` therefore has both for each prefix in the host's routing tables.
+//! On every host it also has the addresses of the forwarder's interfaces, whose replies the hook passes to the host.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -12,7 +13,7 @@ use ipnet::IpNet;
 use phalanx_forwarder::Plan;
 use phalanx_netlink::{Family, MAIN_TABLE, Netlink, Route, RouteKind};
 
-use crate::abi::{ClientRoute, MAX_CLIENT_ROUTES, Prefix};
+use crate::abi::{ClientRoute, MAX_CLIENT_ROUTES, Prefix, TO_HOST};
 use crate::map_syscalls::Map;
 use crate::mirror::HashMirror;
 use crate::{maps, prefixes};
@@ -24,6 +25,14 @@ const RETRY: Duration = Duration::from_secs(600);
 
 /// The route of prefixes whose replies the daemon sends.
 const BY_DAEMON: ClientRoute = ClientRoute { interface: 0, mtu: 0 };
+
+/// The same for prefixes that are unreachable, so that the daemon only drops their replies.
+const UNREACHABLE: ClientRoute = ClientRoute { interface: 0, mtu: 1 };
+
+/// The route of this host's own addresses.
+const LOCAL: ClientRoute = ClientRoute { interface: TO_HOST, mtu: u16::MAX as u32 };
+/// The most of those that get it.
+const MAX_OWN_ADDRESSES: usize = 64;
 
 /// The map `CLIENT_ROUTES`, and what it contains.
 #[derive(Debug)]
@@ -54,6 +63,7 @@ impl ClientRoutes {
     pub(crate) fn update(&mut self, plan: &Plan, interfaces: &[String]) -> io::Result<()> {
         let translated = plan.backends.iter().filter(|backend| backend.id.is_translated());
         let mut versions: BTreeSet<u8> = translated.map(|backend| backend.id.family).collect();
+        let own = self.own_addresses(&versions, interfaces)?;
         versions.retain(|version| interfaces.iter().any(|name| is_forwarding_off(name, *version)));
         let mut wanted = HashMap::new();
         self.unrouted.clear();
@@ -68,7 +78,27 @@ impl ClientRoutes {
             let key = |prefix| Prefix { protocol: version, ..prefixes::network(0, &prefix) };
             wanted.extend(routes.into_iter().flatten().map(|(prefix, route)| (key(prefix), route)));
         }
+        wanted.extend(own.into_iter().map(|address| (address, LOCAL)));
         self.written.write(&self.map, &wanted)
+    }
+
+    /// Returns the addresses of `interfaces` that have one of the IP `versions`. A strict reverse path filter would drop the
+    /// replies to IPv4 addresses that arrive on another interface than the VIP's, so the daemon delivers those.
+    fn own_addresses(&mut self, versions: &BTreeSet<u8>, interfaces: &[String]) -> io::Result<Vec<Prefix>> {
+        if versions.is_empty() {
+            return Ok(Vec::new());
+        }
+        let is_strict =
+            interfaces.iter().any(|name| reverse_path_filter(name).max(reverse_path_filter("all")) == 1);
+        let links = interfaces.iter().filter_map(|name| self.netlink.link(name).ok());
+        let indexes: Vec<u32> = links.map(|link| link.index).collect();
+        let mut addresses = self.netlink.addresses().map_err(io::Error::other)?;
+        addresses.retain(|own| indexes.contains(&own.index) && !(is_strict && own.address.is_ipv4()));
+        let keys = addresses.iter().map(|own| Prefix {
+            protocol: if own.address.is_ipv4() { 4 } else { 6 },
+            ..prefixes::network(0, &own.address.into())
+        });
+        Ok(keys.filter(|key| versions.contains(&key.protocol)).take(MAX_OWN_ADDRESSES).collect())
     }
 
     /// Returns true if the tc hook can send the replies of this IP version without IP forwarding.
@@ -107,6 +137,12 @@ pub(crate) fn is_forwarding_off(interface: &str, version: u8) -> bool {
     std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
 }
 
+/// Reads `rp_filter`: 0 is off, 1 strict and 2 loose. An unreadable value counts as strict.
+fn reverse_path_filter(interface: &str) -> u8 {
+    let value = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{interface}/rp_filter"));
+    value.ok().and_then(|value| value.trim().parse().ok()).unwrap_or(1)
+}
+
 /// Returns the interface and MTU of each prefix. `mtus` has the interfaces that can send.
 ///
 /// Routing rules choose among the tables by more than the destination. A prefix therefore gets an interface only if all
@@ -121,8 +157,10 @@ fn by_prefix(routes: &[Route], mtus: &HashMap<u32, u32>) -> BTreeMap<IpNet, Clie
             let mut hops = route.hops.iter().filter_map(|hop| Some((hop.index, *mtus.get(&hop.index)?)));
             let Some((interface, mtu)) = hops.next() else { continue };
             ClientRoute { interface, mtu: route.mtu.unwrap_or(mtu).min(mtu).min(u16::MAX.into()) }
-        } else if [MAIN_TABLE, LOCAL_TABLE].contains(&route.table) {
+        } else if route.table == LOCAL_TABLE || route.table == MAIN_TABLE && route.kind == RouteKind::Local {
             BY_DAEMON
+        } else if route.table == MAIN_TABLE {
+            UNREACHABLE
         } else {
             // Such a route serves marked packets, as for a transparent proxy.
             continue;
@@ -173,7 +211,7 @@ mod tests {
             ("the route's MTU", Route { mtu: Some(1400), ..route(net, &[3]) }, Some(to(3, 1400))),
             ("ECMP with a dead link", route(net, &[4, 3]), Some(to(3, 9000))),
             ("only a dead link", route(net, &[4]), None),
-            ("a blackhole", Route { kind: RouteKind::Blackhole, ..route(net, &[]) }, Some(BY_DAEMON)),
+            ("a blackhole", Route { kind: RouteKind::Blackhole, ..route(net, &[]) }, Some(UNREACHABLE)),
             (
                 "own addresses",
                 in_table(LOCAL_TABLE, Route { kind: RouteKind::Local, ..route(net, &[2]) }),

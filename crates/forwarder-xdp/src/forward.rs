@@ -1,15 +1,16 @@
 //! The [`Forwarder`] implementation, which the rest of the daemon calls.
 
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberId, MemberSlot, Record, Requester};
 use phalanx_forwarder::engine::FlowSnapshot;
 use phalanx_forwarder::{
-    Counters, Draft, Drop as Reason, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops, Plan,
-    SendError, SlowInterface, Totals, rewrite,
+    Bypass, Counters, Draft, Drop as Reason, Forwarder, ForwarderKind, InstallError, InterfaceFault,
+    NextHops, Plan, SendError, SlowInterface, Totals, rewrite,
 };
 
 use crate::abi;
@@ -99,6 +100,26 @@ impl Forwarder for XdpForwarder {
         faults
     }
 
+    fn take_unrouted_replies(&self) -> Vec<FlowKey> {
+        self.engine.take_unrouted_replies()
+    }
+
+    /// A program in front is harmless unless it takes packets, so only [`Self::bypass`] reports one.
+    fn repair_ingress_filters(&self) -> Vec<String> {
+        if let Some(attached) = lock(&self.attached).as_mut() {
+            let is_bypassed = lock(&self.bypass).take_evidence();
+            let rivals = attached.stay_in_front(is_bypassed);
+            if is_bypassed && !rivals.is_empty() {
+                lock(&self.bypass).note(Instant::now(), rivals.join(", "));
+            }
+        }
+        Vec::new()
+    }
+
+    fn bypass(&self) -> Option<Bypass> {
+        lock(&self.bypass).current(Instant::now())
+    }
+
     fn follow_routes(&self) {
         if let Some(routes) = &self.client_routes
             && let Err(error) = lock(routes).update(&self.engine.plan().plan, &self.interfaces)
@@ -127,11 +148,11 @@ impl Forwarder for XdpForwarder {
     }
 
     /// Only the tc hook looks at a frame's source.
-    fn set_peer_macs(&self, peer_macs: &[[u8; 6]]) -> bool {
+    fn set_peer_macs(&self, peer_macs: &[[u8; 6]], remote_vips: &[IpAddr]) -> bool {
         let Some(map) = &self.peer_macs else { return peer_macs.is_empty() };
         // A restarted daemon does not know all members' addresses yet.
         let only_add = now_ms() < self.adopted_hops.until_ms;
-        if let Err(error) = lock(map).write(peer_macs, only_add) {
+        if let Err(error) = lock(map).write(peer_macs, remote_vips, only_add) {
             tracing::debug!(%error, "cannot write the members' MAC addresses");
             return peer_macs.is_empty();
         }

@@ -20,6 +20,7 @@ mod attached_program;
 pub mod backend_stats;
 mod bpf_link;
 mod bpf_prog_test_run;
+mod bypass;
 mod checkpoint;
 mod client_routes;
 mod egresses;
@@ -84,6 +85,7 @@ use phalanx_netlink::{FrameSender, RoutedSender, tunnel_socket};
 use abi::drops;
 pub use attached_program::program_id as attached_program;
 use bpf_prog_test_run::run;
+use bypass::BypassWatch;
 use client_routes::ClientRoutes;
 use egresses::Egresses;
 pub use error::StartError;
@@ -149,6 +151,7 @@ pub struct XdpForwarder {
     filter_builder: Mutex<FilterBuilder>,
     links: Arc<Mutex<Interfaces>>,
     egresses: Mutex<Egresses>,
+    bypass: Arc<Mutex<BypassWatch>>,
     hook: Hook,
     /// These two are `None` if the object has no tc programs.
     peer_macs: Option<Mutex<PeerMacs>>,
@@ -169,6 +172,8 @@ pub struct XdpForwarder {
     limits: TableLimits,
     cpus: usize,
     adopted: Option<Adopted>,
+    /// The programs of an earlier process were attached when this one started.
+    was_attached: bool,
     checkpoint: Option<checkpoint::Checkpoint>,
     /// Adopted next hops stay in use for a while, until the daemon has resolved its own.
     adopted_hops: AdoptedHops,
@@ -230,7 +235,7 @@ impl XdpForwarder {
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let claimed = config.pins.as_deref().map(pins::claim).transpose()?;
         let (lock, linked) = claimed.map_or((None, false), |(lock, linked)| (Some(lock), linked));
-        let started = Self::start_with(config, engine, [slot_blocks, stats_counters], lock);
+        let started = Self::start_with(config, engine, [slot_blocks, stats_counters], lock, linked);
         if started.is_err()
             && !linked
             && let Some(pins) = &config.pins
@@ -246,6 +251,7 @@ impl XdpForwarder {
         engine: Arc<Engine>,
         room: [u32; 2],
         lock: Option<pins::Lock>,
+        was_attached: bool,
     ) -> Result<Self, StartError> {
         let mut loaded = object::load(config, room, lock)?;
         let unopened = |error| StartError::system("open the BPF maps", error);
@@ -340,7 +346,9 @@ impl XdpForwarder {
             Err(error) => Err(StartError::system("open the BPF program", error)),
         };
         let reinjector = new_reinjector()?;
+        let bypass = Arc::default();
         let worker = punted_packets::Worker {
+            bypass: Arc::clone(&bypass),
             rings,
             hand_offs,
             reinjector: new_reinjector()?,
@@ -365,6 +373,8 @@ impl XdpForwarder {
             filter_builder: Mutex::default(),
             links,
             egresses: Mutex::new(egresses),
+            bypass,
+            was_attached,
             hook: config.hook,
             peer_macs: peer_macs.map(Mutex::new),
             client_routes: client_routes.map(Mutex::new),
@@ -432,6 +442,25 @@ impl XdpForwarder {
     /// Stops the forwarder, but leaves pinned programs attached and their maps intact.
     pub fn leave_attached(&self) {
         self.end(running::Attached::keep);
+    }
+
+    /// Detaches the programs, but leaves pinned maps intact for the next start.
+    pub fn leave_maps(&self) {
+        self.end(running::Attached::keep_maps);
+    }
+
+    /// Returns true if the maps outlive the process.
+    pub const fn is_pinned(&self) -> bool {
+        self.checkpoint.is_some()
+    }
+
+    /// Stops the forwarder, and leaves the pinned state as its start has found it.
+    pub fn leave_as_found(&self) {
+        match (&self.adopted, self.was_attached) {
+            (None, _) => self.shutdown(),
+            (Some(_), true) => self.leave_attached(),
+            (Some(_), false) => self.leave_maps(),
+        }
     }
 
     /// Detaches the programs and discards the flow tables. Further calls do nothing.

@@ -1,19 +1,25 @@
-//! The MAC addresses of the members whose frames the tc hook leaves to a backend on this host.
+//! The MAC addresses of the members whose frames the tc hook leaves to a backend on this host, and the VIPs that have no
+//! such backend.
 
 use std::collections::HashMap;
 use std::io;
+use std::net::IpAddr;
 
 use aya::Ebpf;
+use phalanx_flow::key::octets;
 
 use crate::map_syscalls::Map;
 use crate::maps;
 use crate::mirror::HashMirror;
 
-/// The map `PEER_MACS`, and what it contains.
+/// The maps `PEER_MACS` and `REMOTE_VIPS`, and what they contain.
 #[derive(Debug)]
 pub(crate) struct PeerMacs {
     map: Map<u64, u32>,
     written: HashMirror<u64, u32>,
+    /// `None` with the object of release 0.6.
+    remote_vips: Option<Map<[u64; 2], u32>>,
+    written_vips: HashMirror<[u64; 2], u32>,
 }
 
 impl PeerMacs {
@@ -24,11 +30,24 @@ impl PeerMacs {
         for mac in map.keys()? {
             written.adopt(mac, 1);
         }
-        Ok(Some(Self { map, written }))
+        let remote_vips = maps::optional(ebpf, "REMOTE_VIPS")?;
+        Ok(Some(Self { map, written, remote_vips, written_vips: HashMirror::default() }))
     }
 
-    /// Replaces the addresses. With `only_add`, the previous ones stay.
-    pub(crate) fn write(&mut self, macs: &[[u8; 6]], only_add: bool) -> io::Result<()> {
+    /// Replaces the addresses. With `only_add`, the previous MAC addresses stay.
+    pub(crate) fn write(
+        &mut self,
+        macs: &[[u8; 6]],
+        remote_vips: &[IpAddr],
+        only_add: bool,
+    ) -> io::Result<()> {
+        if let Some(map) = &self.remote_vips {
+            let halves = |vip: &IpAddr| {
+                let (address, _) = octets(*vip);
+                std::array::from_fn(|half| u64::from_ne_bytes(address.as_chunks().0[half]))
+            };
+            self.written_vips.write(map, &remote_vips.iter().map(|vip| (halves(vip), 1)).collect())?;
+        }
         let words = macs.iter().map(|&[a, b, c, d, e, f]| u64::from_le_bytes([a, b, c, d, e, f, 0, 0]));
         let kept = self.written.keys().copied().filter(|_| only_add);
         let wanted: HashMap<u64, u32> = words.chain(kept).map(|mac| (mac, 1)).collect();

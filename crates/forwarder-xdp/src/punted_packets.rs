@@ -28,6 +28,7 @@ use phalanx_forwarder::rewrite::{self, Merged, Offload, Punted, Scratch};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::abi::{PuntHeader, punt};
+use crate::bypass::BypassWatch;
 use crate::interfaces::Interfaces;
 use crate::maps::{Maps, now_ms};
 use crate::reinject::Reinjector;
@@ -50,6 +51,7 @@ pub(crate) struct Worker {
     pub(crate) rings: [RingBuf<MapData>; 2],
     /// Receives the hand-offs that the kernel reassembled from fragments.
     pub(crate) hand_offs: UdpSocket,
+    pub(crate) bypass: Arc<Mutex<BypassWatch>>,
     pub(crate) reinjector: Reinjector,
     pub(crate) maps: Arc<Maps>,
     pub(crate) engine: Arc<Engine>,
@@ -62,8 +64,10 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn run(self) {
-        let Self { mut rings, hand_offs, reinjector, maps, engine, names, links, sender, stop } = self;
+        let Self { mut rings, hand_offs, bypass, reinjector, maps, engine, names, links, sender, stop } =
+            self;
         let mut handler = PuntHandler {
+            bypass,
             reinjector,
             maps,
             engine,
@@ -104,6 +108,7 @@ impl Worker {
 
 /// Processes punted packets, and queues those that must wait.
 struct PuntHandler {
+    bypass: Arc<Mutex<BypassWatch>>,
     reinjector: Reinjector,
     maps: Arc<Maps>,
     engine: Arc<Engine>,
@@ -140,6 +145,7 @@ impl PuntHandler {
     /// Processes a hand-off that the kernel reassembled. The program is not needed to answer a padded echo.
     fn take_reassembled(&mut self, datagram: &[u8], from: IpAddr) {
         if !self.reinjector.hand_off(datagram, from) {
+            crate::lock(&self.bypass).handle_echo(datagram.len());
             let mut bytes = [&[0; HEADROOM], datagram].concat();
             if let Some(mut frame) = FrameBuf::new(&mut bytes, HEADROOM, datagram.len()) {
                 let batch = self.engine.batch();

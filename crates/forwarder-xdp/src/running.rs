@@ -42,6 +42,11 @@ impl Attached {
         self.interfaces.follow(&mut self.programs)
     }
 
+    /// See [`Attachments::stay_in_front`].
+    pub(crate) fn stay_in_front(&mut self, is_bypassed: bool) -> Vec<String> {
+        self.interfaces.stay_in_front(&mut self.programs, is_bypassed)
+    }
+
     /// Returns the loader for [`Self::switch_slot_table`], and the stages that it must load.
     pub(crate) fn stage_loader(&self) -> io::Result<(Arc<StageLoader>, Vec<Stage>)> {
         let pins = self.pins.as_ref().ok_or_else(|| io::Error::other("the BPF maps are not pinned"))?;
@@ -83,6 +88,16 @@ impl Attached {
 
     /// Closes the descriptors and leaves the pins in place.
     pub(crate) fn keep(self) {}
+
+    /// Detaches the programs, and leaves the maps pinned.
+    pub(crate) fn keep_maps(mut self) {
+        let links = self.interfaces.pins();
+        self.interfaces.detach();
+        for link in links {
+            // The next start replaces a pin that stays.
+            let _ = std::fs::remove_file(link);
+        }
+    }
 
     /// Detaches the programs and removes the pins.
     pub(crate) fn remove(mut self) {

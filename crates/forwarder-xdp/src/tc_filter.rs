@@ -10,6 +10,8 @@ use phalanx_netlink::{Filter, Netlink, Result};
 /// The upper half of a filter's handle, "PT" in ASCII. The lower half is the hand-off port, in which members on one host
 /// differ.
 const HANDLE_TAG: u32 = 0x5054_0000;
+/// The bit in which the handle of a stand-in differs.
+const STAND_IN: u32 = 0x0001_0000;
 /// The last priority that is tried. The filters for a backend on this host follow.
 const LAST_PRIORITY: u16 = 0x5048;
 
@@ -37,6 +39,24 @@ impl Filters {
         Ok(())
     }
 
+    /// The same member's filters that stand in while its program moves to the front.
+    pub(crate) const fn stand_in(self) -> Self {
+        Self { handle: self.handle ^ STAND_IN }
+    }
+
+    /// Describes the filters that run before the member's, except those of other members on this host.
+    pub(crate) fn predecessors(self, netlink: &mut Netlink, index: u32) -> Vec<String> {
+        let filters = netlink.filters(index).unwrap_or_default();
+        let before = filters.iter().take_while(|filter| filter.handle != self.handle);
+        // The entry with handle 0 stands for a whole priority. All handles of Phalanx begin with "P".
+        let foreign = before.filter(|filter| filter.handle != 0 && filter.handle >> 24 != HANDLE_TAG >> 24);
+        let describe = |filter: &Filter| {
+            let program = filter.program_id.map(|id| format!(" (program id {id})")).unwrap_or_default();
+            format!("the tc filter of kind {} with priority {}{program}", filter.kind, filter.priority)
+        };
+        foreign.map(describe).collect()
+    }
+
     pub(crate) fn find(self, netlink: &mut Netlink, index: u32) -> Option<Filter> {
         netlink.filters(index).ok()?.into_iter().find(|filter| filter.handle == self.handle)
     }
@@ -50,7 +70,9 @@ impl Filters {
 
     /// Deletes the filter from all interfaces but `kept`. Returns true if there was any.
     pub(crate) fn remove(self, netlink: &mut Netlink, kept: &[u32]) -> bool {
-        remove_if(netlink, |index, filter| filter.handle == self.handle && !kept.contains(&index))
+        remove_if(netlink, |index, filter| {
+            filter.handle == self.handle && !kept.contains(&index) || filter.handle == self.stand_in().handle
+        })
     }
 }
 

@@ -126,6 +126,7 @@ fn object_has_all_programs_and_maps() {
         "STAGES",
         "TC_STAGES",
         "PEER_MACS",
+        "REMOTE_VIPS",
         "CLIENT_ROUTES",
         "WORK",
     ] {

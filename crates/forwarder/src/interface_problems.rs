@@ -56,3 +56,12 @@ impl fmt::Display for InterfaceFault {
         }
     }
 }
+
+/// Other tc programs have run before the forwarder's, and have passed its packets to the host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bypass {
+    /// A description of those programs and their interfaces.
+    pub programs: String,
+    /// Attaching the forwarder's program in front again has not helped for long.
+    pub lasts: bool,
+}

@@ -32,6 +32,7 @@ mod conformance {
     pub(crate) mod world;
 }
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_flow::encap::BareSegment;
@@ -43,7 +44,7 @@ pub use engine::FlowSnapshot;
 pub use flow_class::{Counted, FlowClass};
 pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
 pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES};
-pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
+pub use interface_problems::{Bypass, FaultCause, InterfaceFault, SlowInterface};
 pub use phalanx_flow::Upserted;
 pub use plan::{
     Block, Draft, Handoff, NatReply, NextHop, NextHopGroup, NextHops, Plan, PlanBackend, PlanMember,
@@ -204,11 +205,17 @@ pub trait Forwarder: FlowTable {
         Vec::new()
     }
 
+    /// The tuples of some of the translated replies since the last call that had no route to their client.
+    fn take_unrouted_replies(&self) -> Vec<FlowKey> {
+        Vec::new()
+    }
+
     /// Sets the MAC addresses of the members that use this host as a layer 2 backend. Their frames are already
-    /// balanced, so the forwarder leaves them to the kernel.
+    /// balanced, so the forwarder leaves them to the kernel. Those to `remote_vips`, which have no backend on this host,
+    /// come from programs on those members, and are balanced like any client's.
     ///
     /// Returns false if the forwarder cannot distinguish such frames from a router's.
-    fn set_peer_macs(&self, peer_macs: &[[u8; 6]]) -> bool {
+    fn set_peer_macs(&self, peer_macs: &[[u8; 6]], _remote_vips: &[IpAddr]) -> bool {
         peer_macs.is_empty()
     }
 
@@ -216,6 +223,11 @@ pub trait Forwarder: FlowTable {
     /// repairs what it can. Returns a description of each remaining conflict. The daemon calls this periodically.
     fn repair_ingress_filters(&self) -> Vec<String> {
         Vec::new()
+    }
+
+    /// Says whether another tc program has recently taken the forwarder's packets.
+    fn bypass(&self) -> Option<Bypass> {
+        None
     }
 
     /// Discards packets that were received but not yet processed. Used after the process was paused.

@@ -1,4 +1,4 @@
-//! Periodically checks for other tc ingress programs that run before this member's drop filter, and so can pass its
+//! Periodically checks for other tc ingress programs that run before this member's, and so can pass its
 //! packets to the kernel.
 
 use std::sync::{Arc, Weak};
@@ -9,7 +9,7 @@ use phalanx_forwarder::Forwarder;
 use phalanx_status::{Code, Condition, Problems, Severity, condition};
 
 /// The check interval. Other agents reinstall their filters when they start, or every few minutes.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks at once, and then periodically until the forwarder is dropped.
 ///

@@ -198,6 +198,10 @@ fn run(file: &Path, bpf_object: Option<PathBuf>, config_map: Option<String>) -> 
     config.log_warnings();
     match daemon::run(config, config_map) {
         Ok(daemon::Ended::Left { .. }) => ExitCode::SUCCESS,
+        Ok(daemon::Ended::Moved(address)) => {
+            tracing::error!(%address, "this host has got an address on the seeds' LAN; exiting, so that the service manager restarts the member with it");
+            ExitCode::FAILURE
+        }
         Ok(daemon::Ended::Refused(reason)) => {
             tracing::error!(%reason, "cluster refused this member");
             ExitCode::from(EXIT_USAGE)

@@ -135,9 +135,9 @@ impl Problems {
         self.select(|one| (one.condition.code == code).then(|| one.condition.subject.clone()))
     }
 
-    /// Returns true if a problem with another code than `code` makes the member not ready.
-    pub fn is_unready_except(&self, code: Code) -> bool {
-        self.any(|condition| condition.severity == Severity::NotReady && condition.code != code)
+    /// Returns true if a problem with another code than `codes` makes the member not ready.
+    pub fn is_unready_except(&self, codes: &[Code]) -> bool {
+        self.any(|condition| condition.severity == Severity::NotReady && !codes.contains(&condition.code))
     }
 
     fn any(&self, matches: impl Fn(&Condition) -> bool) -> bool {

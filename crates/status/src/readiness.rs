@@ -93,12 +93,12 @@ impl Readiness {
         }
     }
 
-    /// Returns true if the member is ready, or lacks only a path to some backends. Its peers then own the flows, and it can
+    /// Returns true if the member is ready, or lacks only a path to some backends or clients. Its peers then own the flows, and it can
     /// still hand packets off to them.
     pub fn can_hand_off(&self) -> bool {
         self.state(&self.report.load()) == Some(MemberState::Active)
             && self.faults().is_empty()
-            && !self.problems.is_unready_except(Code::BackendsUnreachable)
+            && !self.problems.is_unready_except(&[Code::BackendsUnreachable, Code::ClientsUnreachable])
     }
 
     /// Returns false while the forwarder has stalled.

@@ -9,7 +9,7 @@ use phalanx_netlink::RouteKind;
 use siphasher::sip::SipHasher24;
 
 use crate::host::source_address;
-use crate::{Network, Seed, id_of};
+use crate::{Environment, MemberConfig, Network, Seed, id_of};
 
 /// The address of a member whose file has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +80,23 @@ pub(crate) fn id(seeds: &[Seed], socket: SocketAddr) -> MemberId {
             MemberId((hasher.finish() as u32).clamp(1, u32::MAX - 1))
         }
     })
+}
+
+impl MemberConfig {
+    /// Returns the address that this member should have instead, if its host has got a seed's address or one on a seed's
+    /// LAN since it was derived. A member that starts before that may reach the seeds through a management network.
+    pub fn better_address(&self, environment: &dyn Environment) -> Option<IpAddr> {
+        let network = self.has_routed_address.then(|| environment.network())??;
+        let is_on_link = |source| {
+            let mut routes = self.seeds.iter().filter_map(|seed| network.route_to(seed.address.ip()));
+            routes.any(|route| route.gateway.is_none() && route.source == Some(source))
+        };
+        match address(&self.seeds, None, Some(network)).ok()? {
+            Derived::Seed(address) => Some(address),
+            Derived::Route(address) => is_on_link(address).then_some(address),
+        }
+        .filter(|address| *address != self.address)
+    }
 }
 
 impl Seed {

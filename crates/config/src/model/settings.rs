@@ -31,6 +31,8 @@ pub struct MemberConfig {
     /// Value: an IPv4 or IPv6 address of this host. Default: the seed whose address this host has; on any other host,
     /// the source address of its routes to the seeds.
     pub address: IpAddr,
+    /// Not a setting: the address is the source of the routes to the seeds.
+    pub has_routed_address: bool,
     /// The member's relative share of the flows. 0 makes it a director, which hands packets off and owns no flows
     /// unless all members have weight 0.
     ///

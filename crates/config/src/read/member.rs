@@ -129,6 +129,7 @@ pub(crate) fn member<'a>(
         id: own_id.unwrap_or(MemberId(0)),
         name: name(section, environment),
         address: address.map_or(INVALID_ADDRESS, |at| at.value),
+        has_routed_address: origin == Origin::Route,
         weight,
         site: site.map(|at| at.value).unwrap_or_default(),
         cache,

@@ -77,6 +77,24 @@ fn read(lines: &str, host: &'static [&'static str]) -> Config {
 }
 
 #[test]
+fn only_a_routed_address_gives_way_to_a_better_one() {
+    let routed: &[&str] = &["10.0.7.7"];
+    // The lines of the file, the host's addresses at the start and later, and the better address.
+    for (lines, at_start, later, expected) in [
+        ("", routed, routed, None),
+        ("", routed, &["10.0.7.7", "10.0.1.11"], Some("10.0.1.11")),
+        ("", routed, &["10.0.1.50"], Some("10.0.1.50")),
+        ("", routed, &[], None),
+        ("", &["10.0.1.11"], routed, None),
+        ("address = \"10.0.7.7\"", routed, &["10.0.7.7", "10.0.1.11"], None),
+    ] {
+        let member = read(&format!("{SEEDS}\n{lines}"), at_start).member;
+        let better = member.better_address(&Host(later)).map(|address| address.to_string());
+        assert_eq!(better.as_deref(), expected, "{lines} {at_start:?} {later:?}");
+    }
+}
+
+#[test]
 fn address_and_id_follow_from_the_seeds_and_the_host() {
     let cases: [(&str, &'static [&'static str], &str, u32); 7] = [
         ("", &["10.0.7.7", "10.0.1.11"], "10.0.1.11", 0x0a00_010b),

@@ -70,12 +70,19 @@ impl Control {
     /// flows and seen their tuples reused. The marks stay until the other holders (owners or backups) have sent their
     /// records.
     ///
+    /// A member that is left alone outside a stale period has nobody to ask, so it marks nothing until a peer returns. It
+    /// had one peer: the loss of several at once, like a pause, has begun a stale period by now.
+    ///
     /// Returns whether the other members had declared us down.
     pub(super) fn mark_stale_on_return(&mut self, now: Instant, resumed: bool) -> bool {
         let generation = self.view.get(self.settings.local).map_or(self.generation, |own| own.generation);
         let was_absent = generation > self.generation && (resumed || self.handover.in_stale_period());
-        if resumed || generation > self.generation {
-            self.generation = generation;
+        let has_parted = generation > self.generation;
+        self.generation = self.generation.max(generation);
+        if !resumed && self.is_alone() && !self.handover.in_stale_period() {
+            self.is_survivor |= has_parted;
+        } else if resumed || has_parted || !self.is_alone() && self.is_survivor {
+            self.is_survivor = false;
             self.begin_stale_period(now);
         } else if self.handover.in_stale_period() && self.is_alone() {
             self.handover.begin_stale_period(now);

@@ -7,7 +7,7 @@ fn key(port: u16) -> ServiceKey {
 /// Returns an outage of these services that began ten seconds ago.
 fn outage(now: Instant, ports: &[u16], all: bool) -> Outage {
     let since = now - Duration::from_secs(10);
-    Outage { blocked: false, services: ports.iter().map(|port| (key(*port), since)).collect(), all }
+    Outage { services: ports.iter().map(|port| (key(*port), since)).collect(), all, ..Outage::default() }
 }
 
 fn serves(answered_ms: &[Option<u64>], lacks: &[u16]) -> Serves {
@@ -110,4 +110,19 @@ fn peer_is_better_for_a_vip_whatever_it_lacks_on_others() {
         let expected = BTreeSet::from_iter(is_better.then_some(key(80).address));
         assert_eq!(better_vips(&theirs, &ours, &ours.query(now)), expected, "{theirs:?}");
     }
+}
+
+#[test]
+fn peer_that_reaches_the_clients_needs_no_new_check_of_the_backends() {
+    let now = crate::test_epoch() + Duration::from_secs(100);
+    let of_backends = outage(now, &[80], false);
+    let of_clients = Outage { clients: [(key(80), None)].into(), ..of_backends.clone() };
+    let checked_earlier = serves(&[Some(20_000)], &[]);
+    assert!(better(checked_earlier.clone(), &of_clients, now) && !better(checked_earlier, &of_backends, now));
+    assert!(!better(serves(&[None], &[]), &of_clients, now), "it does not affirm that");
+    assert!(!better(serves(&[Some(0)], &[443]), &of_clients, now), "it lacks another service");
+    assert!(
+        !is_better(&Err(NoReply::Unsupported), &of_clients, &of_clients.query(now)),
+        "an earlier release"
+    );
 }

@@ -275,6 +275,25 @@ fn drop_of_release_0_2_is_recognised() {
 }
 
 #[test]
+fn frames_from_peers_are_selected_for_the_vips_without_a_backend_on_this_host() {
+    let peer = [2, 0, 0, 0, 0, 2];
+    let vips = ["192.0.2.1", "2001:db8::2"];
+    for remote in vips {
+        let selection =
+            selection().with_peer_macs(vec![peer]).with_remote_vips(vec![remote.parse().unwrap()]);
+        for (program, ours, others) in
+            [(selection.socket_program(), ACCEPT, IGNORE), (selection.drop_program(), TC_DROP, TC_NEXT)]
+        {
+            for (vip, mut frame) in vips.into_iter().zip([v4(vips[0], 6, 80), v6(vips[1], 6, 80)]) {
+                assert_eq!(run(&program, &frame), ours, "{vip} from a client");
+                frame[6..12].copy_from_slice(&peer);
+                assert_eq!(run(&program, &frame), if vip == remote { ours } else { others }, "{vip}");
+            }
+        }
+    }
+}
+
+#[test]
 fn only_hand_offs_are_selected_from_peer_macs() {
     let from = |source: [u8; 6], mut frame: Vec<u8>| {
         frame[6..12].copy_from_slice(&source);

@@ -13,8 +13,9 @@ use phalanx_flow::{FlowEntry, FlowKey, Row};
 use crate::abi::{
     BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
     FRONT_REPLY_ENTRIES, FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4,
-    MAX_CLIENT_ROUTES, MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, Member, MemberKey, NamedKey, PLANS, Picks,
-    Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, SynCopy, Written, stage,
+    MAX_CLIENT_ROUTES, MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, MAX_REMOTE_VIPS, Member, MemberKey,
+    NamedKey, PLANS, Picks, Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, SynCopy, Written,
+    stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::half_open_set::HalfOpenSet;
@@ -85,6 +86,10 @@ pub(crate) static CLIENT_ROUTES: Trie<ClientRoute> = Trie::with_max_entries(2 * 
 /// The MAC addresses of the members that use this host as a backend, little-endian. Only the tc hook reads them.
 #[map]
 pub(crate) static PEER_MACS: HashMap<u64, u32> = HashMap::with_max_entries(MAX_PEER_MACS, NO_PREALLOC);
+/// The VIPs without a backend on this host, while `PEER_MACS` has entries. Not pinned.
+#[map]
+pub(crate) static REMOTE_VIPS: HashMap<[u64; 2], u32> =
+    HashMap::with_max_entries(MAX_REMOTE_VIPS, NO_PREALLOC);
 /// The next hops of the [`route_cache`]. Not pinned.
 #[map]
 pub(crate) static NEXT_HOPS: Array<route_cache::Entry> = Array::with_max_entries(route_cache::ENTRIES, 0);

@@ -44,6 +44,10 @@ macro_rules! delegate_forwarder {
             self.$engine.lost_flows(within)
         }
 
+        fn take_unrouted_replies(&self) -> Vec<phalanx_flow::FlowKey> {
+            self.$engine.take_unrouted_replies()
+        }
+
         fn traffic(&self) -> $crate::Totals {
             self.$engine.traffic()
         }

@@ -82,6 +82,7 @@ pub struct Engine {
     syns: Mutex<Recent<[u8; SYN_COPY_BYTES]>>,
     /// When each lost flow was last reset.
     lost: Mutex<Recent<u64>>,
+    unrouted: Mutex<Recent<()>>,
     fragments: Mutex<Fragments>,
     pub(crate) held: Mutex<WaitingFrames>,
     events: Mutex<VecDeque<FlowEvent>>,
@@ -142,6 +143,7 @@ impl Engine {
             sources: source_index::SourceShards::new(),
             syns: Mutex::default(),
             lost: Mutex::default(),
+            unrouted: Mutex::default(),
             fragments: Mutex::default(),
             held: Mutex::default(),
             events: Mutex::default(),

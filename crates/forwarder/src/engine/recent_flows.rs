@@ -1,5 +1,5 @@
-//! What source NAT remembers of recent packets outside the flow table: copies of SYNs, and the flows that were reset for
-//! lack of a record. Both lists are bounded, and end with the process.
+//! What NAT remembers of recent packets outside the flow table: copies of SYNs, the flows that were reset for lack of a
+//! record, and the replies that had no route. All lists are bounded, and end with the process.
 
 use std::time::Duration;
 
@@ -11,6 +11,9 @@ use super::{Engine, lock};
 
 /// The most lost flows that are remembered, in about 6 MB.
 const MAX_LOST: usize = 1 << 16;
+
+/// The most replies without a route that are remembered.
+const MAX_UNROUTED: usize = 64;
 
 /// A value for each of the most recent flows. It allocates memory only as it grows.
 #[derive(Debug)]
@@ -48,6 +51,15 @@ impl Engine {
 
     pub(crate) fn note_lost_flow(&self, key: FlowKey, now_ms: u64) {
         lock(&self.lost).put(key, now_ms, MAX_LOST);
+    }
+
+    pub(crate) fn note_unrouted_reply(&self, reply: FlowKey) {
+        lock(&self.unrouted).put(reply, (), MAX_UNROUTED);
+    }
+
+    /// See [`crate::Forwarder::take_unrouted_replies`].
+    pub fn take_unrouted_replies(&self) -> Vec<FlowKey> {
+        std::mem::take(&mut *lock(&self.unrouted)).0.into_iter().map(|(reply, ())| reply).collect()
     }
 
     /// See [`crate::Forwarder::lost_flows`].

@@ -210,7 +210,12 @@ impl<S: Sink> Processor<'_, '_, S> {
         };
         match routed {
             Ok(()) => {}
-            Err(RouteError::Dropped(reason)) => self.drop(reason),
+            Err(RouteError::Dropped(reason)) => {
+                if reason == Drop::NoRoute {
+                    self.batch.engine().note_unrouted_reply(*to);
+                }
+                self.drop(reason);
+            }
             Err(RouteError::TooBig(mtu)) => {
                 translate(frame, &Packet { key: *to, ..*packet }, &packet.key, &mut offload);
                 self.refuse(frame, packet, IcmpError::TooBig { mtu });

@@ -37,6 +37,8 @@ pub(super) struct LocalBackend {
     /// without pods, because other members may learn of a pod first, or while this member is away.
     node: Option<IpAddr>,
     l2_peers: Option<BTreeSet<[u8; 6]>>,
+    /// The VIPs that have had a backend on this host, because a removed one keeps its connections. `None` until one has.
+    local_vips: Option<BTreeSet<IpAddr>>,
 }
 
 impl LocalBackend {
@@ -52,6 +54,7 @@ impl LocalBackend {
             redirects: Redirects::new(config),
             node,
             l2_peers: None,
+            local_vips: None,
         })
     }
 
@@ -94,7 +97,12 @@ impl LocalBackend {
             peer_macs.extend(self.netlink.link(OUT).ok().and_then(|link| link.mac).map(|mac| mac.0));
         }
         // Raw sockets and tc recognise members by their source address. XDP needs a second destination address.
-        let hidden = if forwarder.set_peer_macs(&peer_macs) { &[][..] } else { &l2 };
+        let remote_vips = if self.node.is_some() {
+            Vec::new()
+        } else {
+            remote_vips(destinations, local, &mut self.local_vips)
+        };
+        let hidden = if forwarder.set_peer_macs(&peer_macs, &remote_vips) { &[][..] } else { &l2 };
         let l2_problem = self.accept_second_macs(hidden).err().map(|error| {
             format!(
                 "other members cannot reach the l2 backend on this host, which needs a second MAC address with XDP: \
@@ -143,5 +151,55 @@ impl LocalBackend {
             ports.extend(own);
         }
         self.second_macs.set_own(&mut self.netlink, &ports)
+    }
+}
+
+/// Returns the VIPs for which no member sends packets to a backend on this host, if it has any. Updates `local_vips`.
+fn remote_vips(
+    destinations: &Destinations,
+    local: &LocalState,
+    local_vips: &mut Option<BTreeSet<IpAddr>>,
+) -> Vec<IpAddr> {
+    if local.backends.is_empty() {
+        *local_vips = None;
+        return Vec::new();
+    }
+    let is_local = |address: &IpAddr| local.backends.iter().any(|backend| backend.address == *address);
+    for (vip, _) in destinations.vip_backends.iter().filter(|(_, backend)| is_local(backend)) {
+        local_vips.get_or_insert_default().insert(*vip);
+    }
+    // A restarted daemon does not know whose backend a removed one was. A NAT backend is never on a member's host.
+    let Some(local_vips) = local_vips else { return destinations.nat_vips.iter().copied().collect() };
+    local_vips.retain(|vip| destinations.vips.contains(vip));
+    destinations.vips.difference(local_vips).copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vip_is_remote_unless_it_has_or_had_a_backend_on_this_host() {
+        let address = |last: u8| IpAddr::from([10, 0, 1, last]);
+        let own = Destination { address: address(11), source: None, backend: None, is_needed: true };
+        let mut local_vips = None;
+        // The backends of the VIPs 100 and 101, whether this host is a destination, and the remote VIPs.
+        for (backends, is_backend, expected) in [
+            (&[21, 21][..], true, &[][..]),
+            (&[11, 21], true, &[101]),
+            (&[21, 21], true, &[101]),
+            (&[21, 21], false, &[]),
+            (&[21, 11], true, &[100]),
+            (&[21], true, &[100]),
+        ] {
+            let vip_backends: Vec<_> =
+                (100..).zip(backends).map(|(vip, at)| (address(vip), address(*at))).collect();
+            let vips = vip_backends.iter().map(|(vip, _)| *vip).collect();
+            let destinations = Destinations { vips, vip_backends, ..Destinations::default() };
+            let local =
+                LocalState { backends: Vec::from_iter(is_backend.then_some(own)), ..LocalState::default() };
+            let expected: Vec<_> = expected.iter().copied().map(address).collect();
+            assert_eq!(remote_vips(&destinations, &local, &mut local_vips), expected, "{backends:?}");
+        }
     }
 }

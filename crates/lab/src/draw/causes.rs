@@ -61,6 +61,7 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
                 | Code::BfdDown
                 | Code::BgpPeeringDown
                 | Code::CatalogLags
+                | Code::ClientsUnreachable
                 | Code::InterfaceUnavailable
                 | Code::MemberCannotJoin
                 | Code::MemberDown

@@ -16,9 +16,11 @@
 //! Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_config::System;
 use phalanx_control::leave_sequence::LeaveStep;
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::{Control, Event as ControlEvent};
@@ -42,6 +44,7 @@ use super::status::Queries;
 
 pub(super) mod advertising;
 pub(super) mod backends;
+mod client_paths;
 mod driver;
 pub(super) mod events;
 mod explain;
@@ -83,9 +86,18 @@ pub enum Ended {
     Left {
         /// On a Kubernetes node, the time after which the filter that drops VIP traffic must be removed.
         dropping_for: Option<Duration>,
+        /// No member has taken its connections, so the pinned maps stay for its next start.
+        keeps_maps: bool,
     },
+    /// The member has left because its host has got this address, which it takes at its next start. The exit status is 1.
+    Moved(IpAddr),
     /// The cluster refused the member. The message gives the cause and the remedy. The exit status is 2.
     Refused(String),
+}
+
+impl Ended {
+    /// A leave that leaves nothing behind.
+    pub(super) const LEFT: Self = Self::Left { dropping_for: None, keeps_maps: false };
 }
 
 /// Everything the control task owns.
@@ -186,7 +198,7 @@ impl ControlDriver {
             if self.leave.sequence.is_requested()
                 && policy::leave::exits_at_once(self.core.view(), self.state.file().node_name().is_some())
             {
-                return self.end(Ended::Left { dropping_for: None }).await;
+                return self.end(Ended::LEFT).await;
             }
         }
     }
@@ -198,18 +210,30 @@ impl ControlDriver {
         self.reconcile();
     }
 
-    async fn end(self, mut ended: Ended) -> Ended {
-        let broken = self.leave.count_broken(self.state.file(), &self.core, &*self.forwarder);
+    async fn end(mut self, mut ended: Ended) -> Ended {
+        let file = self.state.file();
+        let has_successor = policy::leave::has_successor(self.core.view(), file.member.id);
+        let broken = self.leave.count_broken(file, &self.core, &*self.forwarder);
+        if let Some(address) = self.leave.moves_to {
+            ended = Ended::Moved(address);
+        } else if let Ended::Left { keeps_maps, .. } = &mut ended
+            && !has_successor
+            && broken > 0
+        {
+            // Nobody would remove a Kubernetes node's maps when Phalanx is uninstalled.
+            *keeps_maps = file.node_name().is_none() && self.checkpoint.store_stop(&*self.forwarder);
+            leave::log_stop(broken, *keeps_maps);
+        }
         self.advertising.bgp.shut_down().await;
         self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
-        if let Ended::Left { dropping_for } = &mut ended {
-            let (plan, local) = (self.core.planner().plan(), self.state.file().member.id);
+        if let Ended::Left { dropping_for, .. } = &mut ended {
+            let plan = self.core.planner().plan();
             let peers = self.next_hops.l2_peers();
             if self.state.file().node_name().is_none() {
                 drop_after_leave::install_drop_filter(self.state.file(), &plan, peers);
-            } else if policy::leave::has_successor(self.core.view(), local) {
+            } else if has_successor {
                 *dropping_for =
                     Some(drop_after_leave::install_brief_drop_filter(self.state.file(), &plan, peers));
             }
@@ -217,13 +241,9 @@ impl ControlDriver {
         if !self.leave.is_hurried {
             self.advertising.hooks.finish().await;
         }
-        if matches!(ended, Ended::Left { .. }) {
-            let local = self.state.file().member.id;
-            self.leave.notify_waiters(
-                &self.log.name_of(local),
-                policy::leave::has_successor(self.core.view(), local),
-                broken,
-            );
+        if let Ended::Left { keeps_maps, .. } = ended {
+            let name = self.log.name_of(self.state.file().member.id);
+            self.leave.notify_waiters(&name, has_successor, broken, keeps_maps);
         }
         ended
     }
@@ -267,7 +287,7 @@ impl ControlDriver {
             MembershipEvent::Event(MemberEvent::Refused { by, reason }) => {
                 return Some(Ended::Refused(reason.message(phalanx_status::named(by))));
             }
-            MembershipEvent::Event(MemberEvent::Left) => return Some(Ended::Left { dropping_for: None }),
+            MembershipEvent::Event(MemberEvent::Left) => return Some(Ended::LEFT),
             MembershipEvent::Event(event) => {
                 if matches!(event, MemberEvent::ProbesUnanswered) {
                     self.core.handle_isolation(Instant::now());
@@ -314,6 +334,12 @@ impl ControlDriver {
             self.handle_forgotten(id);
         }
         self.store_checkpoint();
+        if !self.leave.sequence.is_requested()
+            && let Some(address) = self.state.file().member.better_address(&System::default())
+        {
+            self.leave.moves_to = Some(address);
+            self.request_leave();
+        }
 
         let file = self.state.file();
         let services = &self.state.effective().services;

@@ -53,8 +53,20 @@ pub(super) struct Started {
     pub(super) forwarder: Arc<dyn Forwarder>,
     /// The pinned state adopted from an earlier daemon process.
     pub(super) adopted: Option<Adopted>,
-    /// Stops the forwarder. If the argument is true, the pinned programs and maps stay in place.
-    pub(super) end: Box<dyn FnOnce(bool) + Send>,
+    /// Its tables outlive the process.
+    pub(super) is_pinned: bool,
+    /// Stops the forwarder.
+    pub(super) end: Box<dyn FnOnce(Keep) + Send>,
+}
+
+/// What stays pinned when the forwarder stops.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Keep {
+    Nothing,
+    /// The maps without the programs, which would block the VIPs for good.
+    Maps,
+    /// What this process has adopted.
+    Adopted,
 }
 
 /// The forwarder that runs.
@@ -93,7 +105,7 @@ fn start_kind(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow::Resul
             let forwarder = rawsock::start(config, plan)?;
             // The forwarder has the hand-off port now, so these are no running member's.
             remove_filters(config);
-            Ok(Started { forwarder, adopted: None, end: Box::new(|_| ()) })
+            Ok(Started { forwarder, adopted: None, is_pinned: false, end: Box::new(|_| ()) })
         }
         #[cfg(not(feature = "rawsock"))]
         ForwarderKind::Rawsock => {

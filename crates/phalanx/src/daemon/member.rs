@@ -64,6 +64,8 @@ pub(super) struct Member {
     pub(super) identity: Identity,
     pub(super) forwarder: Arc<dyn Forwarder>,
     pub(super) choice: Choice,
+    /// The forwarder's tables outlive the process.
+    pub(super) is_pinned: bool,
     pub(super) resumed: Option<Resumed>,
 }
 
@@ -188,7 +190,7 @@ impl Member {
             "phalanx started"
         );
         let exchange = OverrideExchange::new(Instant::now(), overrides);
-        let reachability = Reachability::new(file, problems.clone());
+        let reachability = Reachability::new(file, problems.clone())?;
         let control = ControlDriver {
             monitors: Monitors::new(file.member.id, &problems),
             log: EventLog::new(file.member.address, problems.clone()),
@@ -215,7 +217,7 @@ impl Member {
             advertising,
             nat_replies: NatReplyExchange::default(),
             leave: Leave::default(),
-            checkpoint: restart_checkpoint::Writer::default(),
+            checkpoint: restart_checkpoint::Writer::new(self.is_pinned),
             finished: senders.finished,
         };
         Ok(control.run(inboxes, alarm).await)

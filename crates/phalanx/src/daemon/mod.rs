@@ -44,6 +44,7 @@ use phalanx_status::Problems;
 use self::alarm::Alarm;
 pub use self::config_map::ConfigMap;
 pub use self::control::Ended;
+use self::forwarder::Keep;
 pub use self::forwarder::{detach, pin_directory, remove_filters};
 use self::kubernetes::Kubernetes;
 use self::member::{Member, Requesters};
@@ -82,7 +83,7 @@ async fn run_in_runtime(file: Config, config_map: Option<ConfigMap>, alarm: &Ala
     let mut termination = Termination::listen()?;
     let (file, stored, kubernetes) = tokio::select! {
         loaded = load(file, config_map) => loaded?,
-        () = termination.recv() => return Ok(Ended::Left { dropping_for: None }),
+        () = termination.recv() => return Ok(Ended::LEFT),
     };
     let requesters = Requesters { termination, kubernetes: kubernetes.as_ref() };
     let file = Arc::new(file);
@@ -90,7 +91,7 @@ async fn run_in_runtime(file: Config, config_map: Option<ConfigMap>, alarm: &Ala
     if let Some(kubernetes) = kubernetes {
         kubernetes.shutdown().await;
     }
-    if let Ok(Ended::Left { dropping_for: Some(duration) }) = ended {
+    if let Ok(Ended::Left { dropping_for: Some(duration), .. }) = ended {
         tokio::time::sleep(duration).await;
         drop_after_leave::remove_drop_filter(&file);
     }
@@ -149,7 +150,6 @@ async fn run_forwarder(
         };
     stored.catalog_driver.set_forwarder(&mut stored.catalog, choice.kind);
     drop_after_leave::remove_drop_filter(&file);
-    let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
         let resumed = restart_checkpoint::resume(&file, &mut planner, adopted);
         if let Err(reason) = &resumed {
@@ -162,11 +162,21 @@ async fn run_forwarder(
         tracing::info!(boot, "resuming from pinned maps");
         phalanx_control::mark_all_stale(&*started.forwarder);
     }
-    let member = Member { file, state, identity, forwarder: Arc::clone(&started.forwarder), choice, resumed };
+    let member = Member {
+        file,
+        state,
+        identity,
+        forwarder: Arc::clone(&started.forwarder),
+        choice,
+        is_pinned: started.is_pinned,
+        resumed,
+    };
     let ended = member.run(planner, stored, requesters, alarm).await;
-    // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
-    // running as they did before this start.
-    (started.end)(adopted && !matches!(ended, Ok(Ended::Left { .. })));
+    (started.end)(match ended {
+        Ok(Ended::Left { keeps_maps: true, .. }) => Keep::Maps,
+        Ok(Ended::Left { .. } | Ended::Moved(_)) => Keep::Nothing,
+        Ok(Ended::Refused(_)) | Err(_) => Keep::Adopted,
+    });
     ended
 }
 

@@ -3,7 +3,7 @@
 //! Each request is a type that names its reply. [`Peers::ask`] sends one, and [`Incoming`] is how it arrives.
 
 use std::marker::PhantomData;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -113,6 +113,9 @@ requests! {
     ReleasePins(ServiceKey, u64) -> bool;
     /// Asks which of the sender's probes of a stateful filter arrive. Since version 0.6.
     WatchSegments(phalanx_doctor::Watch) -> Option<[bool; 2]>;
+    /// Like [`Serves`]. The receiver serves one of the second list only if it also reaches its clients, and has a route to
+    /// the one that is named. Since version 0.7.
+    ServesClients(Vec<ServiceKey>, Vec<(ServiceKey, Option<IpAddr>)>) -> phalanx_control::self_demotion::Serves;
 }
 
 /// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.
@@ -366,7 +369,7 @@ mod tests {
 
     #[test]
     fn held_flow_of_an_earlier_release_is_not_dormant() {
-        let backend = phalanx_forwarder::BackendKey::from(std::net::IpAddr::from([10, 0, 0, 1]));
+        let backend = phalanx_forwarder::BackendKey::from(IpAddr::from([10, 0, 0, 1]));
         let bytes = postcard::to_stdvec(&Some((backend, 1_u8, false, true, 7_u32))).unwrap();
         let held = postcard::from_bytes::<Option<HeldFlow>>(&bytes).unwrap().unwrap();
         assert_eq!((held.idle_ms, held.dormant), (7, false));

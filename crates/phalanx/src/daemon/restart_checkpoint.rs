@@ -18,6 +18,9 @@ const VERSION: u8 = 1;
 /// The room for a [`Checkpoint`] and the NAT reply entries and [`Holds`] that follow it. XDP stores a little less than 64 KiB.
 const MAX_BYTES: usize = 65_000;
 
+/// The time for which the maps of a member that was stopped can be adopted. Its drop filter lasts as long.
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(300);
+
 /// The longest encoding of a [`NatReply`]: two IPv6 addresses with their tags, two ports and the protocol.
 const NAT_REPLY_BYTES: usize = 2 * 17 + 2 * 3 + 1;
 
@@ -66,12 +69,25 @@ pub(super) struct Resumed {
 }
 
 /// Stores the checkpoint that a restart needs in order to adopt the pinned tables.
-#[derive(Default)]
 pub(super) struct Writer {
+    is_pinned: bool,
     stored: Vec<u8>,
 }
 
 impl Writer {
+    pub(super) const fn new(is_pinned: bool) -> Self {
+        Self { is_pinned, stored: Vec::new() }
+    }
+
+    /// Adds the time of an orderly stop to the last checkpoint. Returns false if no later process can resume from it.
+    pub(super) fn store_stop(&mut self, forwarder: &dyn Forwarder) -> bool {
+        let can_resume = self.is_pinned && !self.stored.is_empty();
+        if can_resume {
+            forwarder.save_checkpoint(&with_stop(std::mem::take(&mut self.stored), uptime()));
+        }
+        can_resume
+    }
+
     /// Stores the current checkpoint with the forwarder's flow table, if it has changed. With source NAT it changes every
     /// second, which tells the next process for how long the member was down.
     pub(super) fn store(
@@ -115,6 +131,10 @@ fn checkpoint(
     Some([bytes, holds].concat())
 }
 
+fn with_stop(checkpoint: Vec<u8>, stopped_at: Duration) -> Vec<u8> {
+    postcard::to_extend(&stopped_at, checkpoint).unwrap_or_default()
+}
+
 /// The whole seconds since the host's boot, including any time in which it was suspended.
 fn uptime() -> Duration {
     Duration::from_secs(clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs())
@@ -141,6 +161,15 @@ fn nat_replies(services: &[ServiceSpec], planner: &Planner, room: usize) -> Vec<
 
 /// Restores the planner from the adopted state. An error explains why the tables cannot be used.
 pub(super) fn resume(config: &Config, planner: &mut Planner, adopted: &Adopted) -> Result<Resumed, String> {
+    resume_at(uptime(), config, planner, adopted)
+}
+
+fn resume_at(
+    now: Duration,
+    config: &Config,
+    planner: &mut Planner,
+    adopted: &Adopted,
+) -> Result<Resumed, String> {
     let (checkpoint, rest) = postcard::take_from_bytes::<Checkpoint>(&adopted.checkpoint)
         .map_err(|_| "the previous process had not joined a cluster, or ran another version".to_owned())?;
     if checkpoint.version != VERSION {
@@ -153,13 +182,16 @@ pub(super) fn resume(config: &Config, planner: &mut Planner, adopted: &Adopted) 
         return Err("one of these settings has changed: cluster.name, cluster.hash_seed, cluster.scoring, cluster.backups, \
                     cluster.backup_site, cluster.owner_site, member.address, or (with owner_site = entry) cluster.sites or member.site".to_owned());
     }
+    let (nat_replies, rest) = postcard::take_from_bytes::<Vec<NatReply>>(rest).unwrap_or_default();
+    let (holds, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    if postcard::from_bytes(rest).is_ok_and(|stopped_at| now.saturating_sub(stopped_at) > KEPT_FOR) {
+        return Err(format!("the member was stopped over {} ago", humantime::format_duration(KEPT_FOR)));
+    }
     planner.rows.restore(&checkpoint.snapshot).map_err(|error| error.to_string())?;
     for backend in &adopted.backends {
         planner.register(*backend);
     }
-    let (nat_replies, rest) = postcard::take_from_bytes::<Vec<NatReply>>(rest).unwrap_or_default();
     planner.retain_nat_replies(nat_replies);
-    let holds = postcard::from_bytes(rest).unwrap_or_default();
     let alone = checkpoint.snapshot.ranked.iter().all(|(id, ..)| *id == checkpoint.local);
     Ok(Resumed { boot: checkpoint.boot, alone, holds })
 }
@@ -230,7 +262,12 @@ mod tests {
         };
         let with_holds = checkpoint(&config, &config.services, &planner, 1, holds.clone()).unwrap();
         assert_eq!(restored(with_holds.clone()), entries[..2]);
-        assert_eq!(holds_in(with_holds), holds);
+        assert_eq!(holds_in(with_holds.clone()), holds);
+        let stopped = Adopted { checkpoint: with_stop(with_holds, KEPT_FOR), backends: Vec::new() };
+        let holds_at =
+            |now| resume_at(now, &config, &mut new_planner(), &stopped).map(|resumed| resumed.holds);
+        assert_eq!(holds_at(2 * KEPT_FOR), Ok(holds));
+        assert_eq!(holds_at(3 * KEPT_FOR), Err("the member was stopped over 5m ago".to_owned()));
         assert_eq!(holds_in(bytes[..bytes.len() - 1].to_vec()), None, "as in release 0.6");
 
         planner.set_peer_nat_replies(entries);

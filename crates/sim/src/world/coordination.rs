@@ -185,7 +185,7 @@ impl World {
         let services = own.outage_since.map(|since| (SERVICE, since)).into_iter().collect();
         own.demotion.handle_outage(
             clock,
-            Outage { blocked: false, services, all: !is_served },
+            Outage { services, all: !is_served, ..Outage::default() },
             view,
             id,
             wants_flows,

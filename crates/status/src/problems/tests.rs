@@ -25,7 +25,8 @@ fn detector_cannot_end_the_problem_of_another() {
     demotion.report(now, []);
     assert_eq!(problems.of(Severity::NotReady), ["no route"]);
     assert!(
-        problems.is_unready_except(Code::HostSetup) && !problems.is_unready_except(Code::BackendsUnreachable)
+        problems.is_unready_except(&[Code::HostSetup])
+            && !problems.is_unready_except(&[Code::BackendsUnreachable])
     );
     routes.report(now, []);
     assert_eq!(problems.of(Severity::NotReady), [""; 0]);

@@ -123,27 +123,33 @@ fn pause_does_not_age_flows() {
 }
 
 #[test]
-fn records_stay_stale_while_the_member_is_alone() {
-    let mut cluster = cluster();
-    let alone = |cluster: &mut Cluster, generation| {
+fn member_that_is_left_alone_marks_nothing_unless_it_was_in_doubt_before() {
+    for was_in_doubt in [false, true] {
+        let mut cluster = cluster();
+        cluster.renew(u32::from(was_in_doubt));
         let control = &mut cluster.members.get_mut(&1).expect("the member exists").0;
         let mut view = View::clone(control.view());
         view.members.retain(|member| member.id == MemberId(1));
-        view.members[0].generation = generation;
+        view.members[0].generation = 2;
         view.digest = Digest(7);
         control.handle_view(cluster.now, Arc::new(view));
-    };
-    alone(&mut cluster, 1);
-    assert_eq!(cluster.stale_count(), usize::from(FLOWS));
-    cluster.pass(LINGER + 2 * STALE_PERIOD);
-    assert_eq!(cluster.stale_count(), usize::from(FLOWS));
-    // The other member returns, and member 1's generation is unchanged.
-    alone(&mut cluster, 1);
-    cluster.see(&[1, 2], &[], 8, None);
-    cluster.renew(1);
-    assert!(cluster.stale_count() <= usize::from(FLOWS));
-    cluster.pass(LINGER + STALE_PERIOD);
-    assert_eq!(cluster.stale_count(), 0);
+        let expected = if was_in_doubt { usize::from(FLOWS) } else { 0 };
+        assert_eq!(cluster.stale_count(), expected);
+        cluster.pass(LINGER + 2 * STALE_PERIOD);
+        assert_eq!(cluster.stale_count(), expected);
+
+        // The other member returns, and has sent nothing yet.
+        cluster.cut = vec![(1, 2)];
+        cluster.see(&[1, 2], &[], 8, None);
+        assert_eq!(cluster.stale_count(), usize::from(FLOWS));
+        cluster.cut.clear();
+        for (id, peer) in [(1, 2), (2, 1)] {
+            let now = cluster.now;
+            cluster.control(id).handle_connected(now, MemberId(peer));
+        }
+        cluster.pass(LINGER + STALE_PERIOD);
+        assert_eq!(cluster.stale_count(), 0);
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::decision_tables::{View, coarse_ms};
 use crate::flow_keys::{halves, in_words, of_words, opaque};
 use crate::hook::Hook;
 use crate::lookup_results::Lookups;
-use crate::maps::{ACTIVE, PEER_MACS, Work};
+use crate::maps::{ACTIVE, PEER_MACS, REMOTE_VIPS, Work};
 use crate::packet_access::{AfterEthernet, PacketFrame, read, with_ethernet};
 use crate::services::is_service_address;
 
@@ -23,6 +23,7 @@ const PLAIN_IPV4_HEADERS: usize = 54;
 const PLAIN_IPV6_HEADERS: usize = 74;
 /// The offset of the ethertype, which the IP version follows.
 const ETHERTYPE: usize = 12;
+const ETHERTYPE_IPV4: u16 = 0x0800;
 
 /// The attached program, which includes the IPv4 fast path.
 #[inline(always)]
@@ -251,16 +252,18 @@ fn is_handed_off(packet: &Packet, words: [u64; 5], header: &Header) -> bool {
         && (a, b) == halves(&read(&header.local_address))
 }
 
-/// Returns true if a member has already balanced the frame to a backend on this host. Only hand-offs come from such a
-/// member too, and they are for this member's own address.
+/// Returns true if a member has already balanced the frame to a backend on this host. Such a member also sends hand-offs,
+/// which are for this member's own address, and its own programs' packets to the VIPs that have no backend here.
 #[inline(always)]
 fn is_balanced<H: Hook>(frame: &PacketFrame<'_, H>, header: &Header) -> bool {
     let Some(source) = frame.read::<8>(6) else { return false };
     if PEER_MACS.get_ptr(&(u64::from_le_bytes(source) & MAC_BITS)).is_none() {
         return false;
     }
-    destination(frame, header.local_family)
-        .is_none_or(|address| halves(&address) != halves(&read(&header.local_address)))
+    let [.., high, low] = source;
+    let family = if u16::from_be_bytes([high, low]) == ETHERTYPE_IPV4 { 4 } else { 6 };
+    let Some(address) = destination(frame, family).map(|address| halves(&address)) else { return true };
+    address != halves(&read(&header.local_address)) && REMOTE_VIPS.get_ptr(&address.into()).is_none()
 }
 
 /// Reads the destination address of an untagged frame, as if it had this IP version.

@@ -16,7 +16,7 @@ use phalanx_flow::packet::{Fragment, Packet, PacketKind, Reader as _, parse_plai
 
 use super::entry_point::start_work;
 use super::reply::report_neighbour;
-use super::send::{FORWARDING_OFF, fib_lookup, is_translatable};
+use super::send::{FORWARDING_OFF, NOT_FORWARDED, fib_lookup, is_translatable};
 use super::write_flow_record::store_fragment_ports;
 use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{
@@ -232,7 +232,7 @@ pub(super) fn find_route<H: Hook>(
     }
     let lookup = match fib_lookup(ctx, family, &read(vip), &read(client)) {
         Ok(lookup) => lookup,
-        Err(FORWARDING_OFF) if H::IS_SKB => {
+        Err(FORWARDING_OFF | NOT_FORWARDED) if H::IS_SKB => {
             let route = route_by_kernel(family, client)?;
             place.put(route, now_ms);
             return Some(route);

@@ -192,6 +192,8 @@ const FIB_SUCCESS: i64 = 0;
 /// `BPF_FIB_LKUP_RET_FWD_DISABLED`. The lookup always fails with this if the ingress interface has IP forwarding off,
 /// whatever the flags (`bpf_ipv4_fib_lookup` in net/core/filter.c).
 pub(super) const FORWARDING_OFF: i64 = 5;
+/// `BPF_FIB_LKUP_RET_NOT_FWDED`, which is the result for an address of this host.
+pub(super) const NOT_FORWARDED: i64 = 4;
 
 /// Looks up a next hop in the kernel's FIB. This costs more than all other processing of a packet.
 #[inline(always)]

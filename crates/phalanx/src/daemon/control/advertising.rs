@@ -128,8 +128,9 @@ impl Advertising {
             BTreeMap::new()
         };
         for (vip, peer) in demotion.better_served() {
+            let lost = if demotion.outage().clients.is_empty() { "backend" } else { "backend or no client" };
             let why =
-                "this member reaches no backend of one of its services, but another member does".to_owned();
+                format!("this member reaches no {lost} of one of its services, but another member does");
             vips.entry(vip).or_insert(BetterServed { why, ..BetterServed::default() }).peers.insert(peer);
         }
         self.advertiser.set_better_served(vips);

@@ -225,14 +225,15 @@ impl Backends {
         let Selection { health, usable, by_site, .. } = selection;
         let before = std::mem::replace(&mut self.health, Arc::clone(health));
         self.peer_results.set_health(&self.health);
-        if !core.planner().slots_that_would_change(usable).is_empty() {
-            core.set_usable(now, usable);
-        }
-        core.set_usable_by_site(now, by_site);
         let mut failed = self.resets.update(now, services, &before, &self.health, overrides);
         for (index, (service, failed)) in services.iter().zip(&mut failed).enumerate() {
             failed.unpinned = unpinned(now, service, effective.configured.source(index), overrides);
         }
+        core.end_evictions(&failed);
+        if !core.planner().slots_that_would_change(usable).is_empty() {
+            core.set_usable(now, usable);
+        }
+        core.set_usable_by_site(now, by_site);
         core.set_failed(now, &failed);
         core.set_refusing(services.iter().map(|service| self.health.refuses(service.key())));
         self.report.services(now, services, &before, &self.health, overrides);

@@ -13,6 +13,7 @@ use phalanx_forwarder::{Counted, Forwarder, RowSet};
 
 use crate::daemon::operator_request::Reply;
 use crate::daemon::policy::leave::has_successor;
+use crate::daemon::restart_checkpoint::KEPT_FOR;
 
 /// This member's leave.
 #[derive(Default)]
@@ -21,6 +22,8 @@ pub(crate) struct Leave {
     pub(super) withdrawn_at: Option<Instant>,
     /// A second request has ended all waiting.
     pub(super) is_hurried: bool,
+    /// The member leaves in order to start again with this address.
+    pub(super) moves_to: Option<IpAddr>,
     /// The VIPs that no other member could advertise when this one withdrew them.
     abandoned_vips: BTreeSet<IpAddr>,
     /// The admin API clients that wait for the result.
@@ -54,13 +57,14 @@ impl Leave {
     }
 
     /// Counts the connections that break when this member exits, because no other member has acknowledged their
-    /// records. Returns 0 without counting if no client waits for the result.
+    /// records. Returns 0 without counting if it has a successor, and no client waits for the result.
     pub(super) fn count_broken(&self, file: &Config, core: &Control, forwarder: &dyn Forwarder) -> u64 {
-        if self.waiters.is_empty() {
+        let is_last = !has_successor(core.view(), file.member.id);
+        if !is_last && self.waiters.is_empty() {
             return 0;
         }
         let replicator = core.replicator();
-        let all = !has_successor(core.view(), file.member.id) || !file.cluster.replication;
+        let all = is_last || !file.cluster.replication;
         let mut held = 0;
         let mut unreplicated = 0;
         forwarder.visit(&RowSet::All, &mut |record| {
@@ -77,7 +81,7 @@ impl Leave {
     }
 
     /// Sends the result of the leave to the waiting clients.
-    pub(super) fn notify_waiters(self, name: &str, has_successor: bool, broken: u64) {
+    pub(super) fn notify_waiters(self, name: &str, has_successor: bool, broken: u64, keeps_maps: bool) {
         let is_abandoned = !self.abandoned_vips.is_empty() && has_successor;
         let done = match broken {
             _ if is_abandoned => {
@@ -85,6 +89,13 @@ impl Leave {
                 format!("{name} has left the cluster; no other member advertises its VIPs, and {connections}")
             }
             0 => format!("{name} has left the cluster; no connections broke"),
+            _ if keeps_maps => {
+                let connections = counted(broken as usize, "connection breaks", "connections break");
+                format!(
+                    "{name} has left the cluster; no other member had the flow records, so {connections} unless it starts again within {}",
+                    humantime::format_duration(KEPT_FOR)
+                )
+            }
             _ => {
                 let connections = counted(broken as usize, "connection broke", "connections broke");
                 format!(
@@ -95,5 +106,18 @@ impl Leave {
         for waiter in self.waiters {
             let _ = waiter.send(Ok(Done { done: done.clone(), broken: Some(broken), ..Done::default() }));
         }
+    }
+}
+
+/// Logs what becomes of the `connections` that no other member has taken.
+pub(super) fn log_stop(connections: u64, keeps_maps: bool) {
+    if keeps_maps {
+        let within = humantime::format_duration(KEPT_FOR);
+        tracing::info!(connections, %within, "no other member has taken the connections; keeping the pinned maps for the next start");
+    } else {
+        tracing::warn!(
+            connections,
+            "no other member has taken the connections, and nothing is pinned; they break"
+        );
     }
 }

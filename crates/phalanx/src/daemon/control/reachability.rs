@@ -1,44 +1,72 @@
-//! Finds the services whose backends this member cannot reach, for [`SelfDemotion`], and reports its demotion.
+//! Finds the services whose backends or clients this member cannot reach, for [`SelfDemotion`], and reports its demotion.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
+use phalanx_advertise::{Advertisements, ClientLink};
+use phalanx_config::source_address::outside;
 use phalanx_config::{BackendSpec, Config, OwnerSite, ServiceSpec};
 use phalanx_control::self_demotion::{DemotionState, Outage, SelfDemotion, Serves};
-use phalanx_flow::MemberId;
-use phalanx_forwarder::ServiceKey;
+use phalanx_flow::{MemberId, Method};
+use phalanx_forwarder::{Bypass, Forwarder, ServiceKey};
 use phalanx_health::{BackendCheck, HealthTable};
 use phalanx_host::{NextHopDriver, Obstacle, Role};
+use phalanx_membership::View;
+use phalanx_netlink::RoutedSender;
 use phalanx_services::Effective;
-use phalanx_status::{Code, Problems, Reporter, Severity, condition, named};
+use phalanx_status::{Code, Condition, Problems, Reporter, Severity, condition, named};
 
 use super::backends::Backends;
+use super::client_paths::{self, UnroutedClients, has_route};
 
 /// How long a backend must be unreachable to count. Shorter gaps occur at startup and while a route is replaced.
 const UNREACHABLE_GRACE: Duration = Duration::from_secs(1);
 
+/// The problems that a demotion itself raises.
+const OF_DEMOTION: [Code; 4] =
+    [Code::BackendsUnreachable, Code::ClientsUnreachable, Code::ForwarderBypassed, Code::HandOffsBlocked];
+
+/// How long all of a member's hand-offs must fail to count. A member without CPU time loses echoes for shorter times.
+const HAND_OFFS_GRACE: Duration = Duration::from_secs(3);
+
 /// What this member reaches, and whether it has demoted itself for that.
-#[derive(Default)]
 pub(crate) struct Reachability {
     pub(super) demotion: SelfDemotion,
     /// Unreachable backends, and since when each has been unreachable.
     unresolved: BTreeMap<IpAddr, Instant>,
+    unrouted: UnroutedClients,
+    routes: RoutedSender,
+    /// The first VIP whose clients this member does not reach, and why.
+    lost_clients: Option<(IpAddr, client_paths::Obstacle)>,
+    bypass: Option<Bypass>,
+    /// Since when this member's hand-offs have reached none of its peers.
+    cut_off_since: Option<Instant>,
     problems: Problems,
     reporter: Reporter,
 }
 
 impl Reachability {
-    pub(crate) fn new(file: &Config, problems: Problems) -> Self {
-        let demotion = SelfDemotion::new(file.cluster.owner_site == OwnerSite::Entry);
-        Self { demotion, reporter: problems.reporter(), problems, ..Self::default() }
+    pub(crate) fn new(file: &Config, problems: Problems) -> anyhow::Result<Self> {
+        Ok(Self {
+            demotion: SelfDemotion::new(file.cluster.owner_site == OwnerSite::Entry),
+            unresolved: BTreeMap::new(),
+            unrouted: UnroutedClients::default(),
+            routes: RoutedSender::open().context("cannot open raw sockets")?,
+            lost_clients: None,
+            bypass: None,
+            cut_off_since: None,
+            reporter: problems.reporter(),
+            problems,
+        })
     }
 
     pub(super) fn is_demoted(&self) -> bool {
         matches!(self.demotion.state(), DemotionState::Demoted { .. })
     }
 
-    /// Finds the services that this member cannot serve.
+    /// Finds the services whose backends this member cannot reach.
     pub(super) fn find_outage(
         &mut self,
         now: Instant,
@@ -91,13 +119,69 @@ impl Reachability {
         }
         serves_any |= all.iter().any(|service| service.on_members.is_some());
         let all = !serves_any && !services.is_empty();
-        Outage { blocked: self.problems.is_unready_except(Code::BackendsUnreachable), services, all }
+        Outage { blocked: self.problems.is_unready_except(&OF_DEMOTION), services, all, ..Outage::default() }
+    }
+
+    /// Blocks the member if a bypass of its forwarder lasts, or if its hand-offs reach no peer.
+    pub(super) fn add_lost_echoes(
+        &mut self,
+        now: Instant,
+        outage: &mut Outage,
+        bypass: Option<Bypass>,
+        view: &View,
+        local: MemberId,
+    ) {
+        self.bypass = bypass;
+        self.cut_off_since = loses_only_echoes(view, local).then(|| self.cut_off_since.unwrap_or(now));
+        outage.has_lost_echoes = self.bypass.as_ref().is_some_and(|bypass| bypass.lasts)
+            || self.cut_off_since.is_some_and(|since| now - since >= HAND_OFFS_GRACE);
+        outage.blocked |= outage.has_lost_echoes;
+    }
+
+    /// Adds the services whose replies do not reach the clients.
+    pub(super) fn add_lost_clients(
+        &mut self,
+        now: Instant,
+        outage: &mut Outage,
+        services: &[ServiceSpec],
+        forwarder: &dyn Forwarder,
+        advertisements: &Advertisements,
+    ) {
+        let has_yielded = self.is_demoted();
+        // A host that has a default route rejects this client on purpose, as fail2ban can make it do.
+        let is_routed =
+            |vip, client| [client, outside(client)].iter().any(|to| has_route(&mut self.routes, vip, *to));
+        self.unrouted.update(now, &forwarder.take_unrouted_replies(), has_yielded, is_routed);
+        self.lost_clients = None;
+        // With `nat`, the replies pass only the member with the gateway, whose election considers the clients.
+        for service in services.iter().filter(|service| service.method == Method::Snat) {
+            if let Some(obstacle) = self.unrouted.obstacle(service.address, advertisements) {
+                outage.services.entry(service.key()).or_insert(now);
+                outage.clients.insert(service.key(), obstacle.client);
+                self.lost_clients.get_or_insert((service.address, obstacle));
+            }
+        }
+        outage.all |= !outage.clients.is_empty() && outage.services.len() == services.len();
+    }
+
+    /// Returns the services of which this member cannot affirm that it reaches the `clients` in a peer's outage.
+    pub(super) fn unaffirmed(
+        &mut self,
+        clients: &[(ServiceKey, Option<IpAddr>)],
+        advertisements: &Advertisements,
+    ) -> HashSet<ServiceKey> {
+        let mut reaches = |vip, client: Option<IpAddr>| {
+            *advertisements.client_link(vip) == ClientLink::Works
+                && client.is_none_or(|client| has_route(&mut self.routes, vip, client))
+        };
+        clients.iter().filter(|(key, client)| !reaches(key.address, *client)).map(|(key, _)| *key).collect()
     }
 
     /// Builds the reply to a peer's query about `asked`.
     pub(super) fn serves(
         &self,
         asked: &[ServiceKey],
+        unaffirmed: &HashSet<ServiceKey>,
         effective: &Effective,
         backends: &Backends,
         next_hops: &NextHopDriver,
@@ -109,7 +193,8 @@ impl Reachability {
         self.demotion.serves(asked, |key| {
             let service = services
                 .iter()
-                .find(|service| service.key() == *key && !effective.configured.is_foreign(service))?;
+                .find(|service| service.key() == *key && !effective.configured.is_foreign(service))
+                .filter(|_| !unaffirmed.contains(key))?;
             // A service that has just been added is not in the outage yet, even if no backend is reachable.
             let mut unchecked = first_choice(service).filter(|backend| service.health_of(backend).is_none());
             if unchecked.any(|backend| !unresolved.contains(&backend.address)) {
@@ -121,7 +206,7 @@ impl Reachability {
     }
 
     /// Reports the demotion, whose state was `before` at the last call.
-    pub(super) fn report(&self, before: DemotionState, services: &[ServiceSpec], health: &HealthTable) {
+    pub(super) fn report(&mut self, before: DemotionState, services: &[ServiceSpec], health: &HealthTable) {
         let demotion = self.demotion.state();
         match (before, demotion) {
             (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {
@@ -132,15 +217,25 @@ impl Reachability {
             }
             _ => {}
         }
-        match demotion {
-            DemotionState::Demoted { better, .. } if !self.demotion.outage().services.is_empty() => {
-                let detail = self.demotion_message(better, services, health);
-                let demoted = condition!(Code::BackendsUnreachable, Severity::NotReady, "backends unreachable from this member", detail, peer = %better);
-                self.reporter.report(Instant::now(), [demoted]);
-            }
-            // The member stays demoted for a while, and the cause has already been reported.
-            DemotionState::Demoted { .. } => {}
-            DemotionState::Serving => self.reporter.report(Instant::now(), []),
+        let outage = self.demotion.outage();
+        let better = if let DemotionState::Demoted { better, .. } = demotion { Some(better) } else { None };
+        let has_lost_backends = outage.services.len() > outage.clients.len();
+        let of_backends = better.filter(|_| has_lost_backends).map(|better| {
+            let detail = self.demotion_message(better, services, health);
+            condition!(Code::BackendsUnreachable, Severity::NotReady, "backends unreachable from this member", detail, peer = %better)
+        });
+        // The interface and the router have problems of their own, so they appear here only as the cause of a demotion.
+        let lost =
+            self.lost_clients.as_ref().filter(|(_, obstacle)| better.is_some() || obstacle.client.is_some());
+        let of_clients = lost.map(|(vip, obstacle)| clients_unreachable(*vip, &obstacle.why, better));
+        let of_bypass = self.bypass.as_ref().map(|bypass| bypassed(bypass, better.filter(|_| bypass.lasts)));
+        let of_hand_offs =
+            better.filter(|_| outage.has_lost_echoes && self.bypass.is_none()).map(hand_offs_lost);
+        let found: Vec<_> =
+            [of_backends, of_clients, of_bypass, of_hand_offs].into_iter().flatten().collect();
+        // A demotion outlasts its cause for a while, and so does its problem.
+        if better.is_none() || !found.is_empty() {
+            self.reporter.report(Instant::now(), found);
         }
     }
 
@@ -160,6 +255,64 @@ impl Reachability {
             better = named(better)
         )
     }
+}
+
+/// Returns true if the echoes of member `local` reach none of two or more peers, although they all answer its gossip.
+fn loses_only_echoes(view: &View, local: MemberId) -> bool {
+    let peers = || view.members.iter().filter(|member| member.id != local);
+    peers().count() >= 2 && peers().all(|peer| peer.echo_failing && !peer.suspected)
+}
+
+/// The problem of a member whose hand-offs reach no peer, and for which the `better` one has taken over.
+fn hand_offs_lost(better: MemberId) -> Condition {
+    let detail = format!(
+        "this member's hand-offs reach no other member, although gossip does, so member {} has taken over; \
+         check that no firewall drops the hand-off port to or from this host",
+        named(better)
+    );
+    condition!(Code::HandOffsBlocked, Severity::NotReady, "hand-offs reach no other member", detail, peer = %better)
+}
+
+/// The problem of a member whose replies are lost. It is not ready if a `better` peer has taken over.
+fn clients_unreachable(vip: IpAddr, why: &str, better: Option<MemberId>) -> Condition {
+    let (severity, outcome) = match better {
+        Some(peer) => (Severity::NotReady, format!("member {} can, and has taken over", named(peer))),
+        None => (Severity::Warning, "no member that can has taken over".to_owned()),
+    };
+    let detail = format!("this member cannot deliver the replies from {vip}, because {why}; {outcome}");
+    let why = why.to_owned();
+    condition!(
+        Code::ClientsUnreachable,
+        severity,
+        "clients unreachable from this member",
+        detail,
+        %vip,
+        reason = why
+    )
+}
+
+/// The problem of a member whose forwarder was bypassed. It is not ready if a `better` peer has taken over.
+fn bypassed(Bypass { programs, lasts }: &Bypass, better: Option<MemberId>) -> Condition {
+    let (severity, outcome) = match better {
+        Some(peer) => (
+            Severity::NotReady,
+            format!("it has done so repeatedly, so member {} has taken over", named(peer)),
+        ),
+        None if *lasts => (Severity::Warning, "it has done so repeatedly".to_owned()),
+        None => (Severity::Warning, "this member has attached its program in front again".to_owned()),
+    };
+    let detail = format!(
+        "{programs} has run before this member's tc program, and has passed its packets to the host; {outcome}; \
+         make it return TC_ACT_UNSPEC, or attach it last"
+    );
+    let programs = programs.clone();
+    condition!(
+        Code::ForwarderBypassed,
+        severity,
+        "another tc program bypasses the forwarder",
+        detail,
+        programs
+    )
 }
 
 /// Combines the check results of each service's [`first_choice`].

@@ -10,7 +10,7 @@ use phalanx_forwarder_xdp::{
     Config as Settings, Hook, XdpForwarder, mount_bpf_file_system, usual_pin_directory,
 };
 
-use super::Started;
+use super::{Keep, Started};
 use crate::daemon::restart_checkpoint::Adopted;
 
 /// Returns the directory where the member's BPF programs and maps are pinned, or `None` if it pins nothing. The directory
@@ -93,8 +93,12 @@ pub(super) fn start(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow:
         backends: adopted.backends.clone(),
     });
     let handle = Arc::clone(&forwarder);
-    let end = Box::new(move |keep: bool| if keep { handle.leave_attached() } else { handle.shutdown() });
-    Ok(Started { forwarder, adopted, end })
+    let end = Box::new(move |keep| match keep {
+        Keep::Nothing => handle.shutdown(),
+        Keep::Maps => handle.leave_maps(),
+        Keep::Adopted => handle.leave_as_found(),
+    });
+    Ok(Started { is_pinned: forwarder.is_pinned(), forwarder, adopted, end })
 }
 
 #[cfg(test)]

@@ -1,10 +1,13 @@
 //! The driver's exchange with its peers: their frames and requests, and its own requests and their replies.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_control::peer_replies::{Replies, live_peers};
+use phalanx_control::self_demotion::Serves;
 use phalanx_doctor::ProbeKind;
 use phalanx_flow::{FlowKey, MemberId};
+use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_host::Obstacle;
 
@@ -51,14 +54,8 @@ impl ControlDriver {
                 let key = FlowKey::new(protocol, (client.ip(), client.port()), (vip.ip(), vip.port()));
                 reply.send(&key.and_then(|key| self.forwarder.get(&key)).map(|record| HeldFlow::of(&record)));
             }
-            Incoming::Serves(request, reply) => {
-                reply.send(&self.reachability.serves(
-                    &request.0,
-                    self.state.effective(),
-                    &self.backends,
-                    &self.next_hops,
-                ));
-            }
+            Incoming::Serves(request, reply) => reply.send(&self.serves(&request.0, &[])),
+            Incoming::ServesClients(request, reply) => reply.send(&self.serves(&request.0, &request.1)),
             Incoming::Overrides(request, reply) => {
                 self.overrides.exchange.handle_request(now, request.into());
                 let stored = self.overrides_in_force(now);
@@ -205,8 +202,22 @@ impl ControlDriver {
         let wants_flows = !self.core.leaving() && self.state.effective().weight > 0;
         let services = &self.state.effective().services;
         let view = self.core.view();
-        let outage =
+        let mut outage =
             self.reachability.find_outage(now, self.state.effective(), &self.backends, &self.next_hops);
+        self.reachability.add_lost_echoes(
+            now,
+            &mut outage,
+            self.forwarder.bypass(),
+            view,
+            self.state.file().member.id,
+        );
+        self.reachability.add_lost_clients(
+            now,
+            &mut outage,
+            services,
+            &*self.forwarder,
+            &self.shared.advertiser.current(),
+        );
         let before = self.reachability.demotion.state();
         self.reachability.demotion.handle_outage(now, outage, view, self.state.file().member.id, wants_flows);
         self.advertising.compare_backends(
@@ -219,8 +230,21 @@ impl ControlDriver {
         self.reachability.report(before, services, self.backends.health());
         self.state.inputs.own.is_demoted = self.reachability.is_demoted();
         if let Some((members, services)) = self.reachability.demotion.poll_query(now) {
-            self.ask(members, peer_rpc::Serves(services), Finished::Serves);
+            let of_clients = &self.reachability.demotion.outage().clients;
+            let clients: Vec<_> =
+                services.iter().filter_map(|key| Some((*key, *of_clients.get(key)?))).collect();
+            if clients.is_empty() {
+                self.ask(members, peer_rpc::Serves(services), Finished::Serves);
+            } else {
+                self.ask(members, peer_rpc::ServesClients(services, clients), Finished::Serves);
+            }
         }
+    }
+
+    /// Answers a peer that cannot serve the `asked` services, some of them because of these `clients`.
+    fn serves(&mut self, asked: &[ServiceKey], clients: &[(ServiceKey, Option<IpAddr>)]) -> Serves {
+        let unaffirmed = self.reachability.unaffirmed(clients, &self.shared.advertiser.current());
+        self.reachability.serves(asked, &unaffirmed, self.state.effective(), &self.backends, &self.next_hops)
     }
 
     /// Evicts the flows of a failed member's server once its machine is known to be dead.
